@@ -120,6 +120,14 @@ class NodeState(StrEnum):
     UNREACHABLE = "UNREACHABLE"
 
 
+class Wish(StrEnum):
+    """What an operator, or KeepStep itself, wants a node to do."""
+
+    SCHEDULABLE = "schedulable"
+    CORDONED = "cordoned"  # takes no new jobs
+    DRAINING = "draining"  # takes no new jobs, and its jobs move to other nodes
+
+
 @dataclass(frozen=True)
 class Node:
     """A machine in the Ray cluster. ``free_*``: resources that Ray has not assigned."""
@@ -137,6 +145,7 @@ class Node:
     head: bool = False
     conditions: tuple[str, ...] = ()
     labels: dict[str, str] = field(default_factory=dict)
+    wish: Wish = Wish.SCHEDULABLE
 
 
 class Presence(StrEnum):

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from keepstep.reasons import Reason
-from orchestrator.core.model import Attempt, GroupView, Job, Node, NodeState, Presence
+from orchestrator.core.model import Attempt, GroupView, Job, Node, NodeState, Presence, Wish
 from orchestrator.core.spec import Resources
 from orchestrator.core.states import AttemptState
 from workers.contract.messages import NodePlace, Outcome
@@ -97,7 +97,7 @@ def rooms(nodes: Iterable[Node], attempts: Iterable[Attempt], groups: Mapping[tu
             reserved.setdefault(place.node_id, []).append((share, in_ray))
     found = []
     for node in sorted(nodes, key=lambda n: n.id):
-        if node.state is not NodeState.READY or node.cpus <= 0:  # such as a head node that accepts no jobs
+        if node.state is not NodeState.READY or node.wish is not Wish.SCHEDULABLE or node.cpus <= 0:  # a head may have no cores
             continue
         total = Room(node.cpus, node.gpus, node.memory_gb)
         ours, rays = total, Room(node.free_cpus, node.free_gpus, node.free_memory_gb)
