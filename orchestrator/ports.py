@@ -10,6 +10,7 @@ from orchestrator.core.actions import JobStep
 from orchestrator.core.lease import Lease
 from orchestrator.core.metrics import JobMetrics
 from orchestrator.core.model import Attempt, Checkpoint, Event, GroupView, Job, Node
+from workers.contract.health import CheckLevel, CheckResult, HealthReport
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, GroupSpec, Incident
 from workers.contract.secrets import Secrets
 
@@ -107,6 +108,30 @@ class Checkpoints(Protocol):
 class Nodes(Protocol):
     def nodes(self) -> tuple[Node, ...]:
         """Return living and recently lost nodes. Raises Unavailable."""
+        ...
+
+
+class Monitors(Protocol):
+    """One monitor per node, by node name. Only the leading server uses them. Every call raises Unavailable if Ray does not respond."""
+
+    def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
+        """Return the newest report of each living node that has one. Waits for no node.
+
+        Call it about once a second: monitors run only while the calls go on. ``memories``: the stored ``HealthReport.memory`` by node."""
+        ...
+
+    def clear(self, node: str, condition_type: str | None) -> HealthReport:
+        """End the node's conditions of one type, or all, and return the new report. A fault that persists raises its condition again.
+        Raises Unavailable if the monitor does not respond."""
+        ...
+
+    def check(self, node: str, level: CheckLevel) -> tuple[CheckResult, ...]:
+        """Run the active checks on a node and wait for them, which can take minutes. Without a monitor, the result is UNKNOWN."""
+        ...
+
+    def check_network(self, nodes: Sequence[str], partners: Sequence[str]) -> dict[str, CheckResult]:
+        """Run an all-reduce in random pairs, wait for it, and return a result for each of ``nodes``. A node fails only if it also fails
+        with a partner that works. ``partners``: other nodes that may help."""
         ...
 
 

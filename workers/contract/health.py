@@ -1,0 +1,104 @@
+"""What a node's monitor reports to the server.
+
+A monitor keeps nothing on its node, whose disk may be the broken part. The server stores ``HealthReport.memory`` under the node's name and
+hands it to the next monitor. That is how conditions survive a restart of the monitor, the node or the server.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class HealthAction(StrEnum):
+    """What a condition asks the server to do, from mild to hard."""
+
+    RECORD = "record"  # keep it in the node's history; the node is healthy
+    WARN = "warn"  # show it to the operator; the node still takes jobs
+    CORDON = "cordon"  # place no new jobs; running ones stay
+    DRAIN = "drain"  # also move running jobs away
+
+
+class Severity(StrEnum):
+    INFO = "info"
+    WARNING = "warning"
+    CRITICAL = "critical"
+
+
+class ConditionStatus(StrEnum):
+    """A condition that does not hold is not reported."""
+
+    TRUE = "true"
+    UNKNOWN = "unknown"  # it held when its signal could last be read; its action still applies
+
+
+@dataclass(frozen=True)
+class Condition:
+    """One fact about a node's health, identified by ``type`` and ``subject``. New samples do not change its texts."""
+
+    type: str  # the rule's name, such as XidFatal
+    subject: str  # the part of the node, such as "GPU 3" or "/tmp"; empty: the whole node
+    status: ConditionStatus
+    reason: str  # one word for programs, such as Xid48
+    message: str  # what happened, in one sentence that names the subject
+    since: float  # Unix seconds on the server's clock
+    severity: Severity
+    action: HealthAction
+    remedy: str  # what the operator should do, in one line
+    evidence: str = ""  # the kernel's line, or the values that were read
+    latched: bool = False  # it stays after its signal is gone, until a reboot or until a person clears it
+
+
+@dataclass(frozen=True)
+class GpuUsage:
+    """None: the GPU does not report this value."""
+
+    index: int
+    name: str | None = None
+    busy_percent: float | None = None
+    memory_percent: float | None = None
+    temperature_c: float | None = None
+    power_w: float | None = None
+
+
+@dataclass(frozen=True)
+class Usage:
+    """The newest sample, for display only. None: unknown."""
+
+    cpu_percent: float | None = None
+    memory_percent: float | None = None
+    disk_free_gb: float | None = None
+    gpus: tuple[GpuUsage, ...] = ()
+
+
+@dataclass(frozen=True)
+class HealthReport:
+    """All conditions that hold on a node. A new monitor starts with those in ``memory``, so a missing condition has really ended."""
+
+    conditions: tuple[Condition, ...]
+    memory: str  # opaque text of a few kB at most; store it whenever it changes, which is rare
+    at: float  # Unix seconds of the poll, on the server's clock
+    usage: Usage = Usage()
+    settled: bool = True  # False: the monitor is too new to have found faults that must last for a few polls
+
+
+class CheckLevel(StrEnum):
+    QUICK = "quick"  # takes seconds, and is harmless beside a running job
+    LOAD = "load"  # keeps CPU and idle GPUs busy for a while; for nodes without jobs
+
+
+class CheckStatus(StrEnum):
+    PASSED = "passed"
+    FAILED = "failed"
+    SKIPPED = "skipped"  # does not apply, such as a GPU check without GPUs
+    UNKNOWN = "unknown"  # could not run or did not finish, which proves nothing
+
+
+@dataclass(frozen=True)
+class CheckResult:
+    """The result of one active check. ``message``: what was measured, or what went wrong."""
+
+    name: str
+    status: CheckStatus
+    message: str
+    seconds: float = 0.0
