@@ -78,27 +78,28 @@ class RayCluster:
     # ports
 
     def observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
-        return self._call("observe", keys, fence)  # type: ignore[no-any-return]
+        return self.call("observe", keys, fence)  # type: ignore[no-any-return]
 
     def existing(self) -> set[tuple[str, int]]:
-        return self._call("existing")  # type: ignore[no-any-return]
+        return self.call("existing")  # type: ignore[no-any-return]
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        self._call("create", spec, secrets, fence)
+        self.call("create", spec, secrets, fence)
 
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int) -> None:
-        self._call("end", job_id, attempt, grace_s, save, fence)
+        self.call("end", job_id, attempt, grace_s, save, fence)
 
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:
-        return self._call("remove", job_id, attempt, fence)  # type: ignore[no-any-return]
+        return self.call("remove", job_id, attempt, fence)  # type: ignore[no-any-return]
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
-        return self._call("drill", job_id, attempt, fault, rank)  # type: ignore[no-any-return]
+        return self.call("drill", job_id, attempt, fault, rank)  # type: ignore[no-any-return]
 
     def nodes(self) -> tuple[Node, ...]:
-        return self._call("nodes")  # type: ignore[no-any-return]
+        return self.call("nodes")  # type: ignore[no-any-return]
 
-    def _call(self, name: str, *arguments: Any) -> Any:
+    def call(self, name: str, *arguments: Any) -> Any:
+        """Make a call in the driver. Raises Unavailable, or what the call raises."""
         driver = self._driver
         if driver is None:
             proved_at = self._outage.proved_at

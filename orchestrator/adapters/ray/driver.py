@@ -18,8 +18,9 @@ from typing import Any
 
 from orchestrator import errors
 from orchestrator.adapters.ray import session
-from orchestrator.adapters.ray.driver_client import LIMITS_S, ClusterAddress
+from orchestrator.adapters.ray.driver_client import LIMITS_S, MONITOR_LIMITS_S, ClusterAddress
 from orchestrator.adapters.ray.groups import RayGroups
+from orchestrator.adapters.ray.monitors import RayMonitors
 from orchestrator.adapters.ray.nodes import RayNodes
 from orchestrator.core.model import Node, NodeState
 from workers.system.clock import SteadyClock
@@ -58,6 +59,8 @@ def main() -> None:
             os._exit(1)
         groups = RayGroups(responses.wake, cluster.namespace, here=bool(cluster.here))
         calls = {name: getattr(groups, name) for name in LIMITS_S if name != "nodes"} | {"nodes": partial(_nodes, RayNodes(SteadyClock()))}
+        monitors = RayMonitors(here=bool(cluster.here))
+        calls |= {name: getattr(monitors, name) for name in MONITOR_LIMITS_S}
         responses.send(0, True, None)
         with ThreadPoolExecutor(THREADS, "call") as pool:
             while True:

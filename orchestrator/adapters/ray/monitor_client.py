@@ -1,0 +1,83 @@
+"""The server's side of the node monitors: reads the operator's files, and passes calls to the driver."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+from keepstep.client.errors import SettingsError
+from orchestrator.adapters.ray.connection import RayCluster
+from orchestrator.settings import Settings
+from workers.contract.health import CheckLevel, CheckResult, Condition, HealthReport
+from workers.health.files import InvalidFile, load_config, load_recording
+from workers.health.pairing import Pair, check_in_pairs
+from workers.health.recording import Recording
+from workers.health.rules import HealthConfig
+from workers.health.tracking import warning
+
+RULES_FILE = "health.toml"
+DEVICES_FOLDER = "devices"
+PAIRS_AT_ONCE = 16  # each takes one of the driver's threads
+
+
+def monitors_of(cluster: RayCluster, settings: Settings) -> MonitorClient:
+    """Return the monitors of a server. Raises SettingsError if its rule file is invalid."""
+    override = settings.state_dir / RULES_FILE
+    try:
+        config = load_config(override if override.exists() else None)
+    except InvalidFile as error:
+        raise SettingsError(str(error)) from None
+    return MonitorClient(cluster, config, settings.storage, settings.state_dir / DEVICES_FOLDER)
+
+
+class MonitorClient:
+    """Implements orchestrator.ports.Monitors. ``devices``: the folder of recorded devices, named <node>.yaml."""
+
+    def __init__(self, cluster: RayCluster, config: HealthConfig, storage: str, devices: Path) -> None:
+        self._cluster, self._config, self._storage, self._devices = cluster, config, storage, devices
+        self._files: dict[tuple[str, int, int], Recording | Condition] = {}  # by node, time and size of the file
+        self._pairs = ThreadPoolExecutor(PAIRS_AT_ONCE, "pair")
+
+    def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
+        devices = self._read_devices()
+        recordings = {node: one for node, one in devices.items() if isinstance(one, Recording)}
+        reports: dict[str, HealthReport] = self._cluster.call("reports", self._config, self._storage, dict(memories), recordings)
+        for node, problem in devices.items():
+            if isinstance(problem, Condition) and node in reports:
+                reports[node] = replace(reports[node], conditions=(*reports[node].conditions, problem))
+        return reports
+
+    def _read_devices(self) -> dict[str, Recording | Condition]:
+        """Return each node's recording, or what is wrong with it. Reads only files that have changed."""
+        files = {}
+        for path in self._devices.glob("*.yaml"):
+            with suppress(OSError):  # just deleted
+                info = path.stat()
+                key = (path.stem, info.st_mtime_ns, info.st_size)
+                files[key] = self._files.get(key) or _recording(path)
+        self._files = files
+        return {node: content for (node, _, _), content in files.items()}
+
+    def clear(self, node: str, condition_type: str | None) -> HealthReport:
+        return self._cluster.call("clear", node, condition_type)  # type: ignore[no-any-return]
+
+    def check(self, node: str, level: CheckLevel) -> tuple[CheckResult, ...]:
+        return self._cluster.call("check", node, level)  # type: ignore[no-any-return]
+
+    def check_network(self, nodes: Sequence[str], partners: Sequence[str]) -> dict[str, CheckResult]:
+        def run(pairs: list[Pair]) -> list[CheckResult]:
+            return list(self._pairs.map(lambda pair: self._cluster.call("check_pair", pair), pairs))
+
+        return check_in_pairs(nodes, partners, run, Random())
+
+
+def _recording(path: Path) -> Recording | Condition:
+    try:
+        return load_recording(path)
+    except InvalidFile as error:
+        return warning("RecordingInvalid", str(error)[:1000], time.time(), "Correct or delete the file.")

@@ -1,0 +1,274 @@
+"""Keeps one monitor actor on every node, and polls it. Runs in the driver.
+
+- The actors belong to the driver, so Ray ends them with it. They also end when the server no longer leads, and so stops asking.
+- One thread talks to all of them and waits for none. ``reports`` only reads what has arrived.
+"""
+
+from __future__ import annotations
+
+import logging
+import statistics
+import threading
+import time
+from collections.abc import Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from typing import Any
+
+from orchestrator.adapters.ray.session import answer
+from orchestrator.errors import Unavailable
+from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
+from workers.health import pairing
+from workers.health.check_runner import combined, longest_s
+from workers.health.memory import load
+from workers.health.monitor import Answer, NodeMonitor, conditions_in
+from workers.health.recording import Recording
+from workers.health.rules import HealthConfig
+from workers.health.tracking import warning
+
+_log = logging.getLogger(__name__)
+TICK_S = 0.5
+NODE_LIST_S = 2.0
+STARTS_PER_TICK = 25  # so that Ray still starts jobs while a large cluster gets its monitors
+UNWANTED_S = 60.0  # without a call to ``reports``
+SILENT_S = 120.0  # then a monitor is replaced
+RESTART_DELAYS_S = (0.0, 2.0, 10.0, 60.0)  # by failures in a row
+RESPONSE_S = 30.0
+SILENT = "MonitorSilent"
+
+
+@dataclass(frozen=True)
+class Wanted:
+    """The arguments of the last call to ``reports``. ``at``: monotonic."""
+
+    config: HealthConfig
+    storage: str
+    memories: Mapping[str, str]
+    recordings: Mapping[str, Recording]
+    at: float
+
+
+@dataclass
+class Watched:
+    """One start of a node, and its monitor. Times are monotonic."""
+
+    name: str
+    node_id: str
+    address: str
+    gpus: float
+    start_at: float
+    actor: Any = None
+    failures: int = 0
+    asked_at: float | None = None  # of the open poll
+    error: str | None = None  # with which it failed
+    next_poll_at: float = 0.0
+    silent_since: float | None = None  # the first poll that got no answer, across restarts
+    number: int = -1  # of the newest answer
+    report: HealthReport | None = None
+    clock_offset_s: float | None = None
+
+
+def proven_offset(sent_at: float, node_time: float, received_at: float) -> float:
+    """Return by how many seconds a node's clock is ahead at least; negative: behind. A slow answer never makes it larger."""
+    return node_time - min(max(node_time, sent_at), received_at)
+
+
+def common_offset(offsets: list[float]) -> float:
+    """Return the offset that most machines share. It is not 0 if the wrong clock is the server's."""
+    return statistics.median([0.0, *offsets]) if len(offsets) > 1 else 0.0
+
+
+class RayMonitors:
+    """Needs ``session.connect``. ``here``: the whole cluster runs on this machine, so its head needs no monitor of its own."""
+
+    def __init__(self, here: bool) -> None:
+        self._here = here
+        self._wanted: Wanted | None = None
+        self._nodes: dict[str, Watched] = {}  # by name; replaced, never changed
+        self._listed_at = -NODE_LIST_S
+        self._lock = threading.Lock()  # never held during a call to Ray
+        threading.Thread(target=self._run, name="monitors", daemon=True).start()
+
+    def reports(
+        self, config: HealthConfig, storage: str, memories: Mapping[str, str], recordings: Mapping[str, Recording]
+    ) -> dict[str, HealthReport]:
+        self._wanted = Wanted(config, storage, memories, recordings, time.monotonic())
+        return {name: node.report for name, node in self._nodes.items() if node.report is not None}
+
+    def clear(self, name: str, condition_type: str | None) -> HealthReport:
+        node, actor = self._running(name)
+        (cleared,) = _get([actor.clear.remote(time.time(), condition_type)], RESPONSE_S)
+        self._accept(node, actor, cleared)
+        return cleared.report  # type: ignore[no-any-return]
+
+    def check(self, name: str, level: CheckLevel) -> tuple[CheckResult, ...]:
+        try:
+            node, actor = self._running(name)
+            return tuple(_get([actor.check.remote(level, _gpus_are_free(node))], longest_s(self._config))[0])
+        except Unavailable as error:
+            return (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
+
+    def check_pair(self, pair: pairing.Pair) -> CheckResult:
+        try:
+            both = [self._running(name) for name in pair]
+            offers = _get([actor.offer_all_reduce.remote(node.address, _gpus_are_free(node)) for node, actor in both], RESPONSE_S)
+            if None in offers:
+                return CheckResult(pairing.NAME, CheckStatus.SKIPPED, "PyTorch is not installed on both nodes")
+            two_machines = offers[0].host != offers[1].host  # NCCL refuses two ranks on one GPU
+            rendezvous = replace(offers[0], on_gpus=two_machines and all(offer.on_gpus for offer in offers))
+            ranks = [actor.all_reduce.remote(rendezvous, rank, node.address) for rank, (node, actor) in enumerate(both)]
+            return combined(_get(ranks, self._config.check_timeout_seconds + RESPONSE_S))
+        except Unavailable as error:
+            return CheckResult(pairing.NAME, CheckStatus.UNKNOWN, str(error))
+
+    @property
+    def _config(self) -> HealthConfig:
+        assert self._wanted is not None
+        return self._wanted.config
+
+    def _running(self, name: str) -> tuple[Watched, Any]:
+        """Return a node and its actor, once that has answered a poll. Skips the start delay. Raises Unavailable."""
+        began = time.monotonic()
+        while time.monotonic() - began < RESPONSE_S:
+            node = self._nodes.get(name)
+            if node is None and self._listed_at > began:
+                raise Unavailable(f"node {name} has no monitor: it has left the cluster, or is the head of a local cluster")
+            if node is not None:
+                with self._lock:
+                    if node.number >= 0:
+                        return node, node.actor
+                    if not node.failures:
+                        node.start_at = 0.0
+            time.sleep(0.05)
+        raise Unavailable(f"the monitor of node {name} did not start within {RESPONSE_S:g} s; try again")
+
+    # the polling thread
+
+    def _run(self) -> None:
+        while True:
+            wanted = self._wanted
+            time.sleep(TICK_S if wanted is None else min(TICK_S, wanted.config.poll_seconds))
+            try:
+                if self._wanted is not None:
+                    self._tick(self._wanted, time.monotonic())
+            except Exception:
+                _log.exception("polling the node monitors failed; retrying")
+                time.sleep(NODE_LIST_S)
+
+    def _tick(self, wanted: Wanted, now: float) -> None:
+        if now - wanted.at > UNWANTED_S:
+            self._keep({})
+        elif now - self._listed_at >= NODE_LIST_S:
+            self._keep(self._living(now + wanted.config.start_delay_seconds))
+            self._listed_at = now
+        nodes = self._nodes.values()
+        idle = [node for node in nodes if node.actor is None]
+        due = [node for node in idle if now >= node.start_at or (node.name in wanted.recordings and not node.failures)]
+        for node in due[: 1 if self._here else STARTS_PER_TICK]:
+            self._start(node, wanted)
+        common_s = common_offset([node.clock_offset_s for node in nodes if node.clock_offset_s is not None])
+        for node in nodes:
+            self._mark_if_silent(node, wanted, now)
+            actor, asked_at = node.actor, node.asked_at
+            if node.error is not None or (asked_at is not None and now - asked_at > SILENT_S):
+                _log.warning("replacing the monitor of node %s: %s", node.name, node.error or "it does not answer")
+                self._end(node)
+            elif actor is not None and asked_at is None and now >= node.next_poll_at:
+                self._poll(node, actor, wanted, common_s)
+
+    def _living(self, start_at: float) -> dict[str, Watched]:
+        import ray
+
+        known, living = {node.node_id: node for node in self._nodes.values()}, {}
+        # Head and worker on one machine share a name. The one that runs jobs gets the monitor.
+        for raw in sorted(ray.nodes(), key=lambda raw: (raw["Resources"].get("CPU", 0), raw["NodeID"] in known)):
+            name, node_id, resources = raw["NodeName"], raw["NodeID"], raw["Resources"]
+            if raw["Alive"] and not (self._here and "node:__internal_head__" in resources):
+                living[name] = known.get(node_id) or Watched(name, node_id, raw["NodeManagerAddress"], resources.get("GPU", 0), start_at)
+        return living
+
+    def _keep(self, nodes: dict[str, Watched]) -> None:
+        before, self._nodes = self._nodes, nodes
+        for name, node in before.items():
+            if nodes.get(name) is not node:
+                self._end(node)
+
+    def _start(self, node: Watched, wanted: Wanted) -> None:
+        from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+        there = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
+        node.actor = _actor_class().options(scheduling_strategy=there).remote(wanted.config, wanted.storage, _memory(node, wanted))
+
+    def _poll(self, node: Watched, actor: Any, wanted: Wanted, common_s: float) -> None:
+        now, sent_at = time.monotonic(), time.time()
+        node.asked_at, node.next_poll_at, node.silent_since = now, now + wanted.config.poll_seconds, node.silent_since or now
+        offset_s = None if node.clock_offset_s is None else min(node.clock_offset_s, node.clock_offset_s - common_s, key=abs)
+        call = actor.poll.remote(sent_at, offset_s, wanted.recordings.get(node.name))
+        call.future().add_done_callback(partial(self._polled, node, actor, sent_at))
+
+    def _polled(self, node: Watched, actor: Any, sent_at: float, call: Future[Answer]) -> None:
+        """Runs in a thread of Ray, so it must not call Ray."""
+        if node.actor is not actor:
+            return
+        if (error := call.exception()) is not None:
+            node.error = str(error)
+            return
+        self._accept(node, actor, call.result())
+        node.clock_offset_s = proven_offset(sent_at, call.result().node_time, time.time())
+        node.failures, node.silent_since, node.asked_at = 0, None, None
+
+    def _accept(self, node: Watched, actor: Any, new: Answer) -> None:
+        with self._lock:
+            if node.actor is actor and new.number > node.number:  # an earlier poll must not undo a clear
+                node.number, node.report = new.number, new.report
+
+    def _end(self, node: Watched) -> None:
+        """End a monitor. If its node is still watched, the next one starts after a delay."""
+        import ray
+
+        actor = node.actor
+        with self._lock:
+            node.start_at = time.monotonic() + RESTART_DELAYS_S[min(node.failures, len(RESTART_DELAYS_S) - 1)]
+            node.actor, node.number, node.failures = None, -1, node.failures + 1
+            node.asked_at, node.next_poll_at, node.error = None, 0.0, None
+        if actor is not None:
+            ray.kill(actor)
+
+    def _mark_if_silent(self, node: Watched, wanted: Wanted, now: float) -> None:
+        with self._lock:
+            since = node.silent_since
+            if since is None or now - since < SILENT_S or (node.report and any(one.type == SILENT for one in node.report.conditions)):
+                return
+            memory, began = _memory(node, wanted), time.time() - (now - since)
+            remedy = "KeepStep keeps restarting it. If this lasts, look at the node's load and at the driver's log in the state folder."
+            silent = warning(SILENT, "The monitor does not answer, so new faults go unnoticed", began, remedy)
+            node.report = HealthReport((*conditions_in(load(memory), wanted.config.rules), silent), memory, began, settled=False)
+
+
+@cache
+def _actor_class() -> Any:
+    import ray
+
+    return ray.remote(num_cpus=0, max_concurrency=16)(NodeMonitor)  # polls go on during checks
+
+
+def _memory(node: Watched, wanted: Wanted) -> str:
+    return wanted.memories.get(node.name, "") if node.report is None else node.report.memory
+
+
+def _gpus_are_free(node: Watched) -> bool:
+    """Ask Ray, because a job's GPUs look idle while its ranks restart."""
+    from ray._private.state import available_resources_per_node
+
+    return bool(node.gpus and answer(available_resources_per_node).get(node.node_id, {}).get("GPU") == node.gpus)
+
+
+def _get(calls: list[Any], limit_s: float) -> list[Any]:
+    import ray
+
+    try:
+        return list(ray.get(calls, timeout=limit_s))
+    except ray.exceptions.RayError as error:
+        _log.warning("a call to a monitor failed: %s", error)
+        raise Unavailable(f"the node's monitor did not answer ({type(error).__name__}); try again") from None

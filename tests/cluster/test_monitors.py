@@ -1,0 +1,122 @@
+"""Node monitors in a real cluster, through the driver: they come back after kills with all that they knew, and end with their server."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray.connection import connected
+from orchestrator.adapters.ray.monitor_client import MonitorClient, monitors_of
+from orchestrator.settings import load
+from tests.cluster.conftest import wait_for
+from workers.contract.health import CheckLevel, CheckStatus, Condition, HealthReport
+from workers.health.files import EXAMPLES
+from workers.system.processes import CLUSTER_MARK, os_state
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+NODES = ["local-1", "local-2", "local-3"]
+
+
+class Installation:
+    """Does with the port what a server does."""
+
+    monitors: MonitorClient
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.memories = folder, dict[str, str]()
+
+    @contextmanager
+    def serving(self) -> Iterator[None]:
+        home = embedded_cluster.EmbeddedCluster(self.folder, len(NODES))
+        with connected(home, "test", self.folder / "driver.log", threading.Event()) as cluster:
+            self.monitors = monitors_of(cluster, load(self.folder))
+            wait_for("all nodes report", lambda: sorted(self.reports()) == NODES)
+            yield
+
+    def reports(self) -> dict[str, HealthReport]:
+        reports = self.monitors.reports(self.memories)
+        self.memories |= {node: report.memory for node, report in reports.items()}
+        return reports
+
+    def fresh(self, node: str) -> HealthReport:
+        """A report that was asked for after this call."""
+        times = set()
+        return wait_for("new reports", lambda: (one := self.reports().get(node)) and (times.add(one.at) or len(times) > 2) and one)
+
+    def recorded(self, node: str) -> list[Condition]:
+        return [one for one in self.fresh(node).conditions if "recorded device" in one.message]
+
+    def play(self, node: str, example: str) -> None:
+        shutil.copy(EXAMPLES / f"{example}.yaml", self.folder / "devices" / f"{node}.yaml")
+
+    def monitor(self, node: str) -> psutil.Process:
+        cluster = embedded_cluster.find(self.folder)
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                ours = "".join(process.cmdline()).startswith("ray::NodeMonitor") and process.environ().get(CLUSTER_MARK) == cluster.id
+                if ours and f"raylet-{node[-1]}" in " ".join(process.parent().cmdline()):
+                    return process
+        raise AssertionError(f"{node} has no monitor")
+
+
+@pytest.fixture(scope="module")
+def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
+    folder = tmp_path_factory.mktemp("state")
+    (folder / "devices").mkdir()
+    (folder / "storage").mkdir()
+    (folder / "health.toml").write_text("poll_seconds = 0.2\nstart_delay_seconds = 0\nload_seconds = 0.5\n")
+    yield Installation(folder)
+    embedded_cluster.stop(folder)
+
+
+def wait_until_gone(processes: list[psutil.Process]) -> None:
+    wait_for("the processes end", lambda: all(os_state(process.pid) in (None, "Z") for process in processes))
+
+
+def test_a_latched_condition_survives_every_kill_until_it_is_cleared(installation: Installation) -> None:
+    with installation.serving():
+        installation.play("local-2", "xid-79")
+        (fault,) = wait_for("the fault", lambda: installation.recorded("local-2"))
+        assert (fault.reason, fault.action, installation.recorded("local-1")) == ("Xid79", "drain", [])
+        for victim in (lambda monitor: monitor, psutil.Process.parent):  # the monitor, then its raylet
+            monitor = installation.monitor("local-2")
+            family = [monitor, *monitor.children()]
+            victim(monitor).kill()
+            wait_until_gone(family)
+            assert installation.recorded("local-2") == [fault]
+        everyone = [process for monitor in map(installation.monitor, NODES) for process in (monitor, *monitor.children())]
+    wait_until_gone(everyone)
+    with installation.serving():
+        assert installation.recorded("local-2") == [fault]
+        assert fault not in installation.monitors.clear("local-2", fault.type).conditions
+        installation.monitor("local-2").kill()
+        assert installation.recorded("local-2") == []  # although the new monitor reads the same line
+
+        frozen = installation.monitor("local-3")
+        frozen.send_signal(signal.SIGSTOP)
+        (installation.folder / "devices" / "local-1.yaml").write_text("- {at: 0, gpu: {0: {heat: 3}}}")
+        assert any("'heat' is unknown" in one.message for one in installation.fresh("local-1").conditions)
+        frozen.kill()
+
+
+def test_checks_find_the_node_that_gets_results_wrong(installation: Installation) -> None:
+    installation.play("local-3", "wrong-results")
+    with installation.serving():
+        monitors = installation.monitors
+        loaded = monitors.check("local-1", CheckLevel.LOAD)
+        assert [one.name for one in loaded if one.status is not CheckStatus.PASSED] == ["gpu"], loaded
+        assert loaded[-1].name == "all_reduce"
+        assert [one.name for one in monitors.check("local-3", CheckLevel.QUICK) if one.status is CheckStatus.FAILED] == ["matrix"]
+        assert [one.status for one in monitors.check("no-such-node", CheckLevel.QUICK)] == [CheckStatus.UNKNOWN]
+        installation.reports()
+        results = monitors.check_network(NODES, [])
+        assert [results[node].status for node in NODES] == ["passed", "passed", "failed"], results
+        assert "wrong sum" in results["local-3"].message

@@ -1,0 +1,105 @@
+"""Runs a node's active checks in child processes, each with a deadline. A check that does not finish is unknown, not failed."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from importlib.util import find_spec
+
+from workers.agent.tcp_ports import PortBlock
+from workers.contract.health import CheckLevel, CheckResult, CheckStatus
+from workers.health.isolation import CallFailed, Child
+from workers.health.rules import HealthConfig
+
+SOLO_CHECKS = ("launch", "matrix", "memory", "disk", "shared_memory", "storage", "gpu")  # functions in checks.py
+CHECKS = (*SOLO_CHECKS, "all_reduce", "network")
+LOOPBACK = "127.0.0.1"
+# If one rank could not take part, the errors of the others prove nothing.
+_PRECEDENCE = (CheckStatus.SKIPPED, CheckStatus.UNKNOWN, CheckStatus.FAILED, CheckStatus.PASSED)
+
+
+@dataclass(frozen=True)
+class Rendezvous:
+    """Where the ranks of an all-reduce meet."""
+
+    host: str
+    port: int
+    on_gpus: bool
+
+
+def combined(ranks: Sequence[CheckResult]) -> CheckResult:
+    """Return the result of an all-reduce, given those of its ranks."""
+    return min(ranks, key=lambda result: _PRECEDENCE.index(result.status))
+
+
+def longest_s(config: HealthConfig) -> float:
+    """Return the seconds after which all checks of a node have a result."""
+    return len(CHECKS) * (config.check_timeout_seconds + config.load_seconds)
+
+
+class CheckRunner:
+    """``gpus``: UUIDs of those that checks may use. ``failing``: checks whose data a recorded device corrupts."""
+
+    def __init__(self, config: HealthConfig, storage: str, gpus: Sequence[str] = (), failing: Collection[str] = ()) -> None:
+        self._config, self._storage, self._gpus, self._failing = config, storage, gpus, failing
+        self._env = {"CUDA_VISIBLE_DEVICES": ",".join(gpus), "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+
+    def run(self, level: CheckLevel) -> tuple[CheckResult, ...]:
+        if level is CheckLevel.QUICK:
+            return tuple(self._solo(0.0))
+        results = self._solo(self._config.load_seconds)
+        block, size = PortBlock(LOOPBACK), max(2, len(self._gpus))
+        block.free()
+        return (*results, self.all_reduce("all_reduce", Rendezvous(LOOPBACK, block.port, len(self._gpus) > 1), range(size), size, LOOPBACK))
+
+    def _solo(self, load_s: float) -> list[CheckResult]:
+        results, child = [], None
+        with ExitStack() as children:
+            for name in SOLO_CHECKS:
+                try:
+                    child = child or children.enter_context(closing(Child(self._env)))
+                except OSError as error:
+                    return [CheckResult("launch", CheckStatus.FAILED, f"Python cannot start: {error}")]
+                child.send("checks.run", name, load_s, self._storage, len(self._gpus), name in self._failing)
+                results.append(self._result(name, child, time.monotonic(), self._config.check_timeout_seconds + load_s))
+                if results[-1].status is CheckStatus.UNKNOWN:
+                    child.close()
+                    child = None
+        return results
+
+    def all_reduce(self, name: str, rendezvous: Rendezvous, ranks: Sequence[int], size: int, address: str) -> CheckResult:
+        """Run ``ranks`` of an all-reduce with ``size`` ranks. ``address``: at which the others reach them."""
+        if find_spec("torch") is None:
+            return CheckResult(name, CheckStatus.SKIPPED, "PyTorch is not installed")
+        began, limit_s = time.monotonic(), self._config.check_timeout_seconds
+        with ExitStack() as stack:
+            try:
+                children = [stack.enter_context(closing(Child(self._env))) for _ in ranks]
+            except OSError as error:
+                return CheckResult(name, CheckStatus.UNKNOWN, f"Python cannot start: {error}")
+            for local, (rank, child) in enumerate(zip(ranks, children, strict=True)):
+                device, meeting = f"cuda:{local}" if rendezvous.on_gpus else "cpu", (rendezvous.host, rendezvous.port)
+                # PyTorch tries twice to connect, and must give up before we do.
+                child.send("torch_checks.all_reduce", meeting, rank, size, address, device, limit_s / 4, name in self._failing)
+            return combined([self._result(name, child, began, limit_s) for child in children])
+
+    def _result(self, name: str, child: Child, began: float, limit_s: float) -> CheckResult:
+        try:
+            result = self._judged(name, **child.result(began + limit_s - time.monotonic()))
+        except CallFailed as error:
+            result = CheckResult(name, CheckStatus.FAILED, str(error))
+        except TimeoutError:
+            result = CheckResult(name, CheckStatus.UNKNOWN, f"did not finish within {limit_s:g} s")
+        except ChildProcessError as error:
+            result = CheckResult(name, CheckStatus.UNKNOWN, str(error))
+        return replace(result, seconds=round(time.monotonic() - began, 2))
+
+    def _judged(self, name: str, message: str, gb_per_s: float | None = None, status: str = CheckStatus.PASSED) -> CheckResult:
+        if gb_per_s is None:
+            return CheckResult(name, CheckStatus(status), message)
+        minimum = self._config.minimum_gb_per_second.get(name, 0.0)
+        if gb_per_s < minimum:
+            return CheckResult(name, CheckStatus.FAILED, f"reached {gb_per_s:.2f} GB/s, but the minimum is {minimum:g} GB/s")
+        return CheckResult(name, CheckStatus.PASSED, f"{message} at {gb_per_s:.2f} GB/s")

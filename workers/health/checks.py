@@ -1,0 +1,179 @@
+"""The active checks. Each runs in a child process, does work with a known result, and raises an error if the node gets it wrong."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import tempfile
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from hashlib import shake_128
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import xxhash
+
+from workers.checkpoint.storage import open_folder
+from workers.contract.health import CheckStatus
+from workers.launcher.launcher import MESSAGE_BYTES, launcher_command
+from workers.system.private_files import make_private
+from workers.system.processes import SHM, TMP
+
+MB = 1 << 20
+SIDE = 512
+PRODUCT_HASH = "4049feb13b2bb3c4"  # of the square of ``factor``, computed with integers
+Result = dict[str, Any]  # message, and maybe gb_per_s or status
+
+
+class CheckFailed(Exception):
+    """The node did something wrong."""
+
+
+@dataclass(frozen=True)
+class Order:
+    """``load_s``: 0 for a quick check. ``gpus``: how many it may use. ``corrupt``: a recorded device flips a bit of the result."""
+
+    load_s: float = 0.0
+    storage: str = ""
+    gpus: int = 0
+    corrupt: bool = False
+
+    def rounds(self) -> Iterator[None]:
+        """Yield once, and again until the time under load is over."""
+        until = time.monotonic() + self.load_s
+        yield
+        while time.monotonic() < until:
+            yield
+
+    def verify(self, data: Any, expected_hash: str, problem: str) -> None:
+        if self.corrupt:
+            data = bytearray(data)
+            data[0] ^= 1
+        if _hash(data) != expected_hash:
+            raise CheckFailed(problem)
+
+
+def _hash(data: Any) -> str:
+    return xxhash.xxh3_64_hexdigest(data)
+
+
+def factor() -> Any:
+    """Return a matrix of integers from -2 to 1. Its square is exact in any order of sums, even with 16-bit floats."""
+    noise = np.frombuffer(shake_128(b"keepstep").digest(SIDE * SIDE), np.uint8)
+    return (noise % 4).astype(np.float32).reshape(SIDE, SIDE) - 2
+
+
+def verify_product(order: Order, product: Any, where: str) -> None:
+    order.verify(product + 0.0, PRODUCT_HASH, f"{where} computed a wrong matrix product")  # adding 0 turns -0 into 0
+
+
+def launch(order: Order) -> Result:
+    """Start a launcher as an agent does."""
+    for root in (SHM, TMP):
+        make_private(root)
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, theirs, tempfile.TemporaryFile("w", dir=SHM) as config, tempfile.TemporaryFile(dir=TMP) as log:
+        print(json.dumps({"framework": "plain", "command": ["true"]})[order.corrupt :], file=config, flush=True)
+        command = launcher_command(theirs.fileno(), Path(f"/proc/self/fd/{config.fileno()}"))
+        ours.shutdown(socket.SHUT_WR)  # no orders follow, so it exits when it is ready
+        passed = (theirs.fileno(), config.fileno())
+        code = subprocess.call(command, pass_fds=passed, cwd=TMP, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        theirs.close()
+        if not (ready := ours.recv(MESSAGE_BYTES)):
+            log.seek(0)
+            last_line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
+            raise CheckFailed(f"the launcher exited with code {code}: {last_line or 'no output'}")
+    if problem := json.loads(ready)["problem"]:
+        raise CheckFailed(problem)
+    return {"message": "a launcher starts"}
+
+
+def matrix(order: Order) -> Result:
+    def multiply(values: Any) -> None:
+        for _ in order.rounds():
+            verify_product(order, values @ values, "the CPU")
+
+    cores = len(os.sched_getaffinity(0)) if order.load_s else 1
+    with ThreadPoolExecutor(cores) as pool:
+        list(pool.map(multiply, [factor()] * cores))
+    return {"message": "the CPU multiplies correctly"}
+
+
+def memory(order: Order) -> Result:
+    size_mb = 256 if order.load_s else 16
+    source = np.random.default_rng().bit_generator.random_raw(size_mb * MB // 8)
+    expected, copy = _hash(source), np.ones_like(source)  # ones: page faults must not count as copying
+    began = time.perf_counter()
+    np.copyto(copy, source)
+    seconds = time.perf_counter() - began
+    order.verify(copy, expected, "data changed while it was copied in memory")
+    return {"message": f"copied {size_mb} MB", "gb_per_s": size_mb * MB / seconds / 1e9}
+
+
+def _write_and_read(order: Order, folder: Path) -> Result:
+    size_mb = 32 if order.load_s else 1
+    data = os.urandom(size_mb * MB)
+    try:
+        make_private(folder)
+        with tempfile.TemporaryFile(dir=folder) as file:  # has no name, so a killed check leaves nothing behind
+            began = time.perf_counter()
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+            seconds = time.perf_counter() - began
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, not the cache
+            file.seek(0)
+            order.verify(file.read(), _hash(data), f"{folder.parent} returned other data than we wrote")
+    except OSError as error:
+        raise CheckFailed(f"cannot write {size_mb} MB to {folder}: {error.strerror or error}") from None
+    return {"message": f"wrote {size_mb} MB to {folder.parent}", "gb_per_s": len(data) / seconds / 1e9}
+
+
+def storage(order: Order) -> Result:
+    if not order.storage:
+        return {"status": CheckStatus.SKIPPED, "message": "there is no storage"}
+    name, data = f"check-{uuid.uuid4().hex}", os.urandom(MB)
+    try:
+        folder = open_folder(order.storage)
+        folder.write(name, [data])
+        try:
+            back = b"".join(folder.read(name))
+        finally:
+            folder.remove(name)
+    except Exception as error:  # each kind of storage has its own errors
+        if "://" not in order.storage:
+            raise CheckFailed(f"cannot use {order.storage}: {error}") from None
+        # Jobs may bring the credentials that the node lacks.
+        return {"status": CheckStatus.SKIPPED, "message": f"the node itself cannot use {order.storage}: {type(error).__name__}"}
+    order.verify(back, _hash(data), f"{order.storage} returned other data than we wrote")
+    return {"message": f"wrote 1 MB to {order.storage} and read it back"}
+
+
+def gpu(order: Order) -> Result:
+    if not order.gpus or find_spec("torch") is None:
+        return {"status": CheckStatus.SKIPPED, "message": "PyTorch is not installed" if order.gpus else "there is no idle GPU"}
+    from workers.health.torch_checks import check_gpus
+
+    return check_gpus(order)
+
+
+FUNCTIONS: dict[str, Callable[[Order], Result]] = {
+    "launch": launch,
+    "matrix": matrix,
+    "memory": memory,
+    "disk": lambda order: _write_and_read(order, TMP),
+    "shared_memory": lambda order: _write_and_read(order, SHM),
+    "storage": storage,
+    "gpu": gpu,
+}
+
+
+def run(name: str, *order: Any) -> Result:
+    return FUNCTIONS[name](Order(*order))

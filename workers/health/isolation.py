@@ -1,0 +1,121 @@
+"""Runs probes and checks in child processes. A broken driver or file system can hang or crash them, but not the monitor."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import select
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from workers.health.signals import Reading
+
+EXIT_S = 1.0  # a killed process that takes longer probably hangs in the kernel
+
+
+class CallFailed(Exception):
+    """The function raised an error in the child."""
+
+
+class Child:
+    """A process that calls functions of this package, one at a time. It ends with its parent. Raises OSError if it cannot start."""
+
+    def __init__(self, env: Mapping[str, str] | None = None) -> None:
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "workers.health.child"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env={**os.environ, **(env or {})},
+            start_new_session=True,
+        )
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._calls, self._answers, self._received = self._process.stdin, self._process.stdout, b""
+
+    def send(self, function: str, *arguments: Any) -> None:
+        """Start ``function``, named as <module>.<name>."""
+        with contextlib.suppress(BrokenPipeError):  # ``result`` reports the exit
+            self._calls.write(json.dumps([function, arguments]).encode() + b"\n")
+            self._calls.flush()
+
+    def result(self, wait_s: float) -> Any:
+        """Return the result of the call. Raises CallFailed, ChildProcessError, or TimeoutError, after which you may ask again."""
+        deadline, readable = time.monotonic() + wait_s, select.poll()
+        readable.register(self._answers, select.POLLIN)
+        while not self._received.endswith(b"\n"):
+            if not readable.poll(max(0.0, deadline - time.monotonic()) * 1000):
+                raise TimeoutError(f"no result within {wait_s:g} s")
+            data = os.read(self._answers.fileno(), 1 << 16)
+            if not data:
+                self.close()
+                raise ChildProcessError(f"its process ended with exit code {self._process.returncode}")
+            self._received += data
+        answer, self._received = json.loads(self._received), b""
+        if "error" in answer:
+            raise CallFailed(answer["error"])
+        return answer["result"]
+
+    @property
+    def alive(self) -> bool:
+        return self._process.poll() is None
+
+    def close(self) -> None:
+        if self._process.returncode is None:
+            with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
+                os.killpg(self._process.pid, signal.SIGKILL)
+                self._process.wait(EXIT_S)
+        for pipe in (self._calls, self._answers):
+            with contextlib.suppress(BrokenPipeError):
+                pipe.close()
+
+
+class Probe:
+    """Takes readings in a child process. A slow reading arrives at a later poll. One that takes ``timeout_s`` costs the child its life."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._child: Child | None = None
+        self._killed: Child | None = None
+        self._asked_at: float | None = None  # monotonic; None: no call is open
+        self.status: dict[str, Any] = {}  # failures and timeouts in a row, and the last error; empty before the first outcome
+
+    def read(self, wait_s: float, function: str, *arguments: Any) -> Reading:
+        """Return a new reading; empty if there is none within ``wait_s`` seconds."""
+        try:
+            if self._asked_at is None:
+                self._ask(function, arguments)
+            else:
+                wait_s = 0.0
+            if self._child is None:
+                raise TimeoutError
+            reading: Reading = self._child.result(wait_s)
+        except TimeoutError:
+            if time.monotonic() - (self._asked_at or 0.0) >= self._timeout_s:
+                self._failed(f"no answer within {self._timeout_s:g} s", timeouts=self.status.get("timeouts", 0) + 1)
+            return {}
+        except (OSError, CallFailed) as error:
+            self._failed(str(error), timeouts=0)
+            return {}
+        self._asked_at, self.status = None, {"failures": 0, "timeouts": 0, "error": ""}
+        return reading
+
+    def _ask(self, function: str, arguments: tuple[Any, ...]) -> None:
+        self._asked_at = time.monotonic()
+        if self._killed is None or not self._killed.alive:  # otherwise processes that hang in the kernel would pile up
+            self._child = self._child or Child()
+            self._child.send(function, *arguments)
+
+    def _failed(self, error: str, timeouts: int) -> None:
+        self.status = {"failures": self.status.get("failures", 0) + 1, "timeouts": timeouts, "error": error}
+        self.close()
+
+    def close(self) -> None:
+        if self._child is not None:
+            self._child.close()
+            self._killed = self._child
+        self._child = self._asked_at = None

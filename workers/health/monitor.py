@@ -1,0 +1,131 @@
+"""The monitor of one node. The server runs it as a Ray actor and calls ``poll`` every few seconds. It needs no Ray itself."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import threading
+import time
+from dataclasses import dataclass, fields, replace
+from importlib.util import find_spec
+
+from workers.agent.tcp_ports import PortBlock
+from workers.contract.health import CheckLevel, CheckResult, Condition, GpuUsage, HealthAction, HealthReport, Usage
+from workers.health import tracking
+from workers.health.check_runner import CheckRunner, Rendezvous
+from workers.health.devices import RealDevice, RecordedDevice
+from workers.health.memory import Memory, dump, load
+from workers.health.recording import Recording, moment
+from workers.health.rules import HealthConfig
+from workers.health.signals import Reading
+
+IDLE_MEMORY_PERCENT = 5  # in a container, NVML does not list the processes of other containers
+
+
+@dataclass(frozen=True)
+class Answer:
+    """``number`` puts a monitor's answers in order. ``node_time``: Unix seconds on the node's clock."""
+
+    number: int
+    node_time: float
+    report: HealthReport
+
+
+class NodeMonitor:
+    """``storage``: the installation's. ``memory``: from the last report of this node. Every ``now`` is the server's time. Thread-safe."""
+
+    def __init__(self, config: HealthConfig, storage: str, memory: str = "") -> None:
+        self._config, self._storage, self._memory = config, storage, load(memory)
+        self._real = RealDevice(config.probe_timeout_seconds, storage)
+        self._recorded: RecordedDevice | None = None
+        self._failing_checks: tuple[str, ...] = ()
+        self._numbers, self._lock, self._checking = itertools.count(), threading.Lock(), threading.Lock()
+
+    def poll(self, now: float, clock_offset_s: float | None = None, recording: Recording | None = None) -> Answer:
+        """Read the node, and its recorded device if it has one. Takes a few seconds at most."""
+        with self._lock:
+            state, rules = self._memory.real, self._config.rules
+            awaits_repair = any(one.action in tracking.BLOCKING for one in tracking.conditions(state, rules))
+            poll = self._real.poll(now, clock_offset_s, release_gpus=awaits_repair)
+            self._memory = replace(self._memory, real=tracking.advance(state, poll, rules))
+            self._play(recording, now)
+            return self._answer(now)
+
+    def _play(self, recording: Recording | None, now: float) -> None:
+        wanted = recording.id if recording else ""
+        if wanted != self._memory.recording:
+            self._stop_playing()
+            self._memory = Memory(self._memory.real, recording=wanted, playing_since=now)
+        if recording is not None:
+            self._recorded = self._recorded or RecordedDevice(self._config.probe_timeout_seconds)
+            current = moment(recording, now - self._memory.playing_since)
+            state = tracking.advance(self._memory.recorded, self._recorded.poll(now, current), self._config.rules)
+            self._memory, self._failing_checks = replace(self._memory, recorded=state), current.failing_checks
+
+    def _stop_playing(self) -> None:
+        if self._recorded is not None:
+            self._recorded.close()
+        self._recorded, self._failing_checks = None, ()
+
+    def clear(self, now: float, condition_type: str | None) -> Answer:
+        with self._lock:
+            real, recorded = (tracking.clear(one, condition_type, self._config.rules) for one in (self._memory.real, self._memory.recorded))
+            self._memory = replace(self._memory, real=real, recorded=recorded)
+            return self._answer(now, polled=False)
+
+    def _answer(self, now: float, polled: bool = True) -> Answer:
+        memory, rules = self._memory, self._config.rules
+        devices = [device for device in (self._real, self._recorded) if device is not None]
+        doubt = any(tracking.in_doubt(state, rules) for state in (memory.real, memory.recorded))
+        settled = polled and not doubt and all(device.complete for device in devices)
+        shown = {name: subjects for device in devices for name, subjects in device.latest.items() if any(subjects.values())}
+        report = HealthReport(conditions_in(memory, rules), dump(memory), now, _usage(shown), settled)
+        return Answer(next(self._numbers), time.time(), report)
+
+    def check(self, level: CheckLevel, use_gpus: bool) -> tuple[CheckResult, ...]:
+        """Run the active checks. ``use_gpus``: no job holds a GPU of this node."""
+        with self._checking:
+            return self._runner(use_gpus).run(level)
+
+    def offer_all_reduce(self, address: str, use_gpus: bool) -> Rendezvous | None:
+        """Return where and how this node could meet another one; None: it has no PyTorch."""
+        block = PortBlock(address)
+        block.free()
+        return Rendezvous(address, block.port, on_gpus=use_gpus and bool(self._idle_gpus())) if find_spec("torch") else None
+
+    def all_reduce(self, rendezvous: Rendezvous, rank: int, address: str) -> CheckResult:
+        """Take part in an all-reduce of two nodes. ``address``: this node's."""
+        return self._runner(rendezvous.on_gpus).all_reduce("network", rendezvous, [rank], 2, address)
+
+    def _runner(self, use_gpus: bool) -> CheckRunner:
+        return CheckRunner(self._config, self._storage, self._idle_gpus() if use_gpus else [], self._failing_checks)
+
+    def _idle_gpus(self) -> list[str]:
+        return idle_gpus(self._real.latest, os.environ.get("CUDA_VISIBLE_DEVICES", ""))
+
+    def close(self) -> None:
+        self._real.close()
+        self._stop_playing()
+
+
+def conditions_in(memory: Memory, rules: tracking.Rules) -> tuple[Condition, ...]:
+    """Return the real and the recorded conditions, the worst first."""
+    recorded = [replace(one, message=f"{one.message} (recorded device)") for one in tracking.conditions(memory.recorded, rules)]
+    merged = {(one.type, one.subject): one for one in (*recorded, *tracking.conditions(memory.real, rules))}
+    return tuple(sorted(merged.values(), key=lambda one: (-list(HealthAction).index(one.action), one.since)))
+
+
+def idle_gpus(reading: Reading, visible: str) -> list[str]:
+    """Return the UUIDs of the GPUs that no program uses. ``visible``: the node's CUDA_VISIBLE_DEVICES; empty: all."""
+    ours = [gpu for index, gpu in reading.get("gpu", {}).items() if not visible or {index, gpu.get("uuid")} & set(visible.split(","))]
+    return [
+        gpu["uuid"] for gpu in ours if "uuid" in gpu and not gpu.get("processes") and gpu.get("memory_percent", 0) < IDLE_MEMORY_PERCENT
+    ]
+
+
+def _usage(reading: Reading) -> Usage:
+    host = reading.get("host", {}).get("", {})
+    free_mb = next((disk.get("free_mb") for disk in reading.get("disk", {}).values() if disk.get("use") == "temporary"), None)
+    names = [one.name for one in fields(GpuUsage)[1:]]
+    gpus = tuple(GpuUsage(int(index), *map(gpu.get, names)) for index, gpu in reading.get("gpu", {}).items())
+    return Usage(host.get("cpu_percent"), host.get("memory_percent"), None if free_mb is None else round(free_mb / 1024, 1), gpus)

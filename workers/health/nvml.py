@@ -1,0 +1,116 @@
+"""The probe for GPUs. It runs in a child process, because any call to NVML can hang."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from ctypes import byref
+from typing import Any
+
+import pynvml as nv
+
+LOST = (nv.NVML_ERROR_GPU_IS_LOST, nv.NVML_ERROR_RESET_REQUIRED)
+RETIREMENT_CAUSES = (nv.NVML_PAGE_RETIREMENT_CAUSE_MULTIPLE_SINGLE_BIT_ECC_ERRORS, nv.NVML_PAGE_RETIREMENT_CAUSE_DOUBLE_BIT_ECC_ERROR)
+
+
+def _pci(gpu: Any) -> str:
+    """Return the address in the form that the kernel log uses."""
+    info = nv.nvmlDeviceGetPciInfo(gpu)
+    return f"{info.domain:04x}:{info.bus:02x}:{info.device:02x}"
+
+
+def _memory_percent(gpu: Any) -> Any:
+    memory = nv.nvmlDeviceGetMemoryInfo(gpu)
+    return round(100 * memory.used / max(1, memory.total), 1)
+
+
+def _recovery_action(gpu: Any) -> Any:
+    (answer,) = nv.nvmlDeviceGetFieldValues(gpu, [nv.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION])
+    if answer.nvmlReturn != nv.NVML_SUCCESS:
+        raise nv.NVMLError(answer.nvmlReturn)
+    return answer.value.uiVal
+
+
+def _nvlinks(gpu: Any) -> int:
+    active = 0
+    for link in range(nv.NVML_NVLINK_MAX_LINKS):
+        with suppress(nv.NVMLError_NotSupported, nv.NVMLError_InvalidArgument):  # the GPU has no such link
+            active += nv.nvmlDeviceGetNvLinkState(gpu, link) == nv.NVML_FEATURE_ENABLED
+    return active
+
+
+def _filled(query: Callable[..., Any], gpu: Any, structure: Any) -> Any:
+    query(gpu, byref(structure))
+    return structure
+
+
+# Where NVML has two versions of a call, this uses the one that older drivers know too.
+QUERIES: dict[str, Callable[[Any], Any]] = {
+    "pci": _pci,
+    "uuid": nv.nvmlDeviceGetUUID,
+    "name": nv.nvmlDeviceGetName,
+    "recovery_action": _recovery_action,
+    "busy_percent": lambda gpu: nv.nvmlDeviceGetUtilizationRates(gpu).gpu,
+    "memory_percent": _memory_percent,
+    "processes": lambda gpu: len(nv.nvmlDeviceGetComputeRunningProcesses(gpu)),
+    "temperature_c": lambda gpu: nv.nvmlDeviceGetTemperature(gpu, nv.NVML_TEMPERATURE_GPU),
+    "temperature_margin_c": nv.nvmlDeviceGetMarginTemperature,
+    "power_w": lambda gpu: round(nv.nvmlDeviceGetPowerUsage(gpu) / 1000),
+    "slowdown_bits": nv.nvmlDeviceGetCurrentClocksThrottleReasons,
+    "ecc_uncorrected": lambda gpu: nv.nvmlDeviceGetTotalEccErrors(gpu, nv.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nv.NVML_VOLATILE_ECC),
+    "sram_worn_out": lambda gpu: bool(
+        _filled(nv.nvmlDeviceGetSramEccErrorStatus, gpu, nv.c_nvmlEccSramErrorStatus_v1_t()).bThresholdExceeded
+    ),
+    "remap_pending": lambda gpu: bool(nv.nvmlDeviceGetRemappedRows(gpu)[2]),
+    "remap_failed": lambda gpu: bool(nv.nvmlDeviceGetRemappedRows(gpu)[3]),
+    "retired_pages": lambda gpu: sum(len(nv.nvmlDeviceGetRetiredPages(gpu, cause)) for cause in RETIREMENT_CAUSES),
+    "retirement_pending": lambda gpu: bool(nv.nvmlDeviceGetRetiredPagesPendingStatus(gpu)),
+    "pcie_lanes": nv.nvmlDeviceGetCurrPcieLinkWidth,
+    "pcie_replays": nv.nvmlDeviceGetPcieReplayCounter,
+    "nvlinks": _nvlinks,
+    "fabric_state": lambda gpu: _filled(nv.nvmlDeviceGetGpuFabricInfo, gpu, nv.c_nvmlGpuFabricInfo_t()).state,
+}
+
+
+class GpuProbe:
+    def __init__(self) -> None:
+        self._open = False
+
+    def __call__(self, release: bool) -> dict[str, Any]:
+        """Read all GPUs. Opening NVML is slow, so it stays open unless ``release``. While it is open, a GPU cannot be reset."""
+        try:
+            if not self._open:
+                nv.nvmlInit()
+                self._open = True
+            gpus = {str(index): _read_gpu(index) for index in range(nv.nvmlDeviceGetCount())}
+            reading = {"driver": {"": {"gpus": len(gpus), "error": ""}}, "gpu": gpus}
+        except nv.NVMLError as error:
+            release, reading = True, {"driver": {"": {"error": _name(error)}}}
+        if release and self._open:
+            self._open = False
+            with suppress(nv.NVMLError):
+                nv.nvmlShutdown()
+        return reading
+
+
+read_gpus = GpuProbe()
+
+
+def _read_gpu(index: int) -> dict[str, Any]:
+    """Return the values that this GPU reports. No model supports all of them."""
+    try:
+        gpu = nv.nvmlDeviceGetHandleByIndex(index)
+    except nv.NVMLError as error:
+        return {"error": _name(error)}
+    values = {}
+    for name, query in QUERIES.items():
+        try:
+            values[name] = query(gpu)
+        except nv.NVMLError as error:
+            if error.value in LOST:
+                values["error"] = _name(error)
+    return values
+
+
+def _name(error: Exception) -> str:
+    return type(error).__name__.removeprefix("NVMLError_")

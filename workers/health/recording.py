@@ -1,0 +1,83 @@
+"""A recorded device: what NVML, the kernel log and the host say over time. Pure. docs/node-health.md describes the file."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import reduce
+from typing import Any
+
+from workers.health.signals import Reading
+from workers.health.tracking import LogLine
+
+UPTIME_S = 86_400.0  # when playback starts, so that no rule is in its quiet time
+WHOLE_NODE = ("host", "clock", "driver")  # signals without a subject
+Values = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Frame:
+    """What changes ``at`` seconds after the start. None as a value removes it."""
+
+    at: float
+    host: Values = field(default_factory=dict)
+    clock: Values = field(default_factory=dict)
+    driver: Values = field(default_factory=dict)
+    gpu: dict[int, Values | None] = field(default_factory=dict)
+    disk: dict[str, Values | None] = field(default_factory=dict)
+    link: dict[str, Values | None] = field(default_factory=dict)
+    kernel: tuple[str, ...] = ()
+    hanging_probes: tuple[str, ...] | None = None
+    failing_checks: tuple[str, ...] | None = None
+    reboot: bool = False
+
+    @property
+    def changes(self) -> dict[str, dict[str, Values | None]]:
+        """The changed values, by signal and subject."""
+        gpus = {str(index): values for index, values in self.gpu.items()}
+        return {"gpu": gpus, "disk": self.disk, "link": self.link} | {name: {"": getattr(self, name)} for name in WHOLE_NODE}
+
+
+@dataclass(frozen=True)
+class Recording:
+    """``id`` changes whenever the file is written, which starts the playback over."""
+
+    id: str
+    frames: tuple[Frame, ...]
+
+
+@dataclass(frozen=True)
+class Moment:
+    """The recorded device at one time. ``lines``: all since its last boot."""
+
+    reading: Reading
+    lines: list[LogLine]
+    boot_id: str
+    uptime_s: float
+    hanging_probes: tuple[str, ...]
+    failing_checks: tuple[str, ...]
+
+
+def moment(recording: Recording, at: float) -> Moment:
+    """Return the device ``at`` seconds after the start. After the last frame, it stays as it is."""
+    past = [frame for frame in recording.frames if frame.at <= at]
+    booted_at = max((frame.at for frame in past if frame.reboot), default=-UPTIME_S)
+    reading = reduce(patched, (frame.changes for frame in (Frame(0), *past)), Values())
+    driver = reading["driver"][""]
+    if not driver.setdefault("error", ""):
+        driver.setdefault("gpus", len(reading["gpu"]))
+    logged = [(at - frame.at, text) for frame in past if frame.at >= booted_at for text in frame.kernel]
+    hanging = next((frame.hanging_probes for frame in reversed(past) if frame.hanging_probes is not None), ())
+    failing = next((frame.failing_checks for frame in reversed(past) if frame.failing_checks is not None), ())
+    return Moment(reading, [LogLine(number, *line) for number, line in enumerate(logged)], str(booted_at), at - booted_at, hanging, failing)
+
+
+def patched(old: Values, changes: Values) -> Values:
+    """Apply changes as in JSON Merge Patch (RFC 7396)."""
+    merged = old | {key: patched(old.get(key, {}), value) if isinstance(value, dict) else value for key, value in changes.items()}
+    return {key: value for key, value in merged.items() if value is not None}
+
+
+def difference(old: Values, new: Values) -> Values:
+    """Return the changes with which ``patched`` turns ``old`` into ``new``."""
+    changed = {key: new.get(key) for key in old | new if old.get(key) != new.get(key)}
+    return {key: difference(old.get(key, {}), value) if isinstance(value, dict) else value for key, value in changed.items()}

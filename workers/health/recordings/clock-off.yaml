@@ -1,0 +1,3 @@
+# The clock is a minute off. Written by hand.
+- at: 0
+  clock: {offset_seconds: 60}

@@ -1,0 +1,79 @@
+"""What a health rule is, and when a signal meets it. The rules themselves are in ``rules.toml``. Pure."""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from workers.contract.health import HealthAction
+
+Test = bool | int | str | list[int | str]
+COMPARISONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+
+
+@dataclass(frozen=True)
+class Signal:
+    """The values of one part of a node at one poll, or one line of the kernel log."""
+
+    name: str
+    subject: str
+    values: Mapping[str, Any]
+
+    def fill(self, template: str) -> str:
+        return template.format_map(defaultdict(lambda: "unknown", self.values, subject=self.subject))
+
+
+@dataclass(frozen=True)
+class Rule:
+    """One row of the table: signal → condition → action. docs/node-health.md explains the fields."""
+
+    signal: str
+    when: dict[str, Test]
+    action: HealthAction
+    message: str
+    remedy: str
+    reason: str = ""
+    enforce: bool = False
+    latch: Literal["no", "until_reboot", "until_cleared"] = "no"
+    overrules: bool = False
+    # for signals that are polled
+    polls: int = 3
+    quiet_seconds: float = 120.0
+    stays_while: dict[str, Test] | None = None
+    # for lines of the kernel log
+    count: int = 1
+    window_seconds: float = 3600.0
+    fallback: bool = False
+
+
+@dataclass(frozen=True)
+class HealthConfig:
+    """The content of ``rules.toml``, which explains it. ``rules``: by condition type."""
+
+    poll_seconds: float
+    probe_timeout_seconds: float
+    start_delay_seconds: float
+    check_timeout_seconds: float
+    load_seconds: float
+    rules: dict[str, Rule]
+    minimum_gb_per_second: dict[str, float] = field(default_factory=dict)
+
+
+def meets(signal: Signal, tests: Mapping[str, Test]) -> bool | None:
+    """Return whether the signal passes all tests; None: that depends on a value that could not be read."""
+    results = {passes(signal.values[name], test) if name in signal.values else None for name, test in tests.items()}
+    return False if False in results else None if None in results else True
+
+
+def passes(value: Any, test: Test) -> bool:
+    """Apply a test: a value, a list of values, a comparison such as "< 5", or "~ " and a regular expression."""
+    if isinstance(test, list):
+        return value in test
+    sign, _, operand = str(test).partition(" ")
+    if sign == "~":
+        return re.search(operand, value) is not None
+    return bool(COMPARISONS[sign](value, float(operand)) if sign in COMPARISONS else value == test)

@@ -1,0 +1,96 @@
+"""The active checks that need PyTorch: GPUs and all-reduce."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from workers.agent.network_interface import interface_of
+from workers.contract.health import CheckStatus
+from workers.health.checks import MB, CheckFailed, Order, Result, factor, verify_product
+
+BATCH = 256  # products at once, of 1 MB each; enough to fill all cores of a GPU
+REPEATS = 5
+NO_CUDA = {"status": CheckStatus.SKIPPED, "message": "this build of PyTorch has no CUDA"}
+
+
+def check_gpus(order: Order) -> Result:
+    """Exercise all GPUs at the same time, which also tests power supply and cooling."""
+    if torch.version.cuda is None:
+        return NO_CUDA
+    try:
+        with ThreadPoolExecutor(order.gpus) as pool:
+            speeds = list(pool.map(partial(exercise, order), [f"cuda:{index}" for index in range(order.gpus)]))
+    except torch.OutOfMemoryError:
+        return {"status": CheckStatus.UNKNOWN, "message": "another program uses the memory of a GPU"}
+    return {"message": f"every idle GPU ({order.gpus}) multiplies correctly, and the slowest copies", "gb_per_s": min(speeds)}
+
+
+def exercise(order: Order, device: str, batch: int = BATCH) -> float:
+    """Multiply and copy on one device. Return its copy speed in GB/s. Raises CheckFailed."""
+    name = "the CPU" if device == "cpu" else f"GPU-{torch.cuda.get_device_properties(device).uuid}"
+    values = torch.from_numpy(factor()).to(device).repeat(batch, 1, 1)
+    for _ in order.rounds():
+        for typed in (values, values.half()):  # 16-bit floats use the tensor cores
+            products = typed @ typed
+            verify_product(order, products[0].float().cpu().numpy(), name)
+            if not (products == products[0]).all():
+                raise CheckFailed(f"{name} computed different results for the same matrix product")
+    copy = torch.zeros_like(values)
+    began = _when_ready(copy)
+    for _repeat in range(REPEATS):
+        copy.copy_(values)
+    seconds = _when_ready(copy) - began
+    if not torch.equal(copy, values):
+        raise CheckFailed(f"data changed while it was copied in the memory of {name}")
+    return float(REPEATS * values.nbytes / seconds / 1e9)
+
+
+def all_reduce(meeting: tuple[str, int], rank: int, size: int, address: str, device: str, timeout_s: float, corrupt: bool) -> Result:
+    """Be one rank of an all-reduce. ``meeting``: host and port of rank 0. ``address``: this node's."""
+    on_gpu = device != "cpu"
+    if on_gpu and torch.version.cuda is None:
+        return NO_CUDA
+    _join(meeting, rank, size, address, device, timedelta(seconds=timeout_s))
+    size_mb = 256 if on_gpu else 4
+    pattern = (torch.arange(size_mb * MB // 4, dtype=torch.int32, device=device) % 251).float()
+    seconds, right = [], True
+    for _ in range(REPEATS):
+        values = pattern * (rank + 1)
+        values[0] += corrupt
+        began = _when_ready(values)
+        dist.all_reduce(values)
+        seconds.append(_when_ready(values) - began)
+        right &= torch.equal(values, pattern * (size * (size + 1) // 2))
+    dist.barrier()
+    dist.destroy_process_group()
+    if not right:
+        raise CheckFailed("the all-reduce returned a wrong sum")
+    bus_bytes = size_mb * MB * 2 * (size - 1) / size  # "bus bandwidth", as NVIDIA's nccl-tests define it
+    return {"message": f"{size} {'GPUs' if on_gpu else 'processes'} summed {size_mb} MB", "gb_per_s": bus_bytes / min(seconds) / 1e9}
+
+
+def _join(meeting: tuple[str, int], rank: int, size: int, address: str, device: str, timeout: timedelta) -> None:
+    if interface := interface_of(address):
+        for variable in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
+            os.environ.setdefault(variable, interface)
+    if device != "cpu":
+        torch.cuda.set_device(device)
+    host, port = meeting
+    listener = socket.create_server((host, port)).detach() if rank == 0 else None  # by default, torch listens on every address
+    store = dist.TCPStore(host, port, size, is_master=rank == 0, timeout=timeout, master_listen_fd=listener)
+    dist.init_process_group("gloo" if device == "cpu" else "nccl", store=store, rank=rank, world_size=size, timeout=timeout)
+
+
+def _when_ready(tensor: Any) -> float:
+    """Wait until the device has computed the tensor, and return the time."""
+    tensor.view(-1)[0].item()
+    return time.perf_counter()

@@ -1,0 +1,197 @@
+"""Decides when conditions begin and end: (state, one poll, rules) → next state. Pure.
+
+- A polled signal must meet its rule for several polls in a row, and miss it for several before the condition ends.
+- A signal that cannot be read neither begins nor ends a condition.
+- A line of the kernel log counts once, also if the next monitor reads it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from workers.contract.health import Condition, ConditionStatus, HealthAction, Severity
+from workers.health import signals
+from workers.health.rules import Rule, Signal, meets
+from workers.health.signals import EVENTS, Reading
+
+GOOD_POLLS = 3  # in a row, to end a condition
+BURST_S = 180.0  # lines that follow each other sooner count as one event
+OLD_LINE_S = 300.0  # when we first see a log, older lines are history: the fault may be repaired by now
+EVIDENCE_CHARS = 300
+BLOCKING = (HealthAction.CORDON, HealthAction.DRAIN)
+SEVERITIES = {HealthAction.RECORD: Severity.INFO, HealthAction.WARN: Severity.WARNING} | dict.fromkeys(BLOCKING, Severity.CRITICAL)
+Rules = Mapping[str, Rule]
+Key = tuple[str, str]  # condition type, subject
+
+
+@dataclass(frozen=True)
+class LogLine:
+    number: int  # grows until the next boot
+    age_s: float
+    text: str
+
+
+@dataclass(frozen=True)
+class Poll:
+    """``reading`` has only the signals that were read this time. ``unreadable``: signals whose probe fails. ``lines``: None if unread."""
+
+    now: float
+    boot_id: str
+    uptime_s: float
+    reading: Reading = field(default_factory=dict)
+    unreadable: frozenset[str] = frozenset()
+    lines: Sequence[LogLine] | None = None
+
+
+@dataclass(frozen=True)
+class Finding:
+    """What we saw when a condition began. The action comes from the rules of the day."""
+
+    since: float
+    reason: str
+    message: str
+    evidence: str
+    unknown: bool = False
+
+
+@dataclass(frozen=True)
+class State:
+    """What is known about a node. The last two fields change with every poll, so they are not stored."""
+
+    boot_id: str = ""
+    last_line: int | None = None  # lines up to this number are dealt with
+    slots: tuple[str, ...] = ()
+    inventory: dict[str, float] = field(default_factory=dict)
+    findings: dict[Key, Finding] = field(default_factory=dict)
+    events: dict[Key, tuple[float, ...]] = field(default_factory=dict)  # times within the rule's window
+    streaks: dict[Key, int] = field(default_factory=dict)  # polls in a row that speak for beginning or ending a condition
+    previous: dict[Key, tuple[Signal, float]] = field(default_factory=dict)  # by signal and subject, with the uptime then
+
+
+def advance(state: State, poll: Poll, rules: Rules) -> State:
+    """Return the state after a poll."""
+    if poll.boot_id != state.boot_id:
+        state = _rebooted(state, poll.boot_id, rules)
+    state, polled = _derive(state, poll)
+    state = _follow_log(state, poll, rules)
+    findings, streaks = {key: found for key, found in state.findings.items() if key[0] in rules}, dict(state.streaks)
+    for name, rule in rules.items():
+        held = [subject for kind, subject in findings if kind == name]
+        if rule.signal in poll.reading:
+            seen = {signal.subject: signal for signal in polled if signal.name == rule.signal}
+            for subject in {*seen, *held, *(subject for kind, subject in streaks if kind == name)}:
+                key = (name, subject)
+                found, streaks[key] = _step(rule, findings.pop(key, None), streaks.get(key, 0), seen.get(subject), poll)
+                findings |= {key: found} if found else {}
+        elif rule.signal in poll.unreadable and rule.latch == "no":
+            findings |= {(name, subject): replace(findings[name, subject], unknown=True) for subject in held}
+    return replace(state, findings=findings, streaks={key: polls for key, polls in streaks.items() if polls})
+
+
+def _rebooted(state: State, boot_id: str, rules: Rules) -> State:
+    """End what a reboot cures. Polled conditions stay until their signals are good."""
+    kept = {name for name, rule in rules.items() if rule.latch != "until_reboot"}
+    findings = {key: found for key, found in state.findings.items() if key[0] in kept}
+    return State(boot_id, None, state.slots, state.inventory, findings, {key: at for key, at in state.events.items() if key[0] in kept})
+
+
+def _derive(state: State, poll: Poll) -> tuple[State, list[Signal]]:
+    """Return the polled signals, with the values that depend on earlier polls."""
+    slots, previous, rated = signals.gpu_slots(state.slots, poll.reading), dict(state.previous), []
+    for signal in signals.polled(poll.reading, slots):
+        before, uptime_s = previous.get((signal.name, signal.subject), (None, 0.0))
+        rated.append(signal if before is None else signals.with_rates(signal, before, poll.uptime_s - uptime_s))
+        previous[signal.name, signal.subject] = (signal, poll.uptime_s)
+    compared, inventory = signals.with_shortfalls(rated, state.inventory)
+    return replace(state, slots=slots, inventory=inventory, previous=previous), compared
+
+
+def _step(rule: Rule, found: Finding | None, streak: int, signal: Signal | None, poll: Poll) -> tuple[Finding | None, int]:
+    """Return the finding and the streak of one rule for one subject. ``signal``: None if the subject is gone."""
+    if found is None:
+        if signal is None or not meets(signal, rule.when):
+            return None, 0
+        begins = streak + 1 >= rule.polls and poll.uptime_s >= rule.quiet_seconds
+        return (_finding(rule, signal, poll.now), 0) if begins else (None, streak + 1)
+    if rule.latch != "no":
+        return found, 0
+    holds = signal is not None and (meets(signal, rule.when) or meets(signal, rule.stays_while or rule.when))
+    if holds is not False:
+        return replace(found, unknown=holds is None), 0
+    return (None, 0) if streak + 1 >= GOOD_POLLS else (found, streak + 1)
+
+
+def _follow_log(state: State, poll: Poll, rules: Rules) -> State:
+    """Count new lines of the kernel log, and end conditions whose lines have left their window."""
+    windows = {name: rule.window_seconds for name, rule in rules.items()}
+    events = {key: tuple(at for at in times if poll.now - at < windows.get(key[0], 0)) for key, times in state.events.items()}
+    findings, last_line, lines = dict(state.findings), state.last_line, poll.lines or ()
+    if last_line is None and poll.lines is not None:
+        last_line = max((line.number for line in lines if line.age_s > OLD_LINE_S), default=-1)
+    new = {line.text: line.number for line in lines if last_line is not None and line.number > last_line}
+    for text, number in new.items():
+        signal = signals.logged(text, state.slots)
+        for name, rule in _rules_for(signal, rules).items():
+            key, last_line = (name, signal.subject), max(number, last_line or 0)
+            times = events.get(key, ())
+            if not times or poll.now - times[-1] >= BURST_S:
+                times = events[key] = (*times, poll.now)[-rule.count :]
+            if len(times) >= rule.count:
+                findings.setdefault(key, _finding(rule, signal, poll.now))
+    expiring = {name: rule.count for name, rule in rules.items() if rule.signal in EVENTS and rule.latch == "no"}
+    findings = {key: found for key, found in findings.items() if len(events.get(key, ())) >= expiring.get(key[0], 0)}
+    return replace(state, last_line=last_line, findings=findings, events={key: times for key, times in events.items() if times})
+
+
+def _rules_for(signal: Signal, rules: Rules) -> Rules:
+    met = {name: rule for name, rule in rules.items() if rule.signal == signal.name and meets(signal, rule.when)}
+    explained = any(rule.enforce and not rule.fallback for rule in met.values())
+    return {name: rule for name, rule in met.items() if not (rule.fallback and explained)}
+
+
+def _finding(rule: Rule, signal: Signal, now: float) -> Finding:
+    values = " ".join(f"{name}={signal.values[name]}" for name in (*rule.when, "pci", "uuid") if name in signal.values)
+    return Finding(now, signal.fill(rule.reason), signal.fill(rule.message), signal.values.get("line", values)[:EVIDENCE_CHARS])
+
+
+def clear(state: State, condition_type: str | None, rules: Rules) -> State:
+    """End conditions of one type, or all. If one was about missing hardware, the node as it is now becomes the standard."""
+    ended = {key for key in state.findings if condition_type in (None, key[0])}
+    accepted = {signals.inventory_key(value, subject) for name, subject in ended if name in rules for value in rules[name].when}
+    return replace(
+        state,
+        slots=() if signals.inventory_key("gpus_missing", "") in accepted else state.slots,
+        inventory={key: most for key, most in state.inventory.items() if key not in accepted},
+        findings={key: found for key, found in state.findings.items() if key not in ended},
+        events={key: times for key, times in state.events.items() if key not in ended},
+        streaks={key: polls for key, polls in state.streaks.items() if key not in ended},
+    )
+
+
+def conditions(state: State, rules: Rules) -> list[Condition]:
+    """Return the conditions that hold. If the driver names a recovery action for a GPU, it replaces ours and our remedy."""
+    held = [(name, subject, found, rules[name]) for (name, subject), found in sorted(state.findings.items()) if name in rules]
+    overruling = {subject: rule for _, subject, _, rule in sorted(held, key=lambda one: one[2].since) if rule.overrules and rule.enforce}
+    listed = []
+    for name, subject, found, rule in held:
+        deciding = overruling.get(subject, rule) if rule.signal == "xid" or rule.latch == "until_reboot" else rule
+        status = ConditionStatus.UNKNOWN if found.unknown else ConditionStatus.TRUE
+        action = deciding.action if rule.enforce else HealthAction.RECORD
+        listed.append(
+            Condition(
+                name, subject, status, found.reason or name, found.message, found.since, SEVERITIES[action], action, deciding.remedy,
+                found.evidence, latched=rule.latch != "no",
+            )
+        )  # fmt: skip
+    return listed
+
+
+def in_doubt(state: State, rules: Rules) -> bool:
+    """Return whether a signal is bad that will take the node out if it lasts."""
+    return any(rules[key[0]].enforce and rules[key[0]].action in BLOCKING for key in state.streaks.keys() - state.findings.keys())
+
+
+def warning(condition_type: str, message: str, since: float, remedy: str) -> Condition:
+    """Return a condition about the monitoring itself. It proves no fault of the node, so it only warns."""
+    return Condition(condition_type, "", ConditionStatus.TRUE, condition_type, message, since, Severity.WARNING, HealthAction.WARN, remedy)
