@@ -55,7 +55,7 @@ audit: $(VENV)/.all  ## known vulnerabilities of the versions in constraints.txt
 
 bench: bench-recovery bench-goodput bench-checkpoint bench-overhead bench-control-plane  ## all measurements of docs/benchmarks.md, one after the other
 
-bench-recovery: $(VENV)/.bench  ## kill -9 to the next new step, beside torchrun and Ray Train; other numbers: ARGS="--ranks 2 --kills 3"
+bench-recovery: $(VENV)/.bench  ## kill -9 to the next new step, beside torchrun and Ray Train; of a whole node: ARGS="--fault node --ranks 2"
 	$(BIN)/python benchmarks/recovery.py $(ARGS)
 
 bench-goodput: $(VENV)/.bench  ## 5 minutes of one kill a minute for each system; a quick look: ARGS="--seconds 90 --every 20"

@@ -7,11 +7,13 @@ another rank, and these count as finished. Steps that new processes repeat until
 from __future__ import annotations
 
 import math
+import time
 from typing import NamedTuple
 
 from systems.system import Job, Step, wait_for
 
 SETTLE_STEPS = 20  # between a recovery and the next kill
+NEW_NODE_S = 10.0  # for the processes of a new node to start, so that they do not slow down the next recovery
 COME_BACK_S = 60.0  # without a new step within this time, the system counts as hung
 
 
@@ -35,6 +37,9 @@ def settle(job: Job) -> None:
 
 def kill(job: Job) -> Cost:
     """Let training settle, kill the last rank and wait for the next new step."""
+    if job.repair is not None:
+        job.repair()
+        time.sleep(NEW_NODE_S)
     settle(job)
     at = job.kill_last_rank()
     try:

@@ -2,7 +2,7 @@
 
 ``python benchmarks/recovery.py [--kills 5] [--ranks 2 4] [--systems api torchrun ...]``. Each system runs the same training on the same
 machine. It starts once and gets ``--starts`` submits; the kills hit the last one. All times come from the ranks' own logs. They depend on
-the machine, so compare only the ratios.
+the machine, so compare only the ratios. With ``--fault node``, each kill hits all processes of the rank's node.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from pathlib import Path
 from typing import Any
 
 from kills import Cost, first_step, kill, settle
-from systems import SYSTEMS
+from systems import LOSING_NODES, SYSTEMS
 from systems.system import Service, System, end_in_order
 
+FAULTS = {"rank": SYSTEMS, "node": LOSING_NODES}
 PHASES = ("detect", "stop", "launch", "restore", "first_step")
 
 
@@ -80,7 +81,7 @@ def ratio(peer: Measured, ours: Measured) -> str:
     return " / ".join("never" if math.isinf(v) else f"{v:.0f}" for v in each)
 
 
-def table(ranks: int, seen: dict[str, Measured]) -> str:
+def table(ranks: int, seen: dict[str, Measured], systems: dict[str, System] = SYSTEMS) -> str:
     lines = [
         f"{ranks} ranks; median / min / max",
         "",
@@ -92,7 +93,7 @@ def table(ranks: int, seen: dict[str, Measured]) -> str:
         lost = f"{statistics.median(again):g} ({max(again)})" if again else "-"
         compared = ratio(of, seen["api"]) if "api" in seen and key != "api" and of.costs else ""
         step = f"{statistics.median(of.step_seconds) * 1000:.1f}" if of.step_seconds else "-"
-        lines.append(f"| {SYSTEMS[key].name} | {spread(of.recoveries)} | {lost} | {compared} | {spread(of.starts)} | {step} |")
+        lines.append(f"| {systems[key].name} | {spread(of.recoveries)} | {lost} | {compared} | {spread(of.starts)} | {step} |")
     return "\n".join(lines)
 
 
@@ -111,20 +112,24 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=5)
     parser.add_argument("--starts", type=int, default=3)
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4])
-    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS | LOSING_NODES)
+    parser.add_argument("--fault", choices=FAULTS, default="rank")
     parser.add_argument("--raw", type=Path, help="write all measurements to this file, as JSON")
     args = parser.parse_args()
+    systems = FAULTS[args.fault]
+    if not set(args.systems or ()) <= systems.keys():
+        parser.error(f"--systems: with --fault {args.fault}, choose from {', '.join(systems)}")
     end_in_order()
     raw: dict[int, dict[str, Any]] = {}
     for ranks in args.ranks:
         seen: dict[str, Measured] = {}
-        for key in args.systems:
+        for key in args.systems or systems:
             with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder:
-                seen[key] = measure(SYSTEMS[key], Path(folder), ranks, args.starts, args.kills)
-            print(f"{SYSTEMS[key].name}, {ranks} ranks: {' '.join(f'{c.seconds:.3f}({c.again})' for c in seen[key].costs)}", flush=True)
-            if key == "api":  # other scripts report no steps, so they have no phases
+                seen[key] = measure(systems[key], Path(folder), ranks, args.starts, args.kills)
+            print(f"{systems[key].name}, {ranks} ranks: {' '.join(f'{c.seconds:.3f}({c.again})' for c in seen[key].costs)}", flush=True)
+            if key in ("api", "free"):  # other scripts report no steps, so they have no phases
                 print(f"  {phases(seen[key])}", flush=True)
-        print(f"\n{table(ranks, seen)}\n", flush=True)
+        print(f"\n{table(ranks, seen, systems)}\n", flush=True)
         raw[ranks] = {key: {"starts": m.starts, "costs": m.costs, "incidents": m.incidents} for key, m in seen.items()}
     if args.raw:
         args.raw.write_text(json.dumps(raw, indent=1))

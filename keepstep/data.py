@@ -30,9 +30,12 @@ class Batches:
     def __init__(
         self, data: Any, batch_size: int, *, seed: int = 0, shuffle: bool = True, rank: int | None = None, world_size: int | None = None
     ) -> None:
-        place = read_environment().place
+        environment = read_environment()
+        place = environment.place
         self.rank = place.rank if rank is None else rank
         self.world_size = place.world_size if world_size is None else world_size
+        # A job that has shrunk drops the same last batch as with all its ranks.
+        self._fewest = max(place.world_size, environment.full_world_size) if world_size is None else world_size
         self.length = _length(data)
         self.batch_size, self.seed, self.shuffle = batch_size, seed, shuffle
         self._data = data
@@ -64,7 +67,7 @@ class Batches:
 
     def __len__(self) -> int:
         """Batches per epoch."""
-        return self.length // self.batch_size + (self.length % self.batch_size >= self.world_size)
+        return self.length // self.batch_size + (self.length % self.batch_size >= self._fewest)
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this rank's part of each batch that is left in the epoch."""
@@ -136,7 +139,9 @@ class Batches:
             raise StateError(
                 f"data: cannot resume at sample {state['sample']}, in the middle of a batch of {self.batch_size}. Use the same batch_size"
             )
-        self._epoch, self._batch = self._finished = state["epoch"], state["sample"] // self.batch_size
+        epoch, batch = state["epoch"], state["sample"] // self.batch_size
+        # Fewer ranks may have stopped before a last batch that is too small now.
+        self._epoch, self._batch = self._finished = (epoch, batch) if batch < len(self) else (epoch + 1, 0)
 
     def remaining(self) -> tuple[int, range]:
         """Return (epoch, indices of the batches left in it)."""

@@ -81,6 +81,14 @@ class EventReason(StrEnum):
     WORK_SKIPPED = "WorkSkipped"  # the failure interrupted work after `run.step()`, which is not repeated
     LONG_PAUSE = "LongPause"  # no step for a while, but a rank may still be working
 
+    # Changing nodes
+    NODE_GRANTED = "NodeGranted"  # the job got another node, as a replacement or a spare
+    SPARE_LOST = "SpareLost"  # such a node failed before it trained
+    MOVING = "Moving"  # ranks pause, to leave a draining node or to grow
+    MOVED = "Moved"
+    NODE_REPLACED = "NodeReplaced"
+    RESIZED = "Resized"  # the job continues on fewer or more nodes
+
     # Checkpoints
     CHECKPOINT_COMMITTED = "CheckpointCommitted"
     CHECKPOINT_FAILED = "CheckpointFailed"

@@ -38,6 +38,7 @@ from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import SnapshotWriter
 
 _RESERVED = ("step", "source")
+LONGEST_WINDOW = 1024  # steps by which an open accumulation window may delay a pause
 RESTARTED_LOOP = (
     "Training resumed after step {step}, but the loop at {loop} always runs its full number of iterations. The job will train longer than"
     " you asked. Use `while run.steps < N:`, or start the range at `run.steps`"
@@ -128,9 +129,9 @@ class Run:
             self._structure = self._framework.structure(parts)
             self._find_counters()
             if self._environment.shm:
-                self._writer = SnapshotWriter(self._environment.shm, self._environment.place, self.steps)
+                self._writer = SnapshotWriter(self._environment.shm, self._environment.place, self.steps, self._environment.neighbor)
         if self._board:
-            self._board.restored(self.steps)
+            self._board.restored(self.steps, elastic)
         self._step_ended = time.perf_counter()
         return SimpleNamespace(step=self.steps, source=str(source), **parts)
 
@@ -193,7 +194,23 @@ class Run:
             self._phases_s = 0.0
         if self._writer is not None:
             self._snapshot_if_due()
+        if self._board and 0 < self._board.pause_request <= self.steps:
+            self._pause(self._board.pause_request)
         self._step_ended = time.perf_counter()
+
+    def _pause(self, requested_step: int) -> None:
+        """Take a snapshot and wait until KeepStep ends this process to move the job. Continue only if the job is being stopped."""
+        if self._stop_requested:
+            return
+        if self._writer is not None:
+            # Gradients of an open accumulation window cannot be divided among another number of ranks.
+            if "window" in self._framework.capture(self.parts)[1] and self.steps < requested_step + LONGEST_WINDOW:
+                return
+            if self._writer.newest < self.steps:
+                self._snapshot(pin=True)
+        with self.phase(RankPhase.PAUSED):
+            while not self._stop_requested:
+                time.sleep(0.05)
 
     def _warn_if_loop_restarts(self, calls: list[tuple[str, int]]) -> None:
         if self.steps > 1 and self.rank == 0 and (loop := repeated_loop(calls)) is not None:

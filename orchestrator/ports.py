@@ -11,7 +11,7 @@ from orchestrator.core.lease import Lease
 from orchestrator.core.metrics import JobMetrics
 from orchestrator.core.model import Attempt, Checkpoint, Event, GroupView, Job, Node
 from workers.contract.health import CheckLevel, CheckResult, HealthReport
-from workers.contract.messages import CheckpointCheck, CheckpointRecord, GroupSpec, Incident
+from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, GroupSpec, Incident
 from workers.contract.secrets import Secrets
 
 
@@ -47,7 +47,11 @@ class Groups(Protocol):
         ...
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        """Create the placement group and the coordinator unless they exist. Returns before they are ready."""
+        """Create the placement groups and the coordinator unless they exist. Returns before they are ready."""
+        ...
+
+    def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
+        """Reserve the new nodes of a running group, and pass ``grant`` to its coordinator, if it has one."""
         ...
 
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int) -> None:

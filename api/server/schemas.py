@@ -128,7 +128,7 @@ def _number(value: float) -> float | str:
 class NodeRef(BaseModel):
     """A node on which a job runs."""
 
-    index: int = Field(description="The node's number within the job, from 0.")
+    index: int = Field(description="Counts the nodes in the order in which the attempt got them, from 0.")
     node_id: str
 
 
@@ -198,7 +198,7 @@ class IncidentOut(BaseModel):
     )
     kind: FailureClass = Field(alias="class", description="Class of the failure. Decides which restart budget it counts against.")
     message: str
-    action: str = Field(description="What KeepStep did: restart_in_place, relaunch or stop.")
+    action: str = Field(description="What KeepStep did: restart_in_place, replace_node, resize, relaunch or stop.")
     blamed_rank: int | None = Field(description="The rank that caused the failure, if known.")
     blamed_node: str | None = Field(description="Id of the node that caused the failure, if known.")
     exit_code: int | None

@@ -14,3 +14,9 @@ SYSTEMS: dict[str, System] = {
     "ray": RayTrain(every=20),
     "ray-every-step": RayTrain(every=1),
 }
+# For kills of whole nodes. torchrun has no way to get another node.
+LOSING_NODES: dict[str, System] = {
+    "api": KeepStep("KeepStep, a spare node", "four_lines.py", EVERY_STEP, extra_node="spare"),
+    "free": KeepStep("KeepStep, a free node", "four_lines.py", EVERY_STEP, extra_node="free"),
+    "ray": RayTrain(every=20, loses_nodes=True),
+}

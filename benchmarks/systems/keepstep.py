@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from keepstep.client.client import Client
 from systems.system import SCRIPTS, START_LIMIT_S, Job, Service, environment, program, wait_for
@@ -20,18 +20,19 @@ KEEPSTEP = ("-P", "-m", "api.cli.main")
 
 @dataclass(frozen=True)
 class KeepStep:
-    """``checkpoint`` and ``env`` are fields of the job spec."""
+    """``checkpoint`` and ``env`` are fields of the job spec. ``extra_node``: there is one more node, and kills hit whole nodes."""
 
     name: str
     script: str
     checkpoint: Mapping[str, Any]
     nodes: int = 2
     env: Mapping[str, str] = field(default_factory=dict)
+    extra_node: Literal["free", "spare"] | None = None
 
     @contextmanager
     def up(self, folder: Path) -> Iterator[Service]:
         with (folder / "output").open("w") as output:
-            command = [*KEEPSTEP, "up", "--nodes", str(self.nodes), "--port", "0", "--state-dir", str(folder)]
+            command = [*KEEPSTEP, "up", "--nodes", str(self.nodes + bool(self.extra_node)), "--port", "0", "--state-dir", str(folder)]
             with program(*command, env=environment(), output=output):
                 try:
                     record = folder / "server.json"
@@ -54,12 +55,16 @@ class _Server:
         at = time.time()
         job = _keepstep("submit", "-d", "-f", str(spec), "--state-dir", str(self._state_dir)).strip()
         try:
-            yield Job(folder, ranks, at, lambda: list(self._client.incidents(job)))
+            yield Job(folder, ranks, at, lambda: list(self._client.incidents(job)), self._repair if self._system.extra_node else None)
         finally:
             if (ended := self._client.get(job))["state"] == "FAILED":
                 raise RuntimeError(f"the job failed: {ended['message']}")
             self._client.cancel(job, grace_s=0)
             wait_for(lambda: self._client.get(job)["state"] == "CANCELLED", START_LIMIT_S, "the end of the job")
+
+    def _repair(self) -> None:
+        """Wait until the server has restarted the killed node. Lift any cordon: KeepStep distrusts a node that dies again and again."""
+        wait_for(lambda: all(node["state"] == "READY" for node in self._client.nodes()), START_LIMIT_S, "the return of the node")
 
     def _spec(self, folder: Path, ranks: int) -> dict[str, Any]:
         system = self._system
@@ -69,7 +74,12 @@ class _Server:
             "command": ["python", system.script],
             "working_dir": str(SCRIPTS),
             "env": {"OMP_NUM_THREADS": "1", "BENCH_FOLDER": str(folder), **system.env},
-            "resources": {"nodes": system.nodes, "processes_per_node": ranks // system.nodes, "memory_gb": 1},
+            "resources": {
+                "nodes": system.nodes,
+                "processes_per_node": ranks // system.nodes,
+                "memory_gb": 1,
+                "spare_nodes": int(system.extra_node == "spare"),
+            },
             "checkpoint": dict(system.checkpoint),
             "restart": {"max_infrastructure": 100},
         }

@@ -38,6 +38,7 @@ class Job:
     ranks: int
     submitted_at: float
     incidents: Callable[[], list[dict[str, Any]]] = list
+    repair: Callable[[], None] | None = None  # waits until a node is free to take over; if set, kills hit whole nodes
     _seen: dict[int, list[Step]] = field(default_factory=dict)
     _read: dict[int, int] = field(default_factory=dict)
 
@@ -52,10 +53,17 @@ class Job:
         return seen
 
     def kill_last_rank(self) -> float:
-        """Kill the process of the last rank's newest step. Return the time. Raises ProcessLookupError if it is gone."""
+        """Kill the process of the last rank's newest step, or its whole node. Return the time. Raises ProcessLookupError if it is gone."""
         pid = self.steps(self.ranks - 1)[-1].pid
+        node: list[psutil.Process] = []
+        if self.repair is not None:
+            raylet = next(parent for parent in psutil.Process(pid).parents() if parent.name() == "raylet")
+            pid, node = raylet.pid, raylet.children(recursive=True)
         at = time.time()
         os.kill(pid, signal.SIGKILL)
+        for process in node:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
         return at
 
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.writer import RankPosition
 
 
@@ -25,6 +26,7 @@ class RestoreFrom:
     step: int
     source: str
     staged: str | None
+    world_size: int | None = None  # if another number of ranks took the snapshots
 
 
 @dataclass(frozen=True)
@@ -40,6 +42,8 @@ class Environment:
     snapshot_every: int | None
     restore: RestoreFrom | None
     store_secret: str = field(default="", repr=False)
+    neighbor: InboxAddress | None = None  # keeps a copy of this rank's own state
+    full_world_size: int = 0  # of a job that has shrunk, when it has all its nodes
 
     @property
     def launched(self) -> bool:
@@ -71,6 +75,8 @@ def read_environment(env: Mapping[str, str] = os.environ) -> Environment:
         snapshot_every=None if every == "auto" else _number(env, "KEEPSTEP_SNAPSHOT_EVERY", 1),
         restore=_restore(env.get("KEEPSTEP_RESTORE")),
         store_secret=env.get("KEEPSTEP_STORE_SECRET", ""),
+        neighbor=InboxAddress(**json.loads(env["KEEPSTEP_NEIGHBOR"])) if env.get("KEEPSTEP_NEIGHBOR") else None,
+        full_world_size=_number(env, "KEEPSTEP_FULL_WORLD_SIZE", 0),
     )
 
 
@@ -84,6 +90,8 @@ def _number(env: Mapping[str, str], name: str, default: int) -> int:
 def _restore(text: str | None) -> RestoreFrom | None:
     try:
         value = json.loads(text or "null")
-        return None if value is None else RestoreFrom(int(value["step"]), str(value["source"]), value.get("staged"))
+        return (
+            None if value is None else RestoreFrom(int(value["step"]), str(value["source"]), value.get("staged"), value.get("world_size"))
+        )
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise BadEnvironment(f'KEEPSTEP_RESTORE is {text!r}, but must be null or an object with "step", "source" and "staged"') from error

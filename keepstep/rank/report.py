@@ -20,6 +20,7 @@ class RankPhase(StrEnum):
     EVAL = "eval"
     SAVE = "save"
     DONE = "done"
+    PAUSED = "paused"  # waits to be moved to other nodes
 
 
 class Source(StrEnum):

@@ -7,9 +7,9 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.frameworks.plain import is_generator
-from keepstep.rank.environment import Environment
+from keepstep.rank.environment import Environment, RestoreFrom
 from keepstep.snapshot.elastic import adapt
-from keepstep.snapshot.reader import Restored, read_snapshot, read_staged
+from keepstep.snapshot.reader import Restored, read_gathered, read_snapshot, read_staged
 from keepstep.snapshot.tree import StateError, StateUnavailable
 
 
@@ -18,7 +18,7 @@ def read_state(environment: Environment, parts: Mapping[str, Any], elastic: bool
     begin = environment.restore
     assert begin is not None
     try:
-        state = _read(environment, begin.step, begin.staged)
+        state = _read(environment, begin)
     except (StateError, OSError) as error:
         raise StateUnavailable(f"restore: cannot read the state of step {begin.step}: {error}") from error
     reseed: tuple[str, ...] = ()
@@ -32,13 +32,15 @@ def read_state(environment: Environment, parts: Mapping[str, Any], elastic: bool
     return state, reseed
 
 
-def _read(environment: Environment, step: int, staged: str | None) -> Restored:
+def _read(environment: Environment, begin: RestoreFrom) -> Restored:
     assert environment.shm is not None
     place = environment.place
-    if staged is not None:
-        return read_staged(environment.shm / staged, place.rank, place.world_size)
+    if begin.staged is not None:
+        return read_staged(environment.shm / begin.staged, place.rank, place.world_size)
+    if begin.world_size is not None:
+        return read_gathered(environment.shm, begin.step, begin.world_size)
     first = place.rank - place.local_rank
-    return read_snapshot(environment.shm, place.rank, range(first, first + place.local_world_size), step)
+    return read_snapshot(environment.shm, place.rank, range(first, first + place.local_world_size), begin.step)
 
 
 def _adapted(environment: Environment, state: Restored, parts: Mapping[str, Any], elastic: bool) -> tuple[Restored, tuple[str, ...]]:

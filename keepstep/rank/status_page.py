@@ -1,6 +1,6 @@
 """The status page: a small memory-mapped file on which a rank shows its step, phase and metrics without a system call.
 
-The rank is the only writer, except for ``checkpoint_request``, which the agent writes. Each field is one aligned 8-byte word, so readers
+The rank is the only writer, except for the two requests, which the agent writes. Each field is one aligned 8-byte word, so readers
 never see half a value. Metrics carry a sequence number, and readers drop them if it changed. The file outlives the rank, so the agent can
 still read the last step of a killed one.
 """
@@ -33,7 +33,8 @@ _STEP = struct.Struct("<Qdd")  # step, time of its end, seconds in announced pha
 _AT_MAGIC, _AT_GENERATION, _AT_PID, _AT_PHASE, _AT_PHASE_AT = 0, 8, 16, 24, 32
 _AT_STEP, _AT_RESTORED, _AT_RESTORED_AT, _AT_STARTED_AT, _AT_ATTACHED = 40, 56, 64, 72, 80
 _AT_REQUEST, _AT_FIRST_STEP_AT, _AT_FAILED_AT, _AT_NONFINITE, _AT_LONGEST = 88, 96, 104, 112, 120
-_AT_RING = 128
+_AT_PAUSE, _AT_ELASTIC = 128, 136
+_AT_RING = 144
 _AT_METRICS = _AT_RING + RING * _STEP.size  # sequence, length, text
 _METRICS_ROOM = SIZE - _AT_METRICS - 16
 
@@ -60,6 +61,7 @@ class StatusView:
     metrics: dict[str, float]
     nonfinite: dict[str, int]  # metric -> first step of this generation where it was NaN or infinite
     nonfinite_since: int  # see Metrics.nonfinite_since
+    elastic: bool = False  # the script allows another number of ranks
 
 
 class StatusPage:
@@ -104,9 +106,10 @@ class StatusPage:
         self._put_time(_AT_PHASE_AT, unix_time())
         self._put(_AT_PHASE, _PHASES.index(phase))
 
-    def restored(self, step: int) -> None:
+    def restored(self, step: int, elastic: bool = False) -> None:
         """Record that the state of ``step`` was restored; 0 if training starts from scratch."""
         self._put(_AT_RESTORED, step)
+        self._put(_AT_ELASTIC, elastic)
         self._put_time(_AT_RESTORED_AT, unix_time())
 
     def finish_step(self, step: int, at: float, phases_s: float = 0.0) -> None:
@@ -146,6 +149,15 @@ class StatusPage:
     def checkpoint_request(self, step: int) -> None:
         self._put(_AT_REQUEST, step)
 
+    @property
+    def pause_request(self) -> int:
+        """The step after which the rank should take a snapshot and wait, or 0."""
+        return self._get(_AT_PAUSE)
+
+    @pause_request.setter
+    def pause_request(self, step: int) -> None:
+        self._put(_AT_PAUSE, step)
+
     def read(self) -> StatusView:
         """Return the current contents. Raises ValueError if a value is impossible."""
         step = self._step(_AT_STEP)
@@ -172,6 +184,7 @@ class StatusPage:
             metrics=metrics,
             nonfinite=nonfinite,
             nonfinite_since=self._step(_AT_NONFINITE),
+            elastic=bool(self._get(_AT_ELASTIC)),
         )
 
     def _phase(self) -> RankPhase:

@@ -14,7 +14,7 @@ from typing import Any
 
 from keepstep.snapshot.format import MANIFEST, Manifest, SavedTree, parse_manifest, rank_file
 from keepstep.snapshot.layout import locate, specs_from_json
-from keepstep.snapshot.slots import open_slot
+from keepstep.snapshot.slots import copy_path, map_slot, open_slot, read_header, view_of
 from keepstep.snapshot.tree import LeafSpec, StateError, materialize, numpy_type, unflatten
 
 
@@ -40,6 +40,24 @@ def read_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -
         shared = _assemble(mine.shared.tree, arrays)
         own = _assemble(mine.own.tree, mine.own.arrays)
     return Restored(step, shared, own)
+
+
+def read_gathered(shm: Path, step: int, world_size: int) -> Restored:
+    """Read the snapshots of ``world_size`` ranks, which the agent has copied to this node and verified. Raises StateError and OSError."""
+    owns, wholes = [], []
+    for rank in range(world_size):
+        path = copy_path(shm, rank, step)
+        header = read_header(path)
+        if header is None:
+            raise StateError(f"there is no copy of rank {rank} at step {step} in {shm}")
+        with map_slot(path, header, mmap.ACCESS_COPY) as data:
+            slot = view_of(header, data)
+        owns.append(_assemble(slot.own.tree, slot.own.arrays, _view))
+        wholes += [slot.shared] if header.complete else []
+    if not wholes:
+        raise StateError(f"the copies of step {step} in {shm} lack the state that all ranks share")
+    arrays = {name: array for whole in wholes for name, array in whole.arrays.items()}
+    return Restored(step, _assemble(wholes[0].tree, arrays), None, tuple(owns))
 
 
 def read_staged(folder: Path, rank: int, world_size: int) -> Restored:

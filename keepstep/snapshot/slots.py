@@ -31,10 +31,11 @@ VERSION = 3
 HEADER = 4096
 SLOTS = 3
 
-EMPTY, WRITING, COMPLETE, INVALID = range(4)
+EMPTY, WRITING, COMPLETE, INVALID, OWN_ONLY = range(5)  # OWN_ONLY: a finished copy without the shared part
 
 # magic, version, state, pinned, rank, world size, step, generation, sequence, bytes of the four sections, xxh3 of both parts, of the header
 _HEADER = struct.Struct("<8sIIIIIQQQQQQQQQQ")
+PACKED_HEADER = _HEADER.size
 AT_STATE = 12
 AT_PINNED = 16
 _WORD = struct.Struct("<I")
@@ -91,6 +92,10 @@ class Header:
         """The number of bytes in use."""
         return HEADER + self.shared_arrays + self.own_arrays + self.shared_text + self.own_text
 
+    @property
+    def own_bytes(self) -> int:
+        return self.own_arrays + self.own_text
+
     def shared_sections(self) -> tuple[slice, slice]:
         """Return the positions of the shared part's arrays and description in the file."""
         text = HEADER + self.shared_arrays + self.own_arrays
@@ -140,6 +145,16 @@ class SlotView:
 
 def slot_path(shm: Path, rank: int, slot: int) -> Path:
     return shm / f"snap-{rank}-{slot}"
+
+
+def copy_path(shm: Path, rank: int, step: int) -> Path:
+    """Return where a node keeps its copy of a snapshot."""
+    return slot_path(shm / f"copies-{step}", rank, 0)
+
+
+def view_of(header: Header, data: memoryview) -> SlotView:
+    name = f"snapshot of rank {header.rank} at step {header.step}"
+    return SlotView(*(SlotPart(name, data[image], data[text]) for image, text in (header.shared_sections(), header.own_sections())))
 
 
 def read_header(path: Path) -> Header | None:
@@ -205,13 +220,11 @@ def open_slot(shm: Path, rank: int, step: int) -> Iterator[SlotView]:
     """Open the complete snapshot of ``step``. Raises StateError if it does not exist, or was overwritten while being read."""
     for _, _, path, header in headers(shm, [rank]):
         if header.complete and header.step == step:
-            name = f"snapshot of rank {rank} at step {step}"
             with map_slot(path, header) as data:
-                parts = [SlotPart(name, data[image], data[text]) for image, text in (header.shared_sections(), header.own_sections())]
-                yield SlotView(*parts)
+                yield view_of(header, data)
             now = read_header(path)
             if now is None or (now.sequence, now.state) != (header.sequence, COMPLETE):
-                raise StateError(f"{name} was overwritten while it was read. Restart from an older state")
+                raise StateError(f"snapshot of rank {rank} at step {step} was overwritten while it was read. Restart from an older state")
             return
     raise StateError(f"there is no complete snapshot of rank {rank} at step {step} in {shm}")
 
@@ -260,13 +273,13 @@ def _check(packed: bytes) -> int:
 
 
 @contextlib.contextmanager
-def map_slot(path: Path, header: Header) -> Iterator[memoryview]:
+def map_slot(path: Path, header: Header, access: int = mmap.ACCESS_READ) -> Iterator[memoryview]:
     with open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
         if size < header.end:
             raise StateError(f"{path.name}: the file was truncated to {size} bytes; its header says {header.end}")
         # Closed automatically with its last view.
-        yield memoryview(mmap.mmap(file.fileno(), header.end, prot=mmap.PROT_READ))
+        yield memoryview(mmap.mmap(file.fileno(), header.end, access=access))
 
 
 def _put(path: Path, at: int, value: int) -> None:

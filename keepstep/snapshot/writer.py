@@ -19,6 +19,7 @@ from typing import Any
 from keepstep.snapshot.admission import slots_that_fit
 from keepstep.snapshot.copying import Copier
 from keepstep.snapshot.layout import ALIGN, Layout, lay_out, partition, spec_json
+from keepstep.snapshot.neighbor import MAX_BYTES, InboxAddress, Neighbor
 from keepstep.snapshot.outline import Outline
 from keepstep.snapshot.slots import (
     AT_PINNED,
@@ -26,6 +27,7 @@ from keepstep.snapshot.slots import (
     COMPLETE,
     HEADER,
     NOTHING,
+    PACKED_HEADER,
     SLOTS,
     WRITING,
     Header,
@@ -154,13 +156,20 @@ class _Slot:
         _WORD.pack_into(memory, AT_STATE, COMPLETE)
         self.header = replace(done, state=COMPLETE)
 
+    def own_message(self) -> bytes:
+        """Return the header and the own part, for the neighbor."""
+        assert self.memory is not None
+        arrays, text = self.header.own_sections()
+        return b"".join((self.memory[:PACKED_HEADER], self.memory[arrays], self.memory[text]))
+
 
 class SnapshotWriter:
     """Writes the snapshots of one rank. ``restored`` is the step from which this generation starts; newer snapshots are discarded."""
 
-    def __init__(self, shm: Path, place: RankPosition, restored: int) -> None:
+    def __init__(self, shm: Path, place: RankPosition, restored: int, neighbor: InboxAddress | None = None) -> None:
         discard_newer(shm, [place.rank], restored)
         self._place = place
+        self._neighbor = None if neighbor is None else Neighbor(neighbor)
         self._slots = [_Slot(slot_path(shm, place.rank, i)) for i in range(SLOTS)]
         self._sequence = max((slot.header.sequence for slot in self._slots if slot.header.sound), default=0)
         self._plan: _Plan | None = None
@@ -197,6 +206,8 @@ class SnapshotWriter:
         header = Header(COMPLETE, pin, *counts, *plan.sizes, len(texts[0]), len(texts[1]), 0, 0)
         cold = slot.reserve(header.end, plan)
         slot.fill(header, arrays, texts)
+        if self._neighbor is not None and header.own_bytes <= MAX_BYTES:
+            self._neighbor.send(slot.own_message())
         self.newest = step
         return Written(pin, cold)
 

@@ -91,6 +91,7 @@ def upgrade() -> None:
         sa.Column("number", sa.BigInteger(), autoincrement=False, nullable=False),
         sa.Column("state", sa.Text(), nullable=False),
         sa.Column("nodes", sa.Text(), nullable=False),
+        sa.Column("nodes_added", sa.BigInteger(), nullable=False),
         sa.Column("cpus_per_node", sa.Double(), nullable=False),
         sa.Column("gpus_per_node", sa.BigInteger(), nullable=False),
         sa.Column("memory_gb", sa.Double(), nullable=False),

@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+from workers.policy.lost_nodes import RANKS_END_S
+
 
 class Missing(StrEnum):
     """What Ray no longer has."""
@@ -23,8 +25,7 @@ class Missing(StrEnum):
 OVER_AFTER_S = {
     Missing.GROUP: 3.0,
     Missing.LOCAL_RAY: 3.0,
-    # An agent ends its ranks after 10 s without a leader, plus 9 s in which Ray has not confirmed its node.
-    Missing.NODE: 25.0,
+    Missing.NODE: RANKS_END_S,
     # A coordinator may keep leading until its raylet ends, 60 s after Ray's control service has gone.
     Missing.RAY: 75.0,
 }

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from orchestrator.core.model import Attempt, Event, Job
 from orchestrator.core.states import JobState
-from workers.contract.messages import CheckpointCheck, CheckpointRecord, GroupSpec, Incident
+from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, GroupSpec, Incident
 
 
 @dataclass(frozen=True)
@@ -15,6 +15,14 @@ class CreateGroup:
 
     spec: GroupSpec
     secrets: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class GrantNodes:
+    """Reserve the new nodes of ``grant``, and pass it to the coordinator."""
+
+    spec: GroupSpec
+    grant: Grant
 
 
 @dataclass(frozen=True)
@@ -35,7 +43,7 @@ class RemoveGroup:
     attempt: int
 
 
-Action = CreateGroup | EndGroup | RemoveGroup
+Action = CreateGroup | GrantNodes | EndGroup | RemoveGroup
 
 
 @dataclass(frozen=True)

@@ -65,7 +65,7 @@ class Attempt:
     job_id: str
     number: int
     state: AttemptState
-    nodes: tuple[NodePlace, ...]
+    nodes: tuple[NodePlace, ...]  # all that it holds now, including spares
     cpus_per_node: float
     gpus_per_node: int
     memory_gb: float
@@ -83,6 +83,7 @@ class Attempt:
     message: str = ""
     started_at: float | None = None
     ended_at: float | None = None
+    nodes_added: int = 0  # after its start, as replacements and spares
 
     @property
     def all_left(self) -> bool:

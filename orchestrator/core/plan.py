@@ -1,4 +1,4 @@
-"""Makes one plan for all jobs: decides about each job first, then places the waiting ones. PURE.
+"""Makes one plan for all jobs: decides about each job, gives running jobs the nodes that they lack, then places the waiting ones. PURE.
 
 Invariants: each job gets at most one step; an error in one job does not affect the others.
 """
@@ -6,10 +6,12 @@ Invariants: each job gets at most one step; an error in one job does not affect 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from keepstep.reasons import Reason
 from orchestrator.core import lifecycle, without_group
 from orchestrator.core.actions import JobStep, Plan, RemoveGroup
+from orchestrator.core.grants import grant_nodes
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.model import Job, World
 from orchestrator.core.scheduling import Placement, Waiting, rooms, schedule, suspects
@@ -33,6 +35,9 @@ def plan(world: World, now: float, roots: Roots) -> Plan:
             steps[job.id] = lifecycle.decide_job(job, world.attempts.get(job.id), view, removed, now, roots, problem)
         except Exception as error:
             broken[job.id] = f"{type(error).__name__}: {error}"
+    granted = grant_nodes(steps, world, now, roots)
+    steps |= granted
+    world = replace(world, attempts=world.attempts | {job_id: step.attempt for job_id, step in granted.items() if step.attempt})
     waiting = {job.id: job for job in world.jobs if waits(job) and job.id in steps and not steps[job.id].changed}
     for job_id, answer in place_or_explain(world, waiting.values(), now).items():
         job, attempt = waiting[job_id], world.attempts.get(job_id)

@@ -25,6 +25,8 @@ def learn(d: JobDecision, report: GroupReport) -> None:
     if report.version <= d.attempt.report_version and report.outcome is None:
         return
     _record_news(d, report)
+    if (nodes := report.nodes) is not None:
+        d.learn_attempt(nodes=tuple(place for place in d.attempt.nodes if place.index in nodes.held or place.index >= nodes.next_index))
     generation = max(d.job.generation, report.generation)
     d.learn_attempt(
         report_version=max(d.attempt.report_version, report.version),

@@ -118,7 +118,7 @@ def schedule(
     """Return a placement, or the reason to wait, for each waiting job. ``since``: start of each job's wait, Unix seconds; ``nodes``: None
     while Ray does not answer; ``avoided``: nodes to choose last, by job."""
     answers: dict[str, Placement | Waiting] = {}
-    pool = None if nodes is None else _Pool(nodes)
+    pool = None if nodes is None else Pool(nodes)
     for position, job in enumerate(sorted(waiting, key=order), 1):
         if pool is None:
             answers[job.id] = Waiting(
@@ -146,7 +146,7 @@ def suspects(job: Job, attempt: Attempt | None) -> frozenset[str]:
     return frozenset() if attempt.started_at is not None else frozenset(place.node_id for place in attempt.nodes)
 
 
-class _Pool:
+class Pool:
     """The room of all nodes as arrays, which match 1000 jobs with 1000 nodes in 0.1 s. Columns are nodes, ordered by id. Rows are GPUs,
     cores and memory."""
 
@@ -174,6 +174,11 @@ class _Pool:
         self._free[:, chosen] -= _column(need)
         self._largest.pop(True, None)
         return [str(node_id) for node_id in self._ids[chosen]]
+
+    def take_some(self, need: Room, count: int, barred: Collection[str]) -> list[str]:
+        """Like ``take``, but reserve fewer nodes if too few have room, and never ``barred`` ones."""
+        count = min(count, int((self._open & _hold(self._free, need) & ~np.isin(self._ids, list(barred))).sum()))
+        return (self.take(need, count, barred) or []) if count > 0 else []
 
     def keep(self, need: Room) -> None:
         """Reserve all nodes that are large enough for ``need``."""
@@ -210,7 +215,7 @@ def _hold(table: NDArray[np.float64], need: Room) -> NDArray[np.bool_]:
     return np.asarray((table + _ROUNDING >= _column(need)).all(axis=0))
 
 
-def _why(pool: _Pool, need: Room, count: int, position: int) -> Waiting:
+def _why(pool: Pool, need: Room, count: int, position: int) -> Waiting:
     text, queue = f"needs {count} node{'s' if count > 1 else ''} x {need}", f"position {position} in the queue"
     if not len(pool):
         return Waiting(Reason.WAITING_FOR_NODES, f"{text}; no node is ready; {queue}")

@@ -140,9 +140,15 @@ class Resources(Section):
 
     nodes: int = Field(default=1, ge=1, le=1000, description="Number of different nodes, 1 to 1000.")
     min_nodes: int | None = Field(
-        default=None, ge=1, le=1000, description="Fewest nodes to continue with, up to `nodes`; null: `nodes`. No effect yet."
+        default=None,
+        ge=1,
+        le=1000,
+        description="Fewest nodes to continue with if no replacement is free, up to `nodes`; null: `nodes`. The script must call"
+        " `run.restore(..., elastic=True)`.",
     )
-    spare_nodes: int = Field(default=0, ge=0, le=100, description="Nodes kept warm as a replacement, 0 to 100. No effect yet.")
+    spare_nodes: int = Field(
+        default=0, ge=0, le=100, description="Extra nodes kept warm as a replacement, as soon as they are free; 0 to 100."
+    )
     processes_per_node: int = Field(
         default=1, ge=1, le=64, description=f"Ranks on each node, 1 to 64; nodes x processes_per_node is at most {MAX_WORLD_SIZE}."
     )
@@ -245,6 +251,19 @@ class Timeouts(Section):
         default=None, gt=0, le=604800,
         description="For scripts that report no steps: after this many seconds without output or CPU use by any rank, the job counts as"
         " hanging; above 0, up to 604800; null: never.",
+    )  # fmt: skip
+    network_s: Annotated[AnyNumber, Field(ge=1, le=3600)] | Literal["auto"] = Field(
+        default="auto",
+        description='Seconds that a node may be cut off from a neighbor before it ends its ranks, 1 to 3600, or "auto": 2.5 if the script'
+        " calls `run.restore`, else 20.",
+    )
+    shrink_s: float = Field(
+        default=10, ge=0, le=604800, description="Seconds to wait for a free node before a job with `min_nodes` shrinks, 0 to 604800."
+    )
+    replace_s: float = Field(
+        default=900, ge=1, le=604800,
+        description="Seconds that the other nodes wait for a lost node's replacement, 1 to 604800. Then the job frees them, waits in the"
+        " queue, and continues from its newest checkpoint.",
     )  # fmt: skip
     grace_s: float = Field(default=30, ge=0, le=3600, description="Seconds between SIGTERM and SIGKILL, 0 to 3600.")
     run_hours: float | None = Field(default=None, gt=0, le=87600, description="Longest run in hours, above 0, up to 87600; null: no limit.")

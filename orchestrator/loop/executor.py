@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
 
-from orchestrator.core.actions import Action, CreateGroup, EndGroup, RemoveGroup
+from orchestrator.core.actions import Action, CreateGroup, EndGroup, GrantNodes, RemoveGroup
 from orchestrator.errors import LeaseLost, Locked, Unavailable
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.ports import Groups
@@ -87,6 +87,8 @@ class Executor:
         match action:
             case CreateGroup(spec, names):
                 self._groups.create(spec, self._secrets.of(spec.job_id, names), fence)
+            case GrantNodes(spec, grant):
+                self._groups.grant(spec, grant, fence)
             case EndGroup(job_id, attempt, grace_s, save):
                 self._groups.end(job_id, attempt, grace_s, save, fence)
             case RemoveGroup(job_id, attempt):
@@ -101,4 +103,4 @@ class Executor:
 
 
 def _key(action: Action) -> Key:
-    return (action.spec.job_id, action.spec.attempt) if isinstance(action, CreateGroup) else (action.job_id, action.attempt)
+    return (action.spec.job_id, action.spec.attempt) if isinstance(action, CreateGroup | GrantNodes) else (action.job_id, action.attempt)

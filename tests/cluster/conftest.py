@@ -44,10 +44,10 @@ def wait_for(what: str, check: Callable[[], Any], limit_s: float = 60.0) -> Any:
 class Server:
     """``keepstep up`` as a process of its own, and its REST interface."""
 
-    def __init__(self, state_dir: Path, start_s: float = 90, **settings: str) -> None:
+    def __init__(self, state_dir: Path, start_s: float = 90, nodes: int = 2, **settings: str) -> None:
         """``start_s``: within which it is up; ``settings``: variables of its environment."""
         self.state_dir, self.start_s, self.settings = state_dir, start_s, settings
-        self.storage = state_dir / "storage"
+        self.storage, self.nodes = state_dir / "storage", nodes
         self.process: subprocess.Popen[bytes] | None = None
         self.http = httpx.Client()
 
@@ -56,7 +56,7 @@ class Server:
         (self.state_dir / "server.json").unlink(missing_ok=True)
         log = (self.state_dir / "up.log").open("ab")
         self.process = subprocess.Popen(
-            [*program, "up", "--nodes", "2", "--port", "0", "--state-dir", str(self.state_dir)], stdout=log, stderr=log, env=env
+            [*program, "up", "--nodes", str(self.nodes), "--port", "0", "--state-dir", str(self.state_dir)], stdout=log, stderr=log, env=env
         )
         wait_for("the server answers", self._answers, self.start_s)
 
@@ -261,10 +261,10 @@ def uninterrupted(server: Server) -> str:
 
 
 @contextmanager
-def running(state_dir: Path, **settings: str) -> Iterator[Server]:
+def running(state_dir: Path, nodes: int = 2, **settings: str) -> Iterator[Server]:
     """A server that is up, with a cluster of its own unless the settings name one; afterwards there is neither."""
     state_dir.mkdir(exist_ok=True)
-    server = Server(state_dir, **settings)
+    server = Server(state_dir, nodes=nodes, **settings)
     try:
         server.up()
         yield server

@@ -7,7 +7,6 @@ are made by the server's driver, python crashing.py FOLDER --driver FD, which ta
 
 from __future__ import annotations
 
-import importlib
 import os
 import signal
 import sys
@@ -75,13 +74,11 @@ def lay(fuse: Fuse) -> None:
         connect(*arguments)
         import ray
 
-        groups = importlib.import_module("ray.util.placement_group")  # its package has a function of that name
-
         if fuse.laid:
             return
         fuse.laid = True
-        groups.placement_group = fuse.around("placement_group", groups.placement_group)
-        groups.remove_placement_group = fuse.around("remove_placement_group", groups.remove_placement_group)
+        ray.util.placement_group = fuse.around("placement_group", ray.util.placement_group)
+        ray.util.remove_placement_group = fuse.around("remove_placement_group", ray.util.remove_placement_group)
         ray.actor.ActorClass._remote = fuse.around("actor", ray.actor.ActorClass._remote)
         ray.actor.ActorMethod._remote = fuse.around_named(lambda method, *_: method._method_name, ray.actor.ActorMethod._remote)
         ray.kill = fuse.around("kill", ray.kill)

@@ -53,6 +53,8 @@ class Deployed(Server):
             self.run(number, "echo RAY_health_check_timeout_ms=1000 >> /etc/keepstep/cluster.env")  # notice a lost machine sooner
             self._write_s3_files(number)
             self.run(number, s3)
+        self.run(2, "sed -i 's/.* host-2$/127.0.1.1 host-2/' /etc/hosts")  # as on Debian; other machines cannot reach this address
+        self.run(3, "sed -i '/ host-3$/d' /etc/hosts")  # a name that does not resolve
         self.run(1, settings)
         self._start_databases()
         values = {

@@ -11,7 +11,8 @@ import shutil
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -46,6 +47,7 @@ exec ip netns exec "$NETWORK" unshare --pid --fork --kill-child --mount --uts --
   fi
   echo "$NAME" > etc/hostname
   echo "$NAMES" > etc/hosts
+  rm -f etc/resolv.conf  # no name server can be reached, and each lookup would wait 10 s
   mkdir run/old
   pivot_root . run/old
   umount -l run/old
@@ -147,6 +149,16 @@ class Hosts:
 
     def mend(self, number: int) -> None:
         run("ip", "link", "set", f"{self._name}v{number}", "up")
+
+    @contextmanager
+    def one_way(self, number: int, *, sends: bool) -> Iterator[None]:
+        """The machine only sends, or only receives. All packets in the other direction are lost."""
+        tc, card = (("tc",), f"{self._name}v{number}") if sends else (("tc", "-n", f"{self._name}-{number}"), "eth0")
+        run(*tc, "qdisc", "add", "dev", card, "root", "pfifo", "limit", "0")
+        try:
+            yield
+        finally:
+            run(*tc, "qdisc", "del", "dev", card, "root")
 
     def remove(self) -> None:
         """Works even if ``make`` failed in the middle."""

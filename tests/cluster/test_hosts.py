@@ -7,8 +7,11 @@ from __future__ import annotations
 
 import shutil
 import tempfile
+import threading
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -17,6 +20,7 @@ import pytest
 from tests.cluster.conftest import SCRIPTS, Job, wait_for
 from tests.cluster.deployed import BUCKET, Deployed
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts
+from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, node_of, wait_event
 
 pytestmark = [
     pytest.mark.cluster,
@@ -54,7 +58,7 @@ def test_a_training_with_checkpoints_in_s3_goes_on_after_a_machine_lost_power(ho
     saved = job.items("checkpoints")[0]["step"]
     hosts.power_off(lost)
     incident = job.recovered(1, 180)  # a busy machine takes long to import PyTorch again
-    assert (incident["cause"], incident["restored_from"]) == ("node_lost", "storage")
+    assert (incident["cause"], incident["restored_from"]) == ("node_lost", "peer")
     wait_for("training goes on", lambda: (job.get()["step"] or 0) > saved, 60)
     hosts.boot(lost)
     wait_for("the machine is back", lambda: len([n for n in server.get("/nodes")["items"] if n["state"] == "READY"]) == 1 + WORKERS, 120)
@@ -87,6 +91,44 @@ def test_ranks_on_two_machines_train_together_and_recover(server: Deployed) -> N
     assert (incident["cause"], incident["restored_from"], incident["lost_steps"]) == ("signal", "memory", 0)
     job.let_finish()
     assert job.wait()["state"] == "SUCCEEDED"
+
+
+@contextmanager
+def link_down(hosts: Hosts, number: int, mended_after_s: float) -> Iterator[None]:
+    hosts.cut(number)
+    mend = threading.Timer(mended_after_s, hosts.mend, [number])
+    mend.start()
+    try:
+        yield
+    finally:
+        mend.cancel()
+        hosts.mend(number)
+
+
+def wait_for_spare(job: Job) -> None:
+    def launchers() -> int:
+        with suppress(psutil.NoSuchProcess):
+            return sum("ray::Agent" in psutil.Process(pid).parent().name() for pid in job.processes())
+        return 0
+
+    wait_for("a spare", lambda: len(job.items("attempts")[-1]["nodes"]) == 3 and launchers() == 3, 180)
+    job.wait_step(job.get()["step"] + 30)
+
+
+@pytest.mark.timeout(900)
+def test_a_machine_that_is_cut_off_is_replaced_and_no_step_is_lost(hosts: Hosts, server: Deployed) -> None:
+    job = moving(server, {"nodes": 2, "spare_nodes": 1})
+    with link_down(hosts, number_of(server, node_of(job, 1)["id"]), 1.0):
+        job.wait_step(job.get()["step"] + 40)
+    assert job.items("incidents") == []
+    faults = (partial(link_down, hosts, mended_after_s=10.0), partial(hosts.one_way, sends=True), partial(hosts.one_way, sends=False))
+    for count, fault in enumerate(faults, 1):
+        wait_for_spare(job)
+        lost, granted = node_of(job, count % 2)["id"], job.reasons().count("NodeGranted")
+        with fault(number_of(server, lost)):
+            assert_replaced(job, count, lost)
+        wait_event(job, "NodeGranted", granted + 1)  # the machine is back
+    assert_undisturbed(job)
 
 
 def cut_off(hosts: Hosts, server: Deployed) -> tuple[Job, int, list[int]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import threading
 from collections.abc import Iterator
@@ -13,7 +14,7 @@ import psutil
 import pytest
 from torch.distributed import TCPStore
 
-from tests.cluster.conftest import Server
+from tests.cluster.conftest import SCRIPTS, Server
 
 pytestmark = pytest.mark.cluster
 
@@ -79,9 +80,11 @@ def planting(stores: list[TCPStore], first: int, last: int) -> Iterator[None]:
 
 
 def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
-    job = server.training(checkpoint={"snapshot_every_steps": "auto"})
+    script = "import os; print(os.environ['KEEPSTEP_NEIGHBOR'])\n" + (SCRIPTS / "trains.py").read_text()
+    job = server.submit({"train.py": script}, checkpoint={})
     job.wait_step(5)
     ranks, gloo, stores = {job.pid(0), job.pid(1)}, [], []
+    inboxes = [json.loads(job.log(rank).splitlines()[0])["port"] for rank in (0, 1)]
     for address, port, process in listening(server):
         command = " ".join(process.cmdline())
         assert address in LOOPBACK, f"{command} listens at {address}:{port}, which other machines reach"
@@ -89,10 +92,10 @@ def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
             (gloo if process.pid in ranks else stores).append(port)
         elif " up " in command:
             assert httpx.get(f"http://127.0.0.1:{port}/api/v1/jobs").status_code == httpx.codes.UNAUTHORIZED
-        else:
+        elif port not in inboxes:  # they have a token of their own
             assert ray_refuses(port), f"{command} takes calls without a token at port {port}"
     assert (len(gloo), len(stores)) == (2, 2)  # a store for this generation, and one for the next
-    for port in gloo + stores:
+    for port in gloo + stores + inboxes:
         disturb(port)
     reached = job.get()["step"]
     with planting([TCPStore("127.0.0.1", port, is_master=False) for port in stores], reached, reached + 400):

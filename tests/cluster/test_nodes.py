@@ -1,4 +1,4 @@
-"""A node that dies: its job goes on elsewhere, from the newest checkpoint in storage."""
+"""The only node of a job dies: the job goes on elsewhere, from the newest checkpoint in storage."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.snapshot.slots import read_header
-from tests.cluster.conftest import Job, Server, kill, shakespeare, wait_for, weights
+from tests.cluster.conftest import Job, Server, kill, shakespeare, weights
 from workers.system.processes import SHARED
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
@@ -44,14 +44,6 @@ def stop(job: Job) -> list[int]:
     return pids
 
 
-def mirrored(job: Job) -> int | None:
-    """The step of the memory checkpoint, where there is one and both nodes have all of it."""
-    files = [sorted(f"{p.parent.name}/{p.name}" for p in memory(job, node).glob("copies-*/*")) for node in (0, 1)]
-    if files[0] != files[1] or len(files[0]) != 2 or any(name.endswith(".new") for name in files[0]):
-        return None
-    return int(files[0][0].split("/")[0].removeprefix("copies-"))
-
-
 @pytest.mark.slow
 def test_damaged_and_lost_memory_is_made_whole_by_the_other_node(server: Server, uninterrupted: str) -> None:
     job = shakespeare(server, checkpoint={"every_steps": 15})
@@ -65,12 +57,11 @@ def test_damaged_and_lost_memory_is_made_whole_by_the_other_node(server: Server,
 
     job.wait_step(35)
     _, victim = stop(job)
-    step = wait_for("a memory checkpoint", lambda: mirrored(job))
     shutil.rmtree(memory(job, 1))
     kill(victim)
     incident = job.recovered(2)
-    assert (incident["restored_from"], incident["resumed_step"]) == ("peer", step)
-    assert step % 15 == 0
+    assert incident["restored_from"] == "peer"
+    assert incident["lost_steps"] in (0, 1)
 
     assert job.wait(120)["state"] == "SUCCEEDED"
     assert job.reasons().count("PeerStateTaken") == 2

@@ -46,7 +46,12 @@ class Node:
         self.trains = True
         self.reach: Callable[[PeerTransfer], Any] = lambda other: other
         self.exchange = PeerTransfer(
-            shm, index, count, self.ranks, lambda node: self.reach(nodes[node].exchange), lambda generation: self.trains, self._fetched
+            shm,
+            index,
+            spec(count, processes_per_node=PER_NODE),
+            lambda node: self.reach(nodes[node].exchange),
+            lambda generation: self.trains,
+            self._fetched,
         )
         self.done = asyncio.Event()
 
@@ -63,7 +68,7 @@ class Node:
 
     def status(self) -> Any:
         held = tuple(holdings(self.shm, self.ranks, verify=True))
-        return status(self.index, holdings=held, copies=peer_copies.copies(self.shm, self.ranks), unfetched=dict(self.exchange.unfetched))
+        return status(self.index, holdings=held, copies=peer_copies.copies(self.shm), unfetched=dict(self.exchange.unfetched))
 
     def slot(self, rank: int, step: int) -> tuple[Path, Header]:
         found = [(slot_path(self.shm, rank, n), read_header(slot_path(self.shm, rank, n))) for n in range(3)]

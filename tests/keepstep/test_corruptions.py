@@ -90,7 +90,14 @@ class Site:
             return None
 
         self.exchanges = [
-            PeerTransfer(shm, n, NODES, ranks_of(n), lambda node: self.exchanges[node], lambda generation: True, fetched)
+            PeerTransfer(
+                shm,
+                n,
+                spec(NODES, processes_per_node=len(ranks_of(n))),
+                lambda node: self.exchanges[node],
+                lambda generation: True,
+                fetched,
+            )
             for n, shm in enumerate(self.shm)
         ]
 
@@ -222,7 +229,7 @@ class Driver:
             status(
                 n,
                 holdings=tuple(holdings(shm, ranks_of(n), verify=True)),
-                copies=peer_copies.copies(shm, ranks_of(n)),
+                copies=peer_copies.copies(shm),
                 unfetched=dict(self.site.exchanges[n].unfetched),
                 staged=dict(self.staged[n]),
             )

@@ -86,7 +86,7 @@ def test_a_copy_is_offered_before_the_slot_that_its_rank_may_write_over(nodes: l
         node.step(41, pin=True)
     run(mirror(nodes, 41))
     for rank in nodes[0].ranks:
-        given = offer(nodes[0].shm, nodes[0].ranks, rank, 41, OWN)
+        given = offer(nodes[0].shm, nodes[0].ranks, len(nodes[0].ranks), rank, 41, OWN)
         assert given is not None
         assert given.name.startswith("copies-41/")
 
@@ -154,7 +154,7 @@ def test_a_copy_that_was_damaged_on_the_way_is_no_copy(nodes: list[Node]) -> Non
         node.step(41, pin=True)
     said = run(mirror(nodes, 41))
     assert "damaged during the transfer" in said[2]
-    assert not peer_copies.copies(nodes[0].shm, nodes[0].ranks)
+    assert not peer_copies.copies(nodes[0].shm)
 
 
 class Away:
@@ -230,7 +230,7 @@ def test_a_guard_holds_no_memory_for_shared_arrays(shm: Path) -> None:
     assert run(mirror(nodes, 41)) == [None] * 4
     guarded = nodes[0].shm / "copies-41" / "snap-2-0"
     assert run(nodes[0].exchange.offer(2, 41, OWN)) is not None
-    assert run(nodes[0].exchange.offer(2, 41, SHARED)) is None
+    assert run(nodes[0].exchange.offer(2, 41, SHARED)).name == "copies-41/snap-0-0"
     assert guarded.stat().st_size > 8 << 20
     assert guarded.stat().st_blocks * 512 < 64 << 10
 
@@ -241,14 +241,14 @@ def test_older_memory_checkpoints_go_when_a_newer_one_is_complete(nodes: list[No
             for node in nodes:
                 node.step(step, pin=True)
             await mirror(nodes, step, complete)
-            assert {c.step for c in peer_copies.copies(nodes[0].shm, [0, 1])} == {step, complete} - {None}
+            assert {c.step for c in peer_copies.copies(nodes[0].shm)} == {step, complete} - {None}
         for node in nodes:
             node.exchange.drop({42})
-        assert {c.step for c in peer_copies.copies(nodes[0].shm, [0, 1])} == {42}
-        nodes[0].exchange.drop_newer(42)
-        assert peer_copies.copies(nodes[0].shm, [0, 1])
-        nodes[0].exchange.drop_newer(41)
-        assert not peer_copies.copies(nodes[0].shm, [0, 1])
+        assert {c.step for c in peer_copies.copies(nodes[0].shm)} == {42}
+        nodes[0].exchange.start_from(42)
+        assert peer_copies.copies(nodes[0].shm)
+        nodes[0].exchange.start_from(41)
+        assert not peer_copies.copies(nodes[0].shm)
 
     run(work())
 

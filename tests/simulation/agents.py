@@ -5,13 +5,26 @@ Ranks step together; one that ended or hangs holds up the others, and those that
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from keepstep.rank.report import ErrorReport, RankPhase, Source
+from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot
-from workers.contract.agent_messages import AgentStatus, CheckpointProblem, Copy, Fetch, ProcessStack, RankStacks, RestoreOrder, WaitsFor
-from workers.contract.messages import RankReport, RankState
+from workers.contract.agent_messages import (
+    AgentStatus,
+    CheckpointProblem,
+    Copy,
+    Fetch,
+    Link,
+    ProcessStack,
+    RankStacks,
+    RestoreOrder,
+    WaitsFor,
+)
+from workers.contract.messages import GroupSpec, RankReport, RankState
 from workers.policy.group import AgentSeen
+from workers.policy.lost_nodes import RANKS_END_S
 
 GLOO = ErrorReport("RuntimeError", "Connection closed by peer", "", "train.py:3 in step")
 BUG = ErrorReport("ValueError", "a bug", "", "train.py:9 in step")
@@ -19,6 +32,7 @@ BUG = ErrorReport("ValueError", "a bug", "", "train.py:9 in step")
 
 WAITS = ("all_reduce (torch/distributed/distributed_c10d.py:3252)", "step (train.py:20)")
 NODE_LOST_S = 5.0  # Ray has noticed by then that the machine went away
+LEADERLESS_S = 19.0  # an agent that is cut off has ended itself by then
 STUCK = ("wait (threading.py:324)", "step (train.py:18)")
 
 
@@ -32,6 +46,7 @@ class SimRank:
     new_step_at: float | None = None
     step_at: float | None = None
     hung: bool = False
+    paused_at: float | None = None
     exit_code: int | None = None
     signal: int | None = None
     signaled_by_us: bool = False
@@ -58,28 +73,35 @@ class SimRank:
 
 @dataclass
 class SimAgent:
-    """``made_at``: it answers for the first time; ``back_at``: its process is dead until then; None: it lives.
-
-    Snapshots outlive it, for they are in shared memory, and so do copies of a memory checkpoint: ``copied`` of its own ranks, ``guarded``
-    of what is their own of the ranks of the node before it."""
+    """Snapshots and copies outlive the agent's process, because they are in shared memory."""
 
     index: int
     node_id: str
-    per_node: int
-    world_size: int
+    spec: GroupSpec  # with the lineup that it has adopted
     ready_at: float
-    made_at: float | None = None
+    made_at: float | None = None  # when it first answers
+    network_s: float = 2.5
+    elastic: bool = False  # its script allows another number of ranks
     incarnation: int = 0
-    back_at: float | None = None
-    unreachable_since: float | None = None
+    back_at: float | None = None  # its process is dead until then
+    unreachable_since: float | None = None  # its node is down
+    unplugged_since: float | None = None  # its node runs, but has no network
+    over_at: float | None = None  # set once Ray has lost its node
+    ghosts_until: float = 0.0  # ranks still run on a node that is down
+    released: bool = False
+    neighbors: dict[InboxAddress, SimAgent] = field(default_factory=dict)
+    silent_since: dict[InboxAddress, float] = field(default_factory=dict)
+    severed: Link | None = None
     generation: int = -1
     fenced: int = -1  # newest generation that was ended: it is not launched any more
     ranks: list[SimRank] = field(default_factory=list)
     snapshot: int | None = None
     pinned: int | None = None  # a step that is kept until it is in storage
     damaged: bool = False  # the part of the snapshot that all nodes share
-    copied: int | None = None
-    guarded: int | None = None
+    received: int | None = None  # newest step in its inbox
+    copies: set[Copy] = field(default_factory=set)
+    gathered: int | None = None
+    wiped: bool = False  # its memory was harmed since the last launch, perhaps after the coordinator chose a state
     unfetched: dict[int, str] = field(default_factory=dict)
     staged: dict[str, CheckpointProblem | None] = field(default_factory=dict)
     stacks_of: float | None = None  # the request for stacks that it has answered
@@ -88,65 +110,116 @@ class SimAgent:
 
     @property
     def answers(self) -> bool:
-        return self.made_at is None and self.back_at is None and self.unreachable_since is None
+        return not self.released and {self.made_at, self.back_at, self.unreachable_since, self.unplugged_since, self.over_at} == {None}
+
+    @property
+    def living(self) -> bool:
+        return any(rank.ended_at is None for rank in self.ranks)
+
+    @property
+    def numbers(self) -> tuple[int, ...]:
+        return self.spec.ranks_on(self.index)
+
+    @property
+    def inbox(self) -> InboxAddress:
+        return InboxAddress(self.node_id, self.incarnation, str(self.index))
 
     def dies(self, now: float, back_in: float) -> None:
         self.back_at = now + back_in
         self.ranks, self.staged, self.unfetched, self.generation = [], {}, {}, -1
+        self.neighbors, self.silent_since, self.received, self.severed = {}, {}, None, None
 
     def loses_memory(self) -> None:
-        """Its machine went away, or somebody cleaned its shared memory: nothing of it is left."""
-        self.snapshot = self.pinned = self.copied = self.guarded = None
+        """Its machine went away, or its shared memory was cleaned."""
+        self.snapshot = self.pinned = self.gathered = None
+        self.copies, self.wiped = set(), True
 
-    def fetch(self, step: int, fetches: tuple[Fetch, ...], agents: list[SimAgent]) -> None:
-        """Take what the rule says that others have; what is not there any more cannot be had."""
-        mine = [f for f in fetches if f.rank in self.numbers]
-        if mine and step not in self.unfetched and all(rank.ended_at is not None for rank in self.ranks):
-            if all(self._can(step, f, agents) for f in mine):
-                self.snapshot, self.damaged = step, False
-            else:
-                self.unfetched[step] = "it is gone"
+    def copy(self, step: int, *, of_neighbor: bool) -> None:
+        """Keep a copy of its own ranks, or of the own state of the previous node's ranks."""
+        ranks = self.spec.ranks_on(self.spec.neighbor(self.index, -1)) if of_neighbor else self.numbers
+        self.copies |= {Copy(rank, step, not of_neighbor, self.spec.world_size) for rank in ranks}
 
-    def _can(self, step: int, f: Fetch, agents: list[SimAgent]) -> bool:
-        own = [a for a in (agents[node] for node in f.own) if a.answers and step == (a.copied if a is self else a.guarded)]
-        shared = [a for a in (agents[node] for node in f.shared) if a.answers and step in (a.copied, None if a.damaged else a.snapshot)]
-        return bool(shared) and (bool(own) or (not f.own and self.snapshot == step))
+    def regroup(self, spec: GroupSpec) -> None:
+        if self.living or spec.nodes == self.spec.nodes:
+            return
+        self._empty_inbox()
+        if self.snapshot is not None and (spec.ranks_on(self.index), spec.world_size) != (self.numbers, self.spec.world_size):
+            self.copies |= {Copy(rank, self.snapshot, not self.damaged, self.spec.world_size) for rank in self.numbers}
+            self.snapshot = None
+        self.spec, self.unfetched, self.staged, self.gathered = spec, {}, {}, None
 
-    @property
-    def numbers(self) -> range:
-        return range(self.index * self.per_node, (self.index + 1) * self.per_node)
+    def _empty_inbox(self) -> None:
+        if self.received is not None and len(self.spec.nodes) > 1:
+            self.copy(self.received, of_neighbor=True)
+        self.received = None
 
-    def advance(self, now: float) -> None:
+    def fetch(self, step: int, fetches: tuple[Fetch, ...], gather: bool, agents: Mapping[int, SimAgent]) -> None:
+        """Take the parts from the nodes that the order names, if they still have them."""
+        mine = [f for f in fetches if gather or f.rank in self.numbers]
+        if not mine or step in self.unfetched or self.living:
+            return
+        if not all(self._can(step, f, agents) for f in mine):
+            self.unfetched[step] = "it is gone"
+        elif gather:
+            self.copies |= {Copy(f.rank, step, f.rank < self.spec.resources.processes_per_node, len(fetches)) for f in mine}
+            self.gathered = step
+        else:
+            self.snapshot, self.damaged = step, False
+
+    def _can(self, step: int, f: Fetch, agents: Mapping[int, SimAgent]) -> bool:
+        own = any(a.answers and any((c.rank, c.step) == (f.rank, step) for c in a.copies) for a in map(agents.__getitem__, f.own))
+        shared = any(a.answers and a._has_shared(step) for a in map(agents.__getitem__, f.shared))
+        return shared and (own or (not f.own and self.snapshot == step))
+
+    def _has_shared(self, step: int) -> bool:
+        return (self.snapshot == step and not self.damaged) or any(c.whole and c.step == step for c in self.copies)
+
+    def advance(self, now: float, ranks_outlive_node: bool) -> None:
         if self.made_at is not None and now >= self.made_at:
             self.made_at = None
-        if self.back_at is not None and now >= self.back_at and self.unreachable_since is None:
+        if self.unreachable_since is not None and self.over_at is None and now - self.unreachable_since > NODE_LOST_S:
+            self.over_at = now + RANKS_END_S * ranks_outlive_node
+        if self.unplugged_since is not None and now - self.unplugged_since > LEADERLESS_S:
+            self.loses_memory()
+            self.dies(now, 0.0)
+        if self.back_at is not None and now >= self.back_at and self.unreachable_since is None and self.unplugged_since is None:
             self.back_at, self.incarnation, self.ready_at = None, self.incarnation + 1, now + 0.5
+        silent = [to for to, other in self.neighbors.items() if not (self.answers and other.answers and other.inbox == to)]
+        self.silent_since = {to: self.silent_since.get(to, now) for to in silent}
+        if self.living and (broken := self._broken(now)):
+            self.severed = broken[0]
+            self.stop(self.generation, now)
+
+    def _broken(self, now: float) -> tuple[Link, ...]:
+        return tuple(Link(to, now - since) for to, since in self.silent_since.items() if now - since >= self.network_s)
 
     def seen(self, now: float) -> AgentSeen:
         if self.answers:
             self.told, self.told_at = self._status(now), now
-        missing_since = self.unreachable_since if self.made_at is None else now
-        lost = self.unreachable_since is not None and now - self.unreachable_since > NODE_LOST_S
-        return AgentSeen(self.index, self.told, missing_since, died=self.back_at is not None, node_lost=lost, heard_at=self.told_at)
+        missing_since = (self.unreachable_since or self.unplugged_since) if self.made_at is None else now
+        unplugged, over_at = self.unplugged_since is not None, self.over_at or (now if self.released else None)
+        died = self.back_at is not None and not unplugged
+        return AgentSeen(self.index, self.told, missing_since, died, over_at is not None, unplugged, self.told_at, over_at)
 
-    def launch(self, generation: int, restore: RestoreOrder, await_step: int, now: float) -> None:
-        if generation <= max(self.generation, self.fenced) or now < self.ready_at or any(rank.ended_at is None for rank in self.ranks):
-            return
-        self.generation = generation
-        self.snapshot = restore.step if restore.source in (Source.MEMORY, Source.PEER) else None
-        self.copied = None if self.copied is not None and self.copied > restore.step else self.copied
-        self.guarded = None if self.guarded is not None and self.guarded > restore.step else self.guarded
-        self.unfetched = {}
-        self.stacks_of = None
+    def may_launch(self, generation: int, now: float) -> bool:
+        return generation > max(self.generation, self.fenced) and now >= self.ready_at and not self.living
+
+    def launch(self, generation: int, restore: RestoreOrder, await_step: int, neighbors: list[SimAgent], now: float) -> None:
+        self.generation, self.neighbors = generation, {other.inbox: other for other in neighbors if other is not self}
+        self.snapshot = restore.step if restore.source in (Source.MEMORY, Source.PEER) and restore.world_size is None else None
+        self.copies = {copy for copy in self.copies if copy.step <= restore.step}
+        self.unfetched, self.wiped = {}, False
+        self.stacks_of = self.gathered = self.severed = self.received = None
         self.ranks = [SimRank(number, n, now, restore.step, await_step) for n, number in enumerate(self.numbers)]
 
     def stop(self, generation: int, now: float) -> None:
         self.fenced, self.pinned = max(self.fenced, generation), None
         for rank in self.ranks if self.generation <= generation else ():
             rank.end(now, signal=9, signaled_by_us=True)
+        self._empty_inbox()
 
     def _status(self, now: float) -> AgentStatus:
-        stopped = all(rank.ended_at is not None for rank in self.ranks)
+        stopped = not self.living
         return AgentStatus(
             index=self.index,
             incarnation=str(self.incarnation),
@@ -161,7 +234,13 @@ class SimAgent:
             pinned={} if self.pinned is None else dict.fromkeys(self.numbers, self.pinned),
             metrics={},
             fenced=self.fenced,
-            copies=tuple(self._copies()),
+            copies=tuple(self.copies),
+            lineup=self.spec.lineup if stopped else None,
+            gathered=self.gathered,
+            inbox=self.inbox,
+            broken_links=self._broken(now),
+            network_s=self.network_s,
+            severed=self.severed,
             unfetched=dict(self.unfetched),
             at=now,
             silent={rank.rank: now - (rank.step_at or rank.started_at) for rank in self.ranks},
@@ -171,12 +250,6 @@ class SimAgent:
 
     def _holding(self, rank: int, step: int) -> StoredSnapshot:
         return StoredSnapshot(rank, step, self.generation, 0, False, shared_valid=not self.damaged, own_valid=True)
-
-    def _copies(self) -> list[Copy]:
-        found = [] if self.copied is None else [Copy(rank, self.copied, True) for rank in self.numbers]
-        if self.guarded is not None:
-            found += [Copy((rank - self.per_node) % self.world_size, self.guarded, False) for rank in self.numbers]
-        return found
 
     def _report(self, rank: SimRank) -> RankReport:
         ended = rank.ended_at is not None
@@ -188,8 +261,8 @@ class SimAgent:
             generation=self.generation,
             pid=100 + rank.rank,
             state=RankState.EXITED if ended else RankState.RUNNING,
-            phase=RankPhase.STEP,
-            phase_at=rank.started_at,
+            phase=RankPhase.PAUSED if rank.paused_at else RankPhase.STEP,
+            phase_at=rank.paused_at or rank.started_at,
             step=rank.step or None,
             step_at=rank.step_at,
             step_seconds=0.5,
@@ -198,6 +271,8 @@ class SimAgent:
             signal=rank.signal,
             signaled_by_us=rank.signaled_by_us,
             reports_steps=True,
+            restored_at=rank.started_at,
+            elastic=self.elastic,
             os_state="S" if not ended else None,
             started_at=rank.started_at,
             ended_at=rank.ended_at,

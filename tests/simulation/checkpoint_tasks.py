@@ -87,11 +87,11 @@ class SimTasks:
             case CopyToPeers(step=step):
                 if self.dice.fault(0.1):
                     return Copied(task, "no memory is free")
+                if task.generation != self.committing:
+                    return Copied(task, "its generation has ended")
                 for agent in agents:
-                    if task.guard:
-                        agent.guarded = step
-                    else:
-                        agent.copied = step
+                    agent.copies = {copy for copy in agent.copies if copy.step in (step, task.complete)}
+                    agent.copy(step, of_neighbor=task.guard)
                 return Copied(task, None)
             case TryRestore():
                 return RestoreTried(task, tuple(RestoreTestResult(0.1, compared=True) for _ in agents))

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from orchestrator.core.model import Attempt, GroupView, Node, NodeState, Presence
+from orchestrator.core.model import Attempt, GroupView, Node, NodeState, Presence, Wish
 from orchestrator.errors import LeaseLost, Unavailable
 from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice, SimClock
 from tests.simulation.group import SimGroup
-from workers.contract.messages import GroupSpec
+from workers.contract.messages import Grant, GroupSpec, NodePlace
 from workers.contract.secrets import Secrets
 
 Key = tuple[str, int]
 NODE_CPUS = 4.0
-ENDS_S = 20.0  # after which ranks on a node that was cut off have ended by themselves
+NOTICED_S = 30.0  # after which Ray loses a node that is unplugged
 
 
 class SimCluster:
@@ -23,6 +23,8 @@ class SimCluster:
         self.clock, self.dice, self.storage = clock, dice, Storage()
         self.groups: dict[Key, SimGroup] = {}
         self.down: set[str] = set()  # lost nodes
+        self.unplugged: dict[str, float] = {}  # nodes without network that Ray has not lost yet: since when
+        self.draining: set[str] = set()
         self.cuts_off = dice.random.random() < 0.5  # what runs on a lost node goes on for a while
         self.cut_off: dict[tuple[Key, str], float] = {}  # until when something of a group runs on such a node, or until that is back
         self.node_ids = [f"node{n}" for n in range(nodes)]
@@ -44,13 +46,15 @@ class SimCluster:
         self.late = [(at, call) for at, call in self.late if at > now]
         for call in due:
             call()
+        self.down |= {node for node, since in self.unplugged.items() if now - since > NOTICED_S}
+        self.unplugged = {node: since for node, since in self.unplugged.items() if node not in self.down}
         for key in sorted(self.groups):
             group = self.groups[key]
             if not group.placed and self._fits(group):
-                group.place(now)
+                group.place(group.spec.nodes, now)
             for node in self.node_ids:
-                if group.node_is(node, node in self.down, now) and self.cuts_off:
-                    self.cut_off[key, node] = now + self.dice.between(0, ENDS_S)
+                if until := group.node_is(node, node in self.down, node in self.unplugged, now):
+                    self.cut_off[key, node] = until
             group.advance(now)
 
     def _fits(self, group: SimGroup) -> bool:
@@ -62,9 +66,8 @@ class SimCluster:
     def _used(self) -> dict[str, float]:
         used = dict.fromkeys(self.node_ids, 0.0)
         for group in self.groups.values():
-            if group.placed:
-                for place in group.spec.nodes:
-                    used[place.node_id] += group.spec.resources.cpus_per_node
+            for agent in group.reserved:
+                used[agent.node_id] += group.spec.resources.cpus_per_node
         return used
 
     # faults that the driver injects
@@ -82,7 +85,7 @@ class SimCluster:
         return tuple(
             Node(
                 node, node, "10.0.0.1", NodeState.UNREACHABLE if node in self.down else NodeState.READY, NODE_CPUS, 0, 64.0,
-                NODE_CPUS - used[node], 0, 64.0,
+                NODE_CPUS - used[node], 0, 64.0, wish=Wish.DRAINING if node in self.draining else Wish.SCHEDULABLE,
             )
             for node in self.node_ids
         )  # fmt: skip
@@ -116,15 +119,29 @@ class SimCluster:
         if key in self.groups:
             return
         saved = self.saved_attempt(*key)
-        if saved is None or saved.nodes != spec.nodes:
+        if saved is None or (saved.nodes != spec.nodes and not late):
             self.violations.append(f"nothing is done that was not saved before: {key} on {spec.nodes}")
         older = self.left_of(spec.job_id)
         if older and not late:
             self.violations.append(f"one live group: {key} was made while {older} existed")
-        self.groups[key] = SimGroup(spec, fence, self.clock.now(), self.dice, self.storage)
-        self.groups[key].watch = self.watch
+        group = self.groups[key] = SimGroup(spec, fence, self.clock.now(), self.dice, self.storage)
+        group.watch, group.violations, group.ranks_outlive_node = self.watch, self.violations, self.cuts_off
         if not late:
             self.on_call.add(key)
+            group.holds = lambda place: self._is_saved(key, place)
+
+    def _is_saved(self, key: Key, place: NodePlace) -> bool:
+        saved = self.saved_attempt(*key)
+        return saved is not None and place in saved.nodes
+
+    def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
+        def effect(late: bool) -> None:
+            group, now = self.groups.get((spec.job_id, spec.attempt)), self.clock.now()
+            if group is not None and group.placed and group.coordinator and now >= group.silent_until and not _stale(group, fence, late):
+                group.place(grant.nodes, now)
+                group.grant = grant
+
+        self._call(effect)
 
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int) -> None:
         def effect(late: bool) -> None:
@@ -138,6 +155,9 @@ class SimCluster:
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         if self.dice.fault(0.25):
             return False  # an agent still holds on
+        group = self.groups.get((job_id, attempt))
+        if group is not None and any(agent.living and agent.unplugged_since for agent in group.reserved):
+            raise Unavailable("a node did not end the group's processes")
         self._call(lambda _late: self._remove((job_id, attempt)))
         return (job_id, attempt) not in self.groups
 

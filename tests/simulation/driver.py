@@ -39,7 +39,7 @@ class Run:
 
     def __init__(self, seed: int, nodes: int | None = None) -> None:
         self.dice, self.clock = Dice(seed), SimClock()
-        self.cluster = SimCluster(self.clock, self.dice, nodes=nodes or self.dice.random.randint(1, 4))
+        self.cluster = SimCluster(self.clock, self.dice, nodes=nodes or self.dice.random.randint(1, 5))
         self.engine = open_engine("sqlite://")
         METADATA.create_all(self.engine)
         add_lease(self.engine)
@@ -101,17 +101,23 @@ class Run:
 
     def _submit(self) -> None:
         random = self.dice.random
+        nodes, script = random.randint(1, len(self.cluster.node_ids)), random.sample(["elastic", "elastic", "sharded", "", ""], 2)
         self.submit({
             "name": f"job {len(self.jobs)}",
             "framework": "plain",
-            "command": ["train", str(ENDLESS if random.random() < 0.1 else random.randint(10, 200))],
+            "command": ["train", str(ENDLESS if random.random() < 0.1 else random.randint(10, 200)), *filter(None, script)],
             "resources": {
-                "nodes": random.randint(1, len(self.cluster.node_ids)),
+                "nodes": nodes,
+                "min_nodes": random.randint(1, nodes),
+                "spare_nodes": random.choice([0, 0, 1]),
                 "cpus_per_node": random.choice([1, 2, 4]),
                 "processes_per_node": random.randint(1, 2),
             },
             "restart": {"max_infrastructure": random.choice([0, 2, 20]), "max_user_errors": random.choice([0, 0, 2])},
-            "timeouts": {"start_s": 60, "grace_s": random.choice([0, 5, 20]), "run_hours": random.choice([None, None, 0.05])},
+            "timeouts": {
+                "start_s": 60, "grace_s": random.choice([0, 5, 20]), "run_hours": random.choice([None, None, 0.05]),
+                "shrink_s": random.choice([0, 10]), "replace_s": random.choice([10, 60]),
+            },
             "priority": random.choice([50, 50, 70]),
         })  # fmt: skip
 
@@ -160,6 +166,11 @@ class Run:
         if self.dice.fault(0.04):
             node = random.choice(cluster.node_ids)
             cluster.down ^= {node}
+        if self.dice.fault(0.04):
+            cluster.draining ^= {random.choice(cluster.node_ids)}
+        cluster.unplugged = {node: since for node, since in cluster.unplugged.items() if not self.dice.fault(0.25)}
+        if cluster.cuts_off and self.dice.fault(0.15):  # the first node flaps
+            cluster.unplugged.setdefault(random.choice([cluster.node_ids[0], *cluster.node_ids]), now)
         keys = sorted(cluster.groups)
         if not keys or not self.dice.fault(0.3):
             return
@@ -235,7 +246,7 @@ class Run:
 
     def _calm(self) -> None:
         self.dice.faults = False
-        self.cluster.down.clear()
+        self.cluster.down, self.cluster.unplugged, self.cluster.draining = set(), {}, set()
         self.cluster.silent_until = 0.0
         for clock in self.clocks:
             clock.skew = 0.0

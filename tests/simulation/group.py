@@ -5,14 +5,16 @@ Like the real one it saves its state before it acts on it; when it dies and retu
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 
-from tests.simulation.agents import BUG, GLOO, SimAgent, SimRank
+from keepstep.rank.report import Source
+from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank
 from tests.simulation.checkpoint_tasks import SimTasks, Storage
 from tests.simulation.clock import Dice
 from workers.contract.agent_messages import CheckpointFound
-from workers.contract.messages import FailureClass, GroupReport, GroupSpec
+from workers.contract.messages import FailureClass, Grant, GroupReport, GroupSpec, NodePlace
 from workers.policy.checkpoint_actions import RequestCheckpoint, Task, Unpin
 from workers.policy.checkpointing import committing
 from workers.policy.group import (
@@ -20,7 +22,10 @@ from workers.policy.group import (
     FetchPeers,
     Launch,
     Observation,
+    PauseRanks,
     ReadCatalog,
+    Regroup,
+    Release,
     StageCheckpoint,
     StopRanks,
     TakeStacks,
@@ -28,6 +33,7 @@ from workers.policy.group import (
     Unstage,
     new_group,
 )
+from workers.policy.lineup import node_report
 from workers.policy.restart import decide_group
 
 CHECKPOINT_EVERY = 20
@@ -40,7 +46,13 @@ class SimGroup:
         self.spec, self.dice, self.storage = spec, dice, storage
         self.total = int(spec.command[1])
         self.rate = dice.between(1, 4)
-        self.agents: list[SimAgent] = []
+        self.everyone: dict[int, SimAgent] = {}  # all agents that it ever had, by index
+        self.elastic, self.sharded = "elastic" in spec.command, "sharded" in spec.command
+        self.ranks_outlive_node = False
+        self.grant: Grant | None = None
+        self.pause = (-1, 0)  # generation, step
+        self.holds: Callable[[NodePlace], bool] = lambda place: True  # whether the database has this node for the attempt
+        self.violations: list[str] = []
         self.coordinator_back_at: float | None = None
         self.silent_until = 0.0
         self.trained_at = now
@@ -49,7 +61,7 @@ class SimGroup:
         self.requested = 0  # the step of a checkpoint that the ranks were asked for
         self.watch: Callable[[SimGroup, bool], None] = lambda group, acted: None  # called before and after what follows from a decision
         self.orders = "done"  # or for the agents: lost, late, twice
-        self.late: list[tuple[float, object]] = []
+        self.late: list[tuple[float, object, GroupSpec]] = []
         self.end_request: EndRequest | None = None
         self.group = self.kept = replace(new_group(spec, now), fence=fence)  # kept: by the agents before the newest decision
         self.version = 1
@@ -62,12 +74,22 @@ class SimGroup:
 
     @property
     def placed(self) -> bool:
-        return bool(self.agents)
+        return bool(self.everyone)
 
-    def place(self, now: float) -> None:
-        size = (self.spec.resources.processes_per_node, self.spec.world_size)
+    def place(self, places: tuple[NodePlace, ...], now: float) -> None:
         made_at = now + self.dice.between(0, 3)
-        self.agents = [SimAgent(p.index, p.node_id, *size, made_at + self.dice.between(0.1, 5), made_at) for p in self.spec.nodes]
+        for p in places:
+            ready_at, network_s = made_at + self.dice.between(0.1, 5), 20.0 if self.dice.fault(0.3) else 2.5
+            self.everyone.setdefault(p.index, SimAgent(p.index, p.node_id, self.group.spec, ready_at, made_at, network_s, self.elastic))
+
+    @property
+    def agents(self) -> list[SimAgent]:
+        """Those of the lineup."""
+        return [self.everyone[index] for index in self.group.spec.lineup] if self.everyone else []
+
+    @property
+    def reserved(self) -> list[SimAgent]:
+        return [agent for agent in self.everyone.values() if not agent.released]
 
     @property
     def ranks(self) -> list[SimRank]:
@@ -79,12 +101,11 @@ class SimGroup:
             moment = min(now, self.trained_at + 1.0)
             self._train(moment - self.trained_at, moment)
             self.trained_at = moment
-            for agent in self.agents:
-                agent.advance(moment)
-            due = [order for at, order in self.late if at <= moment]
-            self.late = [(at, order) for at, order in self.late if at > moment]
-            for order in due:
-                self._do(order, moment)
+            for agent in self.reserved:
+                agent.advance(moment, self.ranks_outlive_node)
+            due, self.late = [late for late in self.late if late[0] <= moment], [late for late in self.late if late[0] > moment]
+            for _, order, spec in due:
+                self._do(order, spec, moment)
             if self.coordinator:
                 self.tasks.advance(self.agents, moment)
             self._coordinate(moment)
@@ -94,25 +115,32 @@ class SimGroup:
     def _train(self, seconds: float, now: float) -> None:
         ranks = self.ranks
         generations = {agent.generation for agent in self.agents}
-        if len(ranks) < self.spec.world_size or len(generations) > 1 or any(rank.hung and rank.ended_at is None for rank in ranks):
+        if len(ranks) < self.group.spec.world_size or len(generations) > 1 or any(r.hung and r.ended_at is None for r in ranks):
+            return
+        if len(self.agents) > 1 and any(agent.unplugged_since for agent in self.agents):
             return
         if any(rank.ended_at is not None for rank in ranks):
             if any(rank.exit_code != 0 for rank in ranks):
                 for rank in ranks:
                     rank.end(now, exit_code=1, error=GLOO)
             return
+        if any(rank.paused_at for rank in ranks):
+            return
         before = min(rank.step for rank in ranks)
         after = min(self.total, before + max(1, int(seconds * self.rate)))
         for rank in ranks:
             rank.reach(after, now)
         for agent in self.agents:
-            agent.snapshot, agent.damaged = after, False
+            agent.snapshot, agent.damaged, agent.received = after, False, None if self.sharded else after
         pins = [step for step in range(before + 1, after + 1) if step % CHECKPOINT_EVERY == 0 or step == self.requested]
         for agent in self.agents:
             agent.pinned = agent.pinned or next(iter(pins), None)
         if after >= self.total:
             for rank in ranks:
                 rank.end(now, exit_code=0)
+        elif self.pause[0] in generations and after >= self.pause[1]:
+            for rank in ranks:
+                rank.paused_at = now
 
     # coordinator
 
@@ -139,52 +167,85 @@ class SimGroup:
             for action in decision.actions:
                 self._order(action, now)
             self.watch(self, True)
+            if not decision.actions and self.group.stage is self.kept.stage:
+                break
         self._publish()
 
     def _order(self, action: object, now: float) -> None:
         if self.orders == "late":
-            self.late.append((now + LATE_S, action))
+            self.late.append((now + LATE_S, action, self.group.spec))
         elif self.orders != "lost":
-            self._do(action, now)
+            self._do(action, self.group.spec, now)
         if self.orders == "twice":
-            self._do(action, now)
+            self._do(action, self.group.spec, now)
 
-    def _do(self, action: object, now: float) -> None:
+    def _do(self, action: object, spec: GroupSpec, now: float) -> None:
+        """``spec`` has the lineup at the time of the order."""
+        reachable = [self.everyone[index] for index in spec.lineup if index in self.everyone and self.everyone[index].answers]
         match action:
             case StopRanks(generation):
-                for agent in self._reachable():
+                for agent in reachable:
                     agent.stop(generation, now)
             case TerminateRanks():
-                for rank in (rank for agent in self._reachable() for rank in agent.ranks):
+                for rank in (rank for agent in reachable for rank in agent.ranks):
                     if self.dice.random.random() < 0.5:
                         rank.end(now, signal=15, signaled_by_us=True)
             case TakeStacks(asked_at):
-                for agent in self._reachable():
+                for agent in reachable:
                     if not self.dice.fault(0.2):  # a process that cannot be read must not hold up the recovery
                         agent.stacks_of = asked_at
             case Launch(generation, restore, await_step):
                 self.catalog = None
-                for agent in self._reachable():
-                    agent.launch(generation, restore, await_step, now)
+                for agent in reachable:
+                    if agent.may_launch(generation, now):
+                        self._check_launch(agent, action, spec, now)
+                        agent.launch(generation, restore, await_step, [self.everyone[spec.neighbor(agent.index, s)] for s in (1, -1)], now)
+            case PauseRanks(generation, step):
+                self.pause = (generation, step)
+            case Regroup():
+                for agent in self.reserved:
+                    if agent.answers:
+                        agent.regroup(self.group.spec)
+            case Release(place):
+                agent = self.everyone[place.index]
+                if agent.answers or agent.over_at is not None:
+                    agent.released, agent.ranks = True, []
             case ReadCatalog():
                 self.catalog = self._listed()
             case StageCheckpoint(url):
-                for agent in self._reachable():
+                for agent in reachable:
                     agent.staged[url] = None
             case Unstage():
-                for agent in self._reachable():
+                for agent in reachable:
                     agent.staged.clear()
-            case FetchPeers(step, fetches):
-                for agent in self._reachable():
+            case FetchPeers(step, fetches, gather):
+                for agent in reachable:
                     if not self.dice.fault(0.2):  # else the order is lost
-                        agent.fetch(step, fetches, self.agents)
+                        agent.fetch(step, fetches, gather, self.everyone)
             case RequestCheckpoint(step):
                 self.requested = step
             case Unpin(steps):
-                for agent in self._reachable():
+                for agent in reachable:
                     agent.pinned = None if agent.pinned in steps else agent.pinned
             case _ if isinstance(action, Task):
                 self.tasks.start(action, now)
+
+    def _check_launch(self, agent: SimAgent, launch: Launch, spec: GroupSpec, now: float) -> None:
+        restore, resources = launch.restore, spec.resources
+        others = [a for a in self.everyone.values() if a is not agent]
+        held = agent.snapshot if restore.world_size is None else agent.gathered
+        rules = {
+            "never two live copies of a rank": not any(
+                (a.living and a.generation != launch.generation) or (a.ghosts_until > now and a.index not in spec.lineup) for a in others
+            ),
+            "agents agree on the lineup": agent.spec.nodes == spec.nodes,
+            "ranks run only on saved nodes": self.holds(NodePlace(agent.index, agent.node_id)),
+            "a job has one agent per node": len({place.node_id for place in spec.nodes}) == len(spec.nodes),
+            "a job shrinks only as far as allowed": ((self.elastic and resources.min_nodes) or resources.nodes) <= len(spec.nodes),
+            "a job never grows beyond its spec": len(spec.nodes) <= resources.nodes,
+            "ranks find their state": restore.source not in (Source.MEMORY, Source.PEER) or held == restore.step or agent.wiped,
+        }
+        self.violations += [f"{rule}: node {agent.index} of {self.key}, {launch}" for rule, holds in rules.items() if not holds]
 
     def _listed(self) -> tuple[CheckpointFound, ...]:
         """Its own checkpoints; as long as there are none, those of the job that it starts from."""
@@ -195,10 +256,10 @@ class SimGroup:
 
     def _seen(self, now: float) -> Observation:
         agents = tuple(agent.seen(now) for agent in self.agents)
-        return Observation(agents, self.catalog, end=self.end_request, tasks=frozenset(self.tasks.running))
-
-    def _reachable(self) -> list[SimAgent]:
-        return [agent for agent in self.agents if agent.answers]
+        others = tuple(self.everyone[place.index].seen(now) for place in self.group.members[len(self.group.spec.nodes) :])
+        released = frozenset(index for index, agent in self.everyone.items() if agent.released)
+        tasks = frozenset(self.tasks.running)
+        return Observation(agents, self.catalog, end=self.end_request, tasks=tasks, others=others, grant=self.grant, released=released)
 
     def _publish(self) -> None:
         new = self._report()
@@ -221,7 +282,7 @@ class SimGroup:
             reason=group.reason,
             message=group.message or message,
             ranks=ranks,
-            step=min(steps) if steps and len(steps) == self.spec.world_size else None,
+            step=min(steps) if steps and len(steps) == group.spec.world_size else None,
             best_step=group.best_step,
             longest_pause=group.longest_pause,
             failures=group.failures,
@@ -234,6 +295,7 @@ class SimGroup:
             checkpoint_step=group.checkpoint_step,
             unsaved=group.unsaved,
             ended_at=group.ended_at,
+            nodes=node_report(group),
         )
 
     # what happens to it
@@ -262,25 +324,28 @@ class SimGroup:
 
     def agent_dies(self, now: float, back_in: float) -> None:
         if self.agents:
-            self.dice.random.choice(self.agents).dies(now, back_in)
+            self.dice.random.choice(self.reserved).dies(now, back_in)
 
-    def node_is(self, node_id: str, down: bool, now: float) -> bool:
-        """True where ranks ran on a node that is lost from now on."""
-        ran = False
-        for agent in self.agents:
-            if agent.node_id != node_id or down == (agent.unreachable_since is not None):
+    def node_is(self, node_id: str, down: bool, unplugged: bool, now: float) -> float:
+        """Return until when ranks still run on a node that has just gone down; 0 if none do."""
+        until = 0.0
+        for agent in (agent for agent in self.everyone.values() if agent.node_id == node_id):
+            agent.unplugged_since = (agent.unplugged_since or now) if unplugged else None
+            if down == (agent.unreachable_since is not None):
                 continue
-            agent.unreachable_since = now if down else None
+            agent.unreachable_since, agent.ghosts_until = now if down else None, 0.0
+            if down and agent.living and self.ranks_outlive_node:
+                fences_at = min(agent.silent_since.values(), default=self.trained_at) + agent.network_s if agent.neighbors else math.inf
+                until = agent.ghosts_until = min(now + self.dice.between(0, LEADERLESS_S), fences_at)
             if down:
-                ran |= any(rank.ended_at is None for rank in agent.ranks)
                 agent.loses_memory()
                 agent.dies(now, back_in=0.0)
-        return ran
+        return until
 
     def coordinator_dies(self, now: float, back_in: float, forgets: bool = False) -> None:
         """``forgets``: before the agents had its newest decision."""
         self.coordinator_back_at = now + back_in
-        self.end_request = None
+        self.end_request = self.grant = None
         self.tasks.lose(self.agents, now)
         self.group = self.kept if forgets else self.group
 

@@ -99,8 +99,22 @@ def _agent(back_in: float) -> Callable[[Scene, SimGroup], None]:
 
 def _node(scene: Scene, group: SimGroup) -> None:
     down = scene.run.cluster.down
-    down.add(group.spec.nodes[-1].node_id)
+    down.add(group.group.spec.nodes[-1].node_id)
     scene.calm.append(down.clear)
+
+
+def _node_for_good(scene: Scene, group: SimGroup) -> None:
+    scene.run.cluster.down.add(group.spec.nodes[0].node_id)
+
+
+def _unplug(scene: Scene, group: SimGroup) -> None:
+    cluster = scene.run.cluster
+    cluster.unplugged[group.group.spec.nodes[0].node_id] = scene.now
+    scene.calm.append(lambda: cluster.unplugged.clear())
+
+
+def _drain(scene: Scene, group: SimGroup) -> None:
+    scene.run.cluster.draining = {group.group.spec.nodes[0].node_id}
 
 
 def _coordinator(forgets: bool) -> Callable[[Scene, SimGroup], None]:
@@ -144,6 +158,9 @@ MOMENTS = {
     "training": Moment(Stage.TRAINING),
     "training again": Moment(Stage.TRAINING, _fails("kill")),
     "stopping": Moment(Stage.STOPPING, _fails("kill")),
+    "replacing": Moment(Stage.REPLACING, _node_for_good),
+    "fetching for a newcomer": Moment(Stage.FETCHING, _node_for_good),
+    "fetching from a drained node": Moment(Stage.FETCHING, _drain),
     "finishing": Moment(Stage.FINISHING),
     "ending": Moment(Stage.ENDING, _cancel, JobState.CANCELLED),
     "saving": Moment(Stage.SAVING, _suspend),
@@ -161,6 +178,8 @@ FAULTS = {
     "agent": Fault(_agent(0.5)),
     "agent, long": Fault(_agent(100.0), acted=True),
     "node": Fault(_node),
+    "unplugged": Fault(_unplug),
+    "drained": Fault(_drain),
     "coordinator": Fault(_coordinator(forgets=False)),
     "coordinator, forgetful": Fault(_coordinator(forgets=True)),
     "coordinator, later": Fault(_coordinator(forgets=False), acted=True),
@@ -191,7 +210,7 @@ PAIRS = [
 
 @pytest.mark.parametrize(("moment", "fault"), PAIRS)
 def test_every_fault_at_every_moment(moment: str, fault: str) -> None:
-    run = Run(seed=0, nodes=3)
+    run = Run(seed=0, nodes=4)
     run.dice.faults = False
     scene = Scene(run, MOMENTS[moment], FAULTS[fault])
     run.cluster.watch = scene.watch

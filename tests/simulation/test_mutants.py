@@ -18,6 +18,7 @@ from orchestrator.core.states import AttemptState
 from orchestrator.loop import leadership
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
+from workers.policy import lineup, lost_nodes
 
 SEEDS = 200
 Patch = Callable[[pytest.MonkeyPatch], None]
@@ -67,6 +68,14 @@ def the_database_takes_an_old_fence(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(leadership, "HOLD_S", 1e9)
 
 
+def a_lost_node_is_replaced_at_once(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(lost_nodes, "_is_over", lambda *_: True)
+
+
+def every_job_may_shrink(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(lineup, "sizes", lambda group: list(range(group.spec.resources.nodes, 0, -1)))
+
+
 TWO_COPIES = "one live group|nothing is left behind|a suspended job has no group"
 MUTANTS: dict[Patch, str] = {
     removal_is_not_awaited: "one live group|nothing is left behind|no group is left",
@@ -75,8 +84,10 @@ MUTANTS: dict[Patch, str] = {
     the_database_takes_an_old_fence: "who lost the lease writes nothing",
     a_node_that_is_cut_off_is_dead: TWO_COPIES,
     a_clock_tells_for_how_long: TWO_COPIES,
+    a_lost_node_is_replaced_at_once: "never two live copies",
+    every_job_may_shrink: "shrinks only as far as allowed",
 }
-AFTER_MANY_SEEDS = {a_node_that_is_cut_off_is_dead, a_clock_tells_for_how_long}
+AFTER_MANY_SEEDS = {a_node_that_is_cut_off_is_dead, a_clock_tells_for_how_long, a_lost_node_is_replaced_at_once, every_job_may_shrink}
 
 
 @pytest.mark.parametrize("broken", MUTANTS)

@@ -16,7 +16,7 @@ from ray.exceptions import ActorDiedError, RayTaskError
 
 from tests.workers.led import NO_SECRETS, SCRIPT
 from workers.agent.actor import Agent
-from workers.contract.messages import GroupSpec
+from workers.contract.messages import GroupSpec, NodePlace
 from workers.contract.secrets import Secrets
 from workers.coordinator import agents
 from workers.coordinator.actor import Coordinator
@@ -55,21 +55,22 @@ class Group:
         self.placed.set()
         self._loop = asyncio.get_running_loop()
         patch.setattr(agents, "make_agent", self._make_agent)
-        patch.setattr(agents, "address_of", lambda spec, index: "127.0.0.1")
+        patch.setattr(agents, "address_of", lambda node_id: "127.0.0.1")
+        patch.setattr(agents, "reserved", lambda key: spec.nodes)
         patch.setattr(os, "_exit", self._exit)
         self.lead()
 
     def lead(self, fence: int = 1) -> None:
         self.coordinator = Coordinator(*cut(self.spec, NO_SECRETS, fence))
 
-    def _make_agent(self, spec: GroupSpec, index: int, secrets: Secrets) -> Actor:
+    def _make_agent(self, spec: GroupSpec, place: NodePlace, secrets: Secrets) -> Actor:
         """Called in a thread; the agent's tasks belong to the loop."""
-        return asyncio.run_coroutine_threadsafe(self._agent(index, secrets), self._loop).result()
+        return asyncio.run_coroutine_threadsafe(self._agent(place.index, secrets), self._loop).result()
 
     async def _agent(self, index: int, secrets: Secrets) -> Actor:
         await self.placed.wait()
         if index not in self.actors or self.actors[index].died:
-            self.actors[index] = Actor(Agent(self.spec, index, "127.0.0.1", adopts=False, secrets=secrets, owner="tests"))
+            self.actors[index] = Actor(Agent(self.spec, self.spec.nodes[index], "127.0.0.1", adopts=False, secrets=secrets, owner="tests"))
         return self.actors[index]
 
     def _exit(self, code: int) -> None:
@@ -79,7 +80,7 @@ class Group:
 
     def kill(self) -> None:
         """The coordinator; its agents live."""
-        for task in (*self.coordinator._tasks, *self.coordinator._running.values()):
+        for task in (*self.coordinator._tasks, *self.coordinator._running.values(), *self.coordinator.agents._watchers.values()):
             task.cancel()
 
     async def lose_agents(self) -> None:

@@ -53,7 +53,7 @@ class Led:
 
     def __init__(self, given: GroupSpec, secrets: Secrets) -> None:
         self.spec = given
-        self.agents = [Agent(given, node.index, "127.0.0.1", adopts=False, secrets=secrets, owner="tests") for node in given.nodes]
+        self.agents = [Agent(given, node, "127.0.0.1", adopts=False, secrets=secrets, owner="tests") for node in given.nodes]
         self.group: Group = replace(new_group(given, time.time()), stage=Stage.TRAINING, training=True, started_at=time.time())
         self.tasks = CheckpointTasks(given, self.call, lambda: save_progress(self.seen().agents), time.time, lambda: None)
         self.generation = -1

@@ -72,7 +72,7 @@ def spec(nodes: int = 2, **changes: Any) -> GroupSpec:
         "storage_url": "/storage/job-x",
     }
     sections = {
-        "resources": Resources(1, 1, 0, 2, None),
+        "resources": Resources(1, 1, 0, 2, None, nodes),
         "checkpoint": CheckpointPolicy(None, None, 3, "auto"),
         "restart": RestartPolicy(0, 20, 86_400.0),
         "timeouts": Timeouts(600.0),

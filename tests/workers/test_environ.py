@@ -92,6 +92,7 @@ def test_keepstep_variables_of_a_rank() -> None:
         "KEEPSTEP_EVERY_STEPS": "100",
         "KEEPSTEP_SNAPSHOT_EVERY": "5",
         "KEEPSTEP_RESTORE": "null",
+        "KEEPSTEP_FULL_WORLD_SIZE": "4",
         "KEEPSTEP_STORE_SECRET": "of 3",
     }
 
@@ -105,8 +106,12 @@ def test_devices_of_mirrored() -> None:
     ("restore", "staged", "expected"),
     [
         (NOTHING, None, None),
-        (RestoreOrder(Source.MEMORY, 40), None, {"step": 40, "source": "memory", "staged": None}),
-        (RestoreOrder(Source.STORAGE, 30, "/c/30"), "staged-30", {"step": 30, "source": "storage", "staged": "staged-30"}),
+        (RestoreOrder(Source.MEMORY, 40), None, {"step": 40, "source": "memory", "staged": None, "world_size": None}),
+        (
+            RestoreOrder(Source.STORAGE, 30, "/c/30"),
+            "staged-30",
+            {"step": 30, "source": "storage", "staged": "staged-30", "world_size": None},
+        ),
     ],
 )
 def test_where_a_rank_restores_from(restore: RestoreOrder, staged: str | None, expected: dict[str, Any] | None) -> None:

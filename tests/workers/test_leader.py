@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 
 import pytest
 
-from tests.workers.led import led_spec
 from workers.agent import leader as leading
 from workers.agent.leader import Leader
 from workers.system.processes import CLUSTER_MARK
 
 
 @pytest.mark.parametrize("embedded", [True, False])
-def test_only_a_node_of_another_machine_can_be_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, embedded: bool) -> None:
+def test_only_a_node_of_another_machine_can_be_cut_off(monkeypatch: pytest.MonkeyPatch, embedded: bool) -> None:
     """Ray confirms nothing: it is busy, or out of reach."""
     if embedded:
         monkeypatch.setenv(CLUSTER_MARK, "a cluster")
@@ -27,7 +25,7 @@ def test_only_a_node_of_another_machine_can_be_cut_off(tmp_path: Path, monkeypat
     monkeypatch.setattr(leading, "RAY_PAUSE_S", 0.001)
 
     async def run() -> bool:
-        leader = Leader(led_spec(tmp_path), 0)
+        leader = Leader("n0")
         later = leading.seconds_since_boot() + leading.CUT_OFF_S + 1
         monkeypatch.setattr(leading, "seconds_since_boot", lambda: later)
         try:

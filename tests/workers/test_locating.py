@@ -20,7 +20,7 @@ PEER_40 = RestoreOrder(Source.PEER, 40)
 
 def node(index: int, *holdings: Any, copies: tuple[tuple[int, int], ...] = (), kept: tuple[int, ...] = (), **changes: Any) -> AgentStatus:
     """One rank per node. ``copies``: (rank, step) held for a neighbour; ``kept``: steps of its own memory checkpoints."""
-    all_copies = (*(Copy(r, s, False) for r, s in copies), *(Copy(index, s, True) for s in kept))
+    all_copies = (*(Copy(r, s, False, 2) for r, s in copies), *(Copy(index, s, True, 2) for s in kept))
     return status(index, holdings=holdings, copies=all_copies, **changes)
 
 

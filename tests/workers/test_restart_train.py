@@ -103,7 +103,7 @@ def test_when_to_look_again(before: Group, seen: Observation, look_again_at: flo
         (ranks_seen(rank(0), KILLED), "signal", FailureClass.INFRASTRUCTURE, 1, "n1", "restart_in_place"),
         (ranks_seen(VICTIM, KILLED), "signal", FailureClass.INFRASTRUCTURE, 1, "n1", "restart_in_place"),
         (ranks_seen(rank(0), RAISED), "exception", FailureClass.USER, 1, "n1", "stop"),
-        (look(status(0, rank(0)), LEFT), "node_lost", FailureClass.INFRASTRUCTURE, None, "n1", "restart_in_place"),
+        (look(status(0, rank(0)), LEFT), "node_lost", FailureClass.INFRASTRUCTURE, None, "n1", "replace_node"),
         (look(status(0, rank(0)), DIED), "agent_lost", FailureClass.INFRASTRUCTURE, None, "n1", "restart_in_place"),
     ],
 )

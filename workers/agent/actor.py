@@ -3,6 +3,7 @@
 - It refuses orders of a coordinator that has been replaced.
 - Every order is idempotent and returns the full status.
 - An agent without a coordinator ends its ranks, so that nothing leaks or trains beside its successor.
+- So does an agent that cannot reach a neighbor, and much sooner: its ranks cannot train anyway, and another node may replace it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import signal
 import time
 import uuid
 from collections.abc import Awaitable, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,9 @@ from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.rank.report import Source
 from keepstep.snapshot.slots import discard_newer, unpin
 from workers.agent.coordinator_state import StateKeeper
+from workers.agent.inbox import Inbox
 from workers.agent.leader import Leader
+from workers.agent.links import PROBE_S, Links
 from workers.agent.network_interface import interface_of
 from workers.agent.peer_transfer import PeerTransfer
 from workers.agent.peers import PeerAgent
@@ -35,13 +38,13 @@ from workers.agent.snapshot_survey import SnapshotSurvey
 from workers.agent.staging import Staging
 from workers.agent.working_dir import CannotPrepare, UnusableBundle, home_of, missing, prepare
 from workers.checkpoint.catalog import clear_staged, staged_name
-from workers.contract.agent_messages import AgentStatus, Fetch, LaunchOrder, Offer, RestoreTestResult
-from workers.contract.messages import FailureClass, GroupSpec
+from workers.contract.agent_messages import AgentStatus, Fetch, LaunchOrder, Link, Offer, RestoreTestResult
+from workers.contract.messages import FailureClass, GroupSpec, NodePlace
 from workers.contract.secrets import Secrets
 from workers.logs.retention import remove_old
 from workers.policy.group import SavedGroup
 from workers.system.background import in_thread
-from workers.system.processes import SHM, adopt_orphans, end_group, make_folders, node_mark, remove_folders, temporary_folder
+from workers.system.processes import CLUSTER_MARK, SHM, adopt_orphans, end_group, make_folders, node_mark, remove_folders, temporary_folder
 
 _log = logging.getLogger(__name__)
 
@@ -52,13 +55,14 @@ PREPARE_PAUSES_S = (1.0, 4.0)  # between attempts to create the working director
 
 
 class Agent:
-    def __init__(self, spec: GroupSpec, index: int, address: str, adopts: bool, secrets: Secrets, owner: str) -> None:
+    def __init__(self, spec: GroupSpec, place: NodePlace, address: str, adopts: bool, secrets: Secrets, owner: str) -> None:
         """``adopts``: this process runs only the agent, so it may end all orphans below it. ``secrets``: passed to the ranks, never
         reported. ``owner``: the KeepStep installation that runs the group."""
-        self.spec, self.index, self.address = spec, index, address
+        index = self.index = place.index
+        self.address = address
         self.incarnation = uuid.uuid4().hex
         self.version = 1
-        self.leader = Leader(spec, index)
+        self.leader = Leader(place.node_id)
         self._serves_store = FRAMEWORKS[spec.framework].rendezvous_store
         self.mark = node_mark(spec.key, index, owner)
         self.shm, self.tmp = SHM / self.mark, temporary_folder(self.mark)
@@ -89,19 +93,30 @@ class Agent:
         )
         if adopts:
             self.ranks.own_children = adopt_orphans()
-        self.survey = SnapshotSurvey(self.shm, self.ranks.numbers, spec.first_generation - 2)
+        self.inbox = Inbox(address) if spec.resources.nodes > 1 else None
+        self.links = Links(spec.timeouts.network_s)
+        self._severed: Link | None = None  # the broken link for which we ended this generation
+        self._adopt(spec if self.keeper.newest is None else replace(spec, nodes=self.keeper.newest.group.spec.nodes))
+        self._tasks = [asyncio.create_task(t) for t in (self._prepare(), self._watch(), self._exit_without_leader())]
+        if self.inbox is not None:
+            self._tasks.append(asyncio.create_task(self.inbox.serve()))
+        if self.inbox is not None and CLUSTER_MARK not in os.environ:  # an embedded cluster has no network that could fail
+            self._tasks.append(asyncio.create_task(self._watch_links()))
+
+    def _adopt(self, spec: GroupSpec) -> None:
+        """Take this node's place in the lineup of ``spec``. It does not count as stopped until it has surveyed its snapshots again."""
+        self.spec = self.ranks.spec = spec
+        self.survey = SnapshotSurvey(self.shm, self.ranks.numbers, spec.world_size, spec.first_generation - 2)
         self.staging = Staging(self.shm, self.ranks.numbers, spec.world_size, spec.timeouts.start_s)
-        self.shares = ShareWriter(spec, index, self.shm, self.ranks.numbers)
+        self.shares = ShareWriter(spec, self.index, self.shm)
         self.peer_transfer = PeerTransfer(
             self.shm,
-            index,
-            len(spec.nodes),
-            self.ranks.numbers,
+            self.index,
+            spec,
             functools.cache(lambda node: PeerAgent(spec.key, node)),
             lambda generation: self.ranks.generation == generation > self.fenced and not self._closed,
             self._fetched,
         )
-        self._tasks = [asyncio.create_task(t) for t in (self._prepare(), self._watch(), self._exit_without_leader())]
 
     def _changed(self) -> None:
         self.version += 1
@@ -137,6 +152,18 @@ class Agent:
                 await self._maintain()
             except Exception:  # this task must not end
                 _log.exception("checking the ranks failed; trying again")
+
+    async def _watch_links(self) -> None:
+        """End the ranks when a link to a neighbor breaks."""
+        while not self._closed:
+            await asyncio.sleep(PROBE_S)
+            self.links.probe(restart_is_cheap=any(r.restored_at for r in self.ranks.reports()))
+            with contextlib.suppress(ConnectionError):  # the launcher has exited, and its ranks with it
+                if self.ranks.living and (broken := self.links.broken()):
+                    self._severed = broken[0]
+                    await self._stop(self.ranks.generation)
+            if self.links.broken():
+                self._changed()
 
     async def _maintain(self) -> None:
         """Check success files, save the coordinator's state, and restart the launcher, if necessary."""
@@ -209,6 +236,12 @@ class Agent:
             unfetched=dict(self.peer_transfer.unfetched),
             saving=self.shares.progress,
             fenced=self.fenced,
+            lineup=self.spec.lineup if stopped else None,
+            gathered=self.peer_transfer.gathered,
+            inbox=self.inbox.address if self.inbox else None,
+            broken_links=self.links.broken(),
+            network_s=self.links.limit_s,
+            severed=self._severed,
         )
         return self.ranks.mask.message(status)
 
@@ -259,14 +292,14 @@ class Agent:
         self._make_folders()
         from_memory = order.restore.source in (Source.MEMORY, Source.PEER)
         discard_newer(self.shm, self.ranks.numbers, order.restore.step if from_memory else 0)
-        self.peer_transfer.drop_newer(order.restore.step)
-        self.peer_transfer.unfetched.clear()
+        self.peer_transfer.start_from(order.restore.step)
+        self.links.connect(order.neighbors)
         self.survey.clear()
-        self._missing = None
+        self._missing = self._severed = None
         staged = staged_name(order.restore.url) if order.restore.url else None
         self.ranks.launch(order, staged)
         self._run_in_background(in_thread(remove_old, self.ranks.logs, self.ranks.numbers, order.generation))
-        if self.index == 0 and self._serves_store:  # open the next generation's store before it is needed
+        if 0 in self.ranks.numbers and self._serves_store:  # open the next generation's store before it is needed
             asyncio.get_running_loop().call_later(0.2, self._open_next_store, order.generation + 1)
         self._changed()
 
@@ -287,6 +320,24 @@ class Agent:
         """End all ranks up to ``generation`` and verify the snapshots they left."""
         self.leader.accept(term)
         self.keeper.update(state)
+        await self._stop(generation)
+        return self.status()
+
+    async def regroup(self, term: int, state: SavedGroup) -> AgentStatus:
+        """Adopt the newest lineup. Does nothing while ranks run."""
+        self.leader.accept(term)
+        self.keeper.update(state)
+        async with self._order:
+            nodes = (self.keeper.newest or state).group.spec.nodes
+            if nodes != self.spec.nodes and not (self.ranks.living or self.stuck):
+                await self.peer_transfer.end_fetch()
+                await self.staging.clear()
+                self._adopt(replace(self.spec, nodes=nodes))
+                await self._survey()
+                self._changed()
+        return self.status()
+
+    async def _stop(self, generation: int) -> None:
         async with self._order:
             self.fenced = max(self.fenced, generation)
             if self.ranks.generation <= generation and (self.survey.generation < self.ranks.generation or self.ranks.living):
@@ -294,16 +345,21 @@ class Agent:
                 if not self.stuck:
                     await self._survey()
                 self._changed()
-        return self.status()
 
     async def _survey(self) -> None:
-        await self.survey.verify(self.ranks.generation, self.shares.progress.step if self.shares.progress is not None else None)
+        generation, saving = self.ranks.generation, self.shares.progress
+        await self.survey.verify(generation, saving.step if saving else None, self.inbox.take(generation) if self.inbox else [])
         self.ranks.notes += [note for note in self.survey.damaged() if note not in self.ranks.notes]
 
     async def terminate(self, term: int) -> AgentStatus:
         self.leader.accept(term)
         self.ranks.terminate()
         return self.status()
+
+    async def pause(self, term: int, generation: int, step: int) -> None:
+        self.leader.accept(term)
+        if generation == self.ranks.generation:
+            self.ranks.request_pause(step)
 
     async def take_stacks(self, term: int, asked_at: float) -> AgentStatus:
         """Take Python stacks of all ranks on this node. They appear in ``stacks`` of the status."""
@@ -327,11 +383,11 @@ class Agent:
         self._changed()
         return self.status()
 
-    async def fetch(self, term: int, step: int, fetches: Sequence[Fetch]) -> AgentStatus:
+    async def fetch(self, term: int, step: int, fetches: Sequence[Fetch], gather: bool = False) -> AgentStatus:
         """Complete the snapshots of ``step`` from other nodes' memory. The result appears in ``holdings`` or ``unfetched``."""
         self.leader.accept(term)
         self._make_folders()
-        await self.peer_transfer.fetch(step, fetches)
+        await self.peer_transfer.fetch(step, fetches, gather)
         return self.status()
 
     async def _fetched(self, ranks: Sequence[int], step: int | None) -> None:
@@ -370,6 +426,8 @@ class Agent:
     async def unpin(self, term: int, step: int) -> None:
         self.leader.accept(term)
         unpin(self.shm, self.ranks.numbers, step)
+        if self.ranks.living and self.ranks.all_training:
+            await asyncio.to_thread(self.peer_transfer.drop_other_lineups)
 
     async def request_checkpoint(self, term: int, step: int) -> None:
         self.leader.accept(term)
@@ -406,6 +464,7 @@ class Agent:
 
     async def _close(self) -> list[int]:
         self._closed = True
+        self.links.connect(())
         await self.peer_transfer.end_fetch()
         left = self.ranks.close()
         await asyncio.to_thread(remove_folders, f"{self.spec.key}.{self.index}")  # first, because this process may be killed at any moment

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ray
 
-from workers.contract.messages import GroupSpec
 from workers.contract.names import short_id
 
 
@@ -12,9 +11,9 @@ class NodeGone(Exception):
     """Ray reports that the node is not alive."""
 
 
-def address_of(spec: GroupSpec, index: int) -> str:
+def address_of(node_id: str) -> str:
     """Return the IP address of a node of the group. Raises NodeGone."""
-    node = next((n for n in ray.nodes() if n["NodeID"] == spec.nodes[index].node_id), None)
+    node = next((n for n in ray.nodes() if n["NodeID"] == node_id), None)
     if node is None or not node["Alive"]:
-        raise NodeGone(f"node {short_id(spec.nodes[index].node_id)} has left the cluster")
+        raise NodeGone(f"node {short_id(node_id)} has left the cluster")
     return str(node["NodeManagerAddress"])

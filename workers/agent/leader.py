@@ -10,7 +10,6 @@ import logging
 import os
 import time
 
-from workers.contract.messages import GroupSpec
 from workers.system.background import in_thread
 from workers.system.clock import seconds_since_boot
 from workers.system.processes import CLUSTER_MARK
@@ -28,11 +27,11 @@ class StaleLeader(Exception):
 
 
 class Leader:
-    """The coordinator that the agent of node ``index`` follows. ``term``: the highest term that has given orders."""
+    """The coordinator that the agent on the node ``node_id`` follows. ``term``: the highest term that has given orders."""
 
-    def __init__(self, spec: GroupSpec, index: int) -> None:
+    def __init__(self, node_id: str) -> None:
         self.term = 0
-        self._spec, self._index = spec, index
+        self._node_id = node_id
         self._last_contact, self._last_contact_awake = seconds_since_boot(), time.monotonic()
         self._raylet = os.getppid()
         # An embedded cluster runs on this machine only. There, silence means that Ray is busy, and we end with our raylet anyway.
@@ -68,7 +67,7 @@ class Leader:
                 return False
             confirmed = False
             try:
-                await in_thread(address_of, self._spec, self._index, limit_s=RAY_TIMEOUT_S)
+                await in_thread(address_of, self._node_id, limit_s=RAY_TIMEOUT_S)
                 confirmed = True
             except NodeGone:
                 break

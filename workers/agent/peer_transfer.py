@@ -11,6 +11,7 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -20,6 +21,7 @@ from keepstep.snapshot.tree import StateError
 from workers.checkpoint import peer_copies
 from workers.checkpoint.peer_copies import OWN, SHARED
 from workers.contract.agent_messages import Fetch, Offer
+from workers.contract.messages import GroupSpec
 
 UNREACHABLE_S = 30.0  # how long we retry an unreachable agent
 RETRY_S = 0.5
@@ -41,19 +43,23 @@ class PeerTransfer:
 
     shm: Path
     index: int
-    nodes: int
-    ranks: Sequence[int]  # of this node
+    spec: GroupSpec
     peer: Callable[[int], Peer]
     is_running: Callable[[int], bool]
     fetched: Callable[[Sequence[int], int | None], Awaitable[None]]
     unfetched: dict[int, str] = field(default_factory=dict)  # step -> why its snapshots cannot be completed
+    gathered: int | None = None  # step of which this node has verified copies of all ranks
     _fetch: asyncio.Task[None] | None = None
     _fetching: int | None = None
+
+    @property
+    def ranks(self) -> tuple[int, ...]:
+        return self.spec.ranks_on(self.index)
 
     # calls from other agents
 
     async def offer(self, rank: int, step: int, part: str) -> Offer | None:
-        return await asyncio.to_thread(peer_copies.offer, self.shm, self.ranks, rank, step, part)
+        return await asyncio.to_thread(peer_copies.offer, self.shm, self.ranks, self.spec.resources.processes_per_node, rank, step, part)
 
     async def give(self, name: str, at: int, size: int) -> Any:
         return await asyncio.to_thread(peer_copies.read, self.shm, name, at, size)
@@ -78,27 +84,29 @@ class PeerTransfer:
 
     async def guard(self, step: int, generation: int, complete: int | None) -> str | None:
         """Store the own state of the previous node's ranks, from that node's copies of ``step``."""
-        neighbor = (self.index - 1) % self.nodes
+        neighbor = self.spec.neighbor(self.index, -1)
         paths = []
         try:
-            for rank in range(neighbor * len(self.ranks), (neighbor + 1) * len(self.ranks)):
-                paths.append(await self._guard(self.peer(neighbor), rank, step))
+            for rank in self.spec.ranks_on(neighbor):
+                paths.append((await self._copy_own(rank, step, neighbor))[0])
         except (StateError, OSError) as error:
             self.drop({complete})
             return str(error)
         return self._publish(paths, generation, {complete})
 
-    async def _guard(self, peer: Peer, rank: int, step: int) -> Path:
+    async def _copy_own(self, rank: int, step: int, node: int) -> tuple[Path, Header]:
+        """Receive a rank's own state as an unpublished copy."""
+        peer = self._peer(node)
         offered = await peer.offer(rank, step, OWN)
         if offered is None:
             raise StateError(f"there is no sound copy of rank {rank} at step {step}")
         header = peer_copies.header_of(offered)
-        path = peer_copies.copy_path(self.shm, rank, step)
+        path = peer_copies.new_copy_path(self.shm, rank, step)
         await asyncio.to_thread(peer_copies.begin, path, header, whole=False)
         await self._transfer(peer, offered, path, header, OWN)
         if not await asyncio.to_thread(peer_copies.finish, path, header, [OWN]):
             raise StateError(f"rank {rank}'s own state of step {step} was damaged during the transfer")
-        return path
+        return path, header
 
     def _publish(self, paths: Sequence[Path], generation: int, keep: set[int | None]) -> str | None:
         if not self.is_running(generation):
@@ -111,22 +119,33 @@ class PeerTransfer:
         """Remove all memory checkpoints except ``keep``."""
         peer_copies.drop_copies(self.shm, lambda step: step in keep)
 
-    def drop_newer(self, step: int) -> None:
-        """Remove memory checkpoints after ``step``, because a new generation starts from it."""
-        peer_copies.drop_copies(self.shm, lambda known: known <= step)
+    def start_from(self, step: int) -> None:
+        """Prepare for a generation that restores ``step``: remove newer copies, and older ones that only fill the memory."""
+        self.unfetched, self.gathered = {}, None
+        obsolete = self._of_other_lineups() - {step}
+        peer_copies.drop_copies(self.shm, lambda known: known <= step and known not in obsolete)
+
+    def drop_other_lineups(self) -> None:
+        """Remove the snapshots that were set aside, once the ranks have taken newer ones."""
+        obsolete = self._of_other_lineups()
+        peer_copies.drop_copies(self.shm, lambda known: known not in obsolete)
+
+    def _of_other_lineups(self) -> set[int]:
+        ranks, world_size = self.ranks, self.spec.world_size
+        return {c.step for c in peer_copies.copies(self.shm) if c.world_size != world_size or (c.whole and c.rank not in ranks)}
 
     # restoring
 
-    async def fetch(self, step: int, fetches: Sequence[Fetch]) -> None:
+    async def fetch(self, step: int, fetches: Sequence[Fetch], gather: bool = False) -> None:
         """Start to complete the snapshots of ``step``, unless that is in progress or has failed. The result is in ``fetched`` or
-        ``unfetched``."""
+        ``unfetched``. ``gather``: collect copies of all ranks instead."""
         if step == self._fetching or step in self.unfetched:
             return
-        own = [f for f in fetches if f.rank in self.ranks]
+        own = [f for f in fetches if gather or f.rank in self.ranks]
         if own:
             await self.end_fetch()
             self._fetching = step
-            self._fetch = asyncio.create_task(self._fetch_all(step, own))
+            self._fetch = asyncio.create_task(self._fetch_all(step, own, gather))
 
     async def end_fetch(self) -> None:
         """Cancel the current fetch and wait for its end."""
@@ -135,15 +154,32 @@ class PeerTransfer:
             await asyncio.wait({self._fetch})
         self._fetch, self._fetching = None, None
 
-    async def _fetch_all(self, step: int, fetches: Sequence[Fetch]) -> None:
+    async def _fetch_all(self, step: int, fetches: Sequence[Fetch], gather: bool) -> None:
         try:
-            for fetch in fetches:
-                await self._make_whole(step, fetch)
+            if gather:
+                await self._gather(step, fetches)
+            else:
+                for fetch in fetches:
+                    await self._make_whole(step, fetch)
         except (StateError, OSError) as error:
             self.unfetched[step] = str(error)
         except Exception as error:
             self.unfetched[step] = f"{type(error).__name__}: {error}"
         await self.fetched([f.rank for f in fetches], None if step in self.unfetched else step)
+
+    async def _gather(self, step: int, fetches: Sequence[Fetch]) -> None:
+        """Get the own state of all old ranks, and each part of the shared state once."""
+        per_node = self.spec.resources.processes_per_node
+        here = await _finish_in_thread(peer_copies.verified_copies, self.shm, step, len(fetches))
+        owns, shared = {h.rank for h in here}, {h.rank % per_node for h in here if h.complete}
+        for fetch in fetches:
+            whole = fetch.rank < per_node and fetch.rank not in shared
+            if whole or fetch.rank not in owns:
+                path, header = await self._from_any(fetch.own, partial(self._copy_own, fetch.rank, step))
+                if whole:
+                    await self._from_any(fetch.shared, partial(self._take_shared, rank=fetch.rank, step=step, path=path, header=header))
+                peer_copies.publish([path])
+        self.gathered = step
 
     async def _make_whole(self, step: int, fetch: Fetch) -> None:
         slot = await asyncio.to_thread(peer_copies.repairable, self.shm, fetch.rank, step)
@@ -165,7 +201,7 @@ class PeerTransfer:
 
     async def _take_shared(self, node: int, rank: int, step: int, path: Path, header: Header) -> None:
         peer = self._peer(node)
-        offered = await peer.offer(node * len(self.ranks) + rank % len(self.ranks), step, SHARED)
+        offered = await peer.offer(rank, step, SHARED)
         if offered is None:
             raise StateError(f"node {node} has no sound replica for rank {rank}")
         await self._transfer(peer, offered, path, header, SHARED)

@@ -6,6 +6,7 @@ import json
 import os
 import sys
 from collections.abc import Mapping
+from dataclasses import asdict
 from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS
@@ -47,15 +48,20 @@ def _with_folder(path: str, folder: str) -> str:
 
 
 def rank_environment(
-    spec: GroupSpec, index: int, local_rank: int, order: LaunchOrder, shm: str, saved: str, staged: str | None
+    spec: GroupSpec, position: int, local_rank: int, order: LaunchOrder, shm: str, saved: str, staged: str | None
 ) -> dict[str, str]:
-    """Return the variables that a rank gets in addition to the launcher's."""
+    """Return the variables that a rank gets in addition to the launcher's. ``position``: of its node in the lineup."""
     per_node, every = spec.resources.processes_per_node, spec.checkpoint.every_steps
-    rank = index * per_node + local_rank
+    rank = position * per_node + local_rank
     restore: dict[str, Any] | None = None
     if order.restore.source != Source.NONE:
-        restore = {"step": order.restore.step, "source": str(order.restore.source), "staged": staged}
-    place = {"RANK": rank, "WORLD_SIZE": spec.world_size, "LOCAL_RANK": local_rank, "LOCAL_WORLD_SIZE": per_node, "NODE_RANK": index}
+        restore = {
+            "step": order.restore.step,
+            "source": str(order.restore.source),
+            "staged": staged,
+            "world_size": order.restore.world_size,
+        }
+    place = {"RANK": rank, "WORLD_SIZE": spec.world_size, "LOCAL_RANK": local_rank, "LOCAL_WORLD_SIZE": per_node, "NODE_RANK": position}
     env = {f"KEEPSTEP_{name}": str(value) for name, value in place.items()}
     env |= {
         "KEEPSTEP_GENERATION": str(order.generation),
@@ -67,18 +73,21 @@ def rank_environment(
         "KEEPSTEP_SNAPSHOT_EVERY": str(spec.checkpoint.snapshot_every_steps),
         "KEEPSTEP_RESTORE": json.dumps(restore),
         "KEEPSTEP_STORE_SECRET": order.store_secret,
+        "KEEPSTEP_FULL_WORLD_SIZE": str(spec.resources.nodes * per_node),
     }
+    if order.neighbors:
+        env["KEEPSTEP_NEIGHBOR"] = json.dumps(asdict(order.neighbors[0]))
     if spec.resources.devices_per_node is not None:
         env["KEEPSTEP_DEVICES"] = str(spec.resources.devices_per_node)
     if FRAMEWORKS[spec.framework].rendezvous_store or spec.world_size > 1:
         env |= {name: str(value) for name, value in place.items()}
-        env |= _torchrun(spec, index, rank, order)
+        env |= _torchrun(spec, position, rank, order)
     return env
 
 
-def _torchrun(spec: GroupSpec, index: int, rank: int, order: LaunchOrder) -> dict[str, str]:
+def _torchrun(spec: GroupSpec, position: int, rank: int, order: LaunchOrder) -> dict[str, str]:
     env = {
-        "GROUP_RANK": str(index),
+        "GROUP_RANK": str(position),
         "GROUP_WORLD_SIZE": str(len(spec.nodes)),
         "ROLE_RANK": str(rank),
         "ROLE_WORLD_SIZE": str(spec.world_size),

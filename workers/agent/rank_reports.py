@@ -28,6 +28,7 @@ def from_board(report: RankReport, board: StatusView, await_step: int) -> RankRe
         new_step_at=report.new_step_at or (min(new) if new else None),
         failed_at=board.failed_at,
         reports_steps=board.reports_steps,
+        elastic=board.elastic,
         nonfinite=tuple(board.nonfinite.items()),
         nonfinite_since=board.nonfinite_since or None,
     )

@@ -71,7 +71,6 @@ class Ranks:
         secrets: Secrets,
     ) -> None:
         self.spec, self.mark, self.index, self.shm, self.tmp, self.logs = spec, mark, index, shm, tmp, logs
-        self.numbers = tuple(range(index * spec.resources.processes_per_node, (index + 1) * spec.resources.processes_per_node))
         self.generation = spec.first_generation - 1
         self.ready = False
         self.problem: str | None = None
@@ -96,6 +95,11 @@ class Ranks:
         self.evidence = Evidence()  # of this generation
         self.port = ReservedPort()
         self.own_children: frozenset[int] | None = None  # children outside the launcher's tree; None: this process adopts no orphans
+
+    @property
+    def numbers(self) -> tuple[int, ...]:
+        """The ranks of this node in the current lineup."""
+        return self.spec.ranks_on(self.index)
 
     # the launcher
 
@@ -225,19 +229,20 @@ class Ranks:
 
     def launch(self, order: LaunchOrder, staged: str | None) -> None:
         """Start the ranks of a generation. Their pids follow later. Raises ConnectionError if the launcher has exited."""
-        self.generation, self._uses_own_store, self._never_forked = order.generation, order.agent_store and self.index == 0, False
-        self.evidence = Evidence()
+        position = self.spec.lineup.index(self.index)
+        self.generation, self._uses_own_store, self._never_forked = order.generation, order.agent_store and position == 0, False
+        self.evidence, self._ranks = Evidence(), {}
         for local_rank, number in enumerate(self.numbers):
             error_path(self.shm, number).unlink(missing_ok=True)
             (self.shm / f"board-{number}").unlink(missing_ok=True)
             report = RankReport(
-                number, self.index, self.spec.nodes[self.index].node_id, local_rank, order.generation, None, RankState.LAUNCHED
+                number, self.index, self.spec.nodes[position].node_id, local_rank, order.generation, None, RankState.LAUNCHED
             )
             self._ranks[number] = _Rank(replace(report, started_at=time.time()), order.await_step)
             log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number))
             env = {
                 **self._secrets.values,
-                **rank_environment(self.spec, self.index, local_rank, order, str(self.shm), self.saved, staged),
+                **rank_environment(self.spec, position, local_rank, order, str(self.shm), self.saved, staged),
             }
             secret, doubtful = list(self._secrets.values), exposed(self.spec.env)
             try:
@@ -371,6 +376,11 @@ class Ranks:
         for rank in self._ranks.values():
             if rank.board is not None:
                 rank.board.checkpoint_request = step
+
+    def request_pause(self, step: int) -> None:
+        for rank in self._ranks.values():
+            if rank.board is not None:
+                rank.board.pause_request = step
 
     def _read_board(self, rank: _Rank) -> None:
         report = rank.report

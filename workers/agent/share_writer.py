@@ -7,7 +7,6 @@ allow at most MAX_HANGING of those.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from pathlib import Path
 
 from keepstep.snapshot.format import NodeShare
@@ -37,10 +36,10 @@ class ShareWrite:
 
 
 class ShareWriter:
-    """Writes the shares of one node. ``numbers``: its ranks."""
+    """Writes the shares of one node."""
 
-    def __init__(self, spec: GroupSpec, index: int, shm: Path, numbers: Sequence[int]) -> None:
-        self._spec, self._index, self._shm, self._numbers = spec, index, shm, numbers
+    def __init__(self, spec: GroupSpec, index: int, shm: Path) -> None:
+        self._spec, self._index, self._shm = spec, index, shm
         self._writing: ShareWrite | None = None
         self.stuck: list[ShareWrite] = []  # abandoned, but still waiting for storage
 
@@ -85,7 +84,7 @@ class ShareWriter:
     async def _write(self, writing: ShareWrite) -> NodeShare:
         spec = self._spec
         checkpoint = (spec.storage_url, writing.progress.step, spec.attempt, writing.generation)
-        place = (self._index, len(spec.nodes), self._numbers)
+        place = (spec.lineup.index(self._index), len(spec.nodes), spec.ranks_on(self._index))
         try:
             return await in_thread(write_share, self._shm, *checkpoint, *place, writing.report_progress)
         finally:

@@ -3,6 +3,8 @@
 Each node stores a memory checkpoint in the folder ``copies-<step>``: a full copy ``snap-<rank>-0`` of each of its own ranks' slots, and for
 each rank of the previous node a sparse file with only the header and that rank's own state. A file appears there completely or not at all.
 The sender verifies a part before it offers it, the receiver after it arrives. A slot becomes COMPLETE only after its last byte is written.
+
+The same folders also hold what the inbox received, and snapshots that no longer belong to this node's ranks.
 """
 
 from __future__ import annotations
@@ -15,14 +17,27 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.snapshot.slots import COMPLETE, HEADER, WRITING, Header, checksum, headers, map_slot, parse_header, read_header, slot_path
+from keepstep.snapshot.slots import (
+    COMPLETE,
+    HEADER,
+    OWN_ONLY,
+    WRITING,
+    Header,
+    checksum,
+    copy_path,
+    headers,
+    map_slot,
+    parse_header,
+    read_header,
+    slot_path,
+)
 from keepstep.snapshot.tree import StateError
 from workers.contract.agent_messages import Copy, Offer
 
 SHARED, OWN = "shared", "own"
 CHUNK = 16 << 20  # bytes per transfer
 _FOLDER = re.compile(r"copies-(\d+)")
-_FILE = re.compile(r"snap-(\d+)-0")
+_FILE = re.compile(r"snap-(\d+)-\d")
 _NAME = re.compile(r"(copies-\d+/)?snap-\d+-\d")
 _UNPUBLISHED = ".new"
 
@@ -30,14 +45,49 @@ _UNPUBLISHED = ".new"
 # memory checkpoints
 
 
-def copies(shm: Path, ranks: Collection[int]) -> tuple[Copy, ...]:
-    """List the memory checkpoints on this node, without verifying them. Those of ``ranks``, the node's own, are full copies."""
-    found = []
-    for folder in shm.glob("copies-*"):
-        if step := _FOLDER.fullmatch(folder.name):
-            numbers = [int(file[1]) for name in _names(folder) if (file := _FILE.fullmatch(name))]
-            found += [Copy(rank, int(step[1]), rank in ranks) for rank in sorted(numbers)]
+def copies(shm: Path) -> tuple[Copy, ...]:
+    """List the copies on this node, without verifying them."""
+    found = [Copy(header.rank, header.step, header.complete, header.world_size) for _, header in _copy_files(shm, "*")]
     return tuple(sorted(found, key=lambda c: (c.step, c.rank)))
+
+
+def _copy_files(shm: Path, step: int | str) -> list[tuple[Path, Header]]:
+    files = [folder / name for folder in shm.glob(f"copies-{step}") for name in _names(folder) if _FILE.fullmatch(name)]
+    found = [(path, h) for path in files if (h := read_header(path)) is not None and h.sound and h.state in (COMPLETE, OWN_ONLY)]
+    return [(path, header) for path, header in found if path == copy_path(shm, header.rank, header.step)]
+
+
+def keep_own(shm: Path, header: Header, data: bytes) -> None:
+    """Store the own arrays and description of another node's rank, unless there is a copy already. Raises OSError."""
+    if not copy_path(shm, header.rank, header.step).exists():
+        path, (arrays, text) = new_copy_path(shm, header.rank, header.step), header.own_sections()
+        begin(path, header, whole=False)
+        put(path, arrays.start, data[: header.own_arrays])
+        put(path, text.start, data[header.own_arrays :])
+        if finish(path, header, [OWN]):
+            publish([path])
+
+
+def set_aside(shm: Path, ranks: Collection[int], world_size: int) -> None:
+    """Turn the snapshots of other ranks, or of another number of ranks, into copies. Call it while no rank runs."""
+    for path, rank in [(shm / name, int(file[1])) for name in _names(shm) if (file := _FILE.fullmatch(name))]:
+        header = read_header(path)
+        if header is None or not header.complete or header.rank != rank:
+            if rank not in ranks:
+                path.unlink()
+        elif rank not in ranks or header.world_size != world_size:
+            target = copy_path(shm, rank, header.step)
+            target.parent.mkdir(mode=0o700, exist_ok=True)
+            os.replace(path, target)
+
+
+def verified_copies(shm: Path, step: int, world_size: int) -> list[Header]:
+    """Verify the copies of ``step``, and return the usable ones. Those with a damaged shared part become OWN_ONLY."""
+    usable = [(path, h) for path, h in _copy_files(shm, step) if h.world_size == world_size and sound(path, h, OWN)]
+    for path, header in usable:
+        if header.complete and not sound(path, header, SHARED):
+            finish(path, header, [OWN])
+    return [now for path, _ in usable if (now := read_header(path)) is not None]
 
 
 def drop_copies(shm: Path, keep: Callable[[int], bool]) -> None:
@@ -57,7 +107,7 @@ def copy_slots(shm: Path, ranks: Sequence[int], step: int, wanted: Callable[[], 
 
 def _copy_slot(shm: Path, rank: int, step: int, wanted: Callable[[], bool]) -> Path:
     source, header = _slot(shm, rank, step)
-    target = copy_path(shm, rank, step)
+    target = new_copy_path(shm, rank, step)
     target.parent.mkdir(mode=0o700, exist_ok=True)
     with open(source, "rb") as source_file, open(target, "wb", buffering=0) as out:
         out.write(replace(header, state=COMPLETE, pinned=False).pack())
@@ -76,9 +126,9 @@ def _copy_slot(shm: Path, rank: int, step: int, wanted: Callable[[], bool]) -> P
     return target
 
 
-def copy_path(shm: Path, rank: int, step: int) -> Path:
+def new_copy_path(shm: Path, rank: int, step: int) -> Path:
     """Return the path of an unpublished copy."""
-    return shm / f"copies-{step}" / f"snap-{rank}-0{_UNPUBLISHED}"
+    return copy_path(shm, rank, step).with_suffix(_UNPUBLISHED)
 
 
 def publish(paths: Sequence[Path]) -> None:
@@ -89,20 +139,21 @@ def publish(paths: Sequence[Path]) -> None:
 def sizes(shm: Path, ranks: Sequence[int], step: int) -> tuple[int, int]:
     """Return the total bytes of the slots of ``step``, and the bytes of the ranks' own state. Raises StateError."""
     found = [_slot(shm, rank, step)[1] for rank in ranks]
-    return sum(h.end for h in found), sum(h.own_arrays + h.own_text for h in found)
+    return sum(h.end for h in found), sum(h.own_bytes for h in found)
 
 
 # sending
 
 
-def offer(shm: Path, ranks: Collection[int], rank: int, step: int, part: str) -> Offer | None:
-    """Find and verify a part of a rank's state of ``step`` on this node; None if it has no sound one. ``ranks``: the node's own."""
-    copies = [shm / f"copies-{step}" / f"snap-{rank}-0"] if part == OWN or rank in ranks else []
+def offer(shm: Path, ranks: Sequence[int], per_node: int, rank: int, step: int, part: str) -> Offer | None:
+    """Find and verify a part of a rank's state of ``step`` on this node; None if it has no sound one. ``ranks``: the node's own.
+
+    The shared part may come from any rank with the same local rank."""
     # Copies first: a rank may overwrite its slot while we read it.
-    files = [*copies, *(path for _, _, path, header in headers(shm, [rank]) if header.complete and header.step == step)]
-    for path in files:
-        header = read_header(path)
-        if header is not None and header.complete and (header.rank, header.step) == (rank, step) and sound(path, header, part):
+    slots = [(path, header) for _, _, path, header in headers(shm, ranks) if header.complete and header.step == step]
+    for path, header in [*_copy_files(shm, step), *slots]:
+        has_it = header.rank == rank if part == OWN else header.complete and header.rank % per_node == rank % per_node
+        if has_it and sound(path, header, part):
             return Offer(str(path.relative_to(shm)), header.pack())
     return None
 
@@ -186,10 +237,10 @@ def put(path: Path, at: int, data: Any) -> None:
 
 
 def finish(path: Path, header: Header, parts: Sequence[str]) -> bool:
-    """Verify the received parts and make the file COMPLETE. Returns False, and leaves it incomplete, if one is damaged."""
+    """Verify the received parts and make the file COMPLETE or OWN_ONLY. Returns False, and leaves it as it is, if one is damaged."""
     if not all(sound(path, header, part) for part in parts):
         return False
-    put(path, 0, replace(header, state=COMPLETE).pack())
+    put(path, 0, replace(header, state=COMPLETE if SHARED in parts else OWN_ONLY).pack())
     return True
 
 

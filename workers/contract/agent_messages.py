@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from enum import StrEnum
 
 from keepstep.rank.report import Identifier, Source
 from keepstep.reasons import EventReason
+from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot
 from workers.contract.messages import FailureClass, RankReport, SaveProgress
 
@@ -54,6 +56,7 @@ class Copy:
     rank: int
     step: int
     whole: bool
+    world_size: int  # when the snapshot was taken
 
 
 @dataclass(frozen=True)
@@ -71,6 +74,14 @@ class Offer:
 
     name: str
     header: bytes
+
+
+@dataclass(frozen=True)
+class Link:
+    """The network link to a neighbor, which has not worked for ``silent_s`` seconds."""
+
+    to: InboxAddress
+    silent_s: float
 
 
 @dataclass(frozen=True)
@@ -102,6 +113,12 @@ class AgentStatus:
     saving: SaveProgress | None = None  # this node's share of a checkpoint
     problem_kind: FailureClass = FailureClass.UNKNOWN  # who is to blame for ``problem``, as far as one node can tell
     fenced: int = -1  # generations up to this one were stopped and never start again
+    lineup: tuple[int, ...] | None = None  # the one by which it has sorted its snapshots; None while ranks run
+    gathered: int | None = None  # it has verified copies of all ranks at this step
+    inbox: InboxAddress | None = None
+    broken_links: tuple[Link, ...] = ()
+    network_s: float = math.inf  # it ends its ranks when a link is silent for this long
+    severed: Link | None = None  # the link for which it ended the ranks of this generation
 
 
 @dataclass(frozen=True)
@@ -111,6 +128,7 @@ class RestoreOrder:
     source: Source
     step: int
     url: str | None = None  # checkpoint folder, if the source is storage
+    world_size: int | None = None  # if another number of ranks took the snapshots
 
 
 @dataclass(frozen=True)
@@ -124,6 +142,7 @@ class LaunchOrder:
     master_port: int
     agent_store: bool  # an agent serves the store at that port; otherwise rank 0 does
     store_secret: str = field(default="", repr=False)  # signs entries, because anyone who reaches the port can write
+    neighbors: tuple[InboxAddress, ...] = ()  # of the next and the previous node
 
 
 class Unfit(StrEnum):

@@ -55,12 +55,16 @@ class FollowUp(StrEnum):
     """What KeepStep does after a failure."""
 
     RESTART = "restart_in_place"
+    REPLACE = "replace_node"
+    RESIZE = "resize"
     RELAUNCH = "relaunch"
     STOP = "stop"
 
 
 FOLLOW_UPS = {
     FollowUp.RESTART: "all ranks restart in place",
+    FollowUp.REPLACE: "another node takes over",
+    FollowUp.RESIZE: "the job changes its size",
     FollowUp.RELAUNCH: "another attempt follows",
     FollowUp.STOP: "the job stops",
 }
@@ -74,10 +78,30 @@ class RankState(StrEnum):
 
 @dataclass(frozen=True)
 class NodePlace:
-    """A node of an attempt. ``index``: from 0 within the group; ``node_id``: Ray's id."""
+    """A node of an attempt. ``index``: counts the nodes in the order in which the attempt got them, from 0; ``node_id``: Ray's id."""
 
     index: int
     node_id: str
+
+
+@dataclass(frozen=True)
+class Grant:
+    """From the server: new ``nodes`` for a group, and the indexes of all its nodes that it should leave."""
+
+    nodes: tuple[NodePlace, ...] = ()
+    draining: frozenset[int] = frozenset()
+
+
+@dataclass(frozen=True)
+class NodeReport:
+    """For the server: which nodes a group holds, and how many more it wants."""
+
+    held: frozenset[int]  # indexes; the group has released all others below ``next_index``
+    next_index: int  # it has not heard of nodes from this index on
+    draining: frozenset[int] = frozenset()  # as in the last grant
+    missing: int = 0  # nodes that it lacks to train at full size
+    wanted: int = 0  # the same, plus spares
+    shunned: frozenset[str] = frozenset()  # ids of nodes that it cannot use
 
 
 @dataclass(frozen=True)
@@ -94,13 +118,16 @@ class Origin:
 
 @dataclass(frozen=True)
 class Resources:
-    """Resources of an attempt on each node."""
+    """Resources of an attempt on each node, and how many nodes it wants."""
 
     processes_per_node: int
     cpus_per_node: float
     gpus_per_node: int
     memory_gb: float
     devices_per_node: int | None
+    nodes: int
+    min_nodes: int | None = None
+    spare_nodes: int = 0
 
 
 @dataclass(frozen=True)
@@ -125,6 +152,10 @@ class Timeouts:
     hang_s: float | Literal["auto"] = "auto"
     deadlock_s: float | Literal["auto"] = "auto"
     silence_s: float | None = None
+    grace_s: float = 30.0
+    network_s: float | Literal["auto"] = "auto"
+    shrink_s: float = 10.0
+    replace_s: float = 900.0
 
 
 @dataclass(frozen=True)
@@ -143,7 +174,7 @@ class GroupSpec:
     strategy: str | None
     command: tuple[str, ...]
     env: dict[str, str]
-    nodes: tuple[NodePlace, ...]
+    nodes: tuple[NodePlace, ...]  # the lineup: the nodes that train, in the order of their ranks
     resources: Resources
     bundle_url: str | None  # fsspec URL or path of the zip
     storage_url: str  # fsspec URL or path of the job's own folder
@@ -163,6 +194,22 @@ class GroupSpec:
     def world_size(self) -> int:
         """Number of ranks on all nodes."""
         return len(self.nodes) * self.resources.processes_per_node
+
+    @property
+    def lineup(self) -> tuple[int, ...]:
+        """Indexes of ``nodes``."""
+        return tuple(place.index for place in self.nodes)
+
+    def ranks_on(self, index: int) -> tuple[int, ...]:
+        """Return the ranks of a node; none if it is not in the lineup."""
+        if index not in self.lineup:
+            return ()
+        first = self.lineup.index(index) * self.resources.processes_per_node
+        return tuple(range(first, first + self.resources.processes_per_node))
+
+    def neighbor(self, index: int, side: int) -> int:
+        """Return the index of the next (``side`` = 1) or previous (-1) node. The lineup forms a ring."""
+        return self.lineup[(self.lineup.index(index) + side) % len(self.nodes)]
 
     @property
     def key(self) -> str:
@@ -203,6 +250,7 @@ class RankReport:
     signaled_by_us: bool = False  # KeepStep sent that signal
     launcher_lost: bool = False  # it ended together with its launcher
     reports_steps: bool = False  # the script called keepstep.start()
+    elastic: bool = False  # the script allows another number of ranks
     os_state: Identifier | None = None  # R, S, D, T or Z in /proc while it runs
     drill: Identifier | None = None  # the drill that ended it
     started_at: float | None = None
@@ -350,6 +398,7 @@ class GroupReport:
     checkpoint_step: int | None = None  # of the newest usable checkpoint of this attempt
     unsaved: str | None = None  # why the final state is not in storage
     ended_at: float | None = None
+    nodes: NodeReport | None = None  # None until the coordinator has found its agents
     schema: int = SCHEMA
 
 

@@ -14,6 +14,11 @@ def agent_name(key: str, index: int) -> str:
     return f"{key}.agent.{index}"
 
 
+def reservation_name(key: str, index: int, node_id: str) -> str:
+    """Return the name of the placement group that holds one node's resources."""
+    return f"{key}.node.{index}.{node_id}"
+
+
 def coordinator_name(key: str) -> str:
     return f"{key}.coordinator"
 

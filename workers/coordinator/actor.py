@@ -19,9 +19,9 @@ from keepstep.rank.report import Source
 from keepstep.reasons import EventReason
 from workers.agent.ray_settings import copy_parent_settings
 from workers.contract.agent_messages import LaunchOrder
-from workers.contract.messages import TERM_NUMBERS, GroupPhase, GroupReport, GroupSpec, SaveProgress, StaleServer, check_schema
+from workers.contract.messages import TERM_NUMBERS, Grant, GroupPhase, GroupReport, GroupSpec, SaveProgress, StaleServer, check_schema
 from workers.contract.secrets import Secrets
-from workers.coordinator.agents import Agents
+from workers.coordinator.agents import Agents, newest_state
 from workers.coordinator.arguments import joined
 from workers.coordinator.change_notifier import ChangeNotifier
 from workers.coordinator.checkpoint_listing import Listing
@@ -32,12 +32,16 @@ from workers.policy.checkpointing import committing
 from workers.policy.group import (
     REPEAT_S,
     Action,
+    AgentSeen,
     EndRequest,
     FetchPeers,
     Launch,
     Note,
     Observation,
+    PauseRanks,
     ReadCatalog,
+    Regroup,
+    Release,
     SavedGroup,
     Stage,
     StageCheckpoint,
@@ -48,6 +52,7 @@ from workers.policy.group import (
     new_group,
     ranks_of,
 )
+from workers.policy.lineup import node_report
 from workers.policy.restart import decide_group
 from workers.system.clock import StallDetector, SteadyClock
 
@@ -72,6 +77,7 @@ class Coordinator:
         self.agents = Agents(spec, secrets, self.clock, self._wake.set, lambda note: self._notes.append(note))
         self.listing = Listing(spec, lambda: self.group)
         self.end_request: EndRequest | None = None
+        self._grant: Grant | None = None
         self._fence = fence
         self._notes: list[Note] = []
         self._lapse_s = 0.0  # stalls that no decision has accounted for yet
@@ -88,7 +94,7 @@ class Coordinator:
         except Exception:
             _log.exception("this coordinator cannot take over the group; Ray starts another one")
             os._exit(1)
-        self._tasks += [asyncio.create_task(self.agents.watch(n.index)) for n in self.spec.nodes]
+        self.agents.track(self.group)
         while not self.agents.closed:
             self._wake.clear()
             try:
@@ -120,7 +126,8 @@ class Coordinator:
         self._notes, self._lapse_s = [], 0.0
         decision = decide_group(before, seen, self.clock.now())
         self.group = decision.group
-        self.checkpoints.committer.leading = committing(self.group)
+        self.agents.track(self.group)
+        self.checkpoints.committer.spec, self.checkpoints.committer.leading = self.group.spec, committing(self.group)
         self.listing.keep_up()
         if replace(self.group, ranks=()) != replace(before, ranks=()):
             self.sequence += 1
@@ -142,8 +149,10 @@ class Coordinator:
         return decision.look_again_at
 
     def _observation(self) -> Observation:
+        members = tuple(self.agents.seen.get(place.index) or AgentSeen(place.index, None) for place in self.group.members)
+        size = len(self.group.spec.nodes)
         return Observation(
-            tuple(self.agents.seen.values()),
+            members[:size],
             self.listing.found,
             self.listing.problem,
             end=self.end_request,
@@ -153,24 +162,27 @@ class Coordinator:
             tasks=frozenset(self.checkpoints.running),
             storage_hangs=self.checkpoints.storage_hangs,
             fence=self._fence,
+            others=members[size:],
+            grant=self._grant,
+            released=frozenset(self.agents.released),
         )
 
     def _save_progress(self) -> SaveProgress | None:
-        return save_progress(self.agents.seen.values())
+        return save_progress(self._observation().agents)
 
     def _kept(self) -> SavedGroup:
         return SavedGroup(self.agents.term, self.sequence, self.group, self.clock.now())
 
     async def _save_state(self) -> None:
         with contextlib.suppress(Exception):
-            await self.agents.call("keep", self._kept())
+            await self.agents.call("keep", self._kept(), everyone=True)
 
     # agents
 
     async def _take_over(self) -> None:
         """Find or create the agents, restore the newest saved state, and lead with a higher term."""
         answers = await self.agents.find(lambda: self.end_request is not None)
-        kept = max((k for _, _, k in answers.values() if k is not None), key=lambda k: (k.term, k.sequence), default=None)
+        kept = newest_state(answers)
         terms = [before for _, before, _ in answers.values()]
         known = max([*terms, kept.term if kept is not None else 0], default=0)
         term = max(known + 1, int(self.clock.now()))  # the clock keeps terms growing even if no agent remembers them
@@ -194,6 +206,12 @@ class Coordinator:
                     await self.agents.call("stop", generation, self._kept())
                 case TerminateRanks():
                     await self.agents.call("terminate")
+                case PauseRanks(generation, step):
+                    await self.agents.call("pause", generation, step)
+                case Regroup():
+                    await self.agents.call("regroup", self._kept(), everyone=True)
+                case Release(place):
+                    await self.agents.release(place)
                 case TakeStacks(asked_at):
                     await self.agents.call("take_stacks", asked_at)
                 case Launch():
@@ -204,8 +222,8 @@ class Coordinator:
                     await self.agents.call("stage", url)
                 case Unstage():
                     await self.agents.call("unstage")
-                case FetchPeers(step, fetches):
-                    await self.agents.call("fetch", step, fetches)
+                case FetchPeers(step, fetches, gather):
+                    await self.agents.call("fetch", step, fetches, gather)
                 case RequestCheckpoint(step):
                     await self.agents.call("request_checkpoint", step)
                 case Unpin(steps):
@@ -219,8 +237,17 @@ class Coordinator:
         self._wake.set()
 
     async def _launch(self, action: Launch) -> None:
-        rendezvous = await self.agents.call_one(0, "open_rendezvous", action.generation)
-        await self.agents.call("launch", LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous), self._kept())
+        spec = self.group.spec
+        rendezvous = await self.agents.call_one(spec.lineup[0], "open_rendezvous", action.generation)
+        if self.group.spec != spec:
+            return
+        order, state = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous), self._kept()
+        inboxes = [a.status.inbox for a in self._observation().agents if a.status and a.status.inbox]
+        ring = len(inboxes) > 1
+        orders = [
+            replace(order, neighbors=(inboxes[(at + 1) % len(inboxes)], inboxes[at - 1]) if ring else ()) for at in range(len(spec.nodes))
+        ]
+        await asyncio.gather(*(self.agents.call_one(index, "launch", own, state) for index, own in zip(spec.lineup, orders, strict=True)))
 
     # called by the server
 
@@ -239,9 +266,10 @@ class Coordinator:
         self._follow_server(fence)
         group = self.group
         phase, message = group.shown
-        ranks = ranks_of(group, self._observation())
+        seen = self._observation()
+        ranks = ranks_of(group, seen)
         steps = [r.step for r in ranks]
-        first = self.agents.seen[0].status
+        first = seen.agents[0].status
         return GroupReport(
             job_id=self.spec.job_id,
             attempt=self.spec.attempt,
@@ -269,6 +297,7 @@ class Coordinator:
             checkpoint_step=group.checkpoint_step,
             unsaved=group.unsaved,
             ended_at=group.ended_at,
+            nodes=node_report(group) if self.agents.term else None,
         )
 
     async def news(self, seen: int) -> int:
@@ -282,11 +311,20 @@ class Coordinator:
         self.end_request = known.asked_again(grace_s, save) if known else EndRequest(self.clock.now(), grace_s, save)
         self._wake.set()
 
+    async def grant(self, grant: Grant, fence: int) -> None:
+        """Accept new nodes, and learn which ones to leave. Raises StaleServer."""
+        self._follow_server(fence)
+        self._grant = grant
+        self._wake.set()
+
     async def drill(self, fault: str, rank: int) -> str:
         """Inject a fault and return what was done. Raises ValueError if that is not possible now."""
         if fault == "corrupt_checkpoint":
             return await self.checkpoints.corrupt_newest(self.group.damaged)
-        index = rank // self.spec.resources.processes_per_node
+        spec = self.group.spec
+        if rank >= spec.world_size:
+            raise ValueError(f"the job has shrunk, and now has only ranks 0 to {spec.world_size - 1}")
+        index = spec.lineup[rank // spec.resources.processes_per_node]
         try:
             message, status = await self.agents.call_one(index, "drill", fault, rank)
         except RayTaskError as error:
@@ -298,6 +336,6 @@ class Coordinator:
         """End all agents with their processes, and free their memory. Return whether all succeeded. The caller removes this actor."""
         self._follow_server(fence)
         self.agents.closed = True
-        left = await self.agents.call("close")
+        left = await self.agents.call("close", everyone=True)
         await self.agents.leave()
-        return len(left) == len(self.spec.nodes) and not any(left.values())
+        return left.keys() >= node_report(self.group).held and not any(left.values())

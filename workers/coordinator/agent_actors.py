@@ -1,31 +1,85 @@
-"""Creates the agents of a group: one named Ray actor on each node."""
+"""The nodes of a group in Ray. Each has a reservation (a placement group of one bundle) and an agent (a named actor in that bundle).
+
+The server makes reservations, and the coordinator releases them one by one. Their names tell a restarted coordinator which nodes it has.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import re
 from typing import Any
 
 import ray
-from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
 from workers.agent.actor import Agent
-from workers.agent.address import address_of
-from workers.contract.messages import GroupSpec
-from workers.contract.names import agent_name
+from workers.agent.address import NodeGone, address_of
+from workers.contract.messages import GroupSpec, NodePlace
+from workers.contract.names import agent_name, reservation_name, short_id
 from workers.contract.secrets import Secrets
+from workers.system.processes import sweep
+
+SWEEP_S = 60.0
 
 
-def make_agent(spec: GroupSpec, index: int, secrets: Secrets) -> Any:
+def reserve(spec: GroupSpec, place: NodePlace) -> None:
+    """Reserve a node's share of the resources, unless that has been done."""
+    if _reservation(spec.key, place) is None:
+        bundle: dict[str, float] = {"CPU": spec.resources.cpus_per_node, "memory": int(spec.resources.memory_gb * 2**30)}
+        if spec.resources.gpus_per_node:
+            bundle["GPU"] = spec.resources.gpus_per_node
+        name = reservation_name(spec.key, place.index, place.node_id)
+        ray.util.placement_group([bundle], name=name, lifetime="detached", bundle_label_selector=[{"ray.io/node-id": place.node_id}])
+
+
+def reserved(key: str) -> list[NodePlace]:
+    """Return the nodes on which a group has a reservation."""
+    pattern = re.compile(rf"{re.escape(key)}\.node\.(\d+)\.(\w+)")
+    names = [group["name"] for group in ray.util.placement_group_table().values() if group["state"] != "REMOVED"]
+    return [NodePlace(int(match[1]), match[2]) for name in names if (match := pattern.fullmatch(name))]
+
+
+def make_agent(spec: GroupSpec, place: NodePlace, secrets: Secrets) -> Any:
     """Return the agent of a node. Create it if it does not exist. Raises NodeGone."""
-    address = address_of(spec, index)
+    address, reservation = address_of(place.node_id), _reservation(spec.key, place)
+    if reservation is None:
+        raise NodeGone(f"node {short_id(place.node_id)} was released")
     options: dict[str, Any] = {
-        "name": agent_name(spec.key, index),
+        "name": agent_name(spec.key, place.index),
         "lifetime": "detached",
         "get_if_exists": True,
         "num_cpus": spec.resources.cpus_per_node,
         "num_gpus": spec.resources.gpus_per_node,
         "max_restarts": 0,  # Ray then reports a death within 20 ms, and the coordinator creates the next agent
         "max_concurrency": 1000,
-        "scheduling_strategy": PlacementGroupSchedulingStrategy(ray.util.get_placement_group(spec.key), placement_group_bundle_index=index),
+        "scheduling_strategy": PlacementGroupSchedulingStrategy(reservation, placement_group_bundle_index=0),
     }
     owner = ray.get_runtime_context().namespace
-    return ray.remote(Agent).options(**options).remote(spec, index, address, adopts=True, secrets=secrets, owner=owner)
+    return ray.remote(Agent).options(**options).remote(spec, place, address, adopts=True, secrets=secrets, owner=owner)
+
+
+def release(key: str, place: NodePlace) -> None:
+    """Remove a node's reservation. Ray ends its agent with it."""
+    if (reservation := _reservation(key, place)) is not None:
+        ray.util.remove_placement_group(reservation)
+
+
+def sweep_machine(key: str, place: NodePlace) -> bool:
+    """Remove a node's processes and files without its agent, also after its machine has joined again with a new id.
+
+    Returns False if the machine is not in the cluster. Raises Ray's errors."""
+    nodes = ray.nodes()
+    addresses = {node["NodeManagerAddress"] for node in nodes if node["NodeID"] == place.node_id}
+    living = next((node["NodeID"] for node in nodes if node["Alive"] and node["NodeManagerAddress"] in addresses), None)
+    if living is not None:
+        there = NodeAffinitySchedulingStrategy(living, soft=False)
+        ray.get(
+            ray.remote(sweep).options(num_cpus=0, max_retries=0, scheduling_strategy=there).remote(f"{key}.{place.index}"), timeout=SWEEP_S
+        )
+    return living is not None
+
+
+def _reservation(key: str, place: NodePlace) -> Any | None:
+    with contextlib.suppress(ValueError):
+        return ray.util.get_placement_group(reservation_name(key, place.index, place.node_id))
+    return None

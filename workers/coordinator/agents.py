@@ -7,7 +7,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -17,13 +17,15 @@ from keepstep.reasons import EventReason
 from workers.agent.address import NodeGone, address_of
 from workers.agent.leader import StaleLeader
 from workers.contract.agent_messages import AgentStatus
-from workers.contract.messages import GroupSpec
+from workers.contract.messages import GroupSpec, NodePlace
 from workers.contract.secrets import Secrets
-from workers.coordinator.agent_actors import make_agent
+from workers.coordinator.agent_actors import make_agent, release, reserved, sweep_machine
 from workers.coordinator.clock_offsets import Offset, on_our_clock
-from workers.policy.group import AgentSeen, Note, SavedGroup
+from workers.policy.group import AgentSeen, Group, Note, SavedGroup
+from workers.policy.lost_nodes import RANKS_END_S
 from workers.system.background import in_thread
 from workers.system.clock import SteadyClock
+from workers.system.processes import CLUSTER_MARK, sweep
 
 _log = logging.getLogger(__name__)
 
@@ -31,11 +33,17 @@ FOLLOW_S = 5.0  # for an agent to accept a new coordinator; then try again
 POLL_S = 3.0  # an agent that does not answer a poll by then is missing
 RAY_TIMEOUT_S = 2.0  # for Ray to report on a node
 ORDER_S = 60.0
+CLOSE_S = 15.0  # for the agent of a retired node to clean up
+RETURN_CHECK_S = 15.0  # between checks whether a lost machine is back
 TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
 FIND_S = 60.0  # the same for a new group
 LONG_ORDERS = frozenset({"write_share", "stage", "copy_slots", "guard_copies", "try_restore"})  # take as long as their data needs
 
 Answer = tuple[AgentStatus, int, SavedGroup | None]  # see Agent.follow
+
+
+def newest_state(answers: Mapping[int, Answer]) -> SavedGroup | None:
+    return max((kept for _, _, kept in answers.values() if kept is not None), key=lambda k: (k.term, k.sequence), default=None)
 
 
 class Agents:
@@ -51,10 +59,20 @@ class Agents:
     ) -> None:
         self.term = 0
         self.closed = False
-        self.seen = {n.index: AgentSeen(n.index, None, clock.now()) for n in spec.nodes}
+        self.seen: dict[int, AgentSeen] = {}
         self._spec, self._secrets, self._clock, self._changed, self._say = spec, secrets, clock, changed, say
+        self.released: set[int] = set()
+        self._places: dict[int, NodePlace] = {}
         self._agents: dict[int, Any] = {}
+        self._watchers: dict[int, asyncio.Task[None]] = {}  # one for each member
+        self._sweepers: list[asyncio.Task[None]] = []
         self._offsets: dict[int, Offset] = {}  # clock offsets of the nodes
+        self._add(spec.nodes)
+
+    def _add(self, places: Iterable[NodePlace]) -> None:
+        for place in places:
+            if place.index not in self._places:
+                self._places[place.index], self.seen[place.index] = place, AgentSeen(place.index, None, self._clock.now())
 
     # taking over
 
@@ -62,14 +80,16 @@ class Agents:
         """Find or create the agents. Return the answers that arrived in time, by node. ``ending``: whether the group was asked to end."""
         answers: dict[int, Answer] = {}
         started = time.monotonic()
+        self._add(await asyncio.to_thread(reserved, self._spec.key))
         missing = list(self.seen)
         limit = FIND_S
         while missing and not self.closed and time.monotonic() - started < limit:
             found = await asyncio.gather(*(self._find_agent(i) for i in missing))
             answers |= {index: answer for index, answer in zip(missing, found, strict=True) if answer is not None}
             missing = [i for i in missing if i not in answers and not self.seen[i].node_lost]
-            has_run = any(kept is not None for _, _, kept in answers.values())
-            limit = TAKE_OVER_S if has_run or ending() else FIND_S
+            # A silent node that is not in the saved lineup may have replaced one, and know a newer state.
+            kept = newest_state(answers)
+            limit = TAKE_OVER_S if (kept is not None and set(missing) <= set(kept.group.spec.lineup)) or ending() else FIND_S
             for index in answers:  # or they would end themselves while we wait for the others
                 self._agents[index].follow.remote(0)
             if missing:
@@ -79,11 +99,11 @@ class Agents:
     async def _find_agent(self, index: int) -> Answer | None:
         """Return the agent's answer; None if it does not respond yet or its node is lost."""
         try:
-            self._agents[index] = await asyncio.to_thread(make_agent, self._spec, index, self._secrets)
+            self._agents[index] = await asyncio.to_thread(make_agent, self._spec, self._places[index], self._secrets)
             answer: Answer = await asyncio.wait_for(self._agents[index].follow.remote(0), FOLLOW_S)
             return answer
         except NodeGone:
-            self._lost(index)
+            await self._lost(index)
             return None
         except Exception as error:
             _log.warning("agent %s does not respond yet: %s", index, error)
@@ -99,9 +119,19 @@ class Agents:
 
     # watching
 
-    async def watch(self, index: int) -> None:
-        """Poll one agent until the group closes. Replace it if its process dies."""
-        while not self.closed:
+    def track(self, group: Group) -> None:
+        """Watch exactly the members of the group, and create agents on new ones."""
+        self._spec = group.spec
+        self._add(group.members)
+        members = {place.index for place in group.members}
+        for index in self._watchers.keys() - members:
+            self._watchers.pop(index).cancel()
+        for index in members - self._watchers.keys():
+            self._watchers[index] = asyncio.create_task(self._watch(index))
+
+    async def _watch(self, index: int) -> None:
+        """Poll one agent until the group closes or the node is lost. Replace the agent if its process dies."""
+        while not (self.closed or self.seen[index].node_lost):
             agent = self._agents.get(index)
             status = self.seen[index].status
             try:
@@ -128,13 +158,15 @@ class Agents:
     async def _replace_agent(self, index: int) -> None:
         if self.closed:  # it ended on request
             return
+        had_one = self.seen[index].status is not None
         try:
-            self._agents[index] = await asyncio.to_thread(make_agent, self._spec, index, self._secrets)
+            self._agents[index] = await asyncio.to_thread(make_agent, self._spec, self._places[index], self._secrets)
             status, _, _ = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
+            if had_one:
+                self._say(Note(EventReason.AGENT_REPLACED, f"node {index} has a new agent; its launcher is warming up"))
             self.heard(index, status)
-            self._say(Note(EventReason.AGENT_REPLACED, f"node {index} has a new agent; its launcher is warming up"))
         except NodeGone:
-            self._lost(index)
+            await self._lost(index)
         except Exception as error:
             _log.warning("agent %s cannot be created yet: %s", index, error)
             await self._look_for_node(index)
@@ -144,20 +176,25 @@ class Agents:
         """Ask Ray whether the node of a silent agent is still alive."""
         alive = False
         try:
-            await in_thread(address_of, self._spec, index, limit_s=RAY_TIMEOUT_S)
+            await in_thread(address_of, self._places[index].node_id, limit_s=RAY_TIMEOUT_S)
             alive = True
         except NodeGone:
-            self._lost(index)
+            await self._lost(index)
         except Exception as error:
             _log.warning("Ray does not report on node %s: %s", index, error)
         if self.seen[index].missing_since is not None:
             self.seen[index] = replace(self.seen[index], alive=alive)
 
-    def _lost(self, index: int) -> None:
-        self.seen[index] = replace(self.seen[index], node_lost=True)
-        self._changed()
+    async def _lost(self, index: int) -> None:
+        if not self.seen[index].node_lost:
+            # In an embedded cluster, all nodes are on this machine, so we can end the ranks ourselves.
+            ended = CLUSTER_MARK in os.environ and not await asyncio.to_thread(sweep, f"{self._spec.key}.{index}")
+            self.seen[index] = replace(self.seen[index], node_lost=True, over_at=self._clock.now() + (0.0 if ended else RANKS_END_S))
+            self._changed()
 
     def heard(self, index: int, status: AgentStatus) -> None:
+        if self.seen[index].node_lost:  # a late answer
+            return
         known = self.seen[index].status
         same = known is not None and known.incarnation == status.incarnation
         if known is not None and same and known.version > status.version:
@@ -192,17 +229,47 @@ class Agents:
             self.heard(index, answer)
         return answer
 
-    async def call(self, order: str, *args: Any) -> Mapping[int, Any]:
-        """Send an order to all agents and return their answers by node. Raises the first error after all have answered."""
-        indexes = list(self._agents)
+    async def call(self, order: str, *args: Any, everyone: bool = False) -> Mapping[int, Any]:
+        """Send an order to the lineup, or to all members, and return the answers by node. Raises the first error after all answered."""
+        indexes = [index for index in (self._agents if everyone else self._spec.lineup) if index in self._agents]
         answers = await asyncio.gather(*(self.call_one(i, order, *args) for i in indexes), return_exceptions=True)
         for answer in answers:
             if isinstance(answer, BaseException):
                 raise answer
         return dict(zip(indexes, answers, strict=True))
 
+    # ending
+
+    async def release(self, place: NodePlace) -> None:
+        """Clean up a retired node and free its resources. Raises an error while it is cut off, so that it is not granted again yet."""
+        try:
+            await asyncio.wait_for(self.call_one(place.index, "close"), CLOSE_S)
+            clean = True
+        except Exception:
+            clean = False
+        await asyncio.to_thread(release, self._spec.key, place)
+        self._agents.pop(place.index, None)
+        if not clean and not await self._sweep(place):
+            self._sweepers.append(asyncio.create_task(self._sweep_when_back(place)))
+        self.released.add(place.index)
+
+    async def _sweep(self, place: NodePlace) -> bool:
+        """Clean up a node without its agent. Return False if its machine is gone."""
+        if CLUSTER_MARK in os.environ:
+            await asyncio.to_thread(sweep, f"{self._spec.key}.{place.index}")
+            return True
+        return await in_thread(sweep_machine, self._spec.key, place)
+
+    async def _sweep_when_back(self, place: NodePlace) -> None:
+        """The search for orphans spares groups that still run, so the machine's snapshots would fill its memory until the job ends."""
+        while not self.closed:
+            await asyncio.sleep(RETURN_CHECK_S)
+            with contextlib.suppress(Exception):
+                if await self._sweep(place):
+                    return
+
     async def leave(self) -> None:
         """End the agents' processes. Their ranks must have ended."""
-        for agent in self._agents.values():
+        for agent in list(self._agents.values()):
             with contextlib.suppress(RayActorError):
                 await asyncio.wait_for(agent.leave.remote(), ORDER_S)

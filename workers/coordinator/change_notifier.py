@@ -8,7 +8,7 @@ from workers.policy.group import Group
 
 
 class ChangeNotifier:
-    """Counts changes of phase, generation and incidents."""
+    """Counts changes of phase, generation, incidents and nodes."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -16,7 +16,8 @@ class ChangeNotifier:
         self._more = asyncio.Event()
 
     def look(self, group: Group) -> None:
-        known = (group.shown[0], group.generation, len(group.incidents), sum(i.recovered_at is not None for i in group.incidents))
+        recovered = sum(i.recovered_at is not None for i in group.incidents)
+        known = (group.shown[0], group.generation, len(group.incidents), recovered, group.roster)
         if known != self._known:
             self._known = known
             self.count += 1

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from keepstep.rank.loops import work_after
+from keepstep.rank.report import RankPhase
 from keepstep.rank.step_calls import calls_path
 from workers.contract.messages import RankReport
 
@@ -24,7 +25,8 @@ def unrepeated_work(shm: Path, rank: RankReport, frames: Sequence[str] | None) -
     ``frames``: its stack, if taken since its last step. Without one, we assume that a rank that died long after a step was in that work."""
     if rank.step is None or rank.step_at is None or rank.ended_at is None:
         return None
-    if rank.ended_at - rank.step_at < max(MIN_SECONDS_AFTER_STEP, MIN_STEPS_AFTER_STEP * (rank.step_seconds or 0.0)):
+    soon = rank.ended_at - rank.step_at < max(MIN_SECONDS_AFTER_STEP, MIN_STEPS_AFTER_STEP * (rank.step_seconds or 0.0))
+    if soon and rank.phase is not RankPhase.PAUSED:
         return None
     with contextlib.suppress(OSError, ValueError, SyntaxError, RecursionError):
         for name, line in json.loads(calls_path(shm, rank.rank).read_text()):

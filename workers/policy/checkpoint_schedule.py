@@ -45,8 +45,13 @@ def step_to_ask(group: Group, ranks: Sequence[RankReport], asked: tuple[int, int
     last = group.checkpoints[-1].committed_at if group.checkpoints else begun
     if now - last < every or (asked[0] == group.generation and min(steps) <= asked[1]):
         return None
+    return step_ahead(ranks)
+
+
+def step_ahead(ranks: Sequence[RankReport]) -> int:
+    """Return a step that no rank finishes before a request reaches it."""
     seconds = max(1e-3, max(r.step_seconds or 1.0 for r in ranks))
-    return max(steps) + max(2, math.ceil(LEAD_S / seconds))
+    return max(r.step or 0 for r in ranks) + max(2, math.ceil(LEAD_S / seconds))
 
 
 def pause(failures: int) -> float:

@@ -57,7 +57,7 @@ def busy(seen: Observation) -> bool:
 def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Action, ...]]:
     """Return the next action for the pinned step or the newest checkpoint. If both are done, request another checkpoint."""
     statuses = [a.status for a in seen.agents if a.status is not None]
-    if group.stage is not Stage.TRAINING or not group.stepping or busy(seen) or len(statuses) < len(group.spec.nodes):
+    if group.stage is not Stage.TRAINING or group.move or not group.stepping or busy(seen) or len(statuses) < len(group.spec.nodes):
         return group, ()
     step, stale = common_pin(statuses, group.spec.world_size)
     if (trial := _next_trial(group, step)) is not None:

@@ -11,7 +11,8 @@ from workers.contract.names import short_id
 from workers.policy.budget import charge
 from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.group import REPEAT_S, SHOWN, AgentSeen, Decision, Group, Observation, Recovery, Stage, StopRanks, gone_agents
-from workers.policy.incidents import new_incident, put
+from workers.policy.incidents import amend, new_incident, put
+from workers.policy.lost_nodes import breaks, describe, losses
 from workers.policy.verdict import Verdict
 
 LAUNCH_S = 180.0  # generous, because a busy machine forks slowly
@@ -26,7 +27,7 @@ def start_problem(group: Group, seen: Observation, now: float) -> Verdict | None
     index, status = next(((i, s) for i, s in problems if s.problem_kind == FailureClass.USER), problems[0])
     everywhere = 1 < len(problems) == len(seen.agents) and all(s.problem_kind == FailureClass.UNKNOWN for _, s in problems)
     kind = FailureClass.USER if status.problem_kind == FailureClass.USER or everywhere else FailureClass.INFRASTRUCTURE
-    evidence = f"node {short_id(node_of(group, index))} cannot start the command: {status.problem}"
+    evidence = f"node {short_id(group.node_id(index))} cannot start the command: {status.problem}"
     return Verdict(kind, "cannot_start", None, evidence, f"cannot_start {status.problem}", now)
 
 
@@ -46,38 +47,51 @@ def launch_timeout(now: float) -> Verdict:
     return Verdict(FailureClass.INFRASTRUCTURE, "launch_timeout", None, evidence, "launch_timeout", now)
 
 
-def changed_agent(group: Group, seen: Observation, now: float) -> AgentSeen | None:
-    """Return the first agent that is gone, or that restarted since this generation was launched."""
-    gone = gone_agents(seen, now)
-    if gone:
-        return gone[0]
-    return next((a for a in seen.agents if a.status and a.status.incarnation != group.incarnations.get(a.index)), None)
-
-
-def node_of(group: Group, index: int) -> str:
-    return group.spec.nodes[index].node_id
+def disturbance(group: Group, seen: Observation, now: float) -> Verdict | None:
+    """Return a verdict if a node is lost, an agent is gone or has restarted since this generation began, or a link broke."""
+    if group.roster.lost:
+        return node_verdict(group, seen, min(group.roster.lost), now)
+    restarted = [a for a in seen.agents if a.status and a.status.incarnation != group.incarnations.get(a.index)]
+    if away := gone_agents(seen, now) or restarted:
+        return _agent_verdict(group, away[0], now)
+    return _network_verdict(group, seen, now) if group.stage in (Stage.LAUNCHING, Stage.TRAINING) else None
 
 
 def node_names(group: Group, agents: Iterable[AgentSeen]) -> str:
-    return ", ".join(short_id(node_of(group, agent.index)) for agent in agents)
+    return ", ".join(short_id(group.node_id(agent.index)) for agent in agents)
 
 
-def agent_verdict(group: Group, agent: AgentSeen, now: float) -> Verdict:
-    meanwhile = f" while KeepStep was {SHOWN[group.stage][2]}" if group.stage in SHOWN else ", and its ranks with it"
-    evidence = f"the agent on node {short_id(node_of(group, agent.index))} was lost{meanwhile}"
-    at = min(agent.missing_since or now, now)
-    if agent.node_lost:
-        evidence = f"node {short_id(node_of(group, agent.index))} left the cluster{meanwhile}"
-        return Verdict(FailureClass.INFRASTRUCTURE, "node_lost", None, evidence, f"node_lost {agent.index}", at)
-    drilled = any(r.drill == "agent" for r in (agent.status.ranks if agent.status else ()))
-    drill = "agent" if drilled else None
-    return Verdict(FailureClass.INFRASTRUCTURE, "agent_lost", None, evidence, f"agent_lost {agent.index}", at, drill=drill)
+def node_verdict(group: Group, seen: Observation, index: int, now: float) -> Verdict:
+    agent = next(a for a in seen.agents if a.index == index)
+    evidence = losses(group, seen, now)[index].evidence + _meanwhile(group)
+    at = min([agent.missing_since or now, now, *(now - b.link.silent_s for b in breaks(seen, now) if b.peer is agent)])
+    return Verdict(FailureClass.INFRASTRUCTURE, "node_lost", None, evidence, f"node_lost {index}", at, node=group.node_id(index))
 
 
-def fail(group: Group, seen: Observation, now: float, verdict: Verdict) -> Decision:
+def _agent_verdict(group: Group, agent: AgentSeen, now: float) -> Verdict:
+    node, at = group.node_id(agent.index), min(agent.missing_since or now, now)
+    evidence = f"the agent on node {short_id(node)} was lost{_meanwhile(group) or ', and its ranks with it'}"
+    drill = "agent" if any(r.drill == "agent" for r in (agent.status.ranks if agent.status else ())) else None
+    return Verdict(FailureClass.INFRASTRUCTURE, "agent_lost", None, evidence, f"agent_lost {agent.index}", at, drill=drill, node=node)
+
+
+def _network_verdict(group: Group, seen: Observation, now: float) -> Verdict | None:
+    for agent in seen.agents:
+        if agent.status and agent.status.generation == group.generation and (link := agent.status.severed) is not None:
+            evidence = f"{describe(group, agent, link)}, so it ended its ranks after {link.silent_s:.1f} s"
+            advice = "check the network and firewall between the nodes, or raise timeouts.network_s"
+            return Verdict(FailureClass.INFRASTRUCTURE, "network", None, evidence, "network", now - link.silent_s, advice=advice)
+    return None
+
+
+def _meanwhile(group: Group) -> str:
+    return f" while KeepStep was {SHOWN[group.stage][2]}" if group.stage in SHOWN else ""
+
+
+def fail(group: Group, now: float, verdict: Verdict) -> Decision:
     """Record an incident, then restart the ranks, or end the job if its budget is spent."""
     group, stop_reason = charge(group, now, verdict)
-    node = _blamed_node(group, seen, verdict, now)
+    node = next((r.node_id for r in group.ranks if r.rank == verdict.rank), verdict.node)
     incident = new_incident(group, verdict, node, now)
     if stop_reason:
         incident = replace(incident, action=FollowUp.STOP, action_reason=stop_reason[1])
@@ -92,20 +106,13 @@ def fail(group: Group, seen: Observation, now: float, verdict: Verdict) -> Decis
     return Decision(group, (StopRanks(group.generation),), "Failure", now + REPEAT_S)
 
 
-def _blamed_node(group: Group, seen: Observation, verdict: Verdict, now: float) -> str | None:
-    if verdict.rank is not None:
-        return next((r.node_id for r in group.ranks if r.rank == verdict.rank), None)
-    away = changed_agent(group, seen, now)
-    return node_of(group, away.index) if away and verdict.cause in ("agent_lost", "node_lost") else None
-
-
 def not_ready(group: Group, seen: Observation, now: float, verdict: Verdict) -> Decision:
     """Handle nodes that cannot get ready. During a recovery, this belongs to the incident that is open."""
     if verdict.kind != FailureClass.USER:
         unfit = unready(seen)
-        node = node_of(group, unfit[0].index) if len(unfit) == 1 or len(unfit) < len(seen.agents) else None
+        node = group.node_id(unfit[0].index) if len(unfit) == 1 or len(unfit) < len(seen.agents) else None
         if group.recovery is not None and node is not None:  # so that the next attempt avoids this node
-            group = replace(group, recovery=replace(group.recovery, incident=replace(group.recovery.incident, blamed_node=node)))
+            group = amend(group, blamed_node=node)
         return lose_for(group, now, verdict, node, _LOST_FOR[verdict.cause], verdict.evidence)
     if group.recovery is not None:
         incident = replace(group.recovery.incident, action=FollowUp.STOP, action_reason=verdict.evidence)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from typing import Any
 
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import AgentStatus, CheckpointFound, Fetch, RestoreOrder
@@ -14,10 +15,12 @@ from workers.contract.messages import (
     CheckpointCheck,
     CheckpointRecord,
     Failure,
+    Grant,
     GroupEvent,
     GroupPhase,
     GroupSpec,
     Incident,
+    NodePlace,
     Outcome,
     RankReport,
     RunEnded,
@@ -43,7 +46,8 @@ class Stage(StrEnum):
     FETCHING = "FETCHING"  # agents copy missing state from other nodes' memory
     LAUNCHING = "LAUNCHING"
     TRAINING = "TRAINING"
-    STOPPING = "STOPPING"  # after a failure: ranks are being stopped, a new generation follows
+    STOPPING = "STOPPING"  # after a failure or for a move: ranks are being stopped, a new generation follows
+    REPLACING = "REPLACING"  # waiting for other nodes, and for the ranks on lost ones to end
     FINISHING = "FINISHING"  # all ranks exited with code 0; the final checkpoint is being written
     ENDING = "ENDING"  # on request: SIGTERM was sent, the grace period is running
     SAVING = "SAVING"  # on request: ranks are stopped, then the newest snapshot is written
@@ -59,7 +63,8 @@ SHOWN: dict[Stage, tuple[GroupPhase, GroupPhase, str]] = {
     Stage.STAGING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "reading and verifying a checkpoint"),
     Stage.FETCHING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "copying state from other nodes' memory"),
     Stage.LAUNCHING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "starting the ranks"),
-    Stage.STOPPING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "stopping the ranks of the failed generation"),
+    Stage.STOPPING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "stopping the ranks"),
+    Stage.REPLACING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "replacing a node"),
     Stage.FINISHING: (GroupPhase.RUNNING, GroupPhase.RUNNING, "saving the final state; all ranks exited with code 0"),
     Stage.ENDING: (GroupPhase.ENDING, GroupPhase.ENDING, "waiting for ranks to save and exit after SIGTERM"),
     Stage.SAVING: (GroupPhase.ENDING, GroupPhase.ENDING, "saving the newest state"),
@@ -91,6 +96,39 @@ class Recovery:
 
 
 @dataclass(frozen=True)
+class Spare:
+    """A node that the server granted at ``since``, and that does not train yet."""
+
+    place: NodePlace
+    since: float
+
+
+@dataclass(frozen=True)
+class Roster:
+    """The nodes of a group besides its lineup, and the facts that decide the next lineup. See ``workers.policy.lineup``."""
+
+    next_index: int
+    spares: tuple[Spare, ...] = ()
+    leaving: tuple[NodePlace, ...] = ()  # they offer their snapshots until the next launch
+    retired: tuple[NodePlace, ...] = ()  # their agents and reservations are being removed
+    lost: frozenset[int] = frozenset()  # indexes in the lineup; a node that is cut off may come back
+    draining: frozenset[int] = frozenset()  # indexes
+    short_since: float | None = None  # since when the lineup has a lost or draining node
+    shunned: dict[str, float] = field(default_factory=dict)  # node id -> until when the job does not want it
+    elastic: bool = False  # the script allows another number of ranks
+    size_before: int | None = None  # nodes in the last lineup that trained; None: the current one has trained
+    failed_sizes: frozenset[int] = frozenset()  # numbers of nodes with which the script failed
+
+
+@dataclass(frozen=True)
+class Move:
+    """A planned change of the lineup. ``step``: ranks pause after it; None: they get SIGTERM."""
+
+    at: float
+    step: int | None
+
+
+@dataclass(frozen=True)
 class Group:
     """``generation``: the newest one launched; ``spec.first_generation - 1`` before the first."""
 
@@ -98,6 +136,8 @@ class Group:
     stage: Stage
     since: float
     generation: int
+    roster: Roster
+    move: Move | None = None
     incarnations: dict[int, str] = field(default_factory=dict)  # by node: the agent process that launched this generation
     training: bool = False  # this generation has made progress
     reports_steps: bool = False  # in any generation of the job, so later ones are expected to
@@ -136,6 +176,17 @@ class Group:
     def go(self, stage: Stage, now: float) -> Group:
         return replace(self, stage=stage, since=now, away_since=None)
 
+    def with_roster(self, **changes: Any) -> Group:
+        return replace(self, roster=replace(self.roster, **changes))
+
+    @property
+    def members(self) -> tuple[NodePlace, ...]:
+        """All nodes that need an agent."""
+        return (*self.spec.nodes, *(spare.place for spare in self.roster.spares), *self.roster.leaving)
+
+    def node_id(self, index: int) -> str:
+        return next(place.node_id for place in self.members if place.index == index)
+
     def say(self, now: float, reason: Reason | EventReason, message: str, rank: int | None = None) -> Group:
         event = GroupEvent(self.next_seq, now, str(reason), message, self.generation if self.generation >= 0 else None, rank)
         return replace(self, events=(*self.events, event)[-KEPT_EVENTS:], next_seq=self.next_seq + 1)
@@ -168,7 +219,8 @@ class Group:
     @property
     def backing_off(self) -> bool:
         """Whether all ranks have ended and the next start is delayed."""
-        return self.stage == Stage.STOPPING and self.recovery is not None and self.recovery.stopped_at is not None
+        stopped_at = self.recovery.stopped_at if self.recovery is not None else None
+        return self.stage == Stage.STOPPING and stopped_at is not None and stopped_at < (self.not_before or 0.0)
 
     @property
     def first(self) -> bool:
@@ -187,9 +239,12 @@ class Group:
         first = self.first and self.recovery is None
         if self.backing_off:
             return GroupPhase.RECOVERING, "the same failure occurred again without a new step, so the next start is delayed"
+        if self.stage == Stage.REPLACING and not self.roster.spares:
+            return GroupPhase.RECOVERING, f"waiting for a free node, at most timeouts.replace_s = {self.spec.timeouts.replace_s:g} s"
         if self.stage == Stage.TRAINING:
             if self.training:
-                return GroupPhase.RUNNING, f"generation {self.generation} is training"
+                size, full = len(self.spec.nodes), self.spec.resources.nodes
+                return GroupPhase.RUNNING, f"generation {self.generation} is training" + (f" on {size} of {full} nodes" * (size < full))
             phase = GroupPhase.STARTING if first else GroupPhase.RECOVERING
             if self.stepping and self.restore is not None and self.best_step is not None:
                 return phase, f"repeating steps {self.restore.step + 1} to {self.best_step}"
@@ -215,6 +270,7 @@ def new_group(spec: GroupSpec, now: float) -> Group:
         Stage.PLACING,
         now,
         spec.first_generation - 1,
+        Roster(next_index=len(spec.nodes)),
         failures=spec.prior_failures,
         best_step=spec.prior_best_step,
         reports_steps=spec.prior_best_step is not None,
@@ -234,6 +290,7 @@ class AgentSeen:
     node_lost: bool = False
     alive: bool = False
     heard_at: float | None = None
+    over_at: float | None = None  # if ``node_lost``: when its ranks have certainly ended
 
 
 @dataclass(frozen=True)
@@ -250,7 +307,7 @@ class Note:
 class Observation:
     """All that a decision is based on. ``catalog``: checkpoints in storage, newest first; None: not read in this recovery yet."""
 
-    agents: tuple[AgentSeen, ...]
+    agents: tuple[AgentSeen, ...]  # of the lineup, in its order
     catalog: tuple[CheckpointFound, ...] | None = None
     catalog_problem: str | None = None
     end: EndRequest | None = None
@@ -260,6 +317,9 @@ class Observation:
     tasks: frozenset[Task] = frozenset()  # running checkpoint tasks
     storage_hangs: bool = False  # an abandoned call to storage has not returned
     fence: int = 0  # fencing token of the newest server
+    others: tuple[AgentSeen, ...] = ()  # agents of spares and leaving nodes
+    grant: Grant | None = None  # the newest one
+    released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
     # since the last decision
     results: tuple[Result, ...] = ()  # of checkpoint tasks
     notes: tuple[Note, ...] = ()
@@ -278,6 +338,28 @@ class TerminateRanks:
     """Send SIGTERM to each rank's main process, once."""
 
     generation: int
+
+
+@dataclass(frozen=True)
+class PauseRanks:
+    """Ask the ranks of ``generation`` to take a snapshot after ``step`` and wait."""
+
+    generation: int
+    step: int
+
+
+@dataclass(frozen=True)
+class Regroup:
+    """Make agents adopt a new lineup. They keep snapshots that no longer belong to their ranks as copies."""
+
+    lineup: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class Release:
+    """End the agent of a retired node, and free its resources."""
+
+    place: NodePlace
 
 
 @dataclass(frozen=True)
@@ -317,13 +399,15 @@ class Unstage:
 
 @dataclass(frozen=True)
 class FetchPeers:
-    """Complete the snapshots of ``step`` from other nodes' memory."""
+    """Complete the snapshots of ``step`` from other nodes' memory. ``gather``: every node needs those of all ranks, after a resize."""
 
     step: int
     fetches: tuple[Fetch, ...]
+    gather: bool = False
 
 
-Action = StopRanks | TerminateRanks | TakeStacks | Launch | ReadCatalog | StageCheckpoint | Unstage | FetchPeers | Order | Task
+RankAction = StopRanks | TerminateRanks | PauseRanks | TakeStacks | Launch
+Action = RankAction | Regroup | Release | ReadCatalog | StageCheckpoint | Unstage | FetchPeers | Order | Task
 
 
 @dataclass(frozen=True)
@@ -342,6 +426,16 @@ Turn = Decision | Group  # a decision, or the next state, which is handled at on
 def gone_agents(seen: Observation, now: float) -> list[AgentSeen]:
     """Return agents whose process or node ended, or that have not responded for too long."""
     return [a for a in seen.agents if a.died or a.node_lost or _silent(a, now)]
+
+
+def responds(agent: AgentSeen) -> bool:
+    return agent.status is not None and agent.missing_since is None and not (agent.died or agent.node_lost)
+
+
+def holders(group: Group, seen: Observation) -> tuple[AgentSeen, ...]:
+    """Return the agents whose memory can be used: those of the lineup, and leaving ones unless they are gone."""
+    leaving = {place.index for place in group.roster.leaving}
+    return (*seen.agents, *(a for a in seen.others if a.index in leaving and not a.node_lost and (responds(a) or a.alive)))
 
 
 def _silent(agent: AgentSeen, now: float) -> bool:

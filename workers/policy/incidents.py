@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 from keepstep.rank.report import Source
 from keepstep.reasons import EventReason, Reason
@@ -18,8 +19,15 @@ def put(group: Group, incident: Incident) -> Group:
     return replace(group, incidents=(*others, incident)[-KEPT_INCIDENTS:])
 
 
+def amend(group: Group, **facts: Any) -> Group:
+    """Change the open incident."""
+    assert group.recovery is not None
+    incident = replace(group.recovery.incident, **facts)
+    return put(replace(group, recovery=replace(group.recovery, incident=incident)), incident)
+
+
 def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -> Incident:
-    """Return a new incident. All ranks restart in place, unless the caller changes the action."""
+    """Return a new incident. The attempt continues, unless the caller changes the action."""
     at = verdict.at or now
     where = f", on node {short_id(node)}" if node is not None and verdict.rank is not None else ""
     steps = [r.step for r in group.ranks if r.step and r.generation == group.generation]
@@ -33,7 +41,7 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
         kind=verdict.kind,
         evidence=f"{verdict.evidence}{where}",
         hint=verdict.advice,
-        action=FollowUp.RESTART,
+        action=FollowUp.REPLACE if verdict.cause == "node_lost" else FollowUp.RESTART,
         blamed_rank=verdict.rank,
         blamed_node=node,
         exit_code=verdict.exit_code,
@@ -88,6 +96,9 @@ def now_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gro
             how = f"relaunched in {incident.recovery_seconds:.3f} s; {silent}, so KeepStep cannot tell when training continued"
         message = f"{incident.cause}: {how}{steps}"
         group = group.say(now, EventReason.RECOVERED, message, incident.blamed_rank)
+    full = len(group.spec.nodes) == group.spec.resources.nodes  # a size may have failed only because of the step that was saved
+    elastic = group.roster.elastic or all(r.elastic for r in ranks)
+    group = group.with_roster(elastic=elastic, size_before=None, failed_sizes=frozenset() if full else group.roster.failed_sizes)
     return replace(group, training=True)
 
 
@@ -98,6 +109,6 @@ def _close_all(group: Group, ranks: tuple[RankReport, ...], now: float) -> tuple
     newest = with_phases(group.recovery, ranks, now)
     assert newest.recovered_at is not None
     for incident in group.incidents:
-        if incident.recovered_at is None and incident.action == FollowUp.RESTART and incident.generation != newest.generation:
+        if incident.recovered_at is None and incident.generation != newest.generation:
             group = put(group, recovered(resumed(incident, newest.resumed_step, newest.restored_from), newest.recovered_at))
     return replace(put(group, newest), recovery=None), newest

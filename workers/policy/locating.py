@@ -1,7 +1,7 @@
 """PURE: finds the newest step that the nodes' memory can restore, and skips unusable checkpoints.
 
 A step is usable if some node has each rank's own part and each part of the shared arrays. Every node splits shared arrays over its ranks
-in the same way, so ranks with the same local rank hold the same part.
+in the same way, so ranks with the same local rank hold the same part. After a resize, every node needs the own parts of all old ranks.
 """
 
 from __future__ import annotations
@@ -12,17 +12,19 @@ from dataclasses import dataclass, field, replace
 from keepstep.rank.report import Source
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Fetch, RestoreOrder, Unfit
-from workers.policy.group import Group, Observation
+from workers.policy.group import Group, Observation, holders
 
+SOURCES = 8  # nodes to try for one part
 NONFINITE = CheckpointProblem(Unfit.UNWANTED, "its metrics were NaN or infinite")
 
 
 @dataclass(frozen=True)
 class FromPeers:
-    """A step that is complete once these ranks have fetched the missing parts."""
+    """A step that is complete once these ranks have fetched the missing parts. ``world_size``: set if it was another one then."""
 
     step: int
     fetches: tuple[Fetch, ...]
+    world_size: int | None = None
 
 
 def newest_in_memory(group: Group, seen: Observation) -> int | None:
@@ -41,7 +43,7 @@ def without_storage(group: Group, seen: Observation) -> RestoreOrder | None:
     """Return the newest state that the nodes' memory can restore."""
     peers, memory = from_peers(group, seen), newest_in_memory(group, seen)
     if peers is not None:
-        return RestoreOrder(Source.PEER, peers.step)
+        return RestoreOrder(Source.PEER, peers.step, world_size=peers.world_size)
     return RestoreOrder(Source.MEMORY, memory) if memory is not None else None
 
 
@@ -53,15 +55,15 @@ def whole_in_memory(group: Group, seen: Observation, step: int) -> bool:
 
 def from_peers(group: Group, seen: Observation) -> FromPeers | None:
     """Return the newest step that needs copies from other nodes. None if no such step is newer than the complete ones."""
-    parts = _parts(group, seen)
-    for step in sorted(parts, reverse=True):
-        if len(parts[step].whole) == group.spec.world_size:
+    parts, ours = _parts(group, seen), group.spec.world_size
+    for step, world_size in sorted(parts, key=lambda key: (key[0], key[1] == ours), reverse=True):
+        if len(parts[step, world_size].whole) == ours:
             return None
         if step in group.unfetched:
             continue
-        fetches = _fetches(group, parts[step])
+        fetches = _fetches(group, parts[step, world_size], world_size)
         if fetches is not None:
-            return FromPeers(step, fetches)
+            return FromPeers(step, fetches, None if world_size == ours else world_size)
     return None
 
 
@@ -75,33 +77,36 @@ class _Parts:
     shared: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))  # the same for shared arrays, by local rank
 
 
-def _parts(group: Group, seen: Observation) -> dict[int, _Parts]:
-    found: dict[int, _Parts] = defaultdict(_Parts)
+def _parts(group: Group, seen: Observation) -> dict[tuple[int, int], _Parts]:
+    """Return the parts by (step, world size)."""
+    found: dict[tuple[int, int], _Parts] = defaultdict(_Parts)
     per_node = group.spec.resources.processes_per_node
     for agent in seen.agents:
-        if agent.status is None:
-            continue
-        for held in agent.status.holdings:
+        for held in agent.status.holdings if agent.status else ():
+            parts = found[held.step, group.spec.world_size]
             if held.valid:
-                found[held.step].whole.add(held.rank)
+                parts.whole.add(held.rank)
             if held.own_valid:
-                found[held.step].repairable.add(held.rank)
+                parts.repairable.add(held.rank)
             if held.shared_valid:
-                found[held.step].shared[held.rank % per_node].add(agent.index)
-        for copy in agent.status.copies:
-            found[copy.step].own[copy.rank].add(agent.index)
+                parts.shared[held.rank % per_node].add(agent.index)
+    for agent in holders(group, seen):
+        for copy in agent.status.copies if agent.status else ():
+            parts = found[copy.step, copy.world_size]
+            parts.own[copy.rank].add(agent.index)
             if copy.whole:
-                found[copy.step].shared[copy.rank % per_node].add(agent.index)
+                parts.shared[copy.rank % per_node].add(agent.index)
     return found
 
 
-def _fetches(group: Group, parts: _Parts) -> tuple[Fetch, ...] | None:
+def _fetches(group: Group, parts: _Parts, world_size: int) -> tuple[Fetch, ...] | None:
     """Return what each rank must fetch and from where; None if a part is missing on all nodes."""
-    fetches = []
-    for rank in range(group.spec.world_size):
+    fetches, lineup = [], group.spec.lineup
+    for rank in range(world_size):
         if rank in parts.whole:
             continue
-        home, local = divmod(rank, group.spec.resources.processes_per_node)
+        position, local = divmod(rank, group.spec.resources.processes_per_node)
+        home = lineup[position % len(lineup)]
         own = () if rank in parts.repairable else _nearest(group, home, parts.own[rank])
         shared = _nearest(group, home, parts.shared[local])
         if not shared or (not own and rank not in parts.repairable):
@@ -111,9 +116,8 @@ def _fetches(group: Group, parts: _Parts) -> tuple[Fetch, ...] | None:
 
 
 def _nearest(group: Group, home: int, nodes: set[int]) -> tuple[int, ...]:
-    """Sort nodes by distance from the rank's own, which spreads the load."""
-    count = len(group.spec.nodes)
-    return tuple(sorted(nodes, key=lambda node: (node - home) % count))
+    """Return the nodes that are nearest to the rank's own, which spreads the load."""
+    return tuple(sorted(nodes, key=lambda node: (node - home) % group.roster.next_index)[:SOURCES])
 
 
 def skip_nonfinite(group: Group, now: float, catalog: tuple[CheckpointFound, ...]) -> Group:

@@ -16,13 +16,10 @@ from workers.policy.checkpointing import take_results, tend
 from workers.policy.ending import closing, end, end_idle, ended, finish, lose_group, saving
 from workers.policy.failing import (
     LAUNCH_S,
-    agent_verdict,
-    changed_agent,
+    disturbance,
     fail,
     launch_timeout,
-    lose_for,
     node_names,
-    node_of,
     not_ready,
     start_problem,
     start_timeout,
@@ -37,6 +34,7 @@ from workers.policy.group import (
     Group,
     Launch,
     Observation,
+    Release,
     Stage,
     TerminateRanks,
     Turn,
@@ -47,6 +45,9 @@ from workers.policy.group import (
 )
 from workers.policy.hang_check import check_hang
 from workers.policy.incidents import now_training
+from workers.policy.lineup import keep_roster
+from workers.policy.lost_nodes import breaks
+from workers.policy.replacing import after_loss, begin_move, fail_or_undo_resize, finish_move, must_regroup, replace_nodes
 from workers.policy.restoring import fetch, locate, stage
 from workers.policy.verdict import failed, judge, judge_metrics, judge_success, judge_unseen_files, only_secondary, secondary
 from workers.policy.watching import has_served, report_nonfinite, settled, training_since
@@ -55,30 +56,38 @@ REAL_CAUSE_S = 0.3  # wait this long for the real cause while all failures are s
 PLACING_S = 600.0  # for agents to start; generous, because Ray reports dead ones at once
 PROBLEM_REPORTS_S = 60.0  # after one node reports a problem, wait this long for the others
 FILES_S = 60.0  # for nodes to report which of ``success.files`` exist
+SETTLE_S = 120.0  # a suspension waits this long for the first snapshots of a new lineup
 
 
 def decide_group(group: Group, seen: Observation, now: float) -> Decision:
     """Return what to do now. ``now`` is Unix time in seconds."""
     turn: Turn
-    turn, tasks = take_results(_remember(group, seen, now), seen, now)
+    turn, tasks = take_results(keep_roster(_remember(group, seen, now), seen, now), seen, now)
     seen = replace(seen, tasks=seen.tasks.union(tasks))
     while isinstance(turn, Group):
         turn = _take_turn(turn, seen, now)
     group, actions = tend(turn.group, seen, now)
-    return replace(turn, group=group, actions=(*turn.actions, *tasks, *actions))
+    return replace(turn, group=group, actions=(*turn.actions, *tasks, *actions, *map(Release, group.roster.retired)))
 
 
 def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
-    if seen.end is not None and group.end != seen.end and group.stage not in (Stage.CLOSING, Stage.ENDED):
+    if (
+        seen.end is not None
+        and group.end != seen.end
+        and group.stage not in (Stage.CLOSING, Stage.ENDED)
+        and not _too_soon(group, seen, now)
+    ):
         group = replace(group, end=seen.end)
     if group.end is not None and group.stage in _ENDS_AT_ONCE:
         group = end_idle(group, now)
-    lost = next((a for a in seen.agents if a.node_lost), None)
-    if lost is not None and group.stage in _BETWEEN_GENERATIONS:
-        node = node_of(group, lost.index)
-        text = f"node {short_id(node)} left the cluster, so the job needs other nodes"
-        return lose_for(group, now, agent_verdict(group, lost, now), node, Reason.NODE_LOST, text)
+    if group.roster.lost and group.stage in _BETWEEN_GENERATIONS:
+        return after_loss(group, seen, now)
     return _HANDLERS[group.stage](group, seen, now)
+
+
+def _too_soon(group: Group, seen: Observation, now: float) -> bool:
+    """Return whether a request to save and end must wait, because the state is still on its way to a new lineup."""
+    return seen.end is not None and seen.end.save and group.roster.size_before is not None and now - seen.end.at < SETTLE_S
 
 
 def _remember(group: Group, seen: Observation, now: float) -> Group:
@@ -110,7 +119,7 @@ def _place(group: Group, seen: Observation, now: float) -> Turn:
 def _warm(group: Group, seen: Observation, now: float) -> Turn:
     gone = gone_agents(seen, now)
     if gone and now - group.since > AGENT_RETURN_S:
-        return lose_group(group, now, Reason.NODE_LOST, f"the agent on node {short_id(node_of(group, gone[0].index))} was lost")
+        return lose_group(group, now, Reason.NODE_LOST, f"the agent on node {short_id(group.node_id(gone[0].index))} was lost")
     problem = start_problem(group, seen, now)
     all_reported = all(a.status is not None and (a.status.ready or a.status.problem) for a in seen.agents)
     if problem is not None and (all_reported or problem.kind == FailureClass.USER or now - group.since > PROBLEM_REPORTS_S):
@@ -130,16 +139,15 @@ def _start(group: Group, seen: Observation, now: float) -> Group:
 
 def _launch(group: Group, seen: Observation, now: float) -> Turn:
     assert group.restore is not None
-    away = changed_agent(group, seen, now)
-    if away is not None:
-        return fail(group, seen, now, agent_verdict(group, away, now))
+    if (disturbed := disturbance(group, seen, now)) is not None:
+        return fail(group, now, disturbed)
     if all(a.status and a.status.generation == group.generation for a in seen.agents):
         return group.go(Stage.TRAINING, now)
     problem = start_problem(group, seen, now)
     if problem is not None:
-        return fail(group, seen, now, problem)
+        return fail(group, now, problem)
     if now - group.since > LAUNCH_S:
-        return fail(group, seen, now, launch_timeout(now))
+        return fail(group, now, launch_timeout(now))
     await_step = max(group.best_step or 0, group.restore.step) + 1
     return Decision(group, (Launch(group.generation, group.restore, await_step),), "Launching", now + REPEAT_S)
 
@@ -152,25 +160,31 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
             Stage.ENDING, now
         )
         return Decision(group, (TerminateRanks(group.generation),), "EndRequested", now + end.grace_s)
-    away = changed_agent(group, seen, now)
-    verdict = judge(ranks)
-    if away is not None and (verdict is None or all(secondary(r) for r in ranks if failed(r))):
-        return fail(group, seen, now, agent_verdict(group, away, now))
+    disturbed, verdict = disturbance(group, seen, now), judge(ranks)
+    if disturbed is not None and (verdict is None or all(secondary(r) for r in ranks if failed(r))):
+        return fail(group, now, disturbed)
+    if (moving := finish_move(group, ranks, now)) is not None:
+        return moving
     if verdict is not None:
         if only_secondary(ranks) and now < (until := _cause_known_at(seen, verdict.at)):
             return Decision(group, (), "WaitingForCulprit", until)
-        return fail(group, seen, now, verdict)
+        return fail_or_undo_resize(group, now, verdict)
     if len(ranks) == group.spec.world_size and all(r.exit_code == 0 for r in ranks):
         return _all_exited(group, seen, ranks, now)
     if len(ranks) < group.spec.world_size and now - group.since > LAUNCH_S:
-        return fail(group, seen, now, launch_timeout(now))
+        return fail(group, now, launch_timeout(now))
+    return _watch(group, seen, ranks, now)
+
+
+def _watch(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Decision:
+    """Check the metrics and the progress of running ranks, and move them if better nodes are ready."""
     group = report_nonfinite(group, ranks, now)
     poisoned = judge_metrics(ranks) if group.spec.restart.stop_on_nan else None
     if poisoned is not None:
-        return fail(group, seen, now, poisoned)
+        return fail(group, now, poisoned)
     hang = check_hang(group, seen, ranks, now)
     if hang.verdict is not None:
-        return fail(hang.group, seen, now, hang.verdict)
+        return fail(hang.group, now, hang.verdict)
     group = hang.group
     freed: tuple[Action, ...] = (Unstage(),) if any(a.status and a.status.staged for a in seen.agents) and has_served(group, ranks) else ()
     if not group.training:
@@ -180,7 +194,8 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
         else:
             look_again_at = min(t for t in (ready_at, hang.look_again_at, now + 60.0) if t is not None)
             return Decision(group, (*freed, *hang.actions), "WaitingForFirstStep", look_again_at)
-    return Decision(group, (*freed, *hang.actions), "Examining" if hang.actions else "Training", hang.look_again_at)
+    group, move = begin_move(group, seen, ranks, now)
+    return Decision(group, (*freed, *hang.actions, *move), "Examining" if hang.actions else "Training", hang.look_again_at)
 
 
 def _cause_known_at(seen: Observation, failed_at: float) -> float:
@@ -199,7 +214,7 @@ def _all_exited(group: Group, seen: Observation, ranks: tuple[RankReport, ...], 
         return Decision(group, (), "LookingForFiles", now + REPEAT_S)
     unfinished = judge_unseen_files(missing, now) if unknown else judge_success(ranks, spec.success.steps, missing, now)
     if unfinished is not None:
-        return fail(group, seen, now, unfinished)
+        return fail(group, now, unfinished)
     if not group.training:
         group = now_training(group, ranks, now)
     return group.go(Stage.FINISHING, now)
@@ -209,7 +224,7 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
     """Wait until all ranks have ended and lost agents have been replaced. Then start the next generation."""
     gone = gone_agents(seen, now)
     if gone and now - group.since > AGENT_RETURN_S:
-        node = short_id(node_of(group, gone[0].index))
+        node = short_id(group.node_id(gone[0].index))
         text = f"the agent on node {node} was lost and could not be replaced within {AGENT_RETURN_S:.0f} s"
         return lose_group(group, now, Reason.NODE_LOST, text)
     if gone or not all_stopped(seen):
@@ -217,6 +232,10 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
         if stuck and now - group.since > AGENT_RETURN_S:
             return lose_group(group, now, Reason.PROCESSES_STUCK, f"processes {stuck} survived SIGKILL. Restart their node")
         return stop_ranks(group, seen, now)
+    if breaks(seen, now):  # it heals, or one of its nodes soon counts as lost
+        return Decision(group, (), "WaitingForNetwork", now + REPEAT_S)
+    if must_regroup(group, seen, now):
+        return group.go(Stage.REPLACING, now)
     if group.recovery is not None and group.recovery.stopped_at is None:
         group = replace(group, recovery=replace(group.recovery, stopped_at=now))
     if group.not_before is not None and now < group.not_before:
@@ -226,8 +245,10 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
     return _start(group, seen, now)
 
 
-_BETWEEN_GENERATIONS = frozenset({Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.FETCHING, Stage.STOPPING})
-_ENDS_AT_ONCE = frozenset({Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.FETCHING, Stage.LAUNCHING, Stage.STOPPING})
+_BETWEEN_GENERATIONS = frozenset(
+    {Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.FETCHING, Stage.STOPPING, Stage.REPLACING}
+)
+_ENDS_AT_ONCE = _BETWEEN_GENERATIONS | {Stage.LAUNCHING}
 _HANDLERS: Mapping[Stage, Callable[[Group, Observation, float], Turn]] = {
     Stage.PLACING: _place,
     Stage.WARMING: _warm,
@@ -237,6 +258,7 @@ _HANDLERS: Mapping[Stage, Callable[[Group, Observation, float], Turn]] = {
     Stage.LAUNCHING: _launch,
     Stage.TRAINING: _train,
     Stage.STOPPING: _stop,
+    Stage.REPLACING: replace_nodes,
     Stage.FINISHING: finish,
     Stage.ENDING: end,
     Stage.SAVING: saving,

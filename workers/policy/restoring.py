@@ -11,35 +11,41 @@ from keepstep.rank.report import Source
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import CheckpointFound, RestoreOrder, Unfit
 from workers.contract.messages import Outcome
-from workers.policy.ending import close_group, lose_group
-from workers.policy.failing import agent_verdict, changed_agent, fail, stop_ranks
+from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
+from workers.policy.failing import disturbance, fail, stop_ranks
 from workers.policy.group import (
     REPEAT_S,
     Action,
-    AgentSeen,
     Decision,
     FetchPeers,
     Group,
     Observation,
     ReadCatalog,
+    Regroup,
     Stage,
     StageCheckpoint,
     Turn,
     all_stopped,
+    holders,
 )
 from workers.policy.incidents import put, resumed
 from workers.policy.locating import NONFINITE, from_peers, newest_generation, skip_damaged, skip_nonfinite, whole_in_memory, without_storage
+from workers.policy.verdict import Verdict
 
 KEPT_SKIPPED = 20
 STORAGE_S = 60.0  # wait this long for storage that does not respond or cannot read a checkpoint
 
 
 def locate(group: Group, seen: Observation, now: float) -> Turn:
-    away = changed_agent(group, seen, now)
+    away = disturbance(group, seen, now)
     if away is not None:
         return _cannot_start(group, seen, now, away)
     if not all_stopped(seen):
         return stop_ranks(group, seen, now)
+    lineup = group.spec.lineup
+    asked = holders(group, seen) if now - group.since < STOP_LIMIT_S else seen.agents  # don't wait forever for a leaving node
+    if any(a.status and (not a.status.stopped or a.status.lineup not in (None, lineup)) for a in asked):
+        return Decision(group, (Regroup(lineup),), "Regrouping", now + REPEAT_S)
     newest = without_storage(group, seen)
     if group.roll_back is not None and (newest.step if newest is not None else group.checkpoint_step or 0) >= group.roll_back:
         return _roll_back(group, seen, now, group.roll_back)
@@ -144,7 +150,8 @@ def fetch(group: Group, seen: Observation, now: float) -> Turn:
     step = restore.step
     if (disturbed := _disturbed(group, seen, now)) is not None:
         return disturbed
-    if whole_in_memory(group, seen, step):
+    gather = restore.world_size is not None
+    if all(a.status and a.status.gathered == step for a in seen.agents) if gather else whole_in_memory(group, seen, step):
         group = group.say(now, EventReason.PEER_STATE_TAKEN, f"restored missing parts of step {step} from other nodes' memory")
         return _launch_from(group, seen, now, restore)
     problems = [f"node {a.index}: {a.status.unfetched[step]}" for a in seen.agents if a.status and step in a.status.unfetched]
@@ -153,13 +160,13 @@ def fetch(group: Group, seen: Observation, now: float) -> Turn:
         return group.go(Stage.LOCATING, now)
     if now - group.since > group.spec.timeouts.start_s:
         problems.append(f"not done within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s")
-    elif peers is None or peers.step != step:
+    elif peers is None or (peers.step, peers.world_size) != (step, restore.world_size):
         problems.append("a copy is gone")
     if problems:
         group = group.say(now, EventReason.PEER_STATE_FAILED, f"step {step} cannot be restored from other nodes' memory: {problems[0]}")
         return replace(group.go(Stage.LOCATING, now), unfetched=(*group.unfetched, step))
     assert peers is not None
-    return Decision(group, (FetchPeers(step, peers.fetches),), "FetchingFromPeers", now + REPEAT_S)
+    return Decision(group, (FetchPeers(step, peers.fetches, gather),), "FetchingFromPeers", now + REPEAT_S)
 
 
 def stage(group: Group, seen: Observation, now: float) -> Turn:
@@ -203,10 +210,13 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
         if recovery.incident.last_step is not None:  # else the script reports no steps, and restores nothing
             recovery = replace(recovery, incident=resumed(recovery.incident, restore.step, restore.source))
         group = put(group, recovery.incident)
+    elif group.move is not None:
+        group = group.say(now, EventReason.MOVED, _moved_text(group, restore))
     elif restore.source == Source.STORAGE:
         group = group.say(now, EventReason.RESTORING, f"resuming from the checkpoint of step {restore.step}")
     return replace(
-        group.go(Stage.LAUNCHING, now),
+        group.go(Stage.LAUNCHING, now).with_roster(leaving=(), retired=(*group.roster.retired, *group.roster.leaving)),
+        move=None,
         generation=newest_generation(group, seen) + 1,
         restore=restore,
         recovery=recovery,
@@ -218,15 +228,22 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
     )
 
 
+def _moved_text(group: Group, restore: RestoreOrder) -> str:
+    if group.best_step is None:
+        return "the script starts again, and continues from whatever it saved itself"
+    lost = max(0, group.best_step - restore.step)
+    return f"training continues after step {restore.step}, from {restore.source}; {lost} step{'' if lost == 1 else 's'} lost"
+
+
 def _disturbed(group: Group, seen: Observation, now: float) -> Turn | None:
     """Handle lost agents and leftover ranks while nodes get their state. Return None if there are none."""
-    away = changed_agent(group, seen, now)
+    away = disturbance(group, seen, now)
     if away is not None:
         return _cannot_start(group, seen, now, away)
     return None if all_stopped(seen) else group.go(Stage.LOCATING, now)
 
 
-def _cannot_start(group: Group, seen: Observation, now: float, away: AgentSeen) -> Decision:
+def _cannot_start(group: Group, seen: Observation, now: float, away: Verdict) -> Decision:
     """Handle an agent that ended before the launch. This counts as a generation, so that budgets apply."""
     group = replace(group, generation=newest_generation(group, seen) + 1, restore=None)
-    return fail(group, seen, now, agent_verdict(group, away, now))
+    return fail(group, now, away)

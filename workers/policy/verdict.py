@@ -61,6 +61,7 @@ class Verdict:
     drill: str | None = None
     stacks: dict[int, str] = field(default_factory=dict)
     advice: str = ""  # more facts, and the setting to change
+    node: str | None = None  # the node to blame, if no rank is
 
     @property
     def from_outside(self) -> bool:

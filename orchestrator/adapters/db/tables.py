@@ -112,6 +112,7 @@ ATTEMPTS = Table(
     Column("number", BigInteger, primary_key=True, autoincrement=False),
     _text("state"),
     _json("nodes"),
+    _number("nodes_added"),
     _double("cpus_per_node"),
     _number("gpus_per_node"),
     _double("memory_gb"),

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 from orchestrator.adapters.ray.driver_client import ClusterAddress, Driver
 from orchestrator.core.model import GroupView, Node
 from orchestrator.errors import ClusterGone, Unavailable
-from workers.contract.messages import GroupSpec
+from workers.contract.messages import Grant, GroupSpec
 from workers.contract.secrets import Secrets
 
 _log = logging.getLogger(__name__)
@@ -85,6 +85,9 @@ class RayCluster:
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         self.call("create", spec, secrets, fence)
+
+    def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
+        self.call("grant", spec, grant, fence)
 
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int) -> None:
         self.call("end", job_id, attempt, grace_s, save, fence)

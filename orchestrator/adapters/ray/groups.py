@@ -1,8 +1,8 @@
-"""Groups of Ray actors: one placement group and one coordinator per attempt, named after job and attempt.
+"""Groups of Ray actors: one coordinator per attempt and one placement group per node, named after job and attempt.
 
 - Every call can be repeated.
 - Groups are found only by name, in the Ray namespace of one installation. Several installations can share a cluster.
-- A group counts as absent only if Ray confirms that neither its coordinator nor its placement group exists.
+- A group counts as absent only if Ray confirms that neither its coordinator nor any of its placement groups exists.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from orchestrator.adapters.ray.session import answer
 from orchestrator.adapters.ray.sweeps import Sweeps
 from orchestrator.core.model import GroupView, Presence
 from orchestrator.errors import LeaseLost, Unavailable
-from workers.contract.messages import GroupSpec, StaleServer
+from workers.contract.messages import Grant, GroupSpec, NodePlace, StaleServer
 from workers.contract.names import JOB, group_key
 from workers.contract.secrets import Secrets
 from workers.coordinator.arguments import cut
@@ -35,7 +35,6 @@ SWEEP_S = 15.0  # then the call fails; the node continues, and the next call che
 KERNEL_S = 30.0  # how long to wait for killed processes that hang in the kernel
 ON_HEAD = {"node:__internal_head__": 0.0001}  # the coordinator must live as long as Ray; Ray ignores a soft node affinity here
 _HERE = ThreadPoolExecutor(1, "sweep")
-_GIB = 2**30
 _GROUP = re.compile(rf"({JOB})\.(\d+)\.")
 
 
@@ -47,7 +46,7 @@ class RayGroups:
         self._wake = wake
         self._orphans = Orphans(namespace)
         self._sweeps = Sweeps(_begin_here, _done_here) if here else Sweeps(_begin_sweep, _swept)
-        self._placed: dict[str, set[str]] = {}  # group being removed: its nodes, because its placement group is removed first
+        self._placed: dict[str, set[str]] = {}  # group being removed: its nodes, because its placement groups are removed first
         self._killed: dict[str, float] = {}  # group of which only killed processes are left: monotonic time since then
         self._answered: dict[tuple[str, int], Any] = {}  # group: its coordinator, if it responded last time
         self._awaited: dict[tuple[str, int], tuple[Any, int]] = {}  # group: pending call for its next news, number of the last news
@@ -71,7 +70,7 @@ class RayGroups:
                 asked[coordinator.report.remote(fence)] = key
                 coordinators[key] = coordinator
             else:
-                placed = key in exists and self._placement_group(group_key(*key)) is not None
+                placed = key in exists and _reserved(group_key(*key))
                 views[key] = GroupView(Presence.SILENT if placed else Presence.ABSENT)
         done, _ = ray.wait(list(asked), num_returns=len(asked), timeout=REPORT_S) if asked else ([], [])
         for ref, key in asked.items():
@@ -113,31 +112,24 @@ class RayGroups:
         from ray.util.placement_group import placement_group_table
 
         found = _keys(_actor_names())
-        placed = _keys(f"{group['name']}." for group in placement_group_table().values() if group["state"] != "REMOVED")
-        return found | {key for key in placed - found if self._placement_group(group_key(*key)) is not None}
+        names = [group["name"] for group in placement_group_table().values() if group["state"] != "REMOVED"]
+        return found | _keys(name for name in names if _keys([name]) - found and _is_ours(name))
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         answer(lambda: self._create(spec, secrets, fence), 10.0)
 
     def _create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         import ray
-        from ray.util.placement_group import placement_group
 
         from workers.agent.address import NodeGone
         from workers.contract.names import coordinator_name
         from workers.coordinator.actor import Coordinator
-        from workers.coordinator.agent_actors import make_agent
+        from workers.coordinator.agent_actors import make_agent, reserve
 
-        if self._placement_group(spec.key) is None:
-            bundle: dict[str, float] = {"CPU": spec.resources.cpus_per_node, "memory": int(spec.resources.memory_gb * _GIB)}
-            if spec.resources.gpus_per_node:
-                bundle["GPU"] = spec.resources.gpus_per_node
-            placement_group(
-                [bundle] * len(spec.nodes),
-                name=spec.key,
-                lifetime="detached",
-                bundle_label_selector=[{"ray.io/node-id": node.node_id} for node in spec.nodes],
-            )
+        if self._coordinator(spec.key) is not None:  # it may have released some of these nodes by now
+            return
+        for place in spec.nodes:
+            reserve(spec, place)
         ray.remote(Coordinator).options(
             name=coordinator_name(spec.key),
             lifetime="detached",
@@ -150,7 +142,22 @@ class RayGroups:
         ).remote(*cut(spec, secrets, fence))
         for node in spec.nodes:  # saves time: the coordinator makes missing agents, but its own process must start first
             with contextlib.suppress(NodeGone):
-                make_agent(spec, node.index, secrets)
+                make_agent(spec, node, secrets)
+
+    def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
+        def ask() -> None:
+            import ray
+
+            from workers.coordinator.agent_actors import reserve
+
+            coordinator = self._coordinator(spec.key)
+            if coordinator is not None:
+                for place in grant.nodes:
+                    reserve(spec, place)
+                with contextlib.suppress(ray.exceptions.RayError), _fenced():
+                    ray.get(coordinator.grant.remote(grant, fence), timeout=REPORT_S)
+
+        answer(ask, 10.0)
 
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int) -> None:
         def ask() -> None:
@@ -184,27 +191,27 @@ class RayGroups:
 
     def _remove(self, key: str, fence: int) -> bool:
         import ray
-        from ray.util.placement_group import placement_group_table, remove_placement_group
+
+        from workers.coordinator.agent_actors import release
 
         coordinator = self._coordinator(key)
         clean = False
         if coordinator is not None and _has_started(coordinator):
             with contextlib.suppress(ray.exceptions.RayError), _fenced():
                 clean = ray.get(coordinator.close.remote(fence), timeout=CLOSE_S)
-        placed = self._placement_group(key)
-        if placed is not None:
-            self._placed[key] = set((placement_group_table(placed).get("bundles_to_node_id") or {}).values()) - {""}
+        places = _reserved(key)
+        self._placed.setdefault(key, set()).update(place.node_id for place in places)
         if coordinator is not None:
             ray.kill(coordinator)
         for actor in self._agents(key):
             ray.kill(actor)
-        if placed is not None:
-            remove_placement_group(placed)
+        for place in places:
+            release(key, place)
         if not clean:
             self._sweep(key, self._placed.get(key, set()))
         deadline = time.monotonic() + 5.0
         while time.monotonic() < deadline:
-            if self._coordinator(key) is None and not self._agents(key) and self._placement_group(key) is None:
+            if self._coordinator(key) is None and not self._agents(key) and not _reserved(key):
                 self._orphans.removed(key)
                 self._killed.pop(key, None)
                 self._placed.pop(key, None)
@@ -240,12 +247,20 @@ class RayGroups:
         found = [_actor(name) for name in _actor_names() if name.startswith(f"{key}.agent.")]
         return [actor for actor in found if actor is not None]
 
-    def _placement_group(self, key: str) -> Any | None:
-        import ray
 
-        with contextlib.suppress(ValueError):
-            return ray.util.get_placement_group(key)
-        return None
+def _reserved(key: str) -> list[NodePlace]:
+    from workers.coordinator.agent_actors import reserved
+
+    return reserved(key)
+
+
+def _is_ours(placement_group: str) -> bool:
+    """Return whether a placement group belongs to this installation. Ray lists those of all namespaces."""
+    import ray
+
+    with contextlib.suppress(ValueError):
+        return ray.util.get_placement_group(placement_group) is not None
+    return False
 
 
 def _begin_here(_: str, keys: list[str]) -> Future[dict[str, list[int]]]:

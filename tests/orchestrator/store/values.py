@@ -162,6 +162,7 @@ def full_step(job: Job) -> JobStep:
         first_generation=2,
         generation=3,
         report_version=2**33,
+        nodes_added=2,
         events_seen=12,
         checkpoints_seen=1_800_000_000.5,
         checks_seen=1_800_000_000.75,

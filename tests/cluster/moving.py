@@ -1,0 +1,65 @@
+"""A job that changes its nodes, and the checks that its training was not changed by that."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from typing import Any
+
+from keepstep.data import Batches
+from tests.cluster.conftest import Job, Server, wait_for
+
+
+def moving(server: Server, resources: dict[str, int], **spec: Any) -> Job:
+    """Start the job and wait for some steps. It writes no checkpoint before its end, so its state can only come from memory."""
+    checkpoint = {"snapshot_every_steps": 1, "every_steps": 10**6} | spec.pop("checkpoint", {})
+    job = server.script("moves", resources={"processes_per_node": 1} | resources, checkpoint=checkpoint, **spec)
+    job.wait_step(5, 180)
+    return job
+
+
+def node_of(job: Job, rank: int) -> dict[str, Any]:
+    node_id = next(found["node_id"] for found in job.items("ranks") if found["rank"] == rank)
+    return next(node for node in job.server.get("/nodes")["items"] if node["id"] == node_id)
+
+
+def wait_event(job: Job, reason: str, count: int = 1, limit_s: float = 120) -> str:
+    """Return the message of an event once it has happened ``count`` times, and the job has made new steps since."""
+
+    def messages() -> list[str]:
+        return [event["message"] for event in sorted(job.items("events"), key=lambda event: event["id"]) if event["reason"] == reason]
+
+    wait_for(f"{reason} {count}", lambda: len(messages()) >= count, limit_s)
+    job.wait_step(job.get()["best_step"] + 3, limit_s)
+    return messages()[count - 1]
+
+
+def assert_replaced(job: Job, count: int, node_id: str) -> None:
+    incident = job.recovered(count, 120)
+    assert (incident["cause"], incident["blamed_node"]) == ("node_lost", node_id)
+    assert (incident["action"], incident["restored_from"]) == ("replace_node", "peer")
+    assert incident["lost_steps"] <= 1  # 1 if the node died between the end of a step and its snapshot
+
+
+def finish(job: Job) -> int:
+    """End the training, and return its last step. Every step must have used exactly the samples of an undisturbed one."""
+    job.let_finish()
+    ended = job.wait(120)
+    assert (ended["state"], ended["attempt"]) == ("SUCCEEDED", 1)
+    assert not (job.home / "work" / "beside").exists(), "two copies of a rank ran at the same time"
+    used: dict[int, dict[int, list[int]]] = defaultdict(lambda: defaultdict(list))
+    for step, generation, _, samples in sorted(map(json.loads, (job.home / "work" / "samples").read_text().splitlines())):
+        used[step][generation] += samples
+    ranks = [Batches(242, 24, rank=rank, world_size=ended["world_size"]).forever() for rank in range(ended["world_size"])]
+    for step in range(1, ended["step"] + 1):
+        assert used[step][max(used[step])] == [sample for rank in ranks for sample in next(rank)], step
+    return int(ended["step"])
+
+
+def assert_undisturbed(job: Job) -> None:
+    """End the training. Its weights must equal, bit for bit, those of the same number of steps without any fault."""
+    steps, resources = finish(job), job.get()["spec"]["resources"]
+    ranks = {"nodes": 1, "processes_per_node": resources["nodes"] * resources["processes_per_node"]}
+    plain = moving(job.server, ranks, env={"STEPS": str(steps), "STEP_S": "0"})
+    assert (plain.wait(120)["state"], plain.items("incidents")) == ("SUCCEEDED", [])
+    assert (job.home / "work" / "weights").read_text() == (plain.home / "work" / "weights").read_text()

@@ -1,0 +1,97 @@
+"""Server and coordinators together replace nodes: who gets a free node, and what it costs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from orchestrator.core.states import JobState
+from tests.simulation.driver import ENDLESS, Run
+from tests.simulation.group import CHECKPOINT_EVERY, SimGroup
+
+
+@pytest.fixture
+def run() -> Iterator[Run]:
+    run = Run(seed=1, nodes=4)
+    run.dice.faults, run.cluster.cuts_off = False, True
+    yield run
+    run.engine.dispose()
+
+
+def until(run: Run, holds: Callable[[], Any]) -> None:
+    for _ in range(300):
+        run.clock.at += 1
+        run.cluster.advance()
+        run.turn()
+        run.check_now()
+        if holds():
+            return
+    raise AssertionError([run.job(job_id).message for job_id in run.jobs])
+
+
+def submit(run: Run, script: str = "replicated", **resources: int) -> None:
+    command = ["train", str(ENDLESS), script]
+    spec = {"framework": "plain", "command": command, "resources": {"cpus_per_node": 4} | resources, "timeouts": {"replace_s": 60}}
+    run.submit({"name": f"job {len(run.jobs)}"} | spec)
+
+
+def training(run: Run, script: str = "replicated", **resources: int) -> SimGroup:
+    submit(run, script, **resources)
+    until(run, lambda: (run.job(run.jobs[-1]).step or 0) > CHECKPOINT_EVERY + 10)
+    return run.cluster.groups[run.jobs[-1], 1]
+
+
+def trains_again(run: Run, group: SimGroup) -> None:
+    generation = group.group.generation
+    until(run, lambda: group.group.generation > generation and group.group.training)
+
+
+@pytest.mark.parametrize("script", ["replicated", "sharded"])
+def test_a_lost_node_is_replaced_from_memory(run: Run, script: str) -> None:
+    group = training(run, script, nodes=3)
+    run.cluster.unplugged["node1"] = run.clock.now()
+    trains_again(run, group)
+    (incident,) = group.group.incidents
+    assert (incident.blamed_node, incident.restored_from) == ("node1", "peer")
+    assert incident.resumed_step == (incident.last_step if script == "replicated" else CHECKPOINT_EVERY)
+    until(run, lambda: [place.node_id for place in run.store.attempts(group.key[0])[0].nodes] == ["node0", "node2", "node3"])
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_drain_loses_no_step_of_sharded_state_either(run: Run, nodes: int) -> None:
+    group = training(run, "sharded", nodes=nodes)
+    run.cluster.draining = {"node0", "node1"}
+    trains_again(run, group)
+    assert [event.message.partition(", ")[2] for event in group.group.events if event.reason == "Moved"] == ["from peer; 0 steps lost"]
+    assert not run.cluster.draining & {agent.node_id for agent in group.reserved}
+
+
+def test_a_node_that_comes_back_in_time_keeps_its_place(run: Run) -> None:
+    group = training(run, "sharded", nodes=4)
+    run.cluster.unplugged["node1"] = run.clock.now()
+    until(run, lambda: "waiting for a free node" in run.job(run.jobs[0]).message)
+    run.cluster.unplugged.clear()
+    trains_again(run, group)
+    assert [(i.action, i.restored_from, i.lost_steps) for i in group.group.incidents] == [("restart_in_place", "memory", 0)]
+
+
+def test_a_replacement_comes_before_an_older_jobs_spare_and_the_queue(run: Run) -> None:
+    run.cluster.down = {"node3"}
+    submit(run, nodes=1, spare_nodes=1)
+    group = training(run, nodes=2)
+    submit(run, nodes=1)
+    run.cluster.down.add("node2")
+    until(run, lambda: group.group.roster.lost)
+    run.cluster.down.remove("node3")
+    trains_again(run, group)
+    assert [place.node_id for place in group.group.spec.nodes] == ["node1", "node3"]
+    assert run.job(run.jobs[2]).state is JobState.PENDING
+
+
+def test_two_jobs_that_each_lost_a_node_do_not_wait_for_each_other_forever(run: Run) -> None:
+    groups = [training(run, nodes=2), training(run, nodes=2)]
+    run.cluster.down = {"node0", "node2"}
+    until(run, lambda: all(group.group.roster.lost for group in groups))
+    until(run, lambda: {run.job(job_id).state for job_id in run.jobs} == {JobState.RUNNING, JobState.PENDING})

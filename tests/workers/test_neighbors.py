@@ -1,0 +1,76 @@
+"""What goes over the network between neighbors: a rank's own state, and the probes of their link."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from keepstep.snapshot.neighbor import MAX_BYTES, InboxAddress
+from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from workers.agent import links
+from workers.agent.inbox import Inbox
+from workers.checkpoint import peer_copies
+
+PLACE = RankPosition(rank=1, world_size=2, local_rank=0, local_world_size=1, generation=3)
+
+
+def write(writer: SnapshotWriter, step: int, size: int = 100) -> None:
+    writer.write(step, {"w": np.zeros(10_000)}, {"random": np.full(size, step, np.uint8)}, pin=False)
+
+
+def test_the_newest_small_states_arrive_and_strangers_are_ignored(tmp_path: Path) -> None:
+    async def receive() -> None:
+        inbox = Inbox("127.0.0.1")
+        serving = asyncio.create_task(inbox.serve())
+        stranger = SnapshotWriter(tmp_path, replace(PLACE, rank=0), 0, replace(inbox.address, token="0" * 32))
+        stale = SnapshotWriter(tmp_path, replace(PLACE, rank=2, generation=2), 0, inbox.address)
+        writer = SnapshotWriter(tmp_path, PLACE, 0, inbox.address)
+        for step in range(1, 6):
+            for each in (stranger, stale, writer):
+                write(each, step, MAX_BYTES if step == 4 else 100)
+        while 5 not in [header.step for header, _ in inbox._received[1]]:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        for header, data in inbox.take(3):
+            peer_copies.keep_own(tmp_path, header, data if header.step != 3 else data[:-1] + b"!")
+        serving.cancel()
+
+    asyncio.run(asyncio.wait_for(receive(), 60))
+    assert [(copy.rank, copy.step, copy.whole) for copy in peer_copies.copies(tmp_path)] == [(1, 2, False), (1, 5, False)]
+
+
+@pytest.mark.parametrize("neighbor", ["never reads", "is gone"])
+def test_training_does_not_wait_for_a_neighbor(tmp_path: Path, neighbor: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        writer = SnapshotWriter(tmp_path, PLACE, 0, InboxAddress(*listener.getsockname(), "token"))
+        if neighbor == "is gone":
+            listener.close()
+        for step in range(1, 41):
+            write(writer, step, MAX_BYTES // 2)
+    assert writer.newest == 40
+
+
+def test_a_stalled_neighbor_is_no_broken_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [0.0]
+    monkeypatch.setattr(links, "seconds_since_boot", lambda: now[0])
+
+    def broken_after(seconds: float, restart_is_cheap: bool = False) -> list[float]:
+        now[0] += seconds
+        watched.probe(restart_is_cheap)
+        time.sleep(0.02)  # for the kernel's handshake
+        return [link.silent_s for link in watched.broken()]
+
+    watched = links.Links("auto")
+    with socket.create_server(("127.0.0.1", 0)) as stalled:  # accepts nothing
+        address = stalled.getsockname()
+        watched.connect([InboxAddress(*address, "token")])
+        assert [broken_after(100) for _ in range(3)] == [[], [], []]
+    assert [broken_after(0), broken_after(10), broken_after(0, restart_is_cheap=True), broken_after(1)] == [[], [], [10], [11]]
+    with socket.create_server(address):
+        assert [broken_after(1), broken_after(1)] == [[12], []]
+    watched.connect(())

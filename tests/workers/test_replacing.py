@@ -1,0 +1,187 @@
+"""The rules that replace nodes, shrink and grow. Nodes n0 and n1 train, and n2 is a spare, unless a test says otherwise."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.rank.report import RankPhase
+from keepstep.snapshot.neighbor import InboxAddress
+from tests.workers.make import (
+    GENERATION,
+    NOW,
+    RAISED,
+    STOP,
+    TERMINATE,
+    ended,
+    group,
+    look,
+    rank,
+    recovery,
+    said,
+    short,
+    silent,
+    spec,
+    status,
+)
+from workers.contract.agent_messages import Link
+from workers.contract.messages import Grant, NodePlace
+from workers.policy.group import AgentSeen, EndRequest, Group, Move, PauseRanks, Release, Spare, Stage
+from workers.policy.lineup import best_lineup, node_report
+from workers.policy.lost_nodes import losses
+from workers.policy.restart import decide_group
+
+PLACES = [NodePlace(index, f"n{index}") for index in range(6)]
+INBOXES = [InboxAddress(f"10.0.0.{index}", 7000, "token") for index in range(2)]
+SPARE = AgentSeen(2, status(2))
+GONE = AgentSeen(1, status(1, rank(1)), NOW - 1, died=True, node_lost=True, over_at=NOW)
+
+
+def trained(stage: Stage, spares: tuple[int, ...] = (2,), roster: dict[str, Any] | None = None, **changes: Any) -> Group:
+    made = group(stage, started_at=NOW - 100, training=stage is Stage.TRAINING, **changes)
+    return made.with_roster(spares=tuple(Spare(PLACES[index], NOW - 5) for index in spares), next_index=6, **roster or {})
+
+
+def witness(silent_s: float, index: int = 0, **changes: Any) -> AgentSeen:
+    broken = (Link(INBOXES[1 - index], silent_s),)
+    return AgentSeen(index, status(index, inbox=INBOXES[index], broken_links=broken, **changes), heard_at=NOW)
+
+
+def unheard(**changes: Any) -> AgentSeen:
+    return AgentSeen(1, status(1, rank(1), **{"inbox": INBOXES[1], "network_s": 2.5} | changes), heard_at=NOW - 3)
+
+
+@pytest.mark.parametrize(
+    ("agents", "over"),
+    [
+        pytest.param((status(0), unheard()), {}, id="only the coordinator misses it"),
+        pytest.param((witness(2.6), unheard()), {1: False}, id="cut off, and about to end its ranks"),
+        pytest.param((witness(3.5), unheard()), {1: True}, id="it has ended them"),
+        pytest.param((witness(3.5), unheard(network_s=20.0)), {1: False}, id="its own limit counts"),
+        pytest.param((witness(9), unheard(generation=GENERATION - 1)), {1: False}, id="a launch may be on its way"),
+        pytest.param((witness(9), replace(unheard(), died=True)), {}, id="only its agent died"),
+        pytest.param((witness(9), unheard(inbox=replace(INBOXES[1], port=1))), {}, id="a link to its previous agent"),
+        pytest.param((replace(witness(9), heard_at=NOW - 5), unheard()), {}, id="the witness is silent too"),
+        pytest.param((status(0), replace(GONE, over_at=NOW + 1)), {1: False}, id="Ray's word is no proof"),
+        pytest.param((status(0), GONE), {1: True}, id="until enough time has passed"),
+        pytest.param((witness(9), witness(9, 1)), {}, id="both respond"),
+        pytest.param((witness(10), witness(10, 1)), {0: True}, id="but stay apart"),
+    ],
+)
+def test_which_nodes_are_lost_and_whether_their_ranks_are_over(agents: tuple[Any, ...], over: dict[int, bool]) -> None:
+    assert {index: loss.over for index, loss in losses(trained(Stage.STOPPING), look(*agents), NOW).items()} == over
+
+
+ELASTIC = {"elastic": True, "short_since": NOW - 10}
+
+
+@pytest.mark.parametrize(
+    ("size", "roster", "ready", "warming", "lineup"),
+    [
+        pytest.param(3, {}, (3,), (), (0, 1, 2), id="nothing to do"),
+        pytest.param(3, {"lost": {1}}, (3,), (4,), (0, 3, 2), id="the others keep their ranks"),
+        pytest.param(3, {"lost": {1}}, (), (), None, id="no consent"),
+        pytest.param(3, ELASTIC | {"lost": {1}}, (), (), (0, 2), id="shrinks"),
+        pytest.param(3, ELASTIC | {"lost": {1}, "short_since": NOW - 9}, (), (), None, id="not before shrink_s"),
+        pytest.param(3, ELASTIC | {"lost": {1}}, (), (3,), None, id="not while a node warms up"),
+        pytest.param(3, ELASTIC | {"lost": {0, 1}}, (), (), None, id="not below min_nodes"),
+        pytest.param(3, ELASTIC | {"lost": {1}, "failed_sizes": {2}}, (), (), None, id="not to a size that failed"),
+        pytest.param(3, ELASTIC | {"lost": {0, 1}}, (3,), (), (3, 2), id="replaces and shrinks"),
+        pytest.param(3, {"draining": {0}}, (3,), (), (3, 1, 2), id="drains"),
+        pytest.param(3, {"draining": {0}}, (), (), (0, 1, 2), id="a drain waits for a node"),
+        pytest.param(3, {"draining": {0}, "lost": {2}}, (3,), (), (0, 1, 3), id="lost nodes first"),
+        pytest.param(3, ELASTIC | {"draining": {0, 1}}, (), (), (0, 2), id="drains as far as it can"),
+        pytest.param(2, {"elastic": True}, (3, 4), (), (0, 1, 3), id="grows"),
+    ],
+)
+def test_the_best_lineup(size: int, roster: dict[str, Any], ready: tuple[int, ...], warming: tuple[int, ...], lineup: Any) -> None:
+    given = trained(Stage.REPLACING, ready + warming, roster, given=replace(spec(3, min_nodes=2), nodes=tuple(PLACES[:size])))
+    others = tuple(AgentSeen(index, status(index, ready=index in ready)) for index in ready + warming)
+    assert best_lineup(given, look(others=others), NOW) == (lineup and tuple(PLACES[index] for index in lineup))
+
+
+@pytest.mark.parametrize(
+    ("spares", "agents", "waited_s", "expected"),
+    [
+        ((2,), (status(0, rank(0)), GONE), 1, (Stage.REPLACING, STOP, "StoppingRanks")),
+        ((2,), (status(0), replace(GONE, over_at=NOW + 1)), 1, (Stage.REPLACING, STOP, "StoppingRanks")),
+        ((2,), (status(0), GONE), 1, (Stage.STOPPING, (Release(PLACES[1]),), "LineupChanged")),
+        ((), (status(0), GONE), 899, (Stage.REPLACING, (), "WaitingForReplacement")),
+        ((), (status(0), GONE), 901, (Stage.CLOSING, STOP, "NodeLost")),
+        ((), (replace(GONE, index=0), GONE), 1, (Stage.CLOSING, STOP, "NodeLost")),
+    ],
+)
+def test_replacing(spares: tuple[int, ...], agents: tuple[Any, ...], waited_s: float, expected: tuple[Any, ...]) -> None:
+    before = trained(Stage.REPLACING, spares, since=NOW - waited_s, recovery=recovery())
+    assert short(decide_group(before, look(*agents, others=(SPARE,)), NOW)) == expected
+
+
+def test_a_kill_that_was_the_first_sign_of_a_lost_node_becomes_one_incident() -> None:
+    killed = decide_group(trained(Stage.TRAINING), look(status(0, rank(0)), status(1, ended(1, -9)), others=(SPARE,)), NOW).group
+    after = decide_group(killed, look(status(0), GONE, others=(SPARE,)), NOW + 1).group
+    assert [(i.cause, i.blamed_node, i.blamed_rank, i.action) for i in after.incidents] == [("node_lost", "n1", None, "replace_node")]
+    assert len(after.failures) == 1
+
+
+def test_a_broken_link_between_responding_nodes_names_both_and_blames_none() -> None:
+    seen = look(witness(3, severed=Link(INBOXES[1], 2.6)), witness(3, 1))
+    failed = decide_group(trained(Stage.TRAINING, ()), seen, NOW).group
+    (incident,) = failed.incidents
+    assert (incident.cause, incident.blamed_node) == ("network", None)
+    assert "node n0 at 10.0.0.0 cannot reach its neighbor at 10.0.0.1" in incident.message
+    assert decide_group(failed, seen, NOW).reason == "WaitingForNetwork"
+
+
+def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None:
+    before = trained(Stage.REPLACING, recovery=recovery())
+    decision = decide_group(before, look(status(0), GONE, others=(AgentSeen(2, status(2, ready=False, problem="no torch")),)), NOW)
+    report = node_report(decision.group)
+    assert (decision.actions, said(decision)) == ((Release(PLACES[2]),), ["SpareLost"])
+    assert (report.missing, report.shunned, report.held) == (1, {"n2"}, {0, 1, 2})
+    late = look(status(0), GONE, released=frozenset({2}), grant=Grant((PLACES[2],)))
+    assert node_report(decide_group(decision.group, late, NOW).group).held == {0, 1}
+
+
+DRAIN = {"draining": frozenset({1})}
+
+
+def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
+    asked = decide_group(trained(Stage.TRAINING, roster=DRAIN), look(status(0, rank(0)), status(1, rank(1)), others=(SPARE,)), NOW)
+    assert asked.actions == (PauseRanks(GENERATION, 42),)
+    paused = [status(index, rank(index, phase=RankPhase.PAUSED, phase_at=NOW)) for index in (0, 1)]
+    one = look(paused[0], status(1, rank(1)), others=(SPARE,))
+    assert [decide_group(asked.group, one, NOW + late).group.stage for late in (1, 6)] == [Stage.TRAINING, Stage.STOPPING]
+    stopping = decide_group(asked.group, look(*paused, others=(SPARE,)), NOW)
+    moved = decide_group(stopping.group, look(status(0), status(1), others=(SPARE,)), NOW)
+    assert (moved.group.spec.lineup, moved.group.roster.leaving, moved.actions) == ((0, 2), (PLACES[1],), ())
+    assert moved.group.failures == moved.group.incidents == ()
+
+
+def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_no_success() -> None:
+    before = trained(Stage.TRAINING, roster=DRAIN, reports_steps=False)
+    asked = decide_group(before, look(status(0, silent(0)), status(1, silent(1)), others=(SPARE,)), NOW)
+    assert (asked.actions, asked.group.move) == (TERMINATE, Move(NOW, None))
+    exited = [status(index, ended(index, signaled_by_us=True), stopped=False) for index in (0, 1)]
+    assert short(decide_group(asked.group, look(*exited, others=(SPARE,)), NOW + 1)) == (Stage.STOPPING, STOP, "StoppingRanks")
+
+
+@pytest.mark.parametrize(("blamed", "ago_s", "stage"), [("n1", 1, Stage.REPLACING), ("n0", 1, Stage.LOCATING), ("n1", 901, Stage.LOCATING)])
+def test_ranks_do_not_restart_on_a_draining_node_that_failed(blamed: str, ago_s: float, stage: Stage) -> None:
+    before = trained(Stage.STOPPING, (), DRAIN, recovery=recovery(decided_at=NOW - ago_s, blamed_node=blamed))
+    assert decide_group(before, look(status(0), status(1)), NOW).group.stage is stage
+
+
+@pytest.mark.parametrize(("size_before", "stage", "cause"), [(3, Stage.STOPPING, "cannot_resize"), (2, Stage.CLOSING, "exception")])
+def test_an_error_right_after_a_resize_does_not_fail_the_job(size_before: int, stage: Stage, cause: str) -> None:
+    shrunk = replace(spec(3, min_nodes=1), nodes=tuple(PLACES[:2]))
+    before = trained(Stage.TRAINING, (), {"elastic": True, "size_before": size_before}, given=shrunk)
+    after = decide_group(before, look(status(0, rank(0)), status(1, RAISED)), NOW).group
+    assert (after.stage, after.incidents[-1].cause) == (stage, cause)
+
+
+@pytest.mark.parametrize(("save", "stage"), [(True, Stage.LOCATING), (False, Stage.ENDED)])
+def test_a_suspension_waits_until_the_new_lineup_has_the_state(save: bool, stage: Stage) -> None:
+    before = trained(Stage.LOCATING, (), {"size_before": 2})
+    assert decide_group(before, look(status(0), status(1), end=EndRequest(NOW, 30, save)), NOW).group.stage is stage

@@ -1,0 +1,134 @@
+"""PURE: keeps track of the nodes of a group, and chooses its lineup: the nodes that train, in the order of their ranks.
+
+    granted by the server -> spare -> lineup -> leaving (hands over its state) -> retired -> released
+
+A node only moves to the right. If the same machine is granted again, it gets a new index and starts with empty memory.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.reasons import EventReason
+from workers.contract.messages import NodePlace, NodeReport
+from workers.contract.names import short_id
+from workers.policy.group import AGENT_RETURN_S, AgentSeen, Group, Observation, Spare, responds
+from workers.policy.lost_nodes import losses
+
+SHUN_S = 600.0  # a node that failed the job is not granted to it again for this long
+
+Lineup = tuple[NodePlace, ...]
+
+
+def keep_roster(group: Group, seen: Observation, now: float) -> Group:
+    """Accept granted nodes as spares, record which nodes must go, and retire spares that are unfit or not needed."""
+    roster = group.roster
+    if seen.grant is not None:
+        new = tuple(Spare(place, now) for place in seen.grant.nodes if place.index >= roster.next_index)
+        next_index = max([roster.next_index, *(spare.place.index + 1 for spare in new)])
+        roster = replace(roster, spares=roster.spares + new, next_index=next_index, draining=seen.grant.draining)
+    lost = frozenset(losses(group, seen, now))
+    short = any(place.index in lost or place.index in roster.draining for place in group.spec.nodes)
+    roster = replace(
+        roster,
+        lost=lost,
+        short_since=(roster.short_since or now) if short else None,
+        retired=tuple(place for place in roster.retired if place.index not in seen.released),
+        shunned={node: until for node, until in roster.shunned.items() if until > now},
+    )
+    return _retire_spares(group if roster == group.roster else replace(group, roster=roster), seen, now)
+
+
+def _retire_spares(group: Group, seen: Observation, now: float) -> Group:
+    agents = {agent.index: agent for agent in seen.others}
+    for spare in reversed(group.roster.spares):
+        place = spare.place
+        problem = _problem(group, spare, agents.get(place.index, AgentSeen(place.index, None)), now)
+        if problem is not None:
+            text = f"node {short_id(place.node_id)} cannot stand in: {problem}. The job asks for another one"
+            group = shun(group, place, now).say(now, EventReason.SPARE_LOST, text)
+        if problem is not None or place.index in group.roster.draining or _lacking(group) + group.spec.resources.spare_nodes < 0:
+            spares = tuple(other for other in group.roster.spares if other is not spare)
+            group = group.with_roster(spares=spares, retired=(*group.roster.retired, place))
+    return group
+
+
+def _problem(group: Group, spare: Spare, agent: AgentSeen, now: float) -> str | None:
+    """Return why a spare is of no use, or None."""
+    start_s = group.spec.timeouts.start_s
+    if agent.node_lost:
+        return "it left the cluster"
+    if agent.status is not None and agent.status.problem:
+        return agent.status.problem
+    if agent.status is not None and agent.missing_since is not None and now - agent.missing_since > AGENT_RETURN_S:
+        return f"its agent did not respond for {AGENT_RETURN_S:.0f} s"
+    if not (agent.status and agent.status.ready) and now - spare.since > start_s:
+        return f"it was not ready within timeouts.start_s = {start_s:g} s"
+    return None
+
+
+def shun(group: Group, place: NodePlace, now: float) -> Group:
+    return group.with_roster(shunned=group.roster.shunned | {place.node_id: now + SHUN_S})
+
+
+def node_report(group: Group) -> NodeReport:
+    """Return which nodes the group holds and how many more it wants."""
+    roster, lacking = group.roster, _lacking(group)
+    ending = group.end is not None or group.outcome is not None
+    return NodeReport(
+        held=frozenset(place.index for place in (*group.members, *roster.retired)),
+        next_index=roster.next_index,
+        draining=roster.draining,
+        missing=0 if ending else max(0, lacking),
+        wanted=0 if ending else max(0, lacking + group.spec.resources.spare_nodes),
+        shunned=frozenset(roster.shunned),
+    )
+
+
+def sizes(group: Group) -> list[int]:
+    """Return the numbers of nodes with which the job can train, largest first."""
+    resources = group.spec.resources
+    fewest = (resources.min_nodes or resources.nodes) if group.roster.elastic else resources.nodes
+    return [size for size in range(resources.nodes, fewest - 1, -1) if size not in group.roster.failed_sizes]
+
+
+def _lacking(group: Group) -> int:
+    """Return how many nodes a full lineup lacks, counting spares. Negative: spares are left over."""
+    roster = group.roster
+    staying = [place for place in group.spec.nodes if place.index not in roster.lost and place.index not in roster.draining]
+    return sizes(group)[0] - len(staying) - len(roster.spares)
+
+
+def _ready_spares(group: Group, seen: Observation) -> list[NodePlace]:
+    ready = {agent.index for agent in seen.others if responds(agent) and agent.status and agent.status.ready}
+    return [spare.place for spare in group.roster.spares if spare.place.index in ready]
+
+
+def best_lineup(group: Group, seen: Observation, now: float) -> Lineup | None:
+    """Return the nodes that should train now. None: wait, because the current ones cannot train.
+
+    A full lineup is used at once. A smaller one must wait for ``timeouts.shrink_s`` and for spares that are warming up, because each
+    change restarts all ranks. Draining nodes stay as long as the job cannot do without them."""
+    roster, current, allowed = group.roster, group.spec.nodes, sizes(group)
+    present = [place for place in current if place.index not in roster.lost]
+    draining = [place for place in present if place.index in roster.draining]
+    ready = _ready_spares(group, seen)
+    healthy = [place for place in present if place.index not in roster.draining] + ready
+    warming = len(ready) < len(roster.spares)
+    waited = roster.short_since is None or now - roster.short_since >= group.spec.timeouts.shrink_s
+    if len(healthy) < allowed[0] and (warming or not waited):
+        allowed = [size for size in allowed if size == len(current)]
+        if allowed and not roster.lost:
+            return current
+    without_draining = [size for size in allowed if size <= len(healthy)]
+    with_draining = [size for size in reversed(allowed) if size <= len(healthy) + len(draining)]
+    size = next(iter(without_draining + with_draining), None)
+    return None if size is None else _arrange(current, (healthy + draining)[:size])
+
+
+def _arrange(current: Lineup, chosen: list[NodePlace]) -> Lineup:
+    """Put newcomers in the places of the nodes that go, so that the others keep their ranks and snapshots."""
+    old, new = set(current), set(chosen)
+    newcomers = (place for place in chosen if place not in old)
+    places = [place if place in new else next(newcomers, None) for place in current]
+    return (*(place for place in places if place is not None), *newcomers)

@@ -1,0 +1,92 @@
+"""PURE: decides which nodes are lost, and when their ranks have certainly ended. Only then may another node run these ranks.
+
+Ray needs up to 30 s to notice a node that is cut off. Its neighbors know sooner: an agent ends its ranks when it cannot reach a neighbor
+for ``timeouts.network_s``. A broken link fails at both ends, so the end that we hear tells us when the other one ended its ranks.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+
+from workers.contract.agent_messages import Link
+from workers.contract.names import short_id
+from workers.policy.group import AgentSeen, Group, Observation
+
+# After Ray lost a node: its agent ends the ranks after 10 s without a coordinator, plus 9 s in which Ray has not confirmed the node.
+RANKS_END_S = 25.0
+UNHEARD_S = 2.0  # agents report twice a second
+FENCE_MARGIN_S = 1.0  # for the other end of a link to notice the break and end its ranks
+SPLIT_S = 10.0  # if two nodes respond but cannot reach each other for this long, one of them is replaced
+
+
+@dataclass(frozen=True)
+class Loss:
+    """``over``: no rank can run there any more; ``shunned``: the node looks healthy to the server, but the job cannot use it."""
+
+    evidence: str
+    over: bool
+    shunned: bool = False
+
+
+@dataclass(frozen=True)
+class Break:
+    """``witness`` reports that its ``link`` to ``peer`` is broken."""
+
+    witness: AgentSeen
+    peer: AgentSeen
+    link: Link
+
+
+def breaks(seen: Observation, now: float) -> list[Break]:
+    """Return the broken links that responding agents report."""
+    links = [(a, link) for a in seen.agents if a.status and a.status.broken_links and _heard(a, now) for link in a.status.broken_links]
+    peers = {a.status.inbox: a for a in seen.agents if a.status} if links else {}
+    return [Break(witness, peers[link.to], link) for witness, link in links if link.to in peers]
+
+
+def losses(group: Group, seen: Observation, now: float) -> dict[int, Loss]:
+    """Return the lost nodes among those that train, by index."""
+    broken = breaks(seen, now)
+    found = {}
+    for agent in seen.agents:
+        to_it = [b for b in broken if b.peer is agent]
+        if agent.node_lost:
+            found[agent.index] = Loss(f"node {_name(group, agent)} left the cluster", _is_over(group, agent, to_it, now))
+        elif to_it and not agent.died and not _heard(agent, now):
+            evidence = f"node {_name(group, agent)} is cut off from its coordinator and from node {_name(group, to_it[0].witness)}"
+            found[agent.index] = Loss(evidence, _is_over(group, agent, to_it, now))
+    split = [b for b in broken if b.link.silent_s >= SPLIT_S and _heard(b.peer, now)]
+    if split and not found:
+        # Choose the node with the most broken links. On a tie, choose the older one: the newer one may have replaced the wrong end.
+        counts = Counter(b.peer.index for b in split)
+        worst = min(split, key=lambda b: (-counts[b.peer.index], b.peer.index))
+        found[worst.peer.index] = Loss(describe(group, worst.witness, worst.link), _is_over(group, worst.peer, [], now), shunned=True)
+    return found
+
+
+def describe(group: Group, witness: AgentSeen, link: Link) -> str:
+    """Name both ends of a broken link."""
+    assert witness.status is not None
+    assert witness.status.inbox is not None
+    return f"node {_name(group, witness)} at {witness.status.inbox.host} cannot reach its neighbor at {link.to.host}"
+
+
+def _is_over(group: Group, agent: AgentSeen, broken: list[Break], now: float) -> bool:
+    status = agent.status
+    if agent.over_at is not None and now >= agent.over_at:
+        return True
+    if status is None:
+        return False
+    if status.stopped and status.fenced >= group.generation:
+        return True
+    launched = status.generation == group.generation  # otherwise, a late order could still start its ranks
+    return launched and any(b.link.silent_s >= status.network_s + FENCE_MARGIN_S for b in broken)
+
+
+def _heard(agent: AgentSeen, now: float) -> bool:
+    return not (agent.died or agent.node_lost) and agent.heard_at is not None and now - agent.heard_at < UNHEARD_S
+
+
+def _name(group: Group, agent: AgentSeen) -> str:
+    return short_id(group.node_id(agent.index))

@@ -1,0 +1,159 @@
+"""PURE: changes the nodes of a running group: replaces lost and draining ones, shrinks and grows. ``lineup`` chooses the nodes.
+
+    a node is lost ---------------------------------> REPLACING -> STOPPING -> LOCATING -> FETCHING -> LAUNCHING
+    a better lineup is ready -> ranks pause -> STOPPING --^
+
+The lineup changes only while no rank can run on any of its nodes, including the lost ones.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.rank.report import RankPhase
+from keepstep.reasons import EventReason, Reason
+from workers.contract.agent_messages import AgentStatus
+from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
+from workers.contract.names import short_id
+from workers.policy.checkpoint_schedule import step_ahead
+from workers.policy.checkpointing import busy
+from workers.policy.ending import STOP_LIMIT_S, lose_group
+from workers.policy.failing import fail, lose_for, node_names, node_verdict
+from workers.policy.group import REPEAT_S, Action, Decision, Group, Move, Observation, PauseRanks, Stage, StopRanks, TerminateRanks, Turn
+from workers.policy.incidents import amend
+from workers.policy.lineup import Lineup, best_lineup, shun, sizes
+from workers.policy.lost_nodes import losses
+from workers.policy.verdict import Verdict
+
+PAUSE_S, PAUSE_STEPS = 5.0, 3.0  # after one rank has paused, the others have this many seconds or steps, whichever is longer
+
+
+# lost nodes
+
+
+def after_loss(group: Group, seen: Observation, now: float) -> Turn:
+    """Handle lost nodes between two generations: replace them, or end the attempt if it has nothing worth keeping."""
+    index = min(group.roster.lost)
+    verdict, evidence = node_verdict(group, seen, index, now), losses(group, seen, now)[index].evidence
+    if group.recovery is not None and _follows_from_loss(group, verdict):
+        facts = {"cause": verdict.cause, "kind": verdict.kind, "evidence": evidence, "hint": "", "action": FollowUp.REPLACE}
+        group = amend(group, **facts, blamed_node=verdict.node, blamed_rank=None)
+    if group.first or len(group.roster.lost) == len(group.members):
+        return lose_for(group, now, verdict, verdict.node, Reason.NODE_LOST, f"{evidence}, so the job needs other nodes")
+    if group.recovery is None:
+        return fail(group, now, verdict)
+    return replace_nodes(group if group.stage is Stage.REPLACING else group.go(Stage.REPLACING, now), seen, now)
+
+
+def _follows_from_loss(group: Group, verdict: Verdict) -> bool:
+    """Return whether the open incident was the first sign of this loss. A node's ranks and agent often end before Ray misses the node."""
+    assert group.recovery is not None
+    incident = group.recovery.incident
+    related = incident.kind is FailureClass.UNKNOWN or incident.blamed_node in (None, verdict.node)
+    return related and incident.cause != verdict.cause and group.recovery.stopped_at is None
+
+
+def must_regroup(group: Group, seen: Observation, now: float) -> bool:
+    """Return whether stopped ranks should not simply restart on the same nodes."""
+    return not group.first and (best_lineup(group, seen, now) != group.spec.nodes or _awaits_relief(group, now))
+
+
+def _awaits_relief(group: Group, now: float) -> bool:
+    """Return whether a draining node caused the failure. It is probably sick, and restarting there would only use up the budget."""
+    if group.recovery is None or now - group.recovery.decided_at > group.spec.timeouts.replace_s:
+        return False
+    return any(p.index in group.roster.draining and p.node_id == group.recovery.incident.blamed_node for p in group.spec.nodes)
+
+
+def replace_nodes(group: Group, seen: Observation, now: float) -> Turn:
+    """Wait until no rank runs and enough nodes are ready, then change the lineup."""
+    lost = losses(group, seen, now)
+    if not lost and not must_regroup(group, seen, now):  # the node is back
+        if group.recovery is not None and group.roster.size_before is None:
+            group = amend(group, action=FollowUp.RESTART)
+        return group.go(Stage.STOPPING, now)
+    running = [a for a in seen.agents if not (lost[a.index].over if a.index in lost else _has_stopped(group, a.status))]
+    waited_s, limit_s = now - group.since, group.spec.timeouts.replace_s
+    if running and waited_s > max(limit_s, STOP_LIMIT_S):
+        return lose_group(group, now, Reason.NODE_LOST, f"these nodes did not confirm the end of their ranks: {node_names(group, running)}")
+    if running:
+        return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
+    lineup = best_lineup(group, seen, now)
+    if lineup is not None and lineup != group.spec.nodes:
+        for place in group.spec.nodes:
+            group = shun(group, place, now) if place.index in lost and lost[place.index].shunned else group
+        # Not handled at once: the observation still shows the old lineup.
+        return Decision(_line_up(group, lineup, now).go(Stage.STOPPING, now), (), "LineupChanged", now)
+    enough_coming = len(group.spec.nodes) - len(lost) + len(group.roster.spares) >= sizes(group)[-1]
+    if lineup is None and waited_s > limit_s and not enough_coming:
+        text = f"no replacement was free within timeouts.replace_s = {limit_s:g} s, so the job frees its other nodes"
+        return lose_group(group, now, Reason.NODE_LOST, text)
+    return Decision(group, (), "WaitingForReplacement", now + REPEAT_S)
+
+
+def _has_stopped(group: Group, status: AgentStatus | None) -> bool:
+    return status is not None and status.stopped and status.fenced >= group.generation
+
+
+def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
+    roster, before = group.roster, group.spec.nodes
+    out, new = [place for place in before if place not in lineup], [place for place in lineup if place not in before]
+    changes = "; ".join(f"{what}: {_names(places)}" for what, places in (("out", out), ("in", new)) if places)
+    if len(lineup) == len(before):
+        action, reason, text = FollowUp.REPLACE, EventReason.NODE_REPLACED, changes
+    else:
+        action, reason, text = FollowUp.RESIZE, EventReason.RESIZED, f"from {len(before)} to {len(lineup)} nodes; {changes}"
+    if group.recovery is not None:
+        group = amend(group, action=action, action_reason=text)
+    group = group.with_roster(
+        spares=tuple(spare for spare in roster.spares if spare.place not in lineup),
+        leaving=(*roster.leaving, *(place for place in out if place.index not in roster.lost)),
+        retired=(*roster.retired, *(place for place in out if place.index in roster.lost)),
+        lost=frozenset(),
+        size_before=roster.size_before or len(before),
+    )
+    return replace(group, spec=replace(group.spec, nodes=lineup), unfetched=()).say(now, reason, text)
+
+
+def _names(places: list[NodePlace]) -> str:
+    return ", ".join(short_id(place.node_id) for place in places)
+
+
+def fail_or_undo_resize(group: Group, now: float, verdict: Verdict) -> Decision:
+    """Handle a failed rank. If the script fails right after a resize, we blame the new size and don't use it again."""
+    size = len(group.spec.nodes)
+    if group.roster.size_before not in (None, size) and verdict.kind in (FailureClass.USER, FailureClass.OUT_OF_MEMORY):
+        group = group.with_roster(failed_sizes=group.roster.failed_sizes | {size})
+        evidence = f"the script cannot continue with a world size of {group.spec.world_size}: {verdict.evidence}"
+        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause="cannot_resize", rank=None, evidence=evidence)
+    return fail(group, now, verdict)
+
+
+# planned moves
+
+
+def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> tuple[Group, tuple[Action, ...]]:
+    """Ask training ranks to pause once a better lineup is ready. Ranks without snapshots get SIGTERM, so that they can save."""
+    if group.move is None:
+        settled = not (group.roster.spares or group.roster.draining)
+        if settled or busy(seen) or any(r.ended_at for r in ranks) or best_lineup(group, seen, now) in (None, group.spec.nodes):
+            return group, ()
+        step = step_ahead(ranks) if all(r.restored_at for r in ranks) else None
+        how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
+        why = "a node is being drained" if group.roster.short_since is not None else "more nodes are ready"
+        group = replace(group, move=Move(now, step)).say(now, EventReason.MOVING, f"{why}, so {how}")
+    assert group.move is not None
+    return group, (TerminateRanks(group.generation) if group.move.step is None else PauseRanks(group.generation, group.move.step),)
+
+
+def finish_move(group: Group, ranks: tuple[RankReport, ...], now: float) -> Turn | None:
+    """Stop the ranks once they have paused, or exited after SIGTERM. None: they are still training."""
+    if group.move is not None and group.move.step is None:
+        if any(r.ended_at is None for r in ranks) and now < group.move.at + group.spec.timeouts.grace_s:
+            return Decision(group, (TerminateRanks(group.generation),), "GraceRunning", now + REPEAT_S)
+    else:
+        paused = [r for r in ranks if r.phase is RankPhase.PAUSED]
+        late = any(now - (r.phase_at or now) > max(PAUSE_S, PAUSE_STEPS * (r.step_seconds or 0.0)) for r in paused)
+        if len(paused) < group.spec.world_size and not late:
+            return None
+    return replace(group.go(Stage.STOPPING, now), training=False, stacks_asked_at=None)
