@@ -18,6 +18,7 @@ from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.storage.home import require_home
 from orchestrator.adapters.storage.logs import LogStore
 from orchestrator.adapters.vault import FernetVault
+from orchestrator.adapters.webhook import Webhook
 from orchestrator.core.group_spec import Roots, roots, storage_url
 from orchestrator.core.lease import Lease, foreign
 from orchestrator.core.model import Job
@@ -26,10 +27,12 @@ from orchestrator.jobs.retention import Retention
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
 from orchestrator.loop.leadership import Leadership
+from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler, Work
 from orchestrator.loop.stopwatch import RemoteClock
 from orchestrator.maintenance import require_schema, upgrade_database
-from orchestrator.ports import Clock, Groups, Leases, Nodes, Store
+from orchestrator.node_service import NodeService
+from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes, Store
 from orchestrator.roles import Role
 from orchestrator.settings import Settings, cluster_name, secrets_keys
 from workers.system.clock import SteadyClock
@@ -43,6 +46,7 @@ class Control:
     """The parts of a running server that the API uses. ``reconciler``: None if it runs in another process."""
 
     service: Service
+    nodes: NodeService
     reconciler: Reconciler | None
     leadership: Leadership
     leases: Leases
@@ -88,6 +92,7 @@ def assemble(
     *,
     sole: bool,
     ranks_may_outlive_ray: bool = False,
+    monitors: Monitors | None = None,
 ) -> Control:
     """Create a server's parts without starting them. ``wake``: starts the next reconciler pass. ``cluster``: name of the Ray cluster.
     ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer."""
@@ -106,9 +111,10 @@ def assemble(
     )  # fmt: skip
     leadership = Leadership(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)
     reconciler = Reconciler(
-        store, groups, nodes, clock, places, wake, leadership, secrets, inventory.settle, ranks_may_outlive_ray=ranks_may_outlive_ray
-    )
-    return Control(service, reconciler, leadership, leases, store, bundles, places, clock)
+        store, groups, nodes, clock, places, wake, leadership, secrets, inventory.settle,
+        ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake),
+    )  # fmt: skip
+    return Control(service, NodeService(store.nodes, nodes, clock, wake), reconciler, leadership, leases, store, bundles, places, clock)
 
 
 @contextmanager
@@ -125,6 +131,7 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
     from orchestrator.adapters.ray.connection import ClusterProvider, connected
     from orchestrator.adapters.ray.embedded_cluster import EmbeddedCluster, WrongSize
     from orchestrator.adapters.ray.existing import Existing
+    from orchestrator.adapters.ray.monitor_client import monitors_of
 
     if role is not Role.UP:
         _require_shared(settings, role)
@@ -150,13 +157,13 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
         )
         log_file = settings.state_dir / f"driver-{role}.log"
         try:
-            cluster = stack.enter_context(connected(home, f"ks-{store.installation()}", log_file, wake))
+            cluster = stack.enter_context(connected(home, f"ks-{store.installation()}", log_file, wake, required=role is not Role.API))
         except WrongSize as error:
             raise SettingsError(str(error)) from error
         keys = partial(secrets_keys, settings)
         control = assemble(
             store, cluster, cluster, clock, settings.storage, wake, leases, place, keys,
-            sole=sole, ranks_may_outlive_ray=settings.ray_address is not None,
+            sole=sole, ranks_may_outlive_ray=settings.ray_address is not None, monitors=monitors_of(cluster, settings),
         )  # fmt: skip
         control = replace(control, cluster_problem=lambda: cluster.problem)
         if role is Role.API:
@@ -164,6 +171,8 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
             return
         stack.enter_context(listening(engine, wake))
         stack.enter_context(at_work(control, settings.keep_days))
+        url = settings.webhook_url.get_secret_value() if settings.webhook_url else None
+        stack.enter_context(Webhook(store.outbox, url, clock, lambda: control.leadership.fence).sending())
         yield control
 
 

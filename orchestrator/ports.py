@@ -10,7 +10,10 @@ from orchestrator.core.actions import JobStep
 from orchestrator.core.lease import Lease
 from orchestrator.core.metrics import JobMetrics
 from orchestrator.core.model import Attempt, Checkpoint, Event, GroupView, Job, Node
-from workers.contract.health import CheckLevel, CheckResult, HealthReport
+from orchestrator.core.nodes.plan import NodePlan
+from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord
+from orchestrator.core.notices import Notice
+from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, GroupSpec, Incident
 from workers.contract.secrets import Secrets
 
@@ -139,9 +142,59 @@ class Monitors(Protocol):
         ...
 
 
+class NodeStore(Protocol):
+    """Nodes in SQL, by name. Every method is one transaction. Raises Unavailable if the database does not respond."""
+
+    def records(self) -> dict[str, NodeRecord]: ...
+
+    def alarms(self) -> Alarms: ...
+
+    def blaming(self, after: int, since: float) -> list[tuple[int, Incident]]:
+        """Return incidents that blame a node, with their ids: those after the id ``after`` and the Unix time ``since``, oldest first."""
+        ...
+
+    def jobs(self) -> dict[str, list[str]]:
+        """Return the ids of the jobs that hold each node, by the node's Ray id."""
+        ...
+
+    def history(self, name: str | None, limit: int) -> list[NodeEvent]:
+        """Return the newest events of a node, or (None) of the cluster, oldest first."""
+        ...
+
+    def usage(self, names: Sequence[str]) -> dict[str, Usage]:
+        """Return the newest sample of those nodes that have one."""
+        ...
+
+    def save_usage(self, usage: Mapping[str, Usage], fence: int) -> None:
+        """Replace the samples of these nodes. Raises LeaseLost."""
+        ...
+
+    def save(self, plan: NodePlan, fence: int | None) -> None:
+        """Save all of a plan or nothing. ``fence``: None for a person's request. Raises Conflict if a record has changed, LeaseLost."""
+        ...
+
+
+class Outbox(Protocol):
+    """Notices that the webhook has not received yet. Raises Unavailable."""
+
+    def notices(self, limit: int) -> list[Notice]:
+        """Return the oldest notices."""
+        ...
+
+    def remove(self, notices: Sequence[Notice], fence: int) -> None:
+        """Raises LeaseLost."""
+        ...
+
+
 class Store(Protocol):
     """Jobs in SQL. Every method is one transaction. Raises Unavailable if the database does not respond, Unreadable if a requested record
     is damaged. Lists skip such records."""
+
+    @property
+    def nodes(self) -> NodeStore: ...
+
+    @property
+    def outbox(self) -> Outbox: ...
 
     # intent: written by the service
     def add_job(self, job: Job, event: Event, idempotency_key: str | None, body_hash: str, sealed: str | None = None) -> tuple[Job, bool]:

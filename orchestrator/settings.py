@@ -6,6 +6,7 @@ The access token and the key for secrets are created when they are first needed.
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import socket
 from collections.abc import Callable
@@ -59,6 +60,15 @@ class Settings(BaseSettings):
         if keys is not None:
             split_keys(keys.get_secret_value())
         return keys
+
+    webhook_url: SecretStr | None = Field(None, description="URL that gets a POST for each cordon, lost node and failed job")
+
+    @field_validator("webhook_url")
+    @classmethod
+    def _http(cls, url: SecretStr | None) -> SecretStr | None:
+        if url is not None and not re.fullmatch(r"https?://[^\s/]+\S*", url.get_secret_value()):
+            raise ValueError("must be a URL that starts with https:// or http:// and has no spaces")
+        return url
 
     @field_validator("storage")
     @classmethod

@@ -14,7 +14,7 @@ from typing import Annotated
 import typer
 
 from api.cli import terminal
-from api.cli.commands import checkpoints, cluster, jobs, machine, server, show, watch
+from api.cli.commands import checkpoints, jobs, machine, nodes, server, show, top, watch
 from keepstep.client.errors import BadInput, ClientError, ServerDown, StillRunning
 from orchestrator.errors import Unavailable
 
@@ -29,10 +29,11 @@ COMMANDS: list[Callable[..., None]] = [
     server.up, server.api, server.reconciler, machine.head, machine.worker, server.down, jobs.submit, jobs.plan, jobs.ls, jobs.get,
     watch.logs, watch.events,
     watch.incidents, checkpoints.checkpoints, watch.attempts, watch.ranks, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,
-    jobs.delete, jobs.wait, jobs.drill, cluster.nodes, server.doctor, server.demo,
+    jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top, server.doctor, server.demo,
 ]  # fmt: skip
 for command in COMMANDS:
     app.command()(command)
+app.add_typer(nodes.node, name="node")
 app.add_typer(server.db, name="db")
 
 

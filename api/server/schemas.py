@@ -294,29 +294,3 @@ class PlanOut(BaseModel):
             nodes=nodes,
             origin=start,
         )
-
-
-class NodeOut(BaseModel):
-    """A node of the cluster."""
-
-    id: str
-    name: str
-    address: str
-    state: model.NodeState
-    head: bool = Field(description="true for Ray's head node.")
-    cpus: float
-    gpus: int
-    memory_gb: float
-    free_cpus: float
-    free_gpus: float
-    free_memory_gb: float
-    conditions: list[str] = Field(description="Known problems of the node.")
-    labels: dict[str, str]
-
-    @classmethod
-    def of(cls, node: model.Node) -> NodeOut:
-        return cls(
-            id=node.id, name=node.name, address=node.address, state=node.state, head=node.head, cpus=node.cpus, gpus=node.gpus,
-            memory_gb=node.memory_gb, free_cpus=node.free_cpus, free_gpus=node.free_gpus, free_memory_gb=node.free_memory_gb,
-            conditions=list(node.conditions), labels=node.labels,
-        )  # fmt: skip

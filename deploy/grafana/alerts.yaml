@@ -85,7 +85,7 @@ groups:
           summary: Nodes or processes of {{ $labels.job }} keep failing, {{ $value | printf "%.0f" }} times in the last hour.
           description: >-
             KeepStep restarts the jobs, but a job fails when its budget is spent. `keepstep ls` shows which jobs restart most, and
-            `keepstep incidents JOB --json` names the node (blamed_node). If they share a node, take it out of the Ray cluster.
+            `keepstep incidents JOB --json` names the node (blamed_node). If they share a node, run `keepstep node drain`.
           runbook: docs/operator-guide.md#when-something-dies
 
       - alert: KeepStepJobsWaiting
@@ -101,3 +101,63 @@ groups:
             Run `keepstep get JOB` for one of them: it says what the job waits for. `keepstep nodes` shows nodes with problems. If all nodes are
             busy, the cluster is just full.
           runbook: docs/operator-guide.md#health
+
+      - alert: KeepStepBreakerTripped
+        expr: max by (job) (keepstep_breaker_tripped) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: KeepStep has stopped cordoning sick nodes of {{ $labels.job }}.
+          description: >-
+            It cordoned half of the nodes within 5 minutes, so further sick nodes keep taking jobs.
+            Look for a common cause with `keepstep node list`. Then run `keepstep node reset-breaker -r REASON`.
+          runbook: docs/operator-guide.md#alarms
+
+      - alert: KeepStepNoNodeLeft
+        expr: max by (job) (keepstep_nodes{status=~"healthy|warning"}) == 0 and max by (job) (keepstep_jobs{state="PENDING"}) > 0
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: No node of {{ $labels.job }} takes jobs.
+          description: >-
+            For 10 minutes, jobs have waited while every node was cordoned or lost.
+            `keepstep node list` says what to do about each node.
+          runbook: docs/operator-guide.md#alarms
+
+      - alert: KeepStepNodeSick
+        expr: max by (job, node) (keepstep_node_cordoned{by="keepstep"}) == 1
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.node }} of {{ $labels.job }} is sick.
+          description: >-
+            KeepStep took a node out 30 minutes ago, and it has not returned.
+            `keepstep node get NODE` says why and what to do.
+          runbook: docs/operator-guide.md#nodes
+
+      - alert: KeepStepNodeLost
+        expr: max by (job, node) (keepstep_node_conditions{type="Unreachable"}) unless max by (job, node) (keepstep_node_cordoned)
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.node }} has left the cluster of {{ $labels.job }}.
+          description: >-
+            A node that was not cordoned has been gone for 15 minutes.
+            Check its power, network and Ray worker. If it is gone for good, run `keepstep node clear NODE -r REASON`.
+          runbook: docs/operator-guide.md#nodes
+
+      - alert: KeepStepCheckpointOld
+        expr: max by (job, job_id) (keepstep_checkpoint_age_seconds) > 3 * 3600
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Job {{ $labels.job_id }} of {{ $labels.job }} has no recent checkpoint.
+          description: >-
+            A job has trained for three hours without a checkpoint. If it loses all its nodes, it repeats that work.
+            `keepstep events JOB` shows whether checkpoints fail. Check the storage and the job's checkpoint interval.
+          runbook: docs/operator-guide.md#when-something-dies

@@ -5,7 +5,9 @@ Reading and packing a job is imported where it is used: the command line, which 
 
 from __future__ import annotations
 
+import getpass
 import os
+import socket
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,7 +21,7 @@ from keepstep.client.finding import find
 from keepstep.client.transport import StreamEvent, Transport
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Attempt, Checkpoint, Drill, Event, Incident, Job, JobState, Node, Plan, Rank
+    from keepstep.client.answers import Attempt, Checkpoint, Cluster, Drill, Event, Incident, Job, JobState, Node, Plan, Rank
     from keepstep.client.job_file import JobFile
     from keepstep.client.upload_survey import Survey
 
@@ -158,10 +160,6 @@ class Client:
     def events(self, job: str) -> Sequence[Event]:
         """Return the history of a job, oldest first."""
         return self._all(job, "events")
-
-    def nodes(self) -> Sequence[Node]:
-        """Return the nodes of the cluster."""
-        return [*self._server.every("/nodes", limit=PAGE)]
 
     def _all(self, job: str, what: str) -> Sequence[Any]:
         return [*self._server.every(_path(job, what), limit=PAGE)]
@@ -322,6 +320,62 @@ class Client:
     def read_checkpoint(self, job: str, step: int, into: IO[bytes]) -> None:
         """Write what ``download_checkpoint`` downloads into an open file."""
         self._server.download(_path(job, "checkpoints", str(step), "download"), into)
+
+    # Nodes. ``node`` is a name or an id. ``reason`` goes into the node's history, with your user and host name.
+
+    def nodes(self) -> Sequence[Node]:
+        """Return the nodes of the cluster, without their history."""
+        return [*self._server.every("/nodes", limit=PAGE)]
+
+    def node(self, node: str) -> Node:
+        """Return a node with its history."""
+        return cast("Node", self._server.get(_node_path(node)))
+
+    def cordon(self, node: str, reason: str) -> Node:
+        """Keep new jobs off a node. Running jobs stay."""
+        return self._ask_node(node, "cordon", reason)
+
+    def drain(self, node: str, reason: str) -> Node:
+        """Cordon a node and request that its jobs move. When they have, its ``status`` is drained."""
+        return self._ask_node(node, "drain", reason)
+
+    def uncordon(self, node: str, reason: str, force: bool = False) -> Node:
+        """Let a node take jobs again. ``force``: even though it has a fault."""
+        return self._ask_node(node, "uncordon", reason, force=force)
+
+    def check_node(self, node: str, reason: str) -> Node:
+        """Request an active check. When the node's ``pending_check`` is None again, ``last_check`` has the result."""
+        return self._ask_node(node, "check", reason)
+
+    def clear_node(self, node: str, reason: str, condition: str | None = None) -> Node:
+        """End a node's conditions after a repair. ``condition``: only those of this type."""
+        return self._ask_node(node, "clear", reason, condition=condition)
+
+    def _ask_node(self, node: str, verb: str, reason: str, **more: Any) -> Node:
+        return cast("Node", self._server.post(f"{_node_path(node)}/{verb}", {"reason": reason, "actor": _actor(), **more}))
+
+    def cluster(self) -> Cluster:
+        """Return the alarms of the cluster."""
+        return cast("Cluster", self._server.get("/cluster"))
+
+    def reset_breaker(self, reason: str) -> Cluster:
+        """Let KeepStep cordon nodes again after its circuit breaker has tripped."""
+        return cast("Cluster", self._server.post("/cluster/reset-breaker", {"reason": reason, "actor": _actor()}))
+
+
+def _actor() -> str:
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):  # a container's user may have no name
+        user = str(os.getuid())
+    return f"{user}@{socket.gethostname().partition('.')[0]}"
+
+
+def _node_path(node: str) -> str:
+    if node in ("", ".", "..") or "/" in node:
+        detail = f"no node has the id or name {node!r}; `keepstep node list` lists them"
+        raise ApiError({"title": "Not found", "status": 404, "code": "node_not_found", "detail": detail})
+    return f"/nodes/{quote(node, safe='')}"
 
 
 def _read(job: Mapping[str, Any] | Path | str | JobFile) -> JobFile:

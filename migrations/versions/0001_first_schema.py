@@ -214,12 +214,61 @@ def upgrade() -> None:
         sa.ForeignKeyConstraint(["job_id"], ["jobs.id"], name="fk_secrets_job_id", ondelete="CASCADE"),
         sa.PrimaryKeyConstraint("job_id", name="pk_secrets"),
     )
+    op.create_table(
+        "nodes",
+        sa.Column("name", sa.Text(), nullable=False),
+        sa.Column("seen", sa.Text(), nullable=False),
+        sa.Column("seen_since", sa.Double(), nullable=False),
+        sa.Column("version", sa.BigInteger(), nullable=False),
+        sa.Column("ids", sa.Text(), nullable=False),
+        sa.Column("wish", sa.Text(), nullable=False),
+        sa.Column("manual", sa.Text(), nullable=False),
+        sa.Column("automatic", sa.Text(), nullable=False),
+        sa.Column("reported", sa.Text(), nullable=False),
+        sa.Column("found", sa.Text(), nullable=False),
+        sa.Column("ignored", sa.Text(), nullable=False),
+        sa.Column("monitor_memory", sa.Text(), nullable=False),
+        sa.Column("strikes", sa.Text(), nullable=False),
+        sa.Column("incidents_seen", sa.BigInteger(), nullable=False),
+        sa.Column("losses", sa.Text(), nullable=False),
+        sa.Column("returns", sa.Text(), nullable=False),
+        sa.Column("pending_check", sa.Text(), nullable=False),
+        sa.Column("pending_clear", sa.Text(), nullable=False),
+        sa.Column("last_check", sa.Text(), nullable=False),
+        sa.Column("missed_checks", sa.BigInteger(), nullable=False),
+        sa.Column("usage", sa.Text(), nullable=True),
+        sa.PrimaryKeyConstraint("name", name="pk_nodes"),
+    )
+    op.create_table(
+        "node_events",
+        sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), autoincrement=True, nullable=False),
+        sa.Column("node", sa.Text(), nullable=True),
+        sa.Column("at", sa.Double(), nullable=False),
+        sa.Column("reason", sa.Text(), nullable=False),
+        sa.Column("message", sa.Text(), nullable=False),
+        sa.Column("actor", sa.Text(), nullable=False),
+        sa.PrimaryKeyConstraint("id", name="pk_node_events"),
+        sqlite_autoincrement=True,
+    )
+    op.create_index("ix_node_events_at", "node_events", ["at"], unique=False)
+    op.create_index("ix_node_events_node_id", "node_events", ["node", "id"], unique=False)
+    op.create_table(
+        "notices",
+        sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), autoincrement=True, nullable=False),
+        sa.Column("at", sa.Double(), nullable=False),
+        sa.Column("event", sa.Text(), nullable=False),
+        sa.Column("text", sa.Text(), nullable=False),
+        sa.Column("node", sa.Text(), nullable=True),
+        sa.Column("job_id", sa.Text(), nullable=True),
+        sa.PrimaryKeyConstraint("id", name="pk_notices"),
+        sqlite_autoincrement=True,
+    )
     op.bulk_insert(leases, [{"name": "reconciler", "fence": 0, "holder": None, "cluster": None, "beats": 0, "passed_at": None}])
 
 
 def downgrade() -> None:
     for table in (
         "secrets", "labels", "incidents", "idempotency_keys", "events", "checkpoints", "attempts", "past_jobs", "past_failures", "meta",
-        "leases", "jobs",
+        "leases", "jobs", "nodes", "node_events", "notices",
     ):  # fmt: skip
         op.drop_table(table)

@@ -37,3 +37,5 @@ class JobMetrics:
     lost_steps: dict[str, int] = field(default_factory=dict)
     failures: dict[tuple[str, str], int] = field(default_factory=dict)
     checkpoints: int = 0
+    waiting_since: float | None = None  # Unix seconds, of the job that has waited longest
+    checkpointed_at: dict[str, float] = field(default_factory=dict)  # by training job: its newest checkpoint, or its attempt's start

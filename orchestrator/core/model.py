@@ -185,3 +185,4 @@ class World:
     removal_problems: dict[tuple[str, int], str] = field(default_factory=dict)  # why the last removal of a group failed
     locked: dict[str, str] = field(default_factory=dict)  # waiting job -> why its secrets cannot be decrypted, with the remedy
     orphaned_groups: frozenset[tuple[str, int]] = frozenset()  # groups that exist although their attempt has ENDED or is unknown
+    in_check: frozenset[str] = frozenset()  # ids of nodes whose health check new jobs wait for

@@ -14,6 +14,7 @@ from orchestrator.core.actions import JobStep, Plan, RemoveGroup
 from orchestrator.core.grants import grant_nodes
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.model import Job, World
+from orchestrator.core.nodes.waiting import name_closed_nodes
 from orchestrator.core.scheduling import Placement, Waiting, rooms, schedule, suspects
 from orchestrator.core.states import Desired, JobState
 
@@ -68,7 +69,11 @@ def place_or_explain(world: World, waiting: Iterable[Job], now: float) -> dict[s
         queue = [job for job in queue if job.reason not in (Reason.WAITING_FOR_ROOM, Reason.WAITING_FOR_NODES)]
     if not queue:
         return {**locked}
-    nodes = None if world.nodes is None else rooms(world.nodes, world.attempts.values(), world.groups)
+    nodes = (
+        None
+        if world.nodes is None
+        else rooms((n for n in world.nodes if n.id not in world.in_check), world.attempts.values(), world.groups)
+    )
     since = {job.id: without_group.waiting_since(job, world.attempts.get(job.id)) for job in queue}
     avoided = {job.id: suspects(job, world.attempts.get(job.id)) for job in queue}
-    return {**locked, **schedule(queue, since, nodes, now, avoided)}
+    return {**locked, **name_closed_nodes(schedule(queue, since, nodes, now, avoided), queue, world)}

@@ -1,10 +1,12 @@
-"""Copies job events to the server's log."""
+"""Copies events of jobs and nodes to the server's log."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 
 from orchestrator.core.model import Event
+from orchestrator.core.nodes.records import NodeEvent
 
 _log = logging.getLogger(__name__)
 
@@ -14,3 +16,11 @@ def log_events(*events: Event) -> None:
     for event in events:
         about = {"job": event.job_id, "attempt": event.attempt, "generation": event.generation, "rank": event.rank, "reason": event.reason}
         _log.info(event.message, extra=about)
+
+
+def log_node_events(events: Iterable[NodeEvent]) -> None:
+    """Log events. Call this after they are saved."""
+    for event in events:
+        _log.info(
+            "%s: %s", event.node or "cluster", event.message, extra={"node": event.node, "reason": event.reason, "actor": event.actor}
+        )

@@ -16,7 +16,8 @@ from typing import Any, TypeVar
 
 from keepstep.reasons import EventReason, Reason
 from orchestrator.core.drills import Fault
-from orchestrator.core.model import Attempt, Checkpoint, Event, Job, Node
+from orchestrator.core.model import Attempt, Checkpoint, Event, Job
+from orchestrator.core.nodes.waiting import close_nodes
 from orchestrator.core.plan import place_or_explain, waits
 from orchestrator.core.scheduling import Placement, Waiting
 from orchestrator.core.spec import JOB_ID, JobSpec, dump, without_values
@@ -55,7 +56,7 @@ class Service:
         folder_of: Callable[[Job], str],
         new_id: Callable[[], str] | None = None,
     ) -> None:
-        self._store, self._groups, self._nodes, self._clock, self._wake = store, groups, nodes, clock, wake
+        self._store, self._groups, self._clock, self._wake = store, groups, clock, wake
         self._observer = Observer(store, groups, nodes, secrets)
         self._secrets = secrets
         self._bundle_exists = bundle_exists
@@ -109,6 +110,7 @@ class Service:
         """
         self._check_storage(spec)
         world, now = self._observer.world(None), self._clock.now()
+        world = close_nodes(world, self._store.nodes.records(), now)
         new = Job("job-planned", spec.name, without_values(spec)[0], JobState.PENDING, str(Reason.SUBMITTED), "", now)
         with self._planning:  # this only computes, so several at once would just slow other requests
             return place_or_explain(world, [*filter(waits, world.jobs), new], now)[new.id]
@@ -314,10 +316,6 @@ class Service:
         self._note(job, Event(job.id, self._clock.now(), str(EventReason.DRILL_INJECTED), done, attempt=job.attempt, rank=rank))
         self._wake.set()
         return done
-
-    def nodes(self) -> tuple[Node, ...]:
-        """Return the cluster's nodes. Raises Unavailable if Ray does not respond."""
-        return self._nodes.nodes()
 
     def _note(self, job: Job, event: Event) -> None:
         """Add an event to a job, even if the job changes at the same time."""

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from orchestrator.core.actions import JobStep, Plan
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.model import Job, World
+from orchestrator.core.nodes.waiting import close_nodes
 from orchestrator.core.plan import plan
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import Conflict, LeaseLost, Unavailable
@@ -25,6 +26,7 @@ from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.loop.executor import Executor, Submit
 from orchestrator.loop.leadership import Leadership
+from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.observer import Observer
 from orchestrator.ports import Clock, Groups, Nodes, Store
 
@@ -34,6 +36,7 @@ _log = logging.getLogger(__name__)
 SOON_S = 0.02  # a job changed its state
 UNSETTLED_S = 0.25  # a group is starting, recovering or ending
 SETTLED_S = 1.0  # all groups train
+NODES_S = 2.0  # no groups, but the health of nodes is watched
 IDLE_S = 5.0  # no groups
 FOLLOW_S = 5.0  # another server leads; getting the lease ends the pause
 RETRY_S = 1.0  # the pass failed
@@ -72,12 +75,14 @@ class Reconciler:
         *,
         ranks_may_outlive_ray: bool = False,
         monotonic: Callable[[], float] = time.monotonic,
+        node_pass: NodePass | None = None,
     ) -> None:
-        """``settle``, ``submit``: see Executor. ``ranks_may_outlive_ray``: see Observer."""
+        """``settle``, ``submit``: see Executor. ``ranks_may_outlive_ray``: see Observer. ``node_pass``: None applies no node rules."""
         self._store, self._clock, self._roots, self._wake, self._lease = store, clock, roots, wake, lease
         self._pool = ThreadPoolExecutor(THREADS, "keepstep-do")
         self._observer = Observer(store, groups, nodes, secrets, ranks_may_outlive_ray=ranks_may_outlive_ray, monotonic=monotonic)
         self._executor = Executor(groups, lease.require, submit or self._pool.submit, wake, secrets, settle)
+        self._node_pass = node_pass
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._errors = 0
@@ -129,6 +134,7 @@ class Reconciler:
 
     def _pass(self, fence: int) -> float:
         world = self._observer.world(fence, *self._executor.collect())
+        world = self._judge_nodes(world, fence)
         now = self._clock.now()
         decided = plan(world, now, self._roots)
         for job_id, error in decided.broken.items():
@@ -140,7 +146,22 @@ class Reconciler:
         before = {job.id: job for job in world.jobs}
         if conflicts or any(_moved(step, before[step.job.id], world) for step in done):
             return SOON_S
-        return _pause(decided, now)
+        return min(_pause(decided, now), IDLE_S if self._node_pass is None else NODES_S)
+
+    def _judge_nodes(self, world: World, fence: int) -> World:
+        """Apply the node rules. If they fail, jobs go on with the wishes that are saved."""
+        if self._node_pass is None:
+            return world
+        try:
+            return self._node_pass.run(world, fence)
+        except Conflict:
+            self._wake.set()
+        except (Unavailable, LeaseLost):
+            raise
+        except Exception:
+            self._errors += 1
+            _log.exception("KeepStep cannot decide about the nodes and leaves them as they are")
+        return close_nodes(world, self._store.nodes.records(), self._clock.now())
 
     def _save(self, decided: Plan, fence: int) -> tuple[list[JobStep], int]:
         """Save the decisions. Return those whose actions may start, and the number of conflicts."""

@@ -127,6 +127,8 @@ def _caller(operation: Any, refs: list[str], token: str | None) -> Callable[[Any
         case = data.draw(calls)
         if refs and "ref" in case.path_parameters:
             case.path_parameters["ref"] = data.draw(st.sampled_from(refs))
+        if refs and "name" in case.path_parameters:
+            case.path_parameters["name"] = "node2"
         if "step" in case.path_parameters:
             case.path_parameters["step"] = data.draw(st.sampled_from([case.path_parameters["step"], STEP]))
         if "follow" in (case.query or {}) and case.path_parameters["ref"] != FINAL:
@@ -143,7 +145,7 @@ def test_what_asks_the_cluster_is_answered(ready: Running, cluster: SimCluster) 
     fill(ready, cluster)
     nodes = ready.http.get("/api/v1/nodes").json()["items"]
     assert [node["name"] for node in nodes] == cluster.node_ids
-    assert ready.http.get("/api/v1/nodes/node1").json() == nodes[1]
+    assert ready.http.get("/api/v1/nodes/node1").json() | {"history": None} == nodes[1]
     assert ready.http.post("/api/v1/jobs/plan", json=ready.spec()).json()["fits"]
     assert ready.http.post("/api/v1/jobs/trains/drills", json={"fault": "kill", "rank": 1}).json() == {"message": "kill: rank 1"}
 

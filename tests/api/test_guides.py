@@ -32,13 +32,13 @@ def refusals(path: Path) -> Iterator[str]:
 
 
 def test_codes() -> None:
-    files = [path for folder in ("api", "orchestrator/jobs") for path in (ROOT / folder).rglob("*.py")]
+    files = [path for folder in ("api", "orchestrator") for path in (ROOT / folder).rglob("*.py")]
     known = {code for path in files for code in refusals(path)} | set(REFUSALS) | set(CODES.values())
     assert known == set(re.findall(r"`([a-z]+(?:_[a-z]+)*)`", section("user-guide.md", "| status | codes |")))
 
 
 def test_commands() -> None:
-    told = re.findall(r"`([a-z]+(?: [a-z]+)?)", section("user-guide.md", "## Command line"))
+    told = re.findall(r"`([a-z]+(?: [a-z-]+)?)", section("user-guide.md", "## Command line"))
     for name, command in get_command(app).commands.items():  # type: ignore[attr-defined]
         for below in getattr(command, "commands", [None]):
             assert any(f"{text} ".startswith(f"{name} {below or ''}".strip() + " ") for text in told), (name, below)

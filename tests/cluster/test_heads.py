@@ -218,7 +218,7 @@ def test_an_existing_ray_goes_away_and_comes_back_anew(existing: ExistingRay, jo
     lost_at = existing.kill(lost)
     told = wait_for("it is told", lambda: joined.http.get("/readyz").json()["cluster_problem"], 10)
     assert f"{existing.address} refuses connections" in told
-    assert joined.http.get("/api/v1/nodes").status_code == 503
+    assert {node["stale"] for node in joined.get("/nodes")["items"]} == {True}
     existing.start()
     wait_for("the server is connected again", lambda: joined.http.get("/readyz").json()["cluster_problem"] is None, 40)
 

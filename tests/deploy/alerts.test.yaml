@@ -117,3 +117,59 @@ tests:
       - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
         eval_time: 135m
         exp_samples: [{labels: '{alertname="KeepStepJobsWaiting", severity="warning"}', value: 1}]
+
+  - name: KeepStepBreakerTripped
+    interval: 1m
+    input_series:
+      - {series: 'keepstep_breaker_tripped{job="keepstep"}', values: '1+0x60'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 0m, exp_samples: []}
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{alertname="KeepStepBreakerTripped", severity="critical"}', value: 1}]
+
+  - name: KeepStepNoNodeLeft
+    interval: 1m
+    input_series:
+      - {series: 'keepstep_nodes{job="keepstep", status="healthy"}', values: '0+0x60'}
+      - {series: 'keepstep_nodes{job="keepstep", status="drained"}', values: '2+0x60'}
+      - {series: 'keepstep_jobs{job="keepstep", state="PENDING"}', values: '1+0x60'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: []}
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{alertname="KeepStepNoNodeLeft", severity="critical"}', value: 1}]
+
+  - name: KeepStepNodeSick
+    interval: 1m
+    input_series:
+      - {series: 'keepstep_node_cordoned{job="keepstep", node="n1", by="keepstep"}', values: '1+0x60'}
+      - {series: 'keepstep_node_cordoned{job="keepstep", node="n2", by="person"}', values: '1+0x60'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 29m, exp_samples: []}
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{alertname="KeepStepNodeSick", severity="warning"}', value: 1}]
+
+  - name: KeepStepNodeLost
+    interval: 1m
+    input_series:
+      - {series: 'keepstep_node_conditions{job="keepstep", node="n1", type="Unreachable"}', values: '1+0x60'}
+      - {series: 'keepstep_node_conditions{job="keepstep", node="n2", type="Unreachable"}', values: '1+0x60'}
+      - {series: 'keepstep_node_cordoned{job="keepstep", node="n2", by="person"}', values: '1+0x60'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 14m, exp_samples: []}
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{alertname="KeepStepNodeLost", severity="warning"}', value: 1}]
+
+  - name: KeepStepCheckpointOld
+    interval: 1m
+    input_series:
+      - {series: 'keepstep_checkpoint_age_seconds{job="keepstep", job_id="a"}', values: '10801+60x60'}
+      - {series: 'keepstep_checkpoint_age_seconds{job="keepstep", job_id="b"}', values: '600+0x60'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: []}
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{alertname="KeepStepCheckpointOld", severity="warning"}', value: 1}]

@@ -25,7 +25,8 @@ from orchestrator.adapters.db.engine import open_engine, writing
 from orchestrator.adapters.db.rows import row
 from orchestrator.adapters.db.tables import CHECKPOINTS, INCIDENTS
 from tests.api.conftest import NoCluster, serving
-from tests.orchestrator.store.values import checkpoint, incident, new_job, submitted
+from tests.orchestrator.nodes.fleet import Fleet, fault
+from tests.orchestrator.store.values import checkpoint, full_step, incident, new_job, submitted
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "deploy" / "grafana"
@@ -63,7 +64,12 @@ def metrics(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> dict[st
     folder = tmp_path_factory.mktemp("server")
     found: dict[str, dict[str, set[str]]] = {"up": {}}
     with serving(folder, upgraded, NoCluster()) as server:
-        server.control.store.add_job(new_job(0), submitted(new_job(0)), None, "h")
+        store, fleet = server.control.store, Fleet()
+        store.add_job(new_job(0), submitted(new_job(0)), None, "h")
+        store.save_step(full_step(store.add_job(new_job(1), submitted(new_job(1)), None, "h")[0]), server.control.leadership.require())
+        fleet.report(fault())
+        del fleet.nodes["n0"]
+        store.nodes.save(fleet.look(), None)  # a node that is sick and lost
         fail(f"sqlite:///{folder / 'keepstep.db'}")
         text = server.http.get("/metrics").text
     for sample in (sample for family in text_string_to_metric_families(text) for sample in family.samples):

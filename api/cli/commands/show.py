@@ -25,6 +25,7 @@ DEFAULT_WIDTH = 80  # of a terminal that does not report its width
 INTERRUPTED = 130
 MAX_LEFT_OUT = 5  # largest files and folders to list that are not uploaded
 COLORS = {"RUNNING": "green", "SUCCEEDED": "green", "FAILED": "red", "RECOVERING": "yellow", "CANCELLING": "yellow", "SUSPENDED": "blue"}
+COLORS |= {"healthy": "green", "warning": "yellow", "cordoned": "red", "draining": "red", "drained": "red", "lost": "red"}
 
 
 def as_json(value: Any, file: TextIO | None = None) -> None:
@@ -69,9 +70,14 @@ def facts(pairs: Iterable[tuple[str, Any]]) -> None:
         _print([[(name.ljust(longest), "bold"), (first, _style(text))], *([(" " * indent + line, "")] for line in rest)])
 
 
+def console() -> Console:
+    """Return stdout for KeepStep's own control characters. It does not escape text."""
+    return Console(file=own(sys.stdout), highlight=False)
+
+
 def _print(lines: Iterable[list[tuple[str, str]]]) -> None:
     """Print lines, each a list of (text, style)."""
-    terminal = Console(file=own(sys.stdout), highlight=False) if sys.stdout.isatty() else None
+    terminal = console() if sys.stdout.isatty() else None
     for parts in lines:
         if terminal is None:
             print("".join(text for text, _ in parts).rstrip())

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -18,8 +19,11 @@ from api.server.context import ServerContext
 from api.server.errors import documented
 from orchestrator.bootstrap import database_failures
 from orchestrator.core.metrics import JobMetrics, Spread
+from orchestrator.core.nodes.advice import NodeStatus
+from orchestrator.core.nodes.records import KEEPSTEP, Alarms
 from orchestrator.errors import Unavailable
 from orchestrator.loop.reconciler import Work
+from orchestrator.node_service import NodeView
 
 router = APIRouter(tags=["health"], route_class=threads.Route)
 TEXT: dict[int | str, dict[str, Any]] = {200: {"description": "Metrics in Prometheus text format", "content": {"text/plain": {}}}}
@@ -27,12 +31,13 @@ TEXT: dict[int | str, dict[str, Any]] = {200: {"description": "Metrics in Promet
 
 @router.get("/metrics", summary="Get Prometheus metrics", response_class=Response, responses={**TEXT, **documented()})
 def metrics(here: ServerContext) -> Response:
-    """Job metrics come from the database, so they survive restarts and are the same on every server. They are missing while the database
-    does not respond."""
+    """Job and node metrics come from the database, so they survive restarts and are the same on every server. They are missing while the
+    database does not respond."""
     found: list[Metric] = []
     with suppress(Unavailable):  # metrics of this process do not need the database
         found += _of_loop(here.pass_age_s())
-        found += _of_jobs(here.store.figures())
+        found += _of_jobs(here.store.figures(), here.clock.now())
+        found += _of_nodes(here.nodes.stored(), here.store.nodes.alarms())
     registry = CollectorRegistry()
     registry.register(_Collected([*found, *_of_server(here.work(), database_failures())]))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
@@ -48,7 +53,7 @@ class _Collected(Collector):
         return iter(self._metrics)
 
 
-def _of_jobs(figures: JobMetrics) -> Iterator[Metric]:
+def _of_jobs(figures: JobMetrics, now: float) -> Iterator[Metric]:
     jobs = GaugeMetricFamily("keepstep_jobs", "Jobs by state.", labels=["state"])
     for state, count in figures.jobs.items():
         jobs.add_metric([state], count)
@@ -72,6 +77,30 @@ def _of_jobs(figures: JobMetrics) -> Iterator[Metric]:
         failures.add_metric(list(labels), count)
     yield failures
     yield GaugeMetricFamily("keepstep_checkpoints", "Checkpoints in storage.", value=figures.checkpoints)
+    waited = 0.0 if figures.waiting_since is None else max(0.0, now - figures.waiting_since)
+    yield GaugeMetricFamily("keepstep_longest_wait_seconds", "How long the oldest waiting job has waited. 0 if none waits.", value=waited)
+    text = "Time since the newest intact checkpoint of each job that trains and reports steps, at most the age of its attempt."
+    ages = GaugeMetricFamily("keepstep_checkpoint_age_seconds", text, labels=["job_id"])
+    for job_id, at in figures.checkpointed_at.items():
+        ages.add_metric([job_id], max(0.0, now - at))
+    yield ages
+
+
+def _of_nodes(views: Sequence[NodeView], alarms: Alarms) -> Iterator[Metric]:
+    nodes = GaugeMetricFamily("keepstep_nodes", "Nodes by status, without a head that runs no jobs.", labels=["status"])
+    for status in NodeStatus:
+        nodes.add_metric([status], sum(view.advice.status is status and view.record.seen.cpus > 0 for view in views))
+    conditions = GaugeMetricFamily("keepstep_node_conditions", "Conditions that hold now.", labels=["node", "type", "severity"])
+    for labels, count in Counter((v.record.name, c.type, c.severity) for v in views for c in v.record.conditions).items():
+        conditions.add_metric(labels, count)
+    cordons = GaugeMetricFamily("keepstep_node_cordoned", "1 for each cordon or drain, by keepstep or a person.", labels=["node", "by"])
+    for view in views:
+        for by, cordon in ((KEEPSTEP, view.record.automatic), ("person", view.record.manual)):
+            if cordon is not None:
+                cordons.add_metric([view.record.name, by], 1)
+    yield from (nodes, conditions, cordons)
+    tripped = alarms.breaker_since is not None
+    yield GaugeMetricFamily("keepstep_breaker_tripped", "1 while the circuit breaker stops automatic cordons.", value=tripped)
 
 
 def _of_loop(age: float | None) -> Iterator[Metric]:

@@ -1,33 +1,149 @@
-"""The nodes of the cluster."""
+"""The nodes of the cluster, and what operators can do with them."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
-from fastapi import APIRouter, Path
+from fastapi import APIRouter, Depends, Path, Request, Response
+from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from api.server import threads
+from api.server.body import documented as body
+from api.server.body import json_body
 from api.server.context import Cursor, Limit, ServerContext
-from api.server.errors import ApiProblem, documented
+from api.server.errors import documented
+from api.server.node_schemas import HISTORY, ClusterOut, NodeOut
 from api.server.pagination import page_of
-from api.server.schemas import NodeOut, Page
+from api.server.schemas import Page
+from orchestrator.bootstrap import Control
+from orchestrator.core.model import Wish
+from orchestrator.core.nodes.records import KEEPSTEP
+from orchestrator.core.spec import Visible, refuse
+from orchestrator.node_service import NodeView
 
-router = APIRouter(prefix="/nodes", tags=["nodes"], route_class=threads.Route)
+router = APIRouter(tags=["nodes"], route_class=threads.Route)
+Name = Annotated[str, Path(min_length=1, max_length=255, description="Node name or id, 1 to 255 characters.")]
+ACCEPTED: dict[int | str, dict[str, Any]] = {202: {"model": NodeOut, "description": "Saved, but not done yet"}}
 
 
-@router.get("", summary="List nodes", responses=documented(422))
+class NodeRequest(BaseModel):
+    """Who asks, and why. Both go into the history."""
+
+    model_config = ConfigDict(extra="forbid", strict=True, str_strip_whitespace=True)
+    reason: Annotated[str, Field(min_length=1, max_length=500), Visible] = Field(description="Why you ask, 1 to 500 characters.")
+    actor: Annotated[str, Field(min_length=1, max_length=100), Visible] | None = Field(
+        None, description="Your name, 1 to 100 characters. KeepStep cannot verify it. Default: your network address."
+    )
+
+    @field_validator("actor")
+    @classmethod
+    def _a_person(cls, actor: str | None) -> str | None:
+        if actor is not None and actor.lower() == KEEPSTEP:
+            raise refuse(f"{KEEPSTEP} stands for automatic actions; use your own name")
+        return actor
+
+    def by(self, request: Request) -> str:
+        return self.actor or (request.client.host if request.client else "unknown")
+
+
+class UncordonRequest(NodeRequest):
+    """How to uncordon a node."""
+
+    force: bool = Field(False, description="Use the node although it has a fault. KeepStep ignores that fault until it ends.")
+
+
+class ClearRequest(NodeRequest):
+    """Which conditions to clear."""
+
+    condition: str | None = Field(None, max_length=100, description="Only conditions of this type, up to 100 characters. Default: all.")
+
+
+BODIES = (NodeRequest, UncordonRequest, ClearRequest)  # for the OpenAPI document
+Asked = Annotated[NodeRequest, Depends(json_body(NodeRequest))]
+
+
+@router.get("/nodes", summary="List nodes", responses=documented(422))
 def nodes(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[NodeOut]:
-    """Includes nodes that were lost in the last 10 minutes. The head comes first, then all others by name."""
-    items, following = page_of(sorted(here.service.nodes(), key=lambda n: (not n.head, n.name, n.id)), limit, cursor)
-    return Page[NodeOut](items=[NodeOut.of(node) for node in items], next_cursor=following)
+    """The head comes first, then all others by name. A lost node stays listed for a day, or as long as it is cordoned."""
+    views, following = page_of(here.nodes.nodes(), limit, cursor)
+    usage = here.store.nodes.usage([view.record.name for view in views])
+    return Page[NodeOut](items=[NodeOut.of(view, usage.get(view.record.name)) for view in views], next_cursor=following)
 
 
-@router.get("/{ref}", summary="Get a node", responses=documented(404, 422))
-def node(
-    here: ServerContext, ref: Annotated[str, Path(min_length=1, max_length=200, description="Node id or name, 1 to 200 characters.")]
+@router.get("/nodes/{name}", summary="Get a node", responses=documented(404, 422))
+def node(here: ServerContext, name: Name) -> NodeOut:
+    """Returns the node with its history."""
+    return _whole(here, here.nodes.node(name))
+
+
+@router.post("/nodes/{name}/cordon", summary="Cordon a node", responses=documented(404, 413, 422), openapi_extra=body(NodeRequest))
+def cordon(here: ServerContext, name: Name, asked: Asked, request: Request) -> NodeOut:
+    """Keeps new jobs off the node until a person uncordons it. Running jobs stay. This also stops a drain that a person asked for."""
+    return _whole(here, here.nodes.cordon(name, asked.by(request), asked.reason))
+
+
+@router.post("/nodes/{name}/drain", summary="Drain a node", responses=ACCEPTED | documented(404, 413, 422), openapi_extra=body(NodeRequest))
+def drain(here: ServerContext, name: Name, asked: Asked, request: Request, response: Response) -> NodeOut:
+    """Cordons the node and moves its jobs to other nodes. Returns 202 while it has jobs. When all have left, its `status` is `drained`."""
+    view = here.nodes.cordon(name, asked.by(request), asked.reason, Wish.DRAINING)
+    response.status_code = 202 if view.jobs else 200
+    return _whole(here, view)
+
+
+@router.post(
+    "/nodes/{name}/uncordon", summary="Uncordon a node", responses=documented(404, 409, 413, 422), openapi_extra=body(UncordonRequest)
+)
+def uncordon(
+    here: ServerContext, name: Name, asked: Annotated[UncordonRequest, Depends(json_body(UncordonRequest))], request: Request
 ) -> NodeOut:
-    """Returns the node with this id or name."""
-    for found in here.service.nodes():
-        if ref in (found.id, found.name):
-            return NodeOut.of(found)
-    raise ApiProblem(404, "node_not_found", f"no node has the id or name {ref!r}; run `keepstep nodes` to list all nodes")
+    """Lets the node take jobs again at once, and forgets its strikes. While its monitor or a check shows a fault, KeepStep's own cordon
+    stays unless you use `force`. Returns 409 if that is the only cordon."""
+    return _whole(here, here.nodes.uncordon(name, asked.by(request), asked.reason, asked.force))
+
+
+@router.post(
+    "/nodes/{name}/check",
+    summary="Check a node",
+    status_code=202,
+    responses=documented(404, 409, 413, 422),
+    openapi_extra=body(NodeRequest),
+)
+def check(here: ServerContext, name: Name, asked: Asked, request: Request) -> NodeOut:
+    """Starts an active check. A cordoned node without jobs is checked under load, and KeepStep lifts its own cordon if it passes. Other
+    nodes get a quick check. When `pending_check` is null again, `last_check` has the result. Returns 409 if the node is lost or runs no
+    jobs."""
+    return _whole(here, here.nodes.check(name, asked.by(request), asked.reason))
+
+
+@router.post(
+    "/nodes/{name}/clear",
+    summary="Clear a node's conditions",
+    responses=ACCEPTED | documented(404, 409, 413, 422),
+    openapi_extra=body(ClearRequest),
+)
+def clear(
+    here: ServerContext, name: Name, asked: Annotated[ClearRequest, Depends(json_body(ClearRequest))], request: Request, response: Response
+) -> NodeOut:
+    """Ends conditions after a repair. A fault that persists comes back. If KeepStep cordoned the node, it then checks the node under load
+    and takes it back. Returns 202 until the node's monitor has cleared its conditions."""
+    view = here.nodes.clear(name, asked.by(request), asked.reason, asked.condition)
+    response.status_code = 202 if view.record.pending_clear else 200
+    return _whole(here, view)
+
+
+@router.get("/cluster", summary="Get the cluster's alarms", responses=documented())
+def cluster(here: ServerContext) -> ClusterOut:
+    """An alarm needs a person: the circuit breaker has stopped automatic cordons, or cordons leave no node for jobs."""
+    return ClusterOut.of(here.store.nodes.alarms(), here.store.nodes.history(None, HISTORY))
+
+
+@router.post("/cluster/reset-breaker", summary="Reset the circuit breaker", responses=documented(413, 422), openapi_extra=body(NodeRequest))
+def reset_breaker(here: ServerContext, asked: Asked, request: Request) -> ClusterOut:
+    """Lets KeepStep cordon nodes again, including those that have a fault now. Does nothing unless the breaker has tripped."""
+    here.nodes.reset_breaker(asked.by(request), asked.reason)
+    return cluster(here)
+
+
+def _whole(here: Control, view: NodeView) -> NodeOut:
+    name, store = view.record.name, here.store.nodes
+    return NodeOut.of(view, store.usage([name]).get(name), store.history(name, HISTORY))

@@ -23,6 +23,18 @@ _WAITS = (
 _FAILURES = select(INCIDENTS.c.cause, INCIDENTS.c.kind, INCIDENTS.c.recovery_seconds, INCIDENTS.c.lost_steps).where(
     INCIDENTS.c.drill.is_(None)
 )
+_NEWEST_ATTEMPT = (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == JOBS.c.attempt)
+_WAITING = (
+    select(JOBS.c.created_at, JOBS.c.resumed_at, ATTEMPTS.c.ended_at)
+    .outerjoin_from(JOBS, ATTEMPTS, _NEWEST_ATTEMPT)
+    .where(JOBS.c.state == JobState.PENDING.value)
+)
+_INTACT = select(func.max(CHECKPOINTS.c.committed_at)).where(CHECKPOINTS.c.job_id == JOBS.c.id, CHECKPOINTS.c.problem.is_(None))
+_TRAINING = (
+    select(JOBS.c.id, ATTEMPTS.c.created_at, _INTACT.scalar_subquery())
+    .join_from(JOBS, ATTEMPTS, _NEWEST_ATTEMPT)
+    .where(JOBS.c.state.in_([JobState.RUNNING.value, JobState.RECOVERING.value]), JOBS.c.best_step.is_not(None))
+)
 
 
 def archive(connection: Connection, job_id: str) -> None:
@@ -55,7 +67,13 @@ def figures(engine: Engine) -> JobMetrics:
             lost_steps={cause: int(lost or 0) for cause, lost, *_ in by_cause},
             failures={(cause, kind): count for cause, kind, count in connection.execute(failures)},
             checkpoints=_count(connection, select(func.count()).select_from(CHECKPOINTS)),
+            waiting_since=min((_latest(times) for times in connection.execute(_WAITING)), default=None),
+            checkpointed_at={job_id: _latest(times) for job_id, *times in connection.execute(_TRAINING)},
         )
+
+
+def _latest(times: Sequence[float | None]) -> float:
+    return max(at for at in times if at is not None)
 
 
 def _with_deleted(present: Select[Any], deleted: Select[Any]) -> Subquery:

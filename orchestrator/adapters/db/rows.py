@@ -28,19 +28,23 @@ def row(table: Table, value: Any, names: Collection[str] | None = None) -> dict[
     """Return the columns of ``value``, or only those in ``names``. An ``id`` of None is left out, so that the database assigns one."""
     columns = _columns(table)
     wanted = columns if names is None else names
-    fields = ((name, columns[name], getattr(value, name)) for name in wanted if hasattr(value, name))
-    return {name: _encoded(item) if json_text else clean(item) for name, json_text, item in fields if not (name == "id" and item is None)}
+    items = ((name, columns[name], getattr(value, name)) for name in wanted if hasattr(value, name))
+    return {name: _encoded(item) if json_text else clean(item) for name, json_text, item in items if not (name == "id" and item is None)}
 
 
 def value(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
     """Return the ``cls`` that is stored in ``columns``. Raises Unreadable if they do not fit."""
-    json_text = _columns(table)
     try:
-        fields = {name: _decoded(name, item) if json_text[name] else item for name, item in columns.items()}
-        loaded: T = _ADAPTERS[cls].validate_python(fields)
+        loaded: T = _ADAPTERS[cls].validate_python(fields(table, columns))
     except ValueError as error:
         raise Unreadable(columns["id" if cls is Job else "job_id"], table.name) from error
     return loaded
+
+
+def fields(table: Table, columns: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``columns`` with their JSON parsed. Raises ValueError."""
+    json_text = _columns(table)
+    return {name: _decoded(name, item) if json_text[name] else item for name, item in columns.items()}
 
 
 @cache

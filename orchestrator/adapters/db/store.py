@@ -38,6 +38,7 @@ from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.leases import guard
 from orchestrator.adapters.db.metrics import archive, figures
+from orchestrator.adapters.db.nodes import SqlNodes, SqlOutbox, add_notices
 from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.origins import active_retry, lock_sources, waiting_for_checkpoint_of
 from orchestrator.adapters.db.pages import named, page, readable
@@ -47,6 +48,7 @@ from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, IDEMP
 from orchestrator.core.actions import JobStep
 from orchestrator.core.metrics import JobMetrics
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
+from orchestrator.core.notices import about_job
 from orchestrator.core.states import FINAL, AttemptState, JobState
 from orchestrator.errors import KeyReused, Unreadable
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
@@ -80,6 +82,7 @@ class SqlStore:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
+        self.nodes, self.outbox = SqlNodes(engine), SqlOutbox(engine)
 
     def close(self) -> None:
         """Close idle connections."""
@@ -154,6 +157,7 @@ class SqlStore:
             upsert(connection, CHECKPOINTS, list(checkpoints.values()), ("url",))
             for check in step.checks:
                 record_check(connection, step.job.id, check)
+            add_notices(connection, about_job(step))
             if step.pruned:
                 pruned = CHECKPOINTS.c.url.in_([clean(url) for url in step.pruned])
                 connection.execute(delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == step.job.id, pruned))

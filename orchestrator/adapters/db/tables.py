@@ -206,6 +206,59 @@ CHECKPOINTS = Table(
     sqlite_autoincrement=True,
 )
 
+NODES = Table(
+    "nodes",
+    METADATA,
+    Column("name", Text, primary_key=True),
+    _json("seen"),
+    _instant("seen_since"),
+    _number("version"),
+    _json("ids"),
+    _text("wish"),  # follows from the next two
+    _json("manual"),
+    _json("automatic"),
+    _json("reported"),
+    _json("found"),
+    _json("ignored"),
+    _text("monitor_memory"),
+    _json("strikes"),
+    _number("incidents_seen"),
+    _json("losses"),
+    _json("returns"),
+    _json("pending_check"),
+    _json("pending_clear"),
+    _json("last_check"),
+    _number("missed_checks"),
+    _text("usage", null=True),  # the newest sample; it is not part of the record and does not change the version
+)
+
+NODE_EVENTS = Table(
+    "node_events",
+    METADATA,
+    _row_id(),
+    _text("node", null=True),
+    _instant("at"),
+    _text("reason"),
+    _text("message"),
+    _text("actor"),
+    Index(None, "node", "id"),
+    Index(None, "at"),
+    sqlite_autoincrement=True,
+)
+
+# What the webhook has not received yet.
+NOTICES = Table(
+    "notices",
+    METADATA,
+    _row_id(),
+    _instant("at"),
+    _text("event"),
+    _text("text"),
+    _text("node", null=True),
+    _text("job_id", null=True),
+    sqlite_autoincrement=True,
+)
+
 # Shares of deleted jobs in the counters of /metrics, which must not fall. These rows do not identify jobs.
 PAST_JOBS = Table("past_jobs", METADATA, _row_id(), _double("queue_wait", null=True), _double("start", null=True))
 

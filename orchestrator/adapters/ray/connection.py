@@ -186,10 +186,15 @@ class RayCluster:
 
 
 @contextmanager
-def connected(home: ClusterProvider, namespace: str, log: Path, wake: threading.Event) -> Iterator[RayCluster]:
-    """Connect, and stay connected until the context ends. Raises Unavailable if the first try fails."""
+def connected(home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, required: bool = True) -> Iterator[RayCluster]:
+    """Connect, and stay connected until the context ends. Raises Unavailable if the first try fails and is ``required``."""
     cluster = RayCluster(home, namespace, log, wake)
-    cluster.open()
+    try:
+        cluster.open()
+    except Unavailable as error:
+        if required:
+            raise
+        _log.warning("starting without Ray: %s", error)
     thread = threading.Thread(target=cluster.watch, name="keepstep-cluster", daemon=True)
     thread.start()
     try:

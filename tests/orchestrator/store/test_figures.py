@@ -55,3 +55,14 @@ def test_figures_are_those_of_the_rows(store: SqlStore) -> None:
     assert (later.checkpoints, later.unreachable) == (2, 1)
     counted = ("queue_wait", "start", "recovery", "lost_steps", "failures")
     assert [getattr(later, name) for name in counted] == [getattr(figures, name) for name in counted]  # counters do not fall
+
+
+def test_ages_of_waits_and_checkpoints(store: SqlStore) -> None:
+    jobs = [store.add_job(replace(new_job(number), created_at=T0), submitted(new_job(number)), None, "h")[0] for number in range(4)]
+    rows = [(JobState.RUNNING, 20, (8, 16)), (JobState.RUNNING, 20, ()), (JobState.RUNNING, None, ()), (JobState.PENDING, 20, (8,))]
+    for job, (state, best_step, steps) in zip(jobs, rows, strict=True):
+        attempt = Attempt(job.id, 1, AttemptState.ENDED, (), 1.0, 0, 1.0, created_at=T0 + 1, ended_at=T0 + 50)
+        saved = tuple(checkpoint(job, step, committed_at=T0 + step) for step in steps)
+        store.save_step(JobStep(replace(job, state=state, attempt=1, best_step=best_step), attempt, checkpoints=saved), FENCE)
+    figures = store.figures()
+    assert (figures.waiting_since, figures.checkpointed_at) == (T0 + 50, {jobs[0].id: T0 + 16, jobs[1].id: T0 + 1})

@@ -1,0 +1,201 @@
+"""node list, get, cordon, uncordon, drain, check, clear and reset-breaker."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Annotated, Any
+
+import typer
+
+from api.cli.commands import show
+from api.cli.commands.options import AsJson, StateDir, connect
+from keepstep.client.answers import Alarm, Check, Condition, Node
+from keepstep.client.client import POLL_S, Client
+from keepstep.client.errors import ServerDown
+from workers.contract.names import short_id
+
+node = typer.Typer(help="See how the nodes are, and take them out or back.", no_args_is_help=True, rich_markup_mode=None)
+NodeRef = Annotated[str, typer.Argument(metavar="NODE", help="Node name or id.")]
+Why = Annotated[str, typer.Option("-r", "--reason", help="Why you do this. It goes into the history, with your name.")]
+Detach = Annotated[bool, typer.Option("-d", "--detach", help="Return at once instead of waiting.")]
+EXPLAINED = 10  # nodes below a list
+HISTORY = 20  # events
+
+
+@node.command("list")
+def nodes(as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """List the nodes, and explain those that are not healthy."""
+    client = connect(state_dir)
+    items = client.nodes()
+    if as_json:
+        show.items_as_json(items)
+        return
+    show.table(
+        ["NAME", "STATUS", "FOR", "JOBS", "FREE CPUS", "GPUS", "GiB"],
+        [[n["name"], n["status"], show.age(n["since"]), len(n["jobs"]), *_free(n)] for n in items],
+    )
+    sick = [n for n in items if n["status"] != "healthy"]
+    for found in sick[:EXPLAINED]:
+        print()
+        _explain(found)
+    if len(sick) > EXPLAINED:
+        show.line(f"\n{len(sick) - EXPLAINED} more nodes are not healthy. `keepstep node get NODE` explains each.")
+    warn(items, client.cluster()["alarms"])
+
+
+@node.command()
+def get(name: NodeRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Show a node's health, last check and history."""
+    client = connect(state_dir)
+    found = client.node(name)
+    _answer(found, as_json)
+    if as_json:
+        return
+    print()
+    free = "{} CPUs, {} GPUs, {} GiB".format(*_free(found)) if found["cpus"] else "nothing: it runs no jobs"
+    show.facts([
+        ("address", f"{found['address']}, Ray id {short_id(found['id'])}{', head' if found['head'] else ''}"),
+        ("free", free),
+        ("jobs", found["jobs"]),
+        *(("cordon", f"by {c['owner']} since {show.when(c['at'])}") for c in found["cordons"]),
+        *(fact for condition in found["conditions"] for fact in _condition(condition)),
+        ("last check", _check(found["last_check"])),
+    ])  # fmt: skip
+    if found["history"]:
+        print()
+        events = found["history"][-HISTORY:]
+        show.table(["AT", "BY", "EVENT"], [[show.when(e["at"]), e["actor"], f"{e['reason']}: {e['message']}"] for e in events])
+    warn([found], client.cluster()["alarms"])
+
+
+@node.command()
+def cordon(name: NodeRef, reason: Why, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Keep new jobs off a node. Running jobs stay."""
+    _answer(connect(state_dir).cordon(name, reason), as_json)
+
+
+@node.command()
+def uncordon(
+    name: NodeRef,
+    reason: Why,
+    force: Annotated[bool, typer.Option("--force", help="Use the node although it has a fault.")] = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Let a node take jobs again."""
+    _answer(connect(state_dir).uncordon(name, reason, force), as_json)
+
+
+@node.command()
+def drain(name: NodeRef, reason: Why, detach: Detach = False, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Cordon a node and move its jobs to other nodes.
+
+    Waits until all jobs have left. Exits with code 1 if the drain was stopped before that.
+    """
+    client = connect(state_dir)
+    found = client.drain(name, reason)
+    if not detach:
+        found = _wait(client, found, lambda n: n["status"] == "draining", "its jobs to move, which needs free nodes", as_json)
+    _answer(found, as_json)
+    if found["wish"] != "draining":
+        raise typer.Exit(1)
+
+
+@node.command()
+def check(name: NodeRef, reason: Why, detach: Detach = False, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Test a node now.
+
+    A cordoned node without jobs is checked under load. If it passes, KeepStep lifts its own cordon. Other nodes get a quick check that does
+    not harm their jobs. Exits with code 1 unless the check passes.
+    """
+    client = connect(state_dir)
+    before = client.node(name)["last_check"]
+    found = client.check_node(name, reason)
+    if not detach:
+        found = _wait(client, found, lambda n: n["pending_check"] is not None, f"the {found['pending_check']} check", as_json)
+    result = found["last_check"] if found["last_check"] != before else None
+    if result is not None and not as_json:
+        show.table(["CHECK", "RESULT", "DETAILS"], [[r["name"], r["status"], r["message"]] for r in result["results"]])
+        print()
+    _answer(found, as_json)
+    if not detach and (result is None or result["status"] != "passed"):
+        raise typer.Exit(1)
+
+
+@node.command()
+def clear(
+    name: NodeRef,
+    reason: Why,
+    condition: Annotated[str | None, typer.Option(metavar="TYPE", help="Clear only conditions of this type. Default: all.")] = None,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """End a node's conditions after a repair.
+
+    If KeepStep cordoned the node, it then checks the node under load and takes it back. A lost node disappears from the list.
+    """
+    _answer(connect(state_dir).clear_node(name, reason, condition), as_json)
+
+
+@node.command()
+def reset_breaker(reason: Why, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Let KeepStep cordon nodes again after an alarm."""
+    cluster = connect(state_dir).reset_breaker(reason)
+    if as_json:
+        show.as_json(cluster)
+    else:
+        show.line("KeepStep cordons sick nodes again.")
+
+
+def warn(items: Sequence[Node], alarms: Sequence[Alarm]) -> None:
+    """Print the problems of the whole cluster."""
+    for alarm in alarms:
+        show.line(f"\nALARM since {show.when(alarm['since'])}: {alarm['message']}")
+    if any(found["stale"] for found in items):
+        show.line("\nThe server cannot reach Ray, so this is the last state that was saved.")
+
+
+def _wait(client: Client, found: Node, lasts: Callable[[Node], bool], what: str, quiet: bool) -> Node:
+    if lasts(found) and not quiet:
+        show.remark(f"{found['name']}: waiting for {what}. Ctrl-C only stops waiting")
+    while lasts(found):
+        time.sleep(POLL_S)
+        with suppress(ServerDown):  # the request is saved, so the next server continues it
+            found = client.node(found["name"])
+    return found
+
+
+def _answer(found: Node, as_json: bool) -> None:
+    if as_json:
+        show.as_json(found)
+    else:
+        _explain(found)
+
+
+def _explain(found: Node) -> None:
+    if found["status"] == "healthy":
+        show.line(f"{found['name']} is healthy. {found['next_step'] or ''}")
+        return
+    show.line(f"{found['name']}: {found['status']} since {show.when(found['since'])} ({show.age(found['since'])} ago)")
+    show.facts([("  why", found["why"]), ("  next", found["next_step"]), ("  to do", found["remedy"] or "Nothing.")])
+
+
+def _free(found: Node) -> list[str | None]:
+    if not found["cpus"]:
+        return [None] * 3
+    pairs = (found["free_cpus"], found["cpus"]), (found["free_gpus"], found["gpus"]), (found["free_memory_gb"], found["memory_gb"])
+    return [f"{round(free, 1):.4g}/{round(total, 1):.4g}" for free, total in pairs]
+
+
+def _condition(c: Condition) -> list[tuple[str, Any]]:
+    evidence = [("  evidence", c["evidence"])] if c["evidence"] else []
+    return [("condition", f"{c['type']} ({c['severity']}) since {show.when(c['since'])}\n{c['message']}"), *evidence]
+
+
+def _check(last: Check | None) -> str | None:
+    if last is None:
+        return None
+    problems = [f"{r['name']}: {r['message']}" for r in last["results"] if r["status"] in ("failed", "unknown")]
+    return "\n".join([f"{last['status']} at {show.when(last['at'])} ({last['level']})", *problems])

@@ -1,0 +1,92 @@
+"""top: nodes and active jobs on one screen."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Annotated, Any
+
+import typer
+
+from api.cli.commands import show
+from api.cli.commands.nodes import warn
+from api.cli.commands.options import AsJson, StateDir, connect
+from keepstep.client.answers import Alarm, Job, JobState, Node
+from keepstep.client.client import Client
+from keepstep.client.errors import ServerDown
+
+REFRESH_S = 2.0
+ACTIVE: tuple[JobState, ...] = ("RECOVERING", "STARTING", "CANCELLING", "RUNNING", "PENDING")  # in the order of the screen
+OTHER_LINES, ALARM_LINES = 10, 5  # of the screen, besides the rows of the two tables
+
+
+def top(
+    once: Annotated[bool, typer.Option("--once", help="Print everything once. That is the default outside of a terminal.")] = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Watch nodes and active jobs, problems first. Ctrl-C ends it."""
+    client = connect(state_dir)
+    state = _read(client)
+    if as_json:
+        show.as_json(state)
+    elif once or not sys.stdout.isatty():
+        _draw(**state)
+    else:
+        console, problem = show.console(), ""
+        with suppress(KeyboardInterrupt), console.screen():
+            while True:
+                console.clear()
+                show.line(problem or f"{time.strftime('%H:%M:%S')}  {client.address}")
+                _draw(**state, height=shutil.get_terminal_size().lines)
+                time.sleep(REFRESH_S)
+                try:
+                    state, problem = _read(client), ""
+                except ServerDown:
+                    problem = "The server does not answer, so this screen is out of date."
+
+
+def _read(client: Client) -> dict[str, Any]:
+    jobs = {job["id"]: job for state in ACTIVE for job in client.list(state)}  # a job may change its state between two calls
+    return {"nodes": client.nodes(), "jobs": list(jobs.values()), "alarms": client.cluster()["alarms"]}
+
+
+def _draw(nodes: Sequence[Node], jobs: Sequence[Job], alarms: Sequence[Alarm], height: int = sys.maxsize) -> None:
+    nodes = sorted((n for n in nodes if n["cpus"] or n["why"]), key=lambda n: n["status"] == "healthy")
+    rows = max(2, height - OTHER_LINES - ALARM_LINES * len(alarms))
+    shown = nodes[: max(rows // 2, rows - len(jobs))]
+    show.facts([("nodes", _counts(n["status"] for n in nodes)), ("jobs", _counts(job["state"].lower() for job in jobs))])
+    warn(nodes, alarms)
+    print()
+    show.table(
+        ["NODE", "STATUS", "FOR", "JOBS", "CPU", "MEM", "GPU", "WHY"],
+        [[n["name"], n["status"], show.age(n["since"]), len(n["jobs"]), *_load(n), n["why"]] for n in shown],
+        cut=("WHY",),
+    )
+    if any(n["why"] for n in nodes):
+        show.line("`keepstep node list` says what happens next and what to do.")
+    if jobs:
+        print()
+        show.table(
+            ["JOB", "NAME", "STATE", "REASON", "STEP", "RESTARTS"],
+            [[j["id"], j["name"], j["state"], j["reason"], j["step"], j["restarts"]] for j in jobs[: rows - len(shown)]],
+            cut=("NAME", "REASON"),
+        )
+
+
+def _counts(words: Iterable[str]) -> str:
+    return ", ".join(f"{count} {word}" for word, count in Counter(words).items()) or "none"
+
+
+def _load(node: Node) -> list[str | None]:
+    """Return how busy CPU, memory and the average GPU are."""
+    usage = node["usage"]
+    if usage is None:
+        return [None] * 3
+    gpus = [gpu["busy_percent"] for gpu in usage["gpus"] if gpu["busy_percent"] is not None]
+    percents = usage["cpu_percent"], usage["memory_percent"], sum(gpus) / len(gpus) if gpus else None
+    return [None if percent is None else f"{percent:.0f}%" for percent in percents]

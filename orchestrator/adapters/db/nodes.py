@@ -1,0 +1,155 @@
+"""The ports NodeStore and Outbox in SQL. Every public method is one transaction."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from pydantic import TypeAdapter
+from sqlalchemy import Connection, Engine, bindparam, delete, insert, select, update
+
+from orchestrator.adapters.db.engine import reading, writing
+from orchestrator.adapters.db.leases import guard
+from orchestrator.adapters.db.notifications import notify
+from orchestrator.adapters.db.pages import readable
+from orchestrator.adapters.db.rows import clean, fields, row
+from orchestrator.adapters.db.statements import insert_new, upsert
+from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, META, NODE_EVENTS, NODES, NOTICES
+from orchestrator.core.model import Node, NodeState, Wish
+from orchestrator.core.nodes.plan import NodePlan
+from orchestrator.core.nodes.records import DAY, Alarms, Cordon, NodeEvent, NodeRecord
+from orchestrator.core.notices import Notice, about_nodes
+from orchestrator.core.states import AttemptState
+from orchestrator.errors import Conflict
+from workers.contract.health import Usage
+from workers.contract.messages import Incident
+
+_log = logging.getLogger(__name__)
+HISTORY_S = 90 * DAY
+_RECORD, _USAGE = TypeAdapter(NodeRecord), TypeAdapter(Usage)
+
+# These run in every reconciler pass, and building a statement takes longer than running it.
+_VERSIONS = select(NODES.c.name, NODES.c.version, NODES.c.seen_since)
+_ALARMS = select(META).where(META.c.key.in_(list(vars(Alarms()))))
+_BLAMING = (
+    select(INCIDENTS)
+    .where(INCIDENTS.c.id > bindparam("after"), INCIDENTS.c.at > bindparam("since"), INCIDENTS.c.blamed_node.is_not(None))
+    .order_by(INCIDENTS.c.id)
+)
+_UPDATE = update(NODES).where(NODES.c.name == bindparam("node"), NODES.c.version == bindparam("read"))
+
+
+class SqlNodes:
+    """Implements orchestrator.ports.NodeStore. Thread-safe."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._parsed: dict[tuple[object, ...], NodeRecord] = {}  # by row of _VERSIONS; records change rarely and are read often
+
+    def records(self) -> dict[str, NodeRecord]:
+        known = self._parsed
+        with reading(self._engine) as connection:
+            keys = [tuple(columns) for columns in connection.execute(_VERSIONS)]
+            parsed = {key: known[key] for key in keys if key in known}
+            if changed := [key[0] for key in keys if key not in known]:
+                for columns in connection.execute(select(NODES).where(NODES.c.name.in_(changed))):
+                    parsed[columns.name, columns.version, columns.seen_since] = _record(columns._asdict())
+        self._parsed = parsed
+        return {record.name: record for record in parsed.values()}
+
+    def alarms(self) -> Alarms:
+        with reading(self._engine) as connection:
+            return Alarms(**{key: json.loads(text) for key, text in connection.execute(_ALARMS)})
+
+    def blaming(self, after: int, since: float) -> list[tuple[int, Incident]]:
+        with reading(self._engine) as connection:
+            found = connection.execute(_BLAMING, {"after": after, "since": since}).all()
+        return [(columns.id, incident) for columns in found for incident in readable(Incident, INCIDENTS, [columns])]
+
+    def jobs(self) -> dict[str, list[str]]:
+        live = ATTEMPTS.c.state.in_([state.value for state in AttemptState if state is not AttemptState.ENDED])
+        jobs: dict[str, list[str]] = {}
+        with reading(self._engine) as connection:
+            for job_id, places in connection.execute(select(ATTEMPTS.c.job_id, ATTEMPTS.c.nodes).where(live).order_by(ATTEMPTS.c.job_id)):
+                for place in json.loads(places):
+                    jobs.setdefault(place["node_id"], []).append(job_id)
+        return jobs
+
+    def history(self, name: str | None, limit: int) -> list[NodeEvent]:
+        query = select(NODE_EVENTS).where(NODE_EVENTS.c.node == clean(name)).order_by(NODE_EVENTS.c.id.desc()).limit(limit)
+        with reading(self._engine) as connection:
+            return [NodeEvent(e.node, e.at, e.reason, e.message, e.actor) for e in reversed(connection.execute(query).all())]
+
+    def usage(self, names: Sequence[str]) -> dict[str, Usage]:
+        query = select(NODES.c.name, NODES.c.usage).where(NODES.c.name.in_(names), NODES.c.usage.is_not(None))
+        with reading(self._engine) as connection:
+            return {name: _USAGE.validate_json(text) for name, text in connection.execute(query)}
+
+    def save_usage(self, usage: Mapping[str, Usage], fence: int) -> None:
+        rows = [{"node": name, "usage": _USAGE.dump_json(sample).decode()} for name, sample in usage.items()]
+        with writing(self._engine) as connection:
+            guard(connection, fence)
+            connection.execute(update(NODES).where(NODES.c.name == bindparam("node")), rows)
+
+    def save(self, plan: NodePlan, fence: int | None) -> None:
+        with writing(self._engine) as connection:
+            if fence is None:
+                notify(connection)
+            else:
+                guard(connection, fence)
+            for change in plan.changes:
+                _write(connection, change.record)
+            for record in plan.forget:
+                connection.execute(delete(NODES).where(NODES.c.name == record.name, NODES.c.version == record.version))
+            upsert(connection, META, [{"key": key, "value": json.dumps(at)} for key, at in plan.alarms.items()], ("key",))
+            if events := plan.all_events:
+                connection.execute(insert(NODE_EVENTS), [row(NODE_EVENTS, event) for event in events])
+                connection.execute(delete(NODE_EVENTS).where(NODE_EVENTS.c.at < events[0].at - HISTORY_S))
+                add_notices(connection, about_nodes(events))
+        saved = [replace(change.record, version=change.record.version + 1) for change in plan.changes]
+        self._parsed = self._parsed | {(record.name, record.version, record.seen_since): record for record in saved}
+
+
+class SqlOutbox:
+    """Implements orchestrator.ports.Outbox."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def notices(self, limit: int) -> list[Notice]:
+        with reading(self._engine) as connection:
+            return [Notice(**columns._asdict()) for columns in connection.execute(select(NOTICES).order_by(NOTICES.c.id).limit(limit))]
+
+    def remove(self, notices: Sequence[Notice], fence: int) -> None:
+        with writing(self._engine) as connection:
+            guard(connection, fence)
+            connection.execute(delete(NOTICES).where(NOTICES.c.id.in_([notice.id for notice in notices])))
+
+
+def add_notices(connection: Connection, notices: Sequence[Notice]) -> None:
+    if notices:
+        connection.execute(insert(NOTICES), [row(NOTICES, notice) for notice in notices])
+
+
+def _write(connection: Connection, record: NodeRecord) -> None:
+    columns = row(NODES, record) | {"version": record.version + 1}
+    if record.version:
+        written = connection.execute(_UPDATE, columns | {"node": record.name, "read": record.version}).rowcount == 1
+    else:
+        written = insert_new(connection, NODES, [columns], ("name",))
+    if not written:
+        raise Conflict(f"node {record.name} has changed since version {record.version}")
+
+
+def _record(columns: Mapping[str, Any]) -> NodeRecord:
+    """Parse a row. A damaged one must neither stop the rules for other nodes nor lose a cordon, so it becomes a blank record."""
+    try:
+        return _RECORD.validate_python(fields(NODES, columns))
+    except ValueError:
+        name, since, wish = columns["name"], columns["seen_since"], Wish(columns["wish"])
+        _log.exception("the record of node %s cannot be read; KeepStep starts a new one and keeps any cordon", name)
+        cordon = None if wish is Wish.SCHEDULABLE else Cordon(wish, "unknown", "the record with the reason was damaged", since)
+        return NodeRecord(name, Node("", name, "", NodeState.UNREACHABLE, 0, 0, 0, 0, 0, 0), since, columns["version"], manual=cordon)

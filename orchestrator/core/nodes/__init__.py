@@ -1,0 +1,1 @@
+"""Rules about nodes: which ones take jobs, when they are checked, and when they return. PURE."""

@@ -1,0 +1,128 @@
+"""Explains a node to its operator: how it is, why, since when, what happens next, and what to do. PURE."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from dataclasses import dataclass
+from enum import StrEnum
+
+from orchestrator.core.model import Wish
+from orchestrator.core.nodes.checks import MAX_RETURNS, return_check_at
+from orchestrator.core.nodes.records import Alarms, Finding, NodeRecord
+from workers.contract.health import CheckLevel, Condition, HealthAction
+
+BREAKER_TRIPPED = (
+    "KeepStep cordoned half of the nodes within 5 minutes, so it has stopped cordoning. Sick nodes now keep taking jobs. Look for a common "
+    "cause or a wrong health rule, then run `keepstep node reset-breaker -r REASON`."
+)
+NO_NODE_LEFT = "Every node is cordoned or lost, so no job can start. `keepstep node list` says what to do about each."
+
+
+class NodeStatus(StrEnum):
+    """Wish and observation in one word."""
+
+    HEALTHY = "healthy"
+    WARNING = "warning"  # it has a problem, but takes jobs
+    CORDONED = "cordoned"
+    DRAINING = "draining"
+    DRAINED = "drained"  # all jobs have left
+    LOST = "lost"
+
+
+@dataclass(frozen=True)
+class Advice:
+    """``since``: Unix seconds. The texts are whole sentences; None: there is nothing to say."""
+
+    status: NodeStatus
+    since: float
+    why: str | None = None
+    next_step: str | None = None
+    remedy: str | None = None
+
+
+def command(verb: str, name: str) -> str:
+    return f"`keepstep node {verb} {shlex.quote(name)} -r REASON`"
+
+
+def advise(record: NodeRecord, busy: bool, alarms: Alarms, now: float) -> Advice:
+    """Explain a node. ``busy``: jobs hold it."""
+    problems = [c for c in record.conditions if c.action is not HealthAction.RECORD]
+    if not record.reachable:
+        return _lost(record, problems)
+    if record.cordon is not None:
+        status = NodeStatus.CORDONED if record.wish is Wish.CORDONED else NodeStatus.DRAINING if busy else NodeStatus.DRAINED
+        why = _text(*_reasons(record), *(c.message for c in problems[:1] if record.automatic is None))
+        following, remedy = _way_back(record, busy, now)
+        return Advice(status, record.cordon.at, why, _text(_JOBS[record.wish] if busy else "It gets no jobs", following), remedy)
+    checking = "A check is running" if record.pending_check and not record.pending_check.routine else ""
+    if not problems:
+        return Advice(NodeStatus.HEALTHY, max([record.seen_since, *record.returns]), next_step=_text(checking))
+    worst = problems[0]
+    remedy = _text(worst.remedy, f"Then run {command('clear', record.name)}" if worst.latched or worst in record.found else "")
+    return Advice(NodeStatus.WARNING, worst.since, _text(worst.message), _text(_stays(record, worst, alarms), checking), remedy)
+
+
+_JOBS = {
+    Wish.CORDONED: "Its jobs keep running, and it gets no new ones",
+    Wish.DRAINING: "Its jobs move as soon as other nodes are free, and run here until then",
+}
+
+
+def _lost(record: NodeRecord, problems: list[Condition]) -> Advice:
+    following = "It stays cordoned when it rejoins" if record.cordon else "It takes jobs again when it rejoins"
+    forget = command("uncordon --force" if record.cordon else "clear", record.name)
+    remedy = _text(*(c.remedy for c in problems if c.type == Finding.UNREACHABLE), f"If it is gone for good, run {forget}")
+    return Advice(NodeStatus.LOST, record.seen_since, _text("It left the cluster", *_reasons(record)), _text(following), remedy)
+
+
+def _reasons(record: NodeRecord) -> list[str]:
+    """Return why the node is cordoned, by KeepStep and by a person."""
+    reasons = []
+    if record.automatic is not None:
+        faults = record.faults
+        reasons.append(faults[0].message if faults else f"It has not passed a check since this fault: {record.automatic.reason}")
+    if record.manual is not None:
+        reasons.append(
+            f"{'Drained' if record.manual.wish is Wish.DRAINING else 'Cordoned'} by {record.manual.owner}: {record.manual.reason}"
+        )
+    return reasons
+
+
+def _way_back(record: NodeRecord, busy: bool, now: float) -> tuple[str, str | None]:
+    """Return how a cordoned node returns, and what the operator must do for that."""
+    name, faults = record.name, record.faults
+    uncordon = f"To put it back in service, run {command('uncordon', name)}" if record.manual else ""
+    returns = "" if record.manual else ", and takes it back if it passes"
+    if record.automatic is None:
+        return "A check is running" if record.pending_check else "", _text(uncordon)
+    if record.needs_repair and not record.pending_clear:
+        latched = any(fault.latched for fault in faults)
+        clear = f"If the fault is still listed afterwards, run {command('clear', name)}" if latched else ""
+        return f"After the repair, KeepStep checks it under load{returns}", _text(faults[0].remedy, clear, uncordon)
+    if record.pending_clear or (record.pending_check and record.pending_check.level is CheckLevel.LOAD):
+        return f"KeepStep checks it under load {'when it has no jobs' if busy else 'now'}{returns}", _text(uncordon)
+    due, check = return_check_at(record), command("check", name)
+    if due is None:
+        following = f"It fell sick again after {MAX_RETURNS} returns within a week, so KeepStep no longer takes it back by itself"
+        return following, _text(f"Have it serviced, then run {check}", uncordon)
+    when = "when it has no jobs" if busy else f"in {math.ceil((due - now) / 60)} min" if due > now else "as soon as its monitor is ready"
+    sooner = f"To move its jobs now, run {command('drain', name)}" if busy else f"To check it now, run {check}"
+    return f"KeepStep checks it under load {when}{returns}", _text(*(fault.remedy for fault in faults[:1]), sooner, uncordon)
+
+
+def _stays(record: NodeRecord, worst: Condition, alarms: Alarms) -> str:
+    """Return why a node with a problem is not cordoned."""
+    if not record.is_worker:
+        return "It runs no jobs, so KeepStep does not cordon it"
+    if record.faults and alarms.breaker_since is not None:
+        return "It keeps taking jobs, because the circuit breaker has stopped automatic cordons"
+    if (worst.type, worst.subject) in record.ignored:
+        return "It keeps taking jobs, because it was uncordoned with force"
+    if worst.type in (Finding.SUSPECT, Finding.FLAPPING):
+        return "It keeps taking jobs, because too few other nodes do"
+    return "It keeps taking jobs"
+
+
+def _text(*sentences: str) -> str | None:
+    return " ".join(s if s.endswith((".", "!", "?")) else f"{s}." for s in sentences if s) or None

@@ -1,0 +1,124 @@
+"""Makes one plan for all nodes: learns the news, then cordons, checks and takes back. PURE.
+
+Invariants
+- KeepStep acts on the conditions that hold now, never on an event, and never touches a person's cordon.
+- A circuit breaker stops automatic cordons once they have hit half of the nodes within ``BREAKER_WINDOW_S``. So many faults at once
+  usually have one cause, or come from a wrong rule.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from orchestrator.core.model import Node, Wish
+from orchestrator.core.nodes import checks, suspects
+from orchestrator.core.nodes.advice import BREAKER_TRIPPED, NO_NODE_LEFT
+from orchestrator.core.nodes.observation import forgotten, learn, observe
+from orchestrator.core.nodes.records import EVENT_OF, KEEPSTEP, WISH_OF, Alarms, Cordon, NodeChange, NodeEvent, NodeReason, NodeRecord
+from workers.contract.health import CheckResult, HealthReport
+from workers.contract.messages import Incident
+
+BREAKER_WINDOW_S = 300.0
+BREAKER_MIN_NODES = 4  # in a smaller cluster, one or two real faults would trip it
+
+
+@dataclass(frozen=True)
+class NodeWorld:
+    """Everything that a plan for nodes is based on. Mappings are by node name."""
+
+    records: Mapping[str, NodeRecord]
+    nodes: Sequence[Node]
+    alarms: Alarms = field(default_factory=Alarms)
+    busy: Collection[str] = ()  # Ray ids of the nodes that jobs hold
+    reports: Mapping[str, HealthReport] = field(default_factory=dict)
+    incidents: Sequence[tuple[int, Incident]] = ()  # new ones that blame a node, with their ids, oldest first
+    checked: Mapping[str, tuple[CheckResult, ...]] = field(default_factory=dict)  # results of pending checks
+    cleared: Collection[str] = ()  # nodes whose pending clear is done
+
+
+@dataclass(frozen=True)
+class NodePlan:
+    """What to save in one transaction. ``alarms``: the fields of ``Alarms`` that change. ``events``: those about the whole cluster."""
+
+    changes: Sequence[NodeChange] = ()
+    forget: Sequence[NodeRecord] = ()
+    alarms: Mapping[str, float | None] = field(default_factory=dict)
+    events: Sequence[NodeEvent] = ()
+
+    @property
+    def all_events(self) -> list[NodeEvent]:
+        return [*(event for change in self.changes for event in change.events), *self.events]
+
+
+def plan_nodes(world: NodeWorld, now: float) -> NodePlan:
+    """Return what to save. The work to do afterwards is in the records: their pending checks and clears."""
+    changes = observe(world.records, world.nodes, now)
+    names = {node_id: name for name, change in changes.items() for node_id in change.record.ids}
+    blamed: dict[str | None, list[tuple[int, Incident]]] = {}
+    for number, incident in world.incidents:
+        blamed.setdefault(names.get(incident.blamed_node or ""), []).append((number, incident))
+    strikes = {}
+    for name, change in changes.items():
+        if name in world.reports:
+            learn(change, world.reports[name])
+        if name in world.cleared:
+            change.set(pending_clear=None)
+        if name in world.checked:
+            checks.finish(change, world.checked[name])
+        strikes[name] = suspects.add_strikes(change, blamed.get(name, ()))
+    tripped = _cordon_all(changes.values(), world.alarms, now)
+    busy = {names.get(node_id) for node_id in world.busy}
+    for name, change in changes.items():
+        checks.request(change, world.reports.get(name), strikes[name], name in busy)
+    listed = {node.name for node in world.nodes}
+    forget = [c.record for name, c in changes.items() if name not in listed and not c.changed and forgotten(c.record, now)]
+    alarms, events = _alarms([change.record for change in changes.values()], world.alarms, tripped, now)
+    return NodePlan([change for change in changes.values() if change.changed], forget, alarms, events)
+
+
+def _cordon_all(changes: Collection[NodeChange], alarms: Alarms, now: float) -> bool:
+    """Cordon or drain the nodes with faults, as far as the breaker allows. Return whether it has tripped."""
+    workers = [change for change in changes if change.record.seen.cpus > 0]
+    excused = suspects.faults_of_jobs(change.record for change in workers)
+    open_nodes = sum(change.record.takes_jobs for change in workers)
+    size = sum(change.record.reachable for change in workers)
+    counts_from = max(now - BREAKER_WINDOW_S, alarms.breaker_reset_at or 0.0)
+    recent = sum(change.record.automatic is not None and change.record.automatic.at > counts_from for change in workers)
+    tripped = alarms.breaker_since is not None
+    for change in workers:
+        was_open = change.record.takes_jobs
+        suspects.judge(change, excused, open_nodes - was_open)
+        if change.record.automatic is not None:
+            _cordon(change, may_drain=not tripped or change.record.automatic.wish is Wish.DRAINING)
+        elif change.record.reachable and change.record.faults and not tripped:
+            _cordon(change, may_drain=True)
+            open_nodes, recent = open_nodes - was_open, recent + 1
+            tripped = size >= BREAKER_MIN_NODES and 2 * recent >= size
+    return tripped
+
+
+def _cordon(change: NodeChange, may_drain: bool) -> None:
+    """Make KeepStep's cordon match the worst fault. When all faults have ended, jobs may stay, but the cordon lasts until a check."""
+    old, faults = change.record.automatic, change.record.faults
+    wish = WISH_OF[faults[0].action] if faults and may_drain else Wish.CORDONED
+    if old is None or (old.wish, wish) == (Wish.CORDONED, Wish.DRAINING):
+        change.set(automatic=Cordon(wish, KEEPSTEP, faults[0].message, change.now))
+        change.log(EVENT_OF[wish], faults[0].message)
+    elif old.wish is not wish:
+        change.set(automatic=replace(old, wish=wish))
+
+
+def _alarms(records: Sequence[NodeRecord], old: Alarms, tripped: bool, now: float) -> tuple[dict[str, float | None], list[NodeEvent]]:
+    changed: dict[str, float | None] = {}
+    events = []
+    if tripped and old.breaker_since is None:
+        changed["breaker_since"] = now
+        events.append(NodeEvent(None, now, NodeReason.BREAKER_TRIPPED, BREAKER_TRIPPED))
+    no_node = not any(record.takes_jobs for record in records) and any(record.automatic for record in records)
+    if no_node and old.no_node_since is None:
+        changed["no_node_since"] = now
+        events.append(NodeEvent(None, now, NodeReason.NO_NODE_LEFT, NO_NODE_LEFT))
+    elif not no_node and old.no_node_since is not None:
+        changed["no_node_since"] = None
+    return changed, events

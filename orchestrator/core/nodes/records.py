@@ -1,0 +1,220 @@
+"""What KeepStep stores about a node. PURE values. Times are Unix seconds.
+
+Records are keyed by the node's name, because Ray gives a node a new id at each start. Ray nodes that share a name share a record.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import Any
+
+from orchestrator.core.model import Node, NodeState, Wish
+from workers.contract.health import CheckLevel, CheckResult, CheckStatus, Condition, ConditionStatus, HealthAction, Severity
+
+KEEPSTEP = "keepstep"  # the owner of automatic cordons, and the actor of automatic events
+DAY = 86400.0
+WISH_OF = {HealthAction.CORDON: Wish.CORDONED, HealthAction.DRAIN: Wish.DRAINING}
+
+
+class Finding(StrEnum):
+    """Types of the conditions that the server finds itself. All others come from the node's monitor."""
+
+    UNREACHABLE = "Unreachable"
+    SUSPECT = "Suspect"
+    FLAPPING = "Flapping"
+    CHECK_FAILED = "CheckFailed"
+
+    def condition(self, action: HealthAction, reason: str, message: str, remedy: str, now: float, evidence: str = "") -> Condition:
+        severity = Severity.CRITICAL if action in WISH_OF or self is Finding.UNREACHABLE else Severity.WARNING
+        return Condition(self.value, "", ConditionStatus.TRUE, reason, message, now, severity, action, remedy, evidence)
+
+
+class NodeReason(StrEnum):
+    """Events in the history of a node, or of the cluster."""
+
+    JOINED = "NodeJoined"
+    LOST = "NodeLost"
+    CORDONED = "NodeCordoned"
+    DRAINING = "NodeDraining"
+    UNCORDONED = "NodeUncordoned"
+    CONDITION_BEGAN = "ConditionBegan"
+    CONDITION_ENDED = "ConditionEnded"
+    STRIKE = "Strike"
+    CLEARED = "Cleared"
+    CHECK_REQUESTED = "CheckRequested"
+    CHECK_ENDED = "CheckEnded"
+    BREAKER_TRIPPED = "BreakerTripped"
+    BREAKER_RESET = "BreakerReset"
+    NO_NODE_LEFT = "NoNodeLeft"
+
+
+EVENT_OF = {Wish.CORDONED: NodeReason.CORDONED, Wish.DRAINING: NodeReason.DRAINING}
+
+
+@dataclass(frozen=True)
+class NodeEvent:
+    """One line of history. ``node``: None if it is about the whole cluster."""
+
+    node: str | None
+    at: float
+    reason: str
+    message: str
+    actor: str = KEEPSTEP
+
+
+@dataclass(frozen=True)
+class Cordon:
+    """An owner's wish to keep jobs off a node."""
+
+    wish: Wish
+    owner: str
+    reason: str
+    at: float
+
+
+@dataclass(frozen=True)
+class Strike:
+    """A failure of a job that was blamed on the node."""
+
+    at: float
+    job_id: str
+    cause: str
+
+
+@dataclass(frozen=True)
+class CheckRequest:
+    """A check that is due or running. ``network``: include an all-reduce with other nodes. ``jobs_wait``: new jobs wait for the result."""
+
+    level: CheckLevel
+    at: float
+    network: bool = False
+    jobs_wait: bool = False
+    routine: bool = False  # its pass is left out of the history
+
+
+@dataclass(frozen=True)
+class ClearRequest:
+    """A person's request that the monitor ends its conditions of one type. None: of all types."""
+
+    condition: str | None
+    at: float
+
+
+@dataclass(frozen=True)
+class Check:
+    """A finished check. ``node_id``: Ray's id at that time."""
+
+    level: CheckLevel
+    at: float
+    node_id: str
+    results: tuple[CheckResult, ...]
+
+    @property
+    def status(self) -> CheckStatus:
+        """The worst of its results."""
+        found = {result.status for result in self.results}
+        return next((s for s in (CheckStatus.FAILED, CheckStatus.UNKNOWN, CheckStatus.PASSED) if s in found), CheckStatus.UNKNOWN)
+
+
+@dataclass(frozen=True)
+class NodeRecord:
+    """People own ``manual`` and KeepStep owns ``automatic``, so a node that heals does not lose an operator's cordon."""
+
+    name: str
+    seen: Node  # as Ray last listed it
+    seen_since: float  # when it joined or was lost
+    version: int = 0  # detects conflicts; 0: not saved yet
+    ids: tuple[str, ...] = ()  # its recent Ray ids, by which incidents and attempts name it
+    manual: Cordon | None = None
+    automatic: Cordon | None = None
+    reported: tuple[Condition, ...] = ()  # by its monitor
+    found: tuple[Condition, ...] = ()  # by the server
+    ignored: tuple[tuple[str, str], ...] = ()  # type and subject of conditions that a person overruled, until they end
+    monitor_memory: str = ""
+    strikes: tuple[Strike, ...] = ()
+    incidents_seen: int = 0  # id of the newest incident that gave a strike
+    losses: tuple[float, ...] = ()  # when Ray recently lost it
+    returns: tuple[float, ...] = ()  # when KeepStep recently took it back
+    pending_check: CheckRequest | None = None
+    pending_clear: ClearRequest | None = None
+    last_check: Check | None = None
+    missed_checks: int = 0  # checks in a row that it did not pass
+
+    @property
+    def cordon(self) -> Cordon | None:
+        """The cordon that decides: a drain before a plain cordon, then a person's before KeepStep's."""
+        if self.manual is None or self.automatic is None:
+            return self.manual or self.automatic
+        return max(self.manual, self.automatic, key=lambda cordon: cordon.wish is Wish.DRAINING)
+
+    @property
+    def wish(self) -> Wish:
+        cordon = self.cordon
+        return Wish.SCHEDULABLE if cordon is None else cordon.wish
+
+    @property
+    def reachable(self) -> bool:
+        return self.seen.state is NodeState.READY
+
+    @property
+    def is_worker(self) -> bool:
+        """Whether it could run jobs now, if cordons allow."""
+        return self.reachable and self.seen.cpus > 0
+
+    @property
+    def takes_jobs(self) -> bool:
+        return self.is_worker and self.cordon is None
+
+    @property
+    def conditions(self) -> list[Condition]:
+        """All conditions, the worst first."""
+        return sorted((*self.reported, *self.found), key=lambda c: (-list(HealthAction).index(c.action), c.since))
+
+    @property
+    def faults(self) -> list[Condition]:
+        """The conditions that call for a cordon or a drain, the worst first."""
+        return [c for c in self.conditions if c.action in WISH_OF and (c.type, c.subject) not in self.ignored]
+
+    @property
+    def needs_repair(self) -> bool:
+        """Whether its monitor reports a fault. No check can overrule that."""
+        return any(fault in self.reported for fault in self.faults)
+
+
+@dataclass(frozen=True)
+class Alarms:
+    """The state of the whole cluster. None: not the case."""
+
+    breaker_since: float | None = None  # automatic cordons have stopped
+    breaker_reset_at: float | None = None  # earlier cordons no longer count
+    no_node_since: float | None = None  # KeepStep's cordons leave no node for jobs
+
+
+class NodeChange:
+    """Collects the changes of one decision about one node. They are saved together."""
+
+    def __init__(self, record: NodeRecord, now: float, actor: str = KEEPSTEP) -> None:
+        self.before = self.record = record
+        self.now, self.actor = now, actor
+        self.events: list[NodeEvent] = []
+
+    @property
+    def changed(self) -> bool:
+        return bool(self.events) or self.record is not self.before
+
+    def set(self, **fields: Any) -> None:
+        if any(getattr(self.record, name) != value for name, value in fields.items()):
+            self.record = replace(self.record, **fields)
+
+    def log(self, reason: NodeReason, message: str) -> None:
+        self.events.append(NodeEvent(self.record.name, self.now, reason.value, message, self.actor))
+
+    def find(self, kind: Finding, condition: Condition | None) -> None:
+        """Begin, update or (None) end one of the server's conditions. An update keeps its start."""
+        found = {c.type: c for c in self.record.found}
+        if condition is not None:
+            found[kind] = replace(condition, since=found.get(kind, condition).since)
+        elif found.pop(kind, None) is None:
+            return
+        self.set(found=tuple(found.values()))

@@ -1,0 +1,96 @@
+"""Finds nodes that look healthy but keep failing jobs, or keep leaving the cluster. PURE.
+
+Invariant: suspicion is no proof, so it never takes the last nodes of a cluster.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+
+from orchestrator.core.nodes.records import DAY, Finding, NodeChange, NodeReason, NodeRecord, Strike
+from workers.contract.health import Condition, HealthAction
+from workers.contract.messages import FailureClass, Incident
+from workers.policy.verdict import KILLS
+
+LAUNCH_CAUSES = frozenset({"cannot_start", "start_timeout"})
+CAUSES = LAUNCH_CAUSES | {"signal", "hang", "agent_lost", "node_lost"}
+HALF_LIFE_S = 3 * DAY
+STRIKE_LIFE_S = 7 * DAY
+SUSPECT_SCORE = 1 + 0.5 ** (DAY / HALF_LIFE_S)  # two jobs within a day
+MAX_STRIKES = 50  # kept per node
+FLAPS, FLAP_WINDOW_S = 3, 600.0
+# A cordon on suspicion must leave this many nodes. A node that cannot start jobs is worth less than one that sometimes fails them.
+KEEP_NODES, KEEP_NODES_AFTER_LAUNCHES = 2, 1
+
+
+def gives_strike(incident: Incident) -> bool:
+    """Return whether the node may be at fault. It is not for drills, errors of the job, and kills by a person or another program."""
+    signal = incident.signal or max(0, (incident.exit_code or 0) - 128)  # a shell exits with 128 + n after signal n
+    plausible = incident.cause in CAUSES or signal > 0
+    return plausible and incident.kind is FailureClass.INFRASTRUCTURE and incident.drill is None and signal not in KILLS
+
+
+def add_strikes(change: NodeChange, incidents: Iterable[tuple[int, Incident]]) -> list[Strike]:
+    """Count the ``incidents`` that blame this node, each with its id, and drop old strikes. Return the new strikes."""
+    new, now = [], change.now
+    for number, incident in incidents:
+        if number > change.record.incidents_seen and gives_strike(incident):
+            new.append(Strike(min(incident.at, now), incident.job_id, incident.cause))
+            change.set(incidents_seen=number)
+            change.log(NodeReason.STRIKE, f"{incident.job_id}: {incident.evidence}")
+    strikes = tuple(strike for strike in (*change.record.strikes, *new) if now - strike.at < STRIKE_LIFE_S)
+    change.set(strikes=strikes[-MAX_STRIKES:], losses=tuple(at for at in change.record.losses if now - at < FLAP_WINDOW_S))
+    return new
+
+
+def faults_of_jobs(records: Iterable[NodeRecord]) -> set[tuple[str, str]]:
+    """Return (job id, cause) where one job failed the same way on several nodes. Then the job is the likelier cause."""
+    nodes = Counter(key for record in records for key in {(s.job_id, s.cause) for s in record.strikes if s.cause != "node_lost"})
+    return {key for key, count in nodes.items() if count > 1}
+
+
+def score(strikes: Iterable[Strike], now: float) -> float:
+    """Return the number of different jobs in ``strikes`` (oldest first), each weighted by the age of its newest strike."""
+    return sum({strike.job_id: 0.5 ** (max(0.0, now - strike.at) / HALF_LIFE_S) for strike in strikes}.values(), 0.0)
+
+
+def judge(change: NodeChange, excused: Collection[tuple[str, str]], others: int) -> None:
+    """Begin or end the conditions Suspect and Flapping. ``excused``: see ``faults_of_jobs``. ``others``: other nodes that take jobs."""
+    record = change.record
+    if not (record.strikes or record.losses or record.found):
+        return
+    if record.automatic is not None:
+        others = KEEP_NODES  # it is out already
+    strikes = [strike for strike in record.strikes if (strike.job_id, strike.cause) not in excused]
+    change.find(Finding.SUSPECT, _suspect(strikes, others, change.now))
+    change.find(Finding.FLAPPING, _flapping(record, others, change.now))
+
+
+def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | None:
+    if score(strikes, now) < SUSPECT_SCORE:
+        return None
+    launches = [strike for strike in strikes if strike.cause in LAUNCH_CAUSES]
+    if score(launches, now) >= SUSPECT_SCORE:
+        strikes, keep, reason, what = launches, KEEP_NODES_AFTER_LAUNCHES, "FailedLaunches", "could not start"
+    else:
+        keep, reason, what = KEEP_NODES, "FailedJobs", "failed"
+    jobs = {strike.job_id: strike.cause for strike in strikes}
+    evidence = ", ".join(f"{job} ({cause})" for job, cause in list(jobs.items())[-5:])
+    remedy = f"Find the cause with `keepstep incidents {strikes[-1].job_id}` and repair it."
+    return Finding.SUSPECT.condition(_action(others, keep), reason, f"{len(jobs)} different jobs {what} on it.", remedy, now, evidence)
+
+
+def _flapping(record: NodeRecord, others: int, now: float) -> Condition | None:
+    # Ray misses short outages, and every job on the node reports the same one. So the witness that saw the most counts.
+    by_job = Counter(s.job_id for s in record.strikes if s.cause == "node_lost" and now - s.at < FLAP_WINDOW_S)
+    losses = max([len(record.losses), *by_job.values()])
+    if losses < FLAPS:
+        return None
+    message = f"It was lost {losses} times within {FLAP_WINDOW_S / 60:g} minutes."
+    remedy = "Check its network link, its power and the log of its Ray worker."
+    return Finding.FLAPPING.condition(_action(others, KEEP_NODES), "RepeatedLosses", message, remedy, now)
+
+
+def _action(others: int, keep: int) -> HealthAction:
+    return HealthAction.CORDON if others >= keep else HealthAction.WARN

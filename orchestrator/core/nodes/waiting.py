@@ -1,0 +1,45 @@
+"""Keeps jobs off nodes that are cordoned or in a check, and tells a waiting job about those nodes. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import cache
+
+from orchestrator.core.model import Job, Node, NodeState, Wish, World
+from orchestrator.core.nodes.checks import jobs_wait
+from orchestrator.core.nodes.records import NodeRecord
+from orchestrator.core.scheduling import Placement, Room, Waiting, need_per_node
+
+NAMED = 3  # nodes in a message
+
+
+def close_nodes(world: World, records: Mapping[str, NodeRecord], now: float) -> World:
+    """Return ``world`` with the wishes and checks in ``records``."""
+    if world.nodes is None:
+        return world
+    known = [(node, records.get(node.name)) for node in world.nodes]
+    nodes = tuple(replace(node, wish=record.wish) if record and record.cordon else node for node, record in known)
+    return replace(world, nodes=nodes, in_check=frozenset(node.id for node, record in known if record and jobs_wait(record, now)))
+
+
+def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Job], world: World) -> dict[str, Placement | Waiting]:
+    """Return the scheduler's ``answers``, where each reason to wait begins with the closed nodes that are large enough for the job."""
+    closed = [n for n in world.nodes or () if n.state is NodeState.READY and (n.wish is not Wish.SCHEDULABLE or n.id in world.in_check)]
+
+    @cache  # many jobs have the same needs
+    def preface(need: Room) -> str:
+        fitting = [n for n in closed if n.cpus >= need.cpus and n.gpus >= need.gpus and n.memory_gb >= need.memory_gb]
+        cordoned = _listed([n for n in fitting if n.wish is not Wish.SCHEDULABLE], "cordoned, see `keepstep node list`")
+        return cordoned + _listed([n for n in fitting if n.wish is Wish.SCHEDULABLE], "in a health check")
+
+    explained = dict(answers)
+    for job in jobs if closed else ():
+        if isinstance(answer := answers.get(job.id), Waiting):
+            explained[job.id] = Waiting(answer.reason, preface(need_per_node(job.spec.resources)) + answer.message)
+    return explained
+
+
+def _listed(nodes: Sequence[Node], state: str) -> str:
+    names = ", ".join(node.name for node in nodes[:NAMED]) + (f" and {len(nodes) - NAMED} more" if len(nodes) > NAMED else "")
+    return "" if not nodes else f"node {names} is {state}; " if len(nodes) == 1 else f"nodes {names} are {state}; "

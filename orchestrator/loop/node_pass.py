@@ -1,0 +1,147 @@
+"""The part of each reconciler pass that is about nodes: observe, decide, save, act.
+
+- It runs before jobs are placed, so a node that has just failed a job is judged before it gets the next one.
+- Checks and clears are saved as pending before they start. If the server dies, the next one runs them again.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+
+from orchestrator.core.model import World
+from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
+from orchestrator.core.nodes.records import DAY, CheckRequest, ClearRequest, NodeRecord
+from orchestrator.core.nodes.waiting import close_nodes
+from orchestrator.core.states import AttemptState
+from orchestrator.errors import Unavailable
+from orchestrator.jobs.event_log import log_node_events
+from orchestrator.ports import Clock, Monitors, NodeStore
+from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
+
+_log = logging.getLogger(__name__)
+REPORTS_S = 0.5  # passes that follow each other faster reuse the monitors' reports
+USAGE_S = 15.0  # between saves of the nodes' usage
+MAX_CALLS, MAX_LOAD_CHECKS = 8, 4  # at a time; long checks must leave room for those that jobs wait for
+PARTNERS = 8  # offered to a network check
+Request = CheckRequest | ClearRequest
+
+
+def in_thread(call: Callable[[], Any]) -> Future[Any]:
+    """Run ``call`` in a daemon thread. A pool would keep the server from exiting until a long check has ended."""
+    future: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(call())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="keepstep-node", daemon=True).start()
+    return future
+
+
+class NodePass:
+    """``monitors``: None if the nodes have none. ``wake`` is set when a check or a clear has ended."""
+
+    def __init__(
+        self,
+        store: NodeStore,
+        monitors: Monitors | None,
+        clock: Clock,
+        wake: threading.Event,
+        submit: Callable[[Callable[[], Any]], Future[Any]] = in_thread,
+    ) -> None:
+        self._store, self._monitors, self._clock, self._wake, self._submit = store, monitors, clock, wake, submit
+        self._calls: dict[str, tuple[Request, Future[Any]]] = {}  # by node
+        self._reports: dict[str, HealthReport] = {}
+        self._reports_at = self._usage_at = 0.0
+        self._incidents_seen = 0
+
+    def run(self, world: World, fence: int) -> World:
+        """Apply the node rules, and return ``world`` with their result. Raises Conflict, LeaseLost, Unavailable."""
+        if world.nodes is None:
+            return world
+        records, now = self._store.records(), self._clock.now()
+        busy = {place.node_id for a in world.attempts.values() if a.state is not AttemptState.ENDED for place in a.nodes}
+        self._read_reports(records, now)
+        checked, cleared = self._results(records)
+        self._reports |= cleared
+        incidents = self._store.blaming(self._incidents_seen, now - DAY)
+        plan = plan_nodes(NodeWorld(records, world.nodes, self._store.alarms(), busy, self._reports, incidents, checked, cleared), now)
+        self._save(plan, fence, now)
+        self._incidents_seen = incidents[-1][0] if incidents else self._incidents_seen
+        records |= {change.record.name: change.record for change in plan.changes}
+        self._start_calls(records, busy)
+        return close_nodes(world, records, now)
+
+    def _read_reports(self, records: Mapping[str, NodeRecord], now: float) -> None:
+        if self._monitors is None or abs(now - self._reports_at) < REPORTS_S:
+            return
+        self._reports, self._reports_at = {}, now
+        try:
+            self._reports = self._monitors.reports({name: r.monitor_memory for name, r in records.items() if r.monitor_memory})
+        except Unavailable as error:
+            _log.warning("cannot read the nodes' monitors: %s", error)
+
+    def _results(self, records: Mapping[str, NodeRecord]) -> tuple[dict[str, tuple[CheckResult, ...]], dict[str, HealthReport]]:
+        """Return the results of pending checks and clears. Each is kept until a saved record no longer waits for it."""
+        checked, cleared = {}, {}
+        for name, (request, future) in list(self._calls.items()):
+            if not future.done():
+                continue
+            error = future.exception()
+            if name not in records or request not in (records[name].pending_check, records[name].pending_clear):
+                del self._calls[name]
+            elif isinstance(request, CheckRequest):
+                checked[name] = future.result() if error is None else (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
+            elif error is None:
+                cleared[name] = future.result()
+            else:
+                _log.warning("cannot clear the conditions of node %s; KeepStep tries again: %s", name, error)
+                del self._calls[name]
+        return checked, cleared
+
+    def _save(self, plan: NodePlan, fence: int, now: float) -> None:
+        if plan.changes or plan.forget or plan.alarms:
+            self._store.save(plan, fence)
+            log_node_events(plan.all_events)
+        if self._reports and abs(now - self._usage_at) >= USAGE_S:
+            self._usage_at = now
+            self._store.save_usage({name: report.usage for name, report in self._reports.items()}, fence)
+
+    def _start_calls(self, records: Mapping[str, NodeRecord], busy: Collection[str]) -> None:
+        running = {name: request for name, (request, future) in self._calls.items() if not future.done()}
+        due = [(name, asked) for name, r in records.items() if r.reachable and (asked := r.pending_clear or r.pending_check)]
+        for name, request in sorted(due, key=lambda pair: (isinstance(pair[1], CheckRequest) and pair[1].routine, pair[1].at)):
+            if len(running) >= MAX_CALLS:
+                return
+            started = name in running or (name in self._calls and self._calls[name][0] == request)
+            if started or (_is_load(request) and sum(map(_is_load, running.values())) >= MAX_LOAD_CHECKS):
+                continue
+            idle = [r.name for r in records.values() if r.takes_jobs and r.name != name and r.seen.id not in busy]
+            future = self._submit(partial(self._call, name, request, idle[:PARTNERS]))
+            self._calls[name], running[name] = (request, future), request
+            future.add_done_callback(self._ended)
+
+    def _ended(self, future: Future[Any]) -> None:
+        if future.exception() is None:  # a call that fails at once must not make the loop spin
+            self._wake.set()
+
+    def _call(self, name: str, request: Request, partners: Sequence[str]) -> HealthReport | tuple[CheckResult, ...]:
+        if self._monitors is None:
+            raise Unavailable("the node has no monitor")
+        if isinstance(request, ClearRequest):
+            return self._monitors.clear(name, request.condition)
+        results = self._monitors.check(name, request.level)
+        if request.network and partners and all(result.status is not CheckStatus.FAILED for result in results):
+            results += (self._monitors.check_network([name], partners)[name],)
+        return results
+
+
+def _is_load(request: Request) -> bool:
+    return isinstance(request, CheckRequest) and request.level is CheckLevel.LOAD

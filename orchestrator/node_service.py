@@ -1,0 +1,123 @@
+"""The operations on nodes behind the API. They only save what a person wants; the reconciler does the work.
+
+They need only the database. While Ray does not respond, they use what the reconciler saw last. All can raise the store's Unavailable.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from orchestrator.core.model import Node, NodeState, Wish
+from orchestrator.core.nodes import verbs
+from orchestrator.core.nodes.advice import Advice, advise
+from orchestrator.core.nodes.observation import forgotten, observe
+from orchestrator.core.nodes.plan import NodePlan
+from orchestrator.core.nodes.records import NodeChange, NodeEvent, NodeReason, NodeRecord
+from orchestrator.errors import Conflict, NotFound, Unavailable
+from orchestrator.jobs.event_log import log_node_events
+from orchestrator.ports import Clock, Nodes, NodeStore
+
+_TRIES = 20  # if the reconciler changes the same node at the same time
+
+
+@dataclass(frozen=True)
+class NodeView:
+    """A node as people see it. ``jobs``: ids of those that hold it. ``stale``: Ray did not confirm ``record.seen``."""
+
+    record: NodeRecord
+    jobs: Sequence[str]
+    advice: Advice
+    stale: bool
+
+
+class NodeService:
+    """``wake`` starts the next reconciler pass. ``ref`` is a node's name, its Ray id, or at least 12 characters of that id."""
+
+    def __init__(self, store: NodeStore, nodes: Nodes, clock: Clock, wake: threading.Event) -> None:
+        self._store, self._nodes, self._clock, self._wake = store, nodes, clock, wake
+
+    def nodes(self) -> list[NodeView]:
+        """Return all nodes, the head first, then by name. Raises Unavailable if Ray does not respond and no node is stored."""
+        now = self._clock.now()
+        return [view for view in self._views(self._listed()) if not forgotten(view.record, now)]
+
+    def node(self, ref: str) -> NodeView:
+        """Raises NotFound ``node_not_found``."""
+        return _find(self._views(self._listed()), ref)
+
+    def stored(self) -> list[NodeView]:
+        """Return all nodes as the reconciler saw them last, without asking Ray."""
+        now = self._clock.now()
+        return [view for view in self._views(None) if not forgotten(view.record, now)]
+
+    def cordon(self, ref: str, actor: str, reason: str, wish: Wish = Wish.CORDONED) -> NodeView:
+        return self._change(ref, actor, lambda change, _: verbs.cordon(change, reason, wish))
+
+    def uncordon(self, ref: str, actor: str, reason: str, force: bool = False) -> NodeView:
+        return self._change(ref, actor, lambda change, _: verbs.uncordon(change, reason, force))
+
+    def check(self, ref: str, actor: str, reason: str) -> NodeView:
+        return self._change(ref, actor, lambda change, busy: verbs.check(change, reason, busy))
+
+    def clear(self, ref: str, actor: str, reason: str, condition: str | None = None) -> NodeView:
+        return self._change(ref, actor, lambda change, _: verbs.clear(change, reason, condition))
+
+    def reset_breaker(self, actor: str, reason: str) -> None:
+        """Let KeepStep cordon nodes again. Does nothing unless the breaker has tripped."""
+        since, now = self._store.alarms().breaker_since, self._clock.now()
+        if since is not None:
+            event = NodeEvent(None, now, NodeReason.BREAKER_RESET, reason, actor)
+            self._save(NodePlan(alarms={"breaker_since": None, "breaker_reset_at": since}, events=[event]))
+            self._wake.set()
+
+    def _change(self, ref: str, actor: str, verb: Callable[[NodeChange, bool], None]) -> NodeView:
+        """Apply a verb, which also learns whether jobs hold the node. Raises NotFound, Refused."""
+        listed = self._listed()
+        for _ in range(_TRIES):
+            view = _find(self._views(listed), ref)
+            # Start from the stored record: only the reconciler saves observations, with their events.
+            change = NodeChange(self._store.records().get(view.record.name, view.record), self._clock.now(), actor)
+            verb(change, bool(view.jobs))
+            with suppress(Conflict):
+                if change.changed:
+                    self._save(NodePlan([change]))
+                view = _find(self._views(listed), ref)
+                self._wake.set()
+                return view
+        raise Unavailable(f"node {ref!r} keeps changing, so the request was not saved")
+
+    def _save(self, plan: NodePlan) -> None:
+        self._store.save(plan, None)
+        log_node_events(plan.all_events)
+
+    def _listed(self) -> Sequence[Node] | None:
+        try:
+            return self._nodes.nodes()
+        except Unavailable:
+            if not self._store.records():
+                raise
+            return None
+
+    def _views(self, listed: Sequence[Node] | None) -> list[NodeView]:
+        records, now = self._store.records(), self._clock.now()
+        if listed is not None:
+            records = {name: change.record for name, change in observe(records, listed, now).items()}
+        namesakes = [
+            replace(records[n.name], seen=n) for n in listed or () if n.state is NodeState.READY and n.id != records[n.name].seen.id
+        ]
+        alarms, by_id, views = self._store.alarms(), self._store.jobs(), []
+        for record in sorted([*records.values(), *namesakes], key=lambda r: (not r.seen.head, r.name, r.seen.id)):
+            jobs = sorted({job for node_id in record.ids for job in by_id.get(node_id, ())})
+            views.append(NodeView(record, jobs, advise(record, bool(jobs), alarms, now), stale=listed is None))
+        return views
+
+
+def _find(views: Sequence[NodeView], ref: str) -> NodeView:
+    found = [view for view in views if ref in (view.record.name, view.record.seen.id)]
+    found = found or [view for view in views if len(ref) >= 12 and any(node_id.startswith(ref) for node_id in view.record.ids)]
+    if not found:
+        raise NotFound("node_not_found", f"no node has the id or name {ref!r}; `keepstep node list` lists them")
+    return found[-1]  # a worker before the head of the same name

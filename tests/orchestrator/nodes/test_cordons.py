@@ -1,0 +1,172 @@
+"""Who cordons a node, who lifts that, and what the operator reads meanwhile."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from orchestrator.core.model import NodeState, Wish
+from orchestrator.core.nodes import verbs
+from orchestrator.core.nodes.checks import FRESH_S, JOBS_WAIT_S, MAX_RETURNS, RETRY_S, jobs_wait
+from orchestrator.core.nodes.records import DAY
+from orchestrator.errors import Refused
+from tests.orchestrator.make import node
+from tests.orchestrator.nodes.fleet import FAILED, PASSED, UNKNOWN, Fleet, fault
+from workers.contract.health import CheckResult
+
+
+@pytest.mark.parametrize(
+    ("action", "busy", "wish", "status", "follows"),
+    [
+        ("record", False, "schedulable", "healthy", ""),
+        ("warn", False, "schedulable", "warning", "It keeps taking jobs"),
+        ("cordon", True, "cordoned", "cordoned", "Its jobs keep running"),
+        ("drain", True, "draining", "draining", "Its jobs move as soon as other nodes are free"),
+        ("drain", False, "draining", "drained", "It gets no jobs. After the repair, KeepStep checks it under load"),
+    ],
+)
+def test_a_condition_leads_to_its_action_once(action: str, busy: bool, wish: str, status: str, follows: str) -> None:
+    fleet = Fleet()
+    fleet.busy = {"n0"} if busy else set()
+    fleet.report(fault(action))
+    assert (fleet.n0.wish, fleet.advice.status, fleet.reasons[0]) == (wish, status, "ConditionBegan")
+    if follows:
+        assert fleet.advice.why == "GPU 0 fell off the bus."
+        assert fleet.advice.next_step.startswith(follows)
+        assert fleet.advice.remedy.startswith("Reboot the node.")
+    assert not fleet.look().changes
+    del fleet.reports["n0"]  # silence is no news
+    assert not fleet.look().changes
+
+
+def test_a_healed_node_returns_only_through_a_check_under_load() -> None:
+    fleet = Fleet()
+    fleet.report(fault())
+    assert fleet.n0.pending_check is None
+    fleet.report(settled=False)
+    assert (fleet.n0.wish, fleet.n0.pending_check) == ("cordoned", None)
+    fleet.busy = {"n0"}
+    fleet.report()
+    assert fleet.n0.pending_check is None
+    fleet.ask(verbs.check, True)
+    fleet.busy = set()
+    fleet.checked(PASSED)  # a quick one
+    for results, pause in ((UNKNOWN, RETRY_S), (FAILED, 2 * RETRY_S)):
+        assert fleet.n0.pending_check.level == "load"
+        fleet.checked(results)
+        fleet.look(pause - 1)
+        assert (fleet.n0.wish, fleet.n0.pending_check) == ("cordoned", None)
+        fleet.look()
+    fleet.checked(PASSED)
+    assert (fleet.advice.status, fleet.reasons[-1]) == ("healthy", "NodeUncordoned")
+
+
+def test_a_check_does_not_overrule_the_monitor() -> None:
+    fleet = Fleet()
+    fleet.report(fault())
+    fleet.ask(verbs.check, False)
+    fleet.checked(PASSED)
+    assert (fleet.n0.wish, "NodeUncordoned" in fleet.reasons) == ("draining", False)
+
+
+def test_a_persons_cordon_outlasts_a_fault_a_restart_and_a_check() -> None:
+    fleet = Fleet()
+    fleet.ask(verbs.cordon, Wish.CORDONED)
+    fleet.report(fault())
+    assert (fleet.n0.wish, fleet.advice.why) == ("draining", "GPU 0 fell off the bus. Cordoned by ann: new fan.")
+    fleet.nodes["n0"] = replace(node("another-id"), name="n0")
+    fleet.report()
+    fleet.checked(PASSED)
+    assert (fleet.n0.wish, fleet.n0.cordon.owner, fleet.n0.automatic) == ("cordoned", "ann", None)
+
+
+def test_only_force_uncordons_a_sick_node_and_only_for_that_fault() -> None:
+    fleet = Fleet()
+    fleet.ask(verbs.cordon, Wish.CORDONED)
+    fleet.report(fault())
+    fleet.ask(verbs.uncordon, False)
+    assert (fleet.n0.manual, fleet.n0.wish) == (None, "draining")
+    with pytest.raises(Refused, match="keepstep node clear n0"):
+        fleet.ask(verbs.uncordon, False)
+    fleet.ask(verbs.uncordon, True)
+    assert (fleet.advice.status, "force" in fleet.advice.next_step) == ("warning", True)
+    fleet.report()
+    fleet.report(fault())
+    assert fleet.n0.wish == "draining"
+
+
+def test_a_node_that_keeps_falling_sick_waits_for_a_person() -> None:
+    fleet = Fleet()
+    for returns in range(MAX_RETURNS + 1):
+        fleet.report(fault())
+        fleet.report()
+        assert (fleet.n0.pending_check is None) == (returns > 0)
+        fleet.look(3600)
+        if returns < MAX_RETURNS:
+            fleet.checked(PASSED)
+    assert (fleet.n0.pending_check, "Have it serviced" in fleet.advice.remedy) == (None, True)
+    fleet.ask(verbs.check, False)
+    fleet.checked(PASSED)
+    assert not fleet.cordoned
+
+
+@pytest.mark.parametrize("gpus", [0, 8])
+def test_a_recent_pass_counts_and_only_gpu_jobs_wait_for_a_new_one(gpus: int) -> None:
+    fleet = Fleet(gpus=gpus)
+    assert not fleet.look(FRESH_S - 1).changes
+    fleet.busy = {"n1"}
+    fleet.look()
+    assert (fleet.n0.pending_check.level, fleet.records["n1"].pending_check) == ("quick", None)
+    assert (jobs_wait(fleet.n0, fleet.now), jobs_wait(fleet.n0, fleet.now + JOBS_WAIT_S)) == (gpus > 0, False)
+    fleet.checked(PASSED)
+    assert fleet.events == []
+
+
+@pytest.mark.parametrize(
+    ("results", "status"),
+    [(PASSED, "healthy"), (UNKNOWN, "healthy"), (FAILED, "cordoned"), ((replace(FAILED[0], name="storage"),), "warning")],
+)
+def test_the_check_after_a_failure(results: tuple[CheckResult, ...], status: str) -> None:
+    fleet = Fleet()
+    fleet.busy = {"n0"}
+    fleet.look(RETRY_S)
+    fleet.blame("job-a")
+    assert fleet.n0.pending_check.level == "quick"
+    fleet.checked(results)
+    assert fleet.advice.status == status
+
+
+@pytest.mark.parametrize(
+    ("size", "apart_s", "cordoned", "alarms"),
+    [(8, 0, 4, ["BreakerTripped"]), (5, 0, 3, ["BreakerTripped"]), (8, 120, 8, ["NoNodeLeft"]), (3, 0, 3, ["NoNodeLeft"])],
+)
+def test_all_nodes_fall_sick(size: int, apart_s: float, cordoned: int, alarms: list[str]) -> None:
+    fleet = Fleet(size)
+    for name in fleet.nodes:
+        fleet.report(fault(), name=name)
+        fleet.look(apart_s)
+    fleet.look(DAY)
+    assert (len(fleet.cordoned), [event.reason for event in fleet.events if event.node is None]) == (cordoned, alarms)
+    assert all(record.reported for record in fleet.records.values())
+
+
+@pytest.mark.parametrize("cordoned", [False, True])
+def test_a_lost_node_is_forgotten_after_a_day_unless_it_is_cordoned(cordoned: bool) -> None:
+    fleet = Fleet()
+    if cordoned:
+        fleet.ask(verbs.cordon, Wish.CORDONED)
+    fleet.nodes["n0"] = node("n0", state=NodeState.UNREACHABLE, conditions=("no heartbeat",))
+    fleet.look()
+    del fleet.nodes["n0"]
+    fleet.look(DAY - 1)
+    assert (fleet.advice.status, fleet.n0.found[0].evidence, fleet.reasons.count("NodeLost")) == ("lost", "no heartbeat", 1)
+    fleet.look(2)
+    assert ("n0" in fleet.records) == cordoned
+
+
+def test_a_head_and_a_worker_of_one_name_share_a_record() -> None:
+    fleet = Fleet()
+    fleet.nodes["head"] = replace(node("head", cpus=0), name="n0")
+    fleet.look()
+    assert (fleet.n0.seen.id, fleet.events, fleet.look().changes) == ("n0", [], [])

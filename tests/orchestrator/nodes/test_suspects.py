@@ -1,0 +1,98 @@
+"""Which failures count against a node, and when they take it out."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from orchestrator.core.nodes import verbs
+from orchestrator.core.nodes.checks import PROBATION_S
+from orchestrator.core.nodes.records import DAY
+from orchestrator.core.nodes.suspects import gives_strike
+from tests.orchestrator.nodes.fleet import PASSED, Fleet, failure
+from workers.contract.messages import FailureClass
+
+STRIKES = {
+    "a bus error": ({"signal": 7}, True),
+    "a crash behind a shell": ({"cause": "exit_code", "exit_code": 139}, True),
+    "a failed launch": ({"cause": "cannot_start"}, True),
+    "a lost node": ({"cause": "node_lost"}, True),
+    "kill -9": ({"signal": 9}, False),
+    "kill behind a shell": ({"cause": "exit_code", "exit_code": 143}, False),
+    "a drill": ({"cause": "agent_lost", "drill": "agent"}, False),
+    "a deadlock of the script": ({"cause": "hang", "kind": FailureClass.USER}, False),
+    "a port in use": ({"cause": "exception", "exit_code": 1}, False),
+}
+
+
+@pytest.mark.parametrize(("incident", "strike"), STRIKES.values(), ids=STRIKES)
+def test_what_gives_a_strike(incident: dict[str, Any], strike: bool) -> None:
+    assert gives_strike(failure(**incident)) == strike
+
+
+@pytest.mark.parametrize(
+    ("size", "jobs", "apart_days", "cause", "status"),
+    [
+        (3, "aaaa", 0, "signal", "healthy"),
+        (3, "ab", 0.99, "signal", "cordoned"),
+        (3, "ab", 1.01, "signal", "healthy"),
+        (3, "abc", 2, "signal", "cordoned"),
+        (3, "abcdef", 4, "signal", "healthy"),
+        (2, "ab", 0, "signal", "warning"),
+        (2, "ab", 0, "cannot_start", "cordoned"),
+        (1, "ab", 0, "cannot_start", "warning"),
+        (3, "aa", 0, "node_lost", "healthy"),
+        (3, "aaa", 0, "node_lost", "cordoned"),
+        (3, "aaa", 0.01, "node_lost", "healthy"),
+    ],
+)
+def test_when_strikes_cordon(size: int, jobs: str, apart_days: float, cause: str, status: str) -> None:
+    fleet = Fleet(size)
+    for job in jobs:
+        fleet.look(apart_days * DAY)
+        fleet.blame(job, cause=cause)
+    assert (fleet.advice.status, fleet.reasons.count("Strike")) == (status, len(jobs))
+
+
+def test_jobs_that_fail_everywhere_cordon_nothing() -> None:
+    fleet = Fleet()
+    for job in "abc":
+        for name in fleet.nodes:
+            fleet.blame(job, cause="start_timeout", blamed_node=name)
+    assert not fleet.cordoned
+
+
+def test_suspects_of_one_pass_leave_two_nodes() -> None:
+    fleet = Fleet()
+    fleet.incidents = [failure(f"{job}-{name}", blamed_node=name) for job in "ab" for name in fleet.nodes]
+    fleet.look()
+    assert fleet.cordoned == ["n0"]
+
+
+@pytest.mark.parametrize("by", ["time", "uncordon"])
+def test_a_suspect_returns_without_its_strikes(by: str) -> None:
+    fleet = Fleet()
+    fleet.blame("a", "b")
+    assert fleet.advice.why == "2 different jobs failed on it."
+    assert "in 10 min" in fleet.advice.next_step
+    fleet.look(PROBATION_S - 1)
+    assert fleet.n0.pending_check is None
+    if by == "time":
+        fleet.look()
+        fleet.checked(PASSED)
+    else:
+        fleet.ask(verbs.uncordon, False)
+    fleet.blame("c")
+    assert fleet.advice.status == "healthy"
+
+
+@pytest.mark.parametrize(("restarting", "cordoned"), [(["n0"], ["n0"]), (["n0", "n1", "n2"], [])], ids=["one node", "all of Ray"])
+def test_three_restarts_in_ten_minutes(restarting: list[str], cordoned: list[str]) -> None:
+    fleet = Fleet()
+    for start in range(3):
+        assert not fleet.cordoned
+        fleet.nodes |= {name: replace(fleet.nodes[name], id=f"{name}-{start}") for name in restarting}
+        fleet.look(200)
+    assert fleet.cordoned == cordoned

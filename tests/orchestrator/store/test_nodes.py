@@ -1,0 +1,129 @@
+"""Node rules over both databases: servers that die or lose the lease, and people who get in between."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine, update
+
+from orchestrator.adapters.db.leases import SqlLeases
+from orchestrator.adapters.db.nodes import SqlNodes
+from orchestrator.adapters.db.tables import NODES
+from orchestrator.core.model import Node, World
+from orchestrator.core.plan import place_or_explain
+from orchestrator.errors import Conflict, LeaseLost
+from orchestrator.loop.node_pass import MAX_CALLS, NodePass
+from orchestrator.node_service import NodeService
+from tests.orchestrator.make import job, node
+from tests.orchestrator.nodes.fleet import PASSED, fault
+from tests.simulation.clock import SimClock, at_once
+from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
+
+
+class Site:
+    """A control plane whose nodes and monitors are simulated. Like a real monitor, these latch a fault in the server's memory."""
+
+    def __init__(self, engine: Engine, size: int = 3, gpus: int = 0) -> None:
+        self.engine, self.store, self.clock, self.sick = engine, SqlNodes(engine), SimClock(), set[str]()
+        self.listed = tuple(node(f"n{n}", gpus=gpus) for n in range(size))
+        self.service = NodeService(self.store, self, self.clock, threading.Event())
+        self.meanwhile: Any = lambda: None
+        self.restart()
+
+    def restart(self, submit: Any = at_once) -> None:
+        self.server = NodePass(SqlNodes(self.engine), self, self.clock, threading.Event(), submit)
+
+    def look(self) -> World:
+        self.clock.at += 1
+        return self.server.run(World((), {}, {}, self.listed), 0)
+
+    def nodes(self) -> tuple[Node, ...]:
+        return self.listed
+
+    def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
+        self.meanwhile()
+        sick, healthy = HealthReport((fault(),), "latched", 0), HealthReport((), "", 0, Usage(cpu_percent=50))
+        return {n.name: sick if n.name in self.sick or n.name in memories else healthy for n in self.listed}
+
+    def clear(self, node: str, condition_type: str | None) -> HealthReport:
+        return HealthReport((), "", 0)
+
+    def check(self, node: str, level: CheckLevel) -> tuple[CheckResult, ...]:
+        return PASSED
+
+    def check_network(self, nodes: Sequence[str], partners: Sequence[str]) -> dict[str, CheckResult]:
+        return dict.fromkeys(nodes, replace(PASSED[0], name="network"))
+
+
+def test_the_server_may_die_after_any_pass(engine: Engine) -> None:
+    site = Site(engine)
+    site.look()
+    site.look()
+    for dies_after in range(6):
+        site.sick = {"n0"}
+        for number in range(7):
+            if number == 2:
+                assert site.service.clear("n0", "ann", "rebooted").record.wish == "draining"
+            site.look()
+            site.sick = set()
+            if number == dies_after:
+                site.restart()
+        story = [event.reason for event in site.store.history("n0", 100)][1 + 6 * dies_after :]
+        assert story == ["ConditionBegan", "NodeDraining", "Cleared", "ConditionEnded", "CheckEnded", "NodeUncordoned"]
+    assert [result.name for result in site.store.records()["n0"].last_check.results] == ["disk", "network"]
+    assert site.store.usage(["n1"]) == {"n1": Usage(cpu_percent=50)}
+
+
+def test_a_server_that_lost_the_lease_saves_and_starts_nothing(engine: Engine) -> None:
+    site, leases = Site(engine), SqlLeases(engine)
+    site.restart(submit=lambda call: pytest.fail("it started a check"))
+    leases.take(leases.lease(), "another", "cluster")
+    with pytest.raises(LeaseLost):
+        site.look()
+    assert site.store.records() == {}
+
+
+@pytest.mark.parametrize("known", [False, True])
+def test_a_cordon_during_a_pass_is_kept(engine: Engine, known: bool) -> None:
+    site = Site(engine)
+    if known:
+        site.look()
+    site.meanwhile = lambda: site.service.cordon("n1", "ann", "new fan")
+    with pytest.raises(Conflict):
+        site.look()
+    assert [n.wish for n in site.look().nodes] == ["schedulable", "cordoned", "schedulable"]
+
+
+def test_the_breaker_stays_until_a_person_resets_it(engine: Engine) -> None:
+    site = Site(engine, 6)
+    site.sick = {"n0", "n1", "n2", "n3"}
+    site.look()
+    site.restart()
+    assert [n.wish for n in site.look().nodes].count("draining") == 3
+    assert "circuit breaker" in site.service.node("n3").advice.next_step
+    site.service.reset_breaker("ann", "they are really broken")
+    assert ([n.wish for n in site.look().nodes].count("draining"), site.store.alarms().breaker_since) == (4, None)
+    assert [(e.reason, e.actor) for e in site.store.history(None, 9)] == [("BreakerTripped", "keepstep"), ("BreakerReset", "ann")]
+
+
+def test_checks_that_hang_are_few_and_hold_jobs_up_only_briefly(engine: Engine) -> None:
+    site, started = Site(engine, 20, gpus=8), []
+    site.restart(submit=lambda call: started.append(call) or Future())
+    (answer,) = place_or_explain(site.look(), [job()], 0).values()
+    assert answer.message.startswith("nodes n0, n1, n2 and 17 more are in a health check; ")
+    site.clock.at += 30
+    assert (site.look().in_check, len(started)) == (frozenset(), MAX_CALLS)
+
+
+def test_a_damaged_record_keeps_its_cordon(engine: Engine) -> None:
+    site = Site(engine)
+    site.service.cordon("n0", "ann", "new fan")
+    with engine.begin() as connection:
+        connection.execute(update(NODES).values(manual="{"))
+    assert site.look().nodes[0].wish == "cordoned"
+    assert site.service.uncordon("n0", "ann", "done").advice.status == "healthy"
