@@ -116,7 +116,7 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def receiver() -> Iterator[Receiver]:
     with Receiver(("127.0.0.1", 0), Handler) as receiver:
         receiver.received = []

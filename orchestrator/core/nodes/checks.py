@@ -78,8 +78,8 @@ def finish(change: NodeChange, results: tuple[CheckResult, ...]) -> None:
     if check.status is CheckStatus.FAILED:
         action = HealthAction.WARN if all(result.name in SHARED for result in worst) else HealthAction.CORDON
         message = f"It failed the {worst[0].name} check: {worst[0].message}"
-        remedy = "Repair what the check found."
-        change.find(Finding.CHECK_FAILED, Finding.CHECK_FAILED.condition(action, worst[0].name, message, remedy, now, details))
+        remedy, others = "Repair what the check found.", details if len(worst) > 1 else ""
+        change.find(Finding.CHECK_FAILED, Finding.CHECK_FAILED.condition(action, worst[0].name, message, remedy, now, others))
     elif passed and (asked.level is CheckLevel.LOAD or record.automatic is None):
         change.find(Finding.CHECK_FAILED, None)
         change.set(ignored=tuple(key for key in record.ignored if key[0] != Finding.CHECK_FAILED))

@@ -79,6 +79,7 @@ class Strike:
 
     at: float
     job_id: str
+    attempt: int
     cause: str
 
 

@@ -18,6 +18,7 @@ CAUSES = LAUNCH_CAUSES | {"signal", "hang", "agent_lost", "node_lost"}
 HALF_LIFE_S = 3 * DAY
 STRIKE_LIFE_S = 7 * DAY
 SUSPECT_SCORE = 1 + 0.5 ** (DAY / HALF_LIFE_S)  # two jobs within a day
+FAILED_LAUNCHES = 3  # attempts within a day. If the node is the only free one, one job gets it again and again, and would fail next
 MAX_STRIKES = 50  # kept per node
 FLAPS, FLAP_WINDOW_S = 3, 600.0
 # A cordon on suspicion must leave this many nodes. A node that cannot start jobs is worth less than one that sometimes fails them.
@@ -36,7 +37,7 @@ def add_strikes(change: NodeChange, incidents: Iterable[tuple[int, Incident]]) -
     new, now = [], change.now
     for number, incident in incidents:
         if number > change.record.incidents_seen and gives_strike(incident):
-            new.append(Strike(min(incident.at, now), incident.job_id, incident.cause))
+            new.append(Strike(min(incident.at, now), incident.job_id, incident.attempt, incident.cause))
             change.set(incidents_seen=number)
             change.log(NodeReason.STRIKE, f"{incident.job_id}: {incident.evidence}")
     strikes = tuple(strike for strike in (*change.record.strikes, *new) if now - strike.at < STRIKE_LIFE_S)
@@ -68,17 +69,19 @@ def judge(change: NodeChange, excused: Collection[tuple[str, str]], others: int)
 
 
 def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | None:
-    if score(strikes, now) < SUSPECT_SCORE:
-        return None
     launches = [strike for strike in strikes if strike.cause in LAUNCH_CAUSES]
-    if score(launches, now) >= SUSPECT_SCORE:
+    attempts = {(strike.job_id, strike.attempt) for strike in launches if now - strike.at < DAY}
+    if score(launches, now) >= SUSPECT_SCORE or len(attempts) >= FAILED_LAUNCHES:
         strikes, keep, reason, what = launches, KEEP_NODES_AFTER_LAUNCHES, "FailedLaunches", "could not start"
-    else:
+    elif score(strikes, now) >= SUSPECT_SCORE:
         keep, reason, what = KEEP_NODES, "FailedJobs", "failed"
+    else:
+        return None
     jobs = {strike.job_id: strike.cause for strike in strikes}
+    message = f"{len(jobs)} different jobs {what} on it." if len(jobs) > 1 else f"A job {what} on it in {len(attempts)} attempts."
     evidence = ", ".join(f"{job} ({cause})" for job, cause in list(jobs.items())[-5:])
     remedy = f"Find the cause with `keepstep incidents {strikes[-1].job_id}` and repair it."
-    return Finding.SUSPECT.condition(_action(others, keep), reason, f"{len(jobs)} different jobs {what} on it.", remedy, now, evidence)
+    return Finding.SUSPECT.condition(_action(others, keep), reason, message, remedy, now, evidence)
 
 
 def _flapping(record: NodeRecord, others: int, now: float) -> Condition | None:

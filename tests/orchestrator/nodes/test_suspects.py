@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from orchestrator.core.lost_attempts import MIN_RELAUNCHES
 from orchestrator.core.nodes import verbs
 from orchestrator.core.nodes.checks import PROBATION_S
 from orchestrator.core.nodes.records import DAY
@@ -54,6 +55,14 @@ def test_when_strikes_cordon(size: int, jobs: str, apart_days: float, cause: str
         fleet.look(apart_days * DAY)
         fleet.blame(job, cause=cause)
     assert (fleet.advice.status, fleet.reasons.count("Strike")) == (status, len(jobs))
+
+
+def test_the_only_free_node_does_not_get_a_jobs_last_attempt() -> None:
+    fleet = Fleet()
+    for attempt in range(1, MIN_RELAUNCHES + 1):
+        assert not fleet.cordoned
+        fleet.blame("a", "a", cause="cannot_start", attempt=attempt)
+    assert (fleet.cordoned, fleet.advice.why) == (["n0"], "A job could not start on it in 3 attempts.")
 
 
 def test_jobs_that_fail_everywhere_cordon_nothing() -> None:
