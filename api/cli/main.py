@@ -29,7 +29,7 @@ COMMANDS: list[Callable[..., None]] = [
     server.up, server.api, server.reconciler, machine.head, machine.worker, server.down, jobs.submit, jobs.plan, jobs.ls, jobs.get,
     watch.logs, watch.events,
     watch.incidents, checkpoints.checkpoints, watch.attempts, watch.ranks, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,
-    jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top, server.doctor, server.demo,
+    jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top, server.doctor, machine.record, server.demo,
 ]  # fmt: skip
 for command in COMMANDS:
     app.command()(command)

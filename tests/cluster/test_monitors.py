@@ -12,11 +12,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import driver_client, embedded_cluster
 from orchestrator.adapters.ray.connection import connected
 from orchestrator.adapters.ray.monitor_client import MonitorClient, monitors_of
 from orchestrator.settings import load
-from tests.cluster.conftest import wait_for
+from tests.cluster.conftest import SCRIPTS, wait_for
 from workers.contract.health import CheckLevel, CheckStatus, Condition, HealthReport
 from workers.health.files import EXAMPLES
 from workers.system.processes import CLUSTER_MARK, os_state
@@ -100,11 +100,8 @@ def test_a_latched_condition_survives_every_kill_until_it_is_cleared(installatio
         installation.monitor("local-2").kill()
         assert installation.recorded("local-2") == []  # although the new monitor reads the same line
 
-        frozen = installation.monitor("local-3")
-        frozen.send_signal(signal.SIGSTOP)
         (installation.folder / "devices" / "local-1.yaml").write_text("- {at: 0, gpu: {0: {heat: 3}}}")
         assert any("'heat' is unknown" in one.message for one in installation.fresh("local-1").conditions)
-        frozen.kill()
 
 
 def test_checks_find_the_node_that_gets_results_wrong(installation: Installation) -> None:
@@ -120,3 +117,25 @@ def test_checks_find_the_node_that_gets_results_wrong(installation: Installation
         results = monitors.check_network(NODES, [])
         assert [results[node].status for node in NODES] == ["passed", "passed", "failed"], results
         assert "wrong sum" in results["local-3"].message
+
+
+def test_a_frozen_monitor_is_replaced_and_unwanted_ones_end(installation: Installation, monkeypatch: pytest.MonkeyPatch) -> None:
+    def silent() -> list[str]:
+        return [one.action for one in installation.reports()["local-1"].conditions if one.type == "MonitorSilent"]
+
+    monkeypatch.setattr(driver_client, "PROGRAM", ["-P", str(SCRIPTS / "impatient_driver.py"), str(installation.folder)])
+    impatient = installation.folder / "impatient"
+    with installation.serving():
+        frozen = installation.monitor("local-1")
+        frozen.send_signal(signal.SIGSTOP)
+        installation.fresh("local-2")  # the others still report
+        impatient.touch()
+        assert wait_for("the warning", silent) == ["warn"]
+        impatient.unlink()
+        wait_for("a new monitor answers", lambda: not silent())
+        with suppress(psutil.NoSuchProcess):
+            frozen.resume()
+        wait_until_gone([frozen])
+        successor = installation.monitor("local-1")
+        impatient.touch()
+        wait_until_gone([successor])

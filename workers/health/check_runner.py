@@ -82,7 +82,7 @@ class CheckRunner:
             for local, (rank, child) in enumerate(zip(ranks, children, strict=True)):
                 device, meeting = f"cuda:{local}" if rendezvous.on_gpus else "cpu", (rendezvous.host, rendezvous.port)
                 # PyTorch tries twice to connect, and must give up before we do.
-                child.send("torch_checks.all_reduce", meeting, rank, size, address, device, limit_s / 4, name in self._failing)
+                child.send("torch_checks.all_reduce", meeting, rank, size, address, device, limit_s / 6, name in self._failing)
             return combined([self._result(name, child, began, limit_s) for child in children])
 
     def _result(self, name: str, child: Child, began: float, limit_s: float) -> CheckResult:

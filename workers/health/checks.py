@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from workers.checkpoint.storage import open_folder
+from workers.checkpoint.storage import local_path, open_folder
 from workers.contract.health import CheckStatus
 from workers.launcher.launcher import MESSAGE_BYTES, launcher_command
 from workers.system.private_files import make_private
@@ -139,6 +139,9 @@ def _write_and_read(order: Order, folder: Path) -> Result:
 def storage(order: Order) -> Result:
     if not order.storage:
         return {"status": CheckStatus.SKIPPED, "message": "there is no storage"}
+    path = local_path(order.storage)
+    if path is not None and not path.is_dir():  # writing would create it on the node's own disk
+        raise CheckFailed(f"{path} does not exist on this node; mount the storage there")
     name, data = f"check-{uuid.uuid4().hex}", os.urandom(MB)
     try:
         folder = open_folder(order.storage)
@@ -148,7 +151,7 @@ def storage(order: Order) -> Result:
         finally:
             folder.remove(name)
     except Exception as error:  # each kind of storage has its own errors
-        if "://" not in order.storage:
+        if path is not None:
             raise CheckFailed(f"cannot use {order.storage}: {error}") from None
         # Jobs may bring the credentials that the node lacks.
         return {"status": CheckStatus.SKIPPED, "message": f"the node itself cannot use {order.storage}: {type(error).__name__}"}

@@ -40,7 +40,7 @@ def load_config(override: Path | None = None) -> HealthConfig:
     path = override or SHIPPED_RULES
     try:
         content = patched(tomllib.loads(SHIPPED_RULES.read_text()), tomllib.loads(override.read_text()) if override else {})
-    except (OSError, ValueError, TypeError) as error:
+    except (OSError, ValueError) as error:
         raise InvalidFile(f"{path} cannot be read: {error}") from None
     config: HealthConfig = _parsed(path, HealthConfig, content)
     problems = [*_out_of_range(config, CONFIG_RANGES), *_unknown("minimum_gb_per_second", config.minimum_gb_per_second, CHECKS)]
@@ -108,8 +108,8 @@ def _frame_problems(frame: Frame) -> Iterator[str]:
             yield from (f"{signal}.{name}: must be {_KINDS[kinds[name]]}" for name in wrong)
 
 
-def _is(value: object, kind: type) -> bool:
-    return type(value) is kind or (kind is float and type(value) is int)
+def _is(value: Any, kind: type) -> bool:
+    return type(value) in (int, float) and abs(value) < 2**64 if kind is float else type(value) is kind
 
 
 def _unknown(field: str, names: Iterable[str], known: Collection[str]) -> list[str]:

@@ -75,7 +75,7 @@ class Child:
 
 
 class Probe:
-    """Takes readings in a child process. A slow reading arrives at a later poll. One that takes ``timeout_s`` costs the child its life."""
+    """Takes readings in a child process. A slow reading arrives at a later poll. After ``timeout_s``, we kill the child."""
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s

@@ -71,9 +71,10 @@ def moment(recording: Recording, at: float) -> Moment:
     return Moment(reading, [LogLine(number, *line) for number, line in enumerate(logged)], str(booted_at), at - booted_at, hanging, failing)
 
 
-def patched(old: Values, changes: Values) -> Values:
+def patched(target: object, changes: Values) -> Values:
     """Apply changes as in JSON Merge Patch (RFC 7396)."""
-    merged = old | {key: patched(old.get(key, {}), value) if isinstance(value, dict) else value for key, value in changes.items()}
+    old = target if isinstance(target, dict) else {}
+    merged = old | {key: patched(old.get(key), value) if isinstance(value, dict) else value for key, value in changes.items()}
     return {key: value for key, value in merged.items() if value is not None}
 
 

@@ -1,4 +1,4 @@
-"""head, worker."""
+"""head, worker, record."""
 
 from __future__ import annotations
 
@@ -75,6 +75,31 @@ def worker(
     if bad := ["".join(pair) for pair in pairs if not (pair[0] and pair[1])]:
         raise SettingsError(f"--label: {bad[0]!r} must have the form NAME=VALUE")
     _run(Machine(address, cpus, gpus, memory_gb, temp_dir, {name: value for name, _, value in pairs}), as_json, cluster)
+
+
+def record(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The YAML file to write.")],
+    seconds: Annotated[int, typer.Option(min=0, max=3600, help="How long to record.")] = 60,
+    as_json: AsJson = False,
+) -> None:
+    """Record what this machine's GPUs, kernel log and disks report, for drills and bug reports. Needs no server.
+
+    To play the file on a node, copy it to devices/NODE.yaml in the server's state folder.
+    """
+    import yaml
+
+    from workers.health import recorder
+    from workers.health.files import load_config
+
+    with file.open("w", buffering=1) as output:  # the file is usable even if the machine crashes
+        if not as_json:
+            show.remark(f"recording for {seconds} s ...")
+        for frame in recorder.record(load_config(), seconds):
+            output.write(yaml.safe_dump([frame], sort_keys=False, default_flow_style=None, width=140))
+    if as_json:
+        show.as_json({"file": str(file)})
+    else:
+        show.line(f"wrote {file}; to play it, copy it to devices/NODE.yaml in the server's state folder")
 
 
 def _run(machine: Machine, as_json: bool, cluster: str | None = None, port: int = 0) -> None:

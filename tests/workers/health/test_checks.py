@@ -1,0 +1,98 @@
+"""Active checks pass on a healthy machine, notice one flipped bit, and blame the right node of a pair."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from workers.agent.tcp_ports import PortBlock
+from workers.contract.health import CheckLevel, CheckResult, CheckStatus
+from workers.health.check_runner import LOOPBACK, SOLO_CHECKS, CheckRunner, Rendezvous
+from workers.health.checks import CheckFailed, Order
+from workers.health.files import load_config
+from workers.health.pairing import Pair, check_in_pairs
+from workers.system.processes import SHM_ROOT, TMP_ROOT
+
+CONFIG = load_config()
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv(SHM_ROOT, str(tmp_path / "shm"))
+    monkeypatch.setenv(TMP_ROOT, str(tmp_path / "tmp"))
+    return tmp_path
+
+
+@pytest.mark.parametrize(("failing", "status"), [((), "passed"), (SOLO_CHECKS, "failed")])
+def test_each_check_notices_corrupted_data(folder: Path, failing: tuple[str, ...], status: str) -> None:
+    results = CheckRunner(CONFIG, str(folder), failing=failing).run(CheckLevel.QUICK)
+    assert {one.name: one.status for one in results} == dict.fromkeys(SOLO_CHECKS, status) | {"gpu": "skipped"}
+    assert [path for path in folder.rglob("*") if path.is_file()] == []
+
+
+def test_an_unusable_folder_missing_storage_and_slow_memory(folder: Path) -> None:
+    (folder / "tmp").touch()
+    results = CheckRunner(replace(CONFIG, minimum_gb_per_second={"memory": 1e6}), str(folder / "unmounted")).run(CheckLevel.QUICK)
+    assert [one.name for one in results if one.status is CheckStatus.FAILED] == ["launch", "memory", "disk", "storage"]
+    assert "is not a folder" in results[0].message
+
+
+def test_a_check_that_does_not_finish_proves_nothing(folder: Path) -> None:
+    results = CheckRunner(replace(CONFIG, check_timeout_seconds=0), "").run(CheckLevel.QUICK)
+    assert results[0].status is CheckStatus.UNKNOWN
+    assert CheckStatus.FAILED not in {one.status for one in results}
+
+
+@pytest.mark.slow
+def test_the_work_for_gpus_on_the_cpu() -> None:
+    from workers.health.torch_checks import exercise
+
+    assert exercise(Order(), "cpu", batch=2) > 0
+    with pytest.raises(CheckFailed, match="wrong matrix product"):
+        exercise(Order(corrupt=True), "cpu", batch=2)
+
+
+@pytest.mark.slow
+def test_a_partner_that_never_arrives_fails_the_pair() -> None:
+    block = PortBlock(LOOPBACK)
+    runner = CheckRunner(replace(CONFIG, check_timeout_seconds=40), "")
+    result = runner.all_reduce("network", Rendezvous(LOOPBACK, block.port, on_gpus=False), [0], 2, LOOPBACK)
+    block.free()
+    assert result.status is CheckStatus.FAILED, result
+
+
+def verdicts(nodes: str, partners: str, bad: Collection[str], seed: int) -> str:
+    """Nodes are letters, and x has no monitor. Return the first letter of each node's status."""
+
+    def run(pairs: list[Pair]) -> list[CheckResult]:
+        assert len({node for pair in pairs for node in pair}) == 2 * len(pairs)
+        statuses = ["unknown" if "x" in pair else "failed" if set(pair) & set(bad) else "passed" for pair in pairs]
+        return [CheckResult("network", CheckStatus(status), "") for status in statuses]
+
+    results = check_in_pairs(list(nodes), list(partners), run, Random(seed))
+    return "".join(results[node].status[0] for node in nodes)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "partners", "bad", "expected"),
+    [
+        ("", "ab", "", ""),
+        ("a", "a", "", "s"),
+        ("a", "b", "", "p"),
+        ("a", "b", "b", "u"),
+        ("a", "bc", "a", "f"),
+        ("a", "bc", "b", "p"),
+        ("ab", "", "a", "uu"),
+        ("abc", "", "", "ppp"),
+        ("abc", "", "b", "pfp"),
+        ("abcx", "", "", "pppu"),
+        ("abcde", "", "abcde", "uuuuu"),
+        ("abcdefghi", "", "bei", "pfppfpppf"),
+    ],
+)
+def test_pairs_blame_only_bad_nodes(nodes: str, partners: str, bad: str, expected: str) -> None:
+    assert {verdicts(nodes, partners, bad, seed) for seed in range(50)} == {expected}

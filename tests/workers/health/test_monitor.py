@@ -1,0 +1,117 @@
+"""A whole monitor with its child processes, without Ray. Every shipped recording plays through it."""
+
+from __future__ import annotations
+
+import itertools
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from workers.contract.health import HealthReport
+from workers.health.files import EXAMPLES, load_config, load_recording
+from workers.health.memory import Memory, dump, load
+from workers.health.monitor import NodeMonitor, idle_gpus
+from workers.health.recording import Recording, moment
+from workers.health.tracking import Finding, State
+from workers.system.processes import descendants, os_state
+
+CONFIG = load_config()
+CLOCK = itertools.count(1e9, 5)
+EXPECTED = {
+    "healthy": {},
+    "xid-79": {"XidNeedsReboot": "drain"},
+    "xid-48": {"XidFatal": "drain"},
+    "xid-94": {"XidApplication": "record"},
+    "xid-13": {"XidApplication": "record"},
+    "xid-63": {"XidHarmless": "record"},
+    "xid-45": {"XidHarmless": "record"},
+    "xid-999": {"XidUnknown": "warn"},
+    "gpu-lost": {"GpuLost": "drain"},
+    "power-cap": {},
+    "overheating": {"GpuSlowdown": "cordon", "GpuHot": "warn"},
+    "disk-full": {"DiskFull": "cordon", "DiskLow": "warn"},
+    "read-only": {"DiskReadOnly": "drain"},
+    "clock-off": {"ClockSkew": "cordon", "ClockDrift": "warn"},
+    "wrong-results": {},
+}
+
+
+def eventually(check: Callable[[], Any]) -> Any:
+    deadline = time.monotonic() + 60
+    while not (result := check()):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+    return result
+
+
+def poll(monitor: NodeMonitor, recording: Recording | None) -> HealthReport:
+    return monitor.poll(next(CLOCK), 0.0, recording).report
+
+
+def recorded(report: HealthReport) -> dict[str, str]:
+    """Leaves out the conditions of the machine that runs this test."""
+    return {one.type: one.action for one in report.conditions if one.message.endswith("(recorded device)")}
+
+
+@pytest.fixture(scope="module")
+def monitor() -> Iterator[NodeMonitor]:
+    with closing(NodeMonitor(CONFIG, "")) as monitor:
+        yield monitor
+
+
+@pytest.mark.parametrize("name", sorted({path.stem for path in EXAMPLES.iterdir()} - {"nvml-hangs"}))
+def test_a_recorded_fault(monitor: NodeMonitor, name: str) -> None:
+    recording = load_recording(EXAMPLES / f"{name}.yaml")
+    eventually(lambda: poll(monitor, recording).settled)
+    *_, report = (poll(monitor, recording) for _ in range(30))
+    assert recorded(report) == EXPECTED[name]
+    assert not any("unknown" in one.message for one in report.conditions)
+    assert recorded(poll(monitor, None)) == {}
+
+
+def test_nvml_hangs_and_comes_back() -> None:
+    hangs = load_recording(EXAMPLES / "nvml-hangs.yaml")
+    with closing(NodeMonitor(replace(CONFIG, probe_timeout_seconds=0.5), "")) as monitor:
+        assert eventually(lambda: recorded(poll(monitor, hangs)).get("GpuDriverHung")) == "cordon"
+        cured = replace(hangs, frames=hangs.frames[:1])
+        eventually(lambda: not recorded(poll(monitor, cured)))
+        assert [gpu.power_w for gpu in poll(monitor, cured).usage.gpus] == [610, 625]
+
+
+def test_a_drill_leaves_real_conditions_alone() -> None:
+    real = State(findings={("RowRemapFailed", "GPU 1"): Finding(1.0, "", "real", "")})
+    with closing(NodeMonitor(CONFIG, "", dump(Memory(real)))) as monitor:
+        for recording in (load_recording(EXAMPLES / "healthy.yaml"), None):
+            report = poll(monitor, recording)
+            assert report.conditions[0].message == "real"
+        assert "0000:3b:00" not in load(report.memory).recorded.slots
+
+
+def test_a_hanging_child_ends_with_a_killed_monitor() -> None:
+    program = "from workers.health.isolation import Child; c = Child(); c.send('child.play', 0, True); print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        parent.stdout.readline()
+        (child,) = descendants(parent.pid)
+        parent.kill()
+    eventually(lambda: os_state(child) in (None, "Z"))
+
+
+def test_a_recording_of_this_machine_can_be_played(tmp_path: Path) -> None:
+    command = [str(Path(sys.executable).with_name("keepstep")), "record", str(tmp_path / "node.yaml"), "--seconds", "0"]
+    subprocess.run(command, check=True)
+    reading = moment(load_recording(tmp_path / "node.yaml"), 1e6).reading
+    assert 0 < reading["host"][""]["memory_percent"] <= 100
+    assert reading["disk"]["/dev/shm"]["read_only"] is False
+
+
+@pytest.mark.parametrize(("visible", "expected"), [("", ["a", "d"]), ("1,3", ["d"]), ("a", ["a"])])
+def test_checks_get_only_idle_gpus(visible: str, expected: list[str]) -> None:
+    gpus = [{"uuid": "a"}, {"uuid": "b", "processes": 1}, {"uuid": "c", "memory_percent": 60}, {"uuid": "d"}, {"error": "GpuIsLost"}]
+    assert idle_gpus({"gpu": {str(index): gpu for index, gpu in enumerate(gpus)}}, visible) == expected

@@ -1,0 +1,225 @@
+"""When conditions begin and end, with the shipped rules."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from workers.health import tracking
+from workers.health.files import load_config
+from workers.health.memory import Memory, dump, load
+from workers.health.tracking import LogLine, Poll, State
+
+RULES = load_config().rules
+PCI = ("0000:1b:00", "0000:3b:00")
+
+
+def xid(code: int, rest: str = "pid=1, name=python", pci: str = PCI[1]) -> str:
+    return f"NVRM: Xid (PCI:{pci}): {code}, {rest}"
+
+
+def disk(free_mb: int, free_percent: float = 1, use: str = "temporary") -> dict[str, Any]:
+    return {"disk": {"/tmp": {"use": use, "free_mb": free_mb, "free_percent": free_percent}}}
+
+
+def gpu(**values: Any) -> dict[str, Any]:
+    """Two GPUs; the values are those of GPU 1."""
+    return {"driver": {"": {"gpus": 2}}, "gpu": {"0": {"pci": PCI[0]}, "1": {"pci": PCI[1], **values}}}
+
+
+class Node:
+    """Shows its whole kernel log at every poll, as it does to a new monitor."""
+
+    def __init__(self) -> None:
+        self.state, self.rules, self.now, self.booted_at = State(), dict(RULES), 1e6, 0.0
+        self.lines: list[tuple[float, str]] = []
+
+    def poll(self, reading: dict[str, Any] | None = None, times: int = 1, unreadable: tuple[str, ...] = ()) -> dict[str, str]:
+        for _ in range(times):
+            self.now += 5
+            lines = [LogLine(number, self.now - at, text) for number, (at, text) in enumerate(self.lines)]
+            read = gpu() if reading is None else reading
+            poll = Poll(self.now, str(self.booted_at), self.now - self.booted_at, read, frozenset(unreadable), lines)
+            self.state = tracking.advance(self.state, poll, self.rules)
+        return {one.type: one.action for one in self.conditions}
+
+    def log(self, *lines: str, age_s: float = 0) -> dict[str, str]:
+        self.lines += [(self.now - age_s, line) for line in lines]
+        return self.poll()
+
+    @property
+    def conditions(self) -> list[Any]:
+        return tracking.conditions(self.state, self.rules)
+
+    def restart_monitor(self) -> None:
+        self.state = load(dump(Memory(self.state))).real
+
+    def reboot(self) -> None:
+        self.restart_monitor()
+        self.booted_at, self.lines = self.now, []
+
+    def clear(self, condition_type: str | None = None) -> None:
+        self.state = tracking.clear(self.state, condition_type, self.rules)
+
+
+@pytest.fixture
+def node() -> Node:
+    return Node()
+
+
+LINES = {
+    **{xid(code): {"XidApplication": "record"} for code in (13, 31, 94)},
+    **{xid(code): {"XidHarmless": "record"} for code in (43, 45, 63, 74)},
+    **{xid(code): {"XidFatal": "drain"} for code in (48, 95)},
+    xid(79): {"XidNeedsReboot": "drain"},
+    xid(79, pci="0000:3B:00 GPU-I:05"): {"XidNeedsReboot": "drain"},
+    xid(79, pci="0000:ff:00"): {"XidOtherGpu": "warn"},
+    xid(999): {"XidUnknown": "warn"},
+    xid(149, "NETIR_LINK_EVT Fatal XC0 i0 Link 00"): {"XidNvlinkFatal": "drain"},
+    xid(149, "NETIR_LINK_EVT Nonfatal XC0 i0 Link 00"): {"XidUnknown": "warn"},
+    xid(154, "GPU recovery action changed from 0x0 (None) to 0x2 (Node Reboot Required)"): {
+        "XidAsksForReboot": "drain",
+        "XidHarmless": "drain",
+    },
+    xid(154, "GPU recovery action changed from 0x1 (GPU Reset Required) to 0x0 (None)"): {"XidHarmless": "record"},
+    xid(790).partition("0, pid")[0]: {},  # cut after "79"
+    f"audit: name={xid(79)}": {},
+    xid(13, "name=): 79, {x}"): {"XidApplication": "record"},
+    "nvidia-nvswitch3: SXid (PCI:0000:05:00.0): 20034, Fatal, Link 30 LTSSM Fault Up": {"SwitchFault": "drain"},
+    "nvidia-nvswitch3: SXid (PCI:0000:05:00.0): 12028, Non-fatal, Link 32": {},
+    "EXT4-fs error (device sda1): ext4_lookup": {"DiskErrors": "warn"},
+    "Out of memory: Killed process 12 (python)": {},
+}
+
+
+@pytest.mark.parametrize("line", LINES)
+def test_a_line_of_the_kernel_log(node: Node, line: str) -> None:
+    assert node.log(line) == LINES[line]
+    assert all(one.evidence == line for one in node.conditions)
+
+
+READINGS = [  # a healthy reading, a later one, and the conditions when that lasts
+    (gpu(), gpu(slowdown_bits=0x01 | 0x04 | 0x20), {}),
+    (gpu(), gpu(slowdown_bits=0x80), {"GpuSlowdown": "cordon"}),
+    (gpu(ecc_uncorrected=2), gpu(ecc_uncorrected=3), {"EccUncorrected": "drain"}),
+    (gpu(ecc_uncorrected=2), gpu(ecc_uncorrected=0), {}),
+    (gpu(nvlinks=18), gpu(nvlinks=17), {"NvlinkDown": "drain"}),
+    (gpu(nvlinks=0), gpu(nvlinks=0, fabric_state=0), {}),
+    (gpu(nvlinks=18), gpu(), {}),
+    (gpu(), gpu(fabric_state=2), {"FabricDown": "cordon"}),
+    (gpu(), gpu(error="NoPermission"), {}),
+    (gpu(), gpu(error="Unknown"), {"GpuUnreadable": "cordon"}),
+    (gpu(), gpu(remap_pending=True, remap_failed=True), {"RowRemapPending": "warn", "RowRemapFailed": "drain"}),
+    (gpu(pcie_lanes=16), gpu(pcie_lanes=8, busy_percent=0), {}),
+    (gpu(pcie_lanes=16), gpu(pcie_lanes=8, busy_percent=99), {"PcieNarrow": "record"}),  # not enforced
+    (gpu(), {"driver": {"": {"error": "DriverNotLoaded"}}}, {"GpuDriverUnreadable": "warn"}),
+    ({}, disk(20_000, 1), {}),  # a large disk
+    ({}, disk(60, 95), {}),  # a small one
+    ({}, disk(0, 0, "storage"), {"DiskLow": "warn"}),
+    ({}, {"host": {"": {"cpu_percent": 100, "memory_percent": 95}}}, {}),
+    ({}, {"link": {"ib": {"kind": "infiniband", "up": 0}}}, {}),  # never had a cable
+    ({"link": {"ib": {"up": 1}}}, {"link": {"ib": {"kind": "infiniband", "up": 0}}}, {"InfinibandDown": "cordon"}),
+    ({}, {"probe": {"log": {"name": "kernel", "error": "denied", "gpus_known": 0}}}, {}),
+    ({}, {"probe": {"log": {"name": "kernel", "error": "denied", "gpus_known": 8}}}, {"KernelLogUnreadable": "warn"}),
+]
+
+
+@pytest.mark.parametrize(("before", "after", "expected"), READINGS)
+def test_a_reading_that_lasts(node: Node, before: dict[str, Any], after: dict[str, Any], expected: dict[str, str]) -> None:
+    assert node.poll(before) == {}
+    assert node.poll(after, times=12) == expected
+
+
+def test_a_flood_of_one_line_is_one_condition(node: Node) -> None:
+    node.log(*[xid(48), xid(13)] * 10_000)
+    first = node.conditions
+    node.log(xid(48), xid(13))
+    assert node.conditions == first
+    assert [(one.reason, one.subject) for one in first] == [("Xid13", "GPU 1"), ("Xid48", "GPU 1")]
+
+
+def test_old_lines_count_only_on_a_node_that_was_watched_before(node: Node) -> None:
+    assert node.log(xid(79), age_s=3600) == {}
+    node.restart_monitor()
+    node.now += 7200
+    assert node.log(xid(48), age_s=3600) == {"XidFatal": "drain"}
+
+
+def test_a_new_monitor_does_not_count_lines_again(node: Node) -> None:
+    node.log(xid(79), xid(13))
+    node.clear("XidNeedsReboot")
+    node.restart_monitor()
+    node.now += 1000
+    assert node.poll() == {"XidApplication": "record"}
+    assert node.log(xid(79), xid(13)) == {"XidApplication": "record", "XidRepeated": "warn", "XidNeedsReboot": "drain"}
+
+
+def test_what_ends_with_time_with_a_reboot_and_with_a_person(node: Node) -> None:
+    node.log(xid(999), xid(79), xid(54))
+    node.poll(gpu(error="GpuIsLost"))
+    node.now += 86_400
+    assert node.poll(times=5).keys() == {"GpuLost", "XidNeedsReboot", "XidNeedsService"}
+    node.reboot()
+    assert node.log(xid(48)).keys() == {"XidFatal", "XidNeedsService"}  # the numbers of lines start over
+    node.clear()
+    assert node.poll() == {}
+
+
+def test_a_condition_needs_polls_in_a_row_to_begin_and_to_end(node: Node) -> None:
+    free_mb = [9, 9, 900, 9, 9, 9, 200, 200, 200, 900, 900, 9, 900, 900, 900]
+    assert "".join("x" if "DiskFull" in node.poll(disk(free)) else "." for free in free_mb) == ".....xxxxxxxxx."
+
+
+def test_samples_do_not_change_what_is_stored(node: Node) -> None:
+    node.poll(disk(9) | gpu(), times=12)
+    stored = dump(Memory(node.state))
+    node.poll(disk(8) | gpu(slowdown_bits=0x08))
+    node.log("usb 1-1: new device")
+    assert dump(Memory(node.state)) == stored
+
+
+def test_links_may_be_down_for_a_while_after_a_boot(node: Node) -> None:
+    node.poll(gpu(nvlinks=18))
+    node.reboot()
+    assert node.poll(gpu(nvlinks=0), times=119) == {}
+    assert tracking.in_doubt(node.state, node.rules)
+    assert node.poll(gpu(nvlinks=0)) == {"NvlinkDown": "drain"}
+    assert not tracking.in_doubt(node.state, node.rules)
+
+
+@pytest.mark.parametrize(("reading", "unreadable"), [({}, ("gpu",)), (gpu(), ())], ids=["probe", "value"])
+def test_what_cannot_be_read_is_not_cured(node: Node, reading: dict[str, Any], unreadable: tuple[str, ...]) -> None:
+    node.poll(gpu(slowdown_bits=0x08), times=9)
+    node.poll(reading, times=9, unreadable=unreadable)
+    assert [(one.status, one.action) for one in node.conditions] == [("unknown", "cordon")]
+
+
+def test_a_missing_gpu_is_missed_until_a_person_accepts_it(node: Node) -> None:
+    one_left = {"driver": {"": {"gpus": 1}}, "gpu": {"0": {"pci": PCI[1], "remap_pending": True}}}
+    node.poll()
+    node.reboot()
+    node.poll(one_left, times=30)
+    assert [(one.type, one.subject) for one in node.conditions] == [("GpuCountLow", ""), ("RowRemapPending", "GPU 1")]
+    node.clear()
+    assert node.poll(one_left, times=5) == {"RowRemapPending": "warn"}
+
+
+def test_the_recovery_action_of_the_driver_wins(node: Node) -> None:
+    node.log(xid(48), xid(48, pci=PCI[0]))
+    node.poll(gpu(recovery_action=4), times=2)
+    fatal = [(one.action, one.remedy) for one in node.conditions if one.type == "XidFatal"]
+    assert fatal == [("drain", RULES["XidFatal"].remedy), ("cordon", RULES["GpuNeedsResetWhenIdle"].remedy)]
+
+
+def test_changed_rules_apply_to_conditions_that_hold(node: Node) -> None:
+    node.log(xid(48), xid(79))
+    del node.rules["XidNeedsReboot"]
+    node.rules["XidFatal"] = replace(RULES["XidFatal"], enforce=False)
+    assert node.poll() == {"XidFatal": "record"}
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"real": 1}'])
+def test_a_damaged_memory_is_an_empty_one(text: str) -> None:
+    assert load(text) == Memory()
