@@ -43,7 +43,7 @@ def _node_report(step: JobStep, world: World) -> NodeReport | None:
     return view.report.nodes if view.report.version == attempt.report_version else None
 
 
-def _unheard(attempt: Attempt, report: NodeReport) -> tuple[NodePlace, ...]:
+def _unacknowledged(attempt: Attempt, report: NodeReport) -> tuple[NodePlace, ...]:
     return tuple(place for place in attempt.nodes if place.index >= report.next_index)
 
 
@@ -52,7 +52,7 @@ def _add_nodes(step: JobStep, report: NodeReport, count: int, pool: Pool, now: f
     job, attempt = step.job, step.attempt
     assert attempt is not None
     barred = report.shunned | {place.node_id for place in attempt.nodes}
-    chosen = pool.take_some(need_per_node(job.spec.resources), count - len(_unheard(attempt, report)), barred)
+    chosen = pool.take_some(need_per_node(job.spec.resources), count - len(_unacknowledged(attempt, report)), barred)
     if not chosen:
         return step
     first = job.spec.resources.nodes + attempt.nodes_added
@@ -65,7 +65,7 @@ def _add_nodes(step: JobStep, report: NodeReport, count: int, pool: Pool, now: f
 def _tell_coordinator(step: JobStep, report: NodeReport, draining: set[str], roots: Roots) -> JobStep:
     attempt = step.attempt
     assert attempt is not None
-    grant = Grant(_unheard(attempt, report), frozenset(place.index for place in attempt.nodes if place.node_id in draining))
+    grant = Grant(_unacknowledged(attempt, report), frozenset(place.index for place in attempt.nodes if place.node_id in draining))
     if not grant.nodes and grant.draining == report.draining:
         return step
     return replace(step, actions=(*step.actions, GrantNodes(group_spec(step.job, attempt, roots), grant)))

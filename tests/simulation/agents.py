@@ -86,7 +86,7 @@ class SimAgent:
     back_at: float | None = None  # its process is dead until then
     unreachable_since: float | None = None  # its node is down
     unplugged_since: float | None = None  # its node runs, but has no network
-    over_at: float | None = None  # set once Ray has lost its node
+    ranks_ended_by: float | None = None  # set once Ray has lost its node
     ghosts_until: float = 0.0  # ranks still run on a node that is down
     released: bool = False
     neighbors: dict[InboxAddress, SimAgent] = field(default_factory=dict)
@@ -110,7 +110,9 @@ class SimAgent:
 
     @property
     def answers(self) -> bool:
-        return not self.released and {self.made_at, self.back_at, self.unreachable_since, self.unplugged_since, self.over_at} == {None}
+        return not self.released and {self.made_at, self.back_at, self.unreachable_since, self.unplugged_since, self.ranks_ended_by} == {
+            None
+        }
 
     @property
     def living(self) -> bool:
@@ -177,8 +179,8 @@ class SimAgent:
     def advance(self, now: float, ranks_outlive_node: bool) -> None:
         if self.made_at is not None and now >= self.made_at:
             self.made_at = None
-        if self.unreachable_since is not None and self.over_at is None and now - self.unreachable_since > NODE_LOST_S:
-            self.over_at = now + RANKS_END_S * ranks_outlive_node
+        if self.unreachable_since is not None and self.ranks_ended_by is None and now - self.unreachable_since > NODE_LOST_S:
+            self.ranks_ended_by = now + RANKS_END_S * ranks_outlive_node
         if self.unplugged_since is not None and now - self.unplugged_since > LEADERLESS_S:
             self.loses_memory()
             self.dies(now, 0.0)
@@ -197,9 +199,9 @@ class SimAgent:
         if self.answers:
             self.told, self.told_at = self._status(now), now
         missing_since = (self.unreachable_since or self.unplugged_since) if self.made_at is None else now
-        unplugged, over_at = self.unplugged_since is not None, self.over_at or (now if self.released else None)
+        unplugged, ranks_ended_by = self.unplugged_since is not None, self.ranks_ended_by or (now if self.released else None)
         died = self.back_at is not None and not unplugged
-        return AgentSeen(self.index, self.told, missing_since, died, over_at is not None, unplugged, self.told_at, over_at)
+        return AgentSeen(self.index, self.told, missing_since, died, ranks_ended_by is not None, unplugged, self.told_at, ranks_ended_by)
 
     def may_launch(self, generation: int, now: float) -> bool:
         return generation > max(self.generation, self.fenced) and now >= self.ready_at and not self.living

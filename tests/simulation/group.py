@@ -141,6 +141,8 @@ class SimGroup:
         elif self.pause[0] in generations and after >= self.pause[1]:
             for rank in ranks:
                 rank.paused_at = now
+            for agent in self.agents:
+                agent.pinned = agent.pinned or after
 
     # coordinator
 
@@ -208,7 +210,7 @@ class SimGroup:
                         agent.regroup(self.group.spec)
             case Release(place):
                 agent = self.everyone[place.index]
-                if agent.answers or agent.over_at is not None:
+                if agent.answers or agent.ranks_ended_by is not None:
                     agent.released, agent.ranks = True, []
             case ReadCatalog():
                 self.catalog = self._listed()

@@ -95,3 +95,10 @@ def test_two_jobs_that_each_lost_a_node_do_not_wait_for_each_other_forever(run: 
     run.cluster.down = {"node0", "node2"}
     until(run, lambda: all(group.group.roster.lost for group in groups))
     until(run, lambda: {run.job(job_id).state for job_id in run.jobs} == {JobState.RUNNING, JobState.PENDING})
+
+
+def test_a_job_saves_before_it_shrinks_for_a_drain(run: Run) -> None:
+    group = training(run, "elastic", nodes=4, min_nodes=1)
+    run.cluster.draining = {"node1"}
+    trains_again(run, group)
+    assert (group.group.spec.lineup, group.group.checkpoint_step) == ((0, 2, 3), group.group.restore.step)

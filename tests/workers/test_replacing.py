@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.rank.report import RankPhase
+from keepstep.reasons import EventReason
 from keepstep.snapshot.neighbor import InboxAddress
 from tests.workers.make import (
     GENERATION,
@@ -26,7 +27,7 @@ from tests.workers.make import (
     spec,
     status,
 )
-from workers.contract.agent_messages import Link
+from workers.contract.agent_messages import Copy, Link
 from workers.contract.messages import Grant, NodePlace
 from workers.policy.group import AgentSeen, EndRequest, Group, Move, PauseRanks, Release, Spare, Stage
 from workers.policy.lineup import best_lineup, node_report
@@ -36,7 +37,7 @@ from workers.policy.restart import decide_group
 PLACES = [NodePlace(index, f"n{index}") for index in range(6)]
 INBOXES = [InboxAddress(f"10.0.0.{index}", 7000, "token") for index in range(2)]
 SPARE = AgentSeen(2, status(2))
-GONE = AgentSeen(1, status(1, rank(1)), NOW - 1, died=True, node_lost=True, over_at=NOW)
+GONE = AgentSeen(1, status(1, rank(1)), NOW - 1, died=True, node_lost=True, ranks_ended_by=NOW)
 
 
 def trained(stage: Stage, spares: tuple[int, ...] = (2,), roster: dict[str, Any] | None = None, **changes: Any) -> Group:
@@ -64,14 +65,14 @@ def unheard(**changes: Any) -> AgentSeen:
         pytest.param((witness(9), replace(unheard(), died=True)), {}, id="only its agent died"),
         pytest.param((witness(9), unheard(inbox=replace(INBOXES[1], port=1))), {}, id="a link to its previous agent"),
         pytest.param((replace(witness(9), heard_at=NOW - 5), unheard()), {}, id="the witness is silent too"),
-        pytest.param((status(0), replace(GONE, over_at=NOW + 1)), {1: False}, id="Ray's word is no proof"),
+        pytest.param((status(0), replace(GONE, ranks_ended_by=NOW + 1)), {1: False}, id="Ray's word is no proof"),
         pytest.param((status(0), GONE), {1: True}, id="until enough time has passed"),
         pytest.param((witness(9), witness(9, 1)), {}, id="both respond"),
         pytest.param((witness(10), witness(10, 1)), {0: True}, id="but stay apart"),
     ],
 )
 def test_which_nodes_are_lost_and_whether_their_ranks_are_over(agents: tuple[Any, ...], over: dict[int, bool]) -> None:
-    assert {index: loss.over for index, loss in losses(trained(Stage.STOPPING), look(*agents), NOW).items()} == over
+    assert {index: loss.ranks_ended for index, loss in losses(trained(Stage.STOPPING), look(*agents), NOW).items()} == over
 
 
 ELASTIC = {"elastic": True, "short_since": NOW - 10}
@@ -97,16 +98,16 @@ ELASTIC = {"elastic": True, "short_since": NOW - 10}
     ],
 )
 def test_the_best_lineup(size: int, roster: dict[str, Any], ready: tuple[int, ...], warming: tuple[int, ...], lineup: Any) -> None:
-    given = trained(Stage.REPLACING, ready + warming, roster, given=replace(spec(3, min_nodes=2), nodes=tuple(PLACES[:size])))
-    others = tuple(AgentSeen(index, status(index, ready=index in ready)) for index in ready + warming)
-    assert best_lineup(given, look(others=others), NOW) == (lineup and tuple(PLACES[index] for index in lineup))
+    given = trained(Stage.REPLACING, (), roster, given=replace(spec(3, min_nodes=2), nodes=tuple(PLACES[:size])))
+    spares = tuple(Spare(PLACES[index], None if index in ready else NOW) for index in ready + warming)
+    assert best_lineup(given.with_roster(spares=spares), NOW) == (lineup and tuple(PLACES[index] for index in lineup))
 
 
 @pytest.mark.parametrize(
     ("spares", "agents", "waited_s", "expected"),
     [
         ((2,), (status(0, rank(0)), GONE), 1, (Stage.REPLACING, STOP, "StoppingRanks")),
-        ((2,), (status(0), replace(GONE, over_at=NOW + 1)), 1, (Stage.REPLACING, STOP, "StoppingRanks")),
+        ((2,), (status(0), replace(GONE, ranks_ended_by=NOW + 1)), 1, (Stage.REPLACING, STOP, "StoppingRanks")),
         ((2,), (status(0), GONE), 1, (Stage.STOPPING, (Release(PLACES[1]),), "LineupChanged")),
         ((), (status(0), GONE), 899, (Stage.REPLACING, (), "WaitingForReplacement")),
         ((), (status(0), GONE), 901, (Stage.CLOSING, STOP, "NodeLost")),
@@ -152,7 +153,9 @@ def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
     assert asked.actions == (PauseRanks(GENERATION, 42),)
     paused = [status(index, rank(index, phase=RankPhase.PAUSED, phase_at=NOW)) for index in (0, 1)]
     one = look(paused[0], status(1, rank(1)), others=(SPARE,))
-    assert [decide_group(asked.group, one, NOW + late).group.stage for late in (1, 6)] == [Stage.TRAINING, Stage.STOPPING]
+    assert [decide_group(asked.group, one, NOW + late).group.stage for late in (1, 31)] == [Stage.TRAINING, Stage.STOPPING]
+    evaluating = look(paused[0], status(1, rank(1, step=39)), others=(SPARE,))
+    assert decide_group(asked.group, evaluating, NOW + 300).group.stage is Stage.TRAINING
     stopping = decide_group(asked.group, look(*paused, others=(SPARE,)), NOW)
     moved = decide_group(stopping.group, look(status(0), status(1), others=(SPARE,)), NOW)
     assert (moved.group.spec.lineup, moved.group.roster.leaving, moved.actions) == ((0, 2), (PLACES[1],), ())
@@ -173,15 +176,41 @@ def test_ranks_do_not_restart_on_a_draining_node_that_failed(blamed: str, ago_s:
     assert decide_group(before, look(status(0), status(1)), NOW).group.stage is stage
 
 
-@pytest.mark.parametrize(("size_before", "stage", "cause"), [(3, Stage.STOPPING, "cannot_resize"), (2, Stage.CLOSING, "exception")])
-def test_an_error_right_after_a_resize_does_not_fail_the_job(size_before: int, stage: Stage, cause: str) -> None:
+@pytest.mark.parametrize(("last_trained_size", "stage", "cause"), [(3, Stage.STOPPING, "cannot_resize"), (2, Stage.CLOSING, "exception")])
+def test_an_error_right_after_a_resize_does_not_fail_the_job(last_trained_size: int, stage: Stage, cause: str) -> None:
     shrunk = replace(spec(3, min_nodes=1), nodes=tuple(PLACES[:2]))
-    before = trained(Stage.TRAINING, (), {"elastic": True, "size_before": size_before}, given=shrunk)
+    before = trained(Stage.TRAINING, (), {"elastic": True, "last_trained_size": last_trained_size}, given=shrunk)
     after = decide_group(before, look(status(0, rank(0)), status(1, RAISED)), NOW).group
     assert (after.stage, after.incidents[-1].cause) == (stage, cause)
 
 
 @pytest.mark.parametrize(("save", "stage"), [(True, Stage.LOCATING), (False, Stage.ENDED)])
 def test_a_suspension_waits_until_the_new_lineup_has_the_state(save: bool, stage: Stage) -> None:
-    before = trained(Stage.LOCATING, (), {"size_before": 2})
+    before = trained(Stage.LOCATING, (), {"last_trained_size": 2})
     assert decide_group(before, look(status(0), status(1), end=EndRequest(NOW, 30, save)), NOW).group.stage is stage
+
+
+def test_a_suspension_that_cannot_wait_any_longer_says_what_it_lost() -> None:
+    before = trained(Stage.LOCATING, (), {"last_trained_size": 2})
+    assert "changing its nodes" in decide_group(before, look(status(0), status(1), end=EndRequest(NOW - 301, 30, True)), NOW).group.unsaved
+
+
+@pytest.mark.parametrize(("silent_s", "reason"), [(44, "FetchingFromPeers"), (46, "ReadingCatalog")])
+def test_a_slow_leaving_node_keeps_the_only_copy(silent_s: float, reason: str) -> None:
+    before = trained(Stage.LOCATING, (), {"leaving": (PLACES[2],)}, given=spec(1))
+    leaving = AgentSeen(2, status(2, copies=(Copy(0, 40, True, 1),)), NOW - silent_s)
+    assert decide_group(before, look(status(0), others=(leaving,)), NOW).reason == reason
+
+
+def test_an_old_spare_may_restart_its_launcher() -> None:
+    training = (status(0, rank(0)), status(1, rank(1)))
+    warm = decide_group(trained(Stage.TRAINING, given=spec(spare_nodes=1)), look(*training, others=(SPARE,)), NOW).group
+    cold = look(*training, others=(AgentSeen(2, status(2, ready=False)),))
+    restarted = decide_group(warm, cold, NOW + 3600)
+    assert (said(restarted), said(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["SpareLost"])
+
+
+@pytest.mark.parametrize(("notes", "events"), [((), ["Moving"]), (((0, EventReason.SNAPSHOTS_DEGRADED, ""),), [])])
+def test_a_job_grows_only_if_it_can_take_a_snapshot(notes: tuple[Any, ...], events: list[str]) -> None:
+    before = trained(Stage.TRAINING, roster={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
+    assert said(decide_group(before, look(status(0, rank(0), notes=notes), others=(SPARE,)), NOW)) == events

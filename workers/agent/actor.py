@@ -158,11 +158,10 @@ class Agent:
         while not self._closed:
             await asyncio.sleep(PROBE_S)
             self.links.probe(restart_is_cheap=any(r.restored_at for r in self.ranks.reports()))
-            with contextlib.suppress(ConnectionError):  # the launcher has exited, and its ranks with it
-                if self.ranks.living and (broken := self.links.broken()):
+            if broken := self.links.broken():
+                if self.ranks.living and self._severed is None:
                     self._severed = broken[0]
-                    await self._stop(self.ranks.generation)
-            if self.links.broken():
+                    self._run_in_background(self._stop(self.ranks.generation))  # it verifies snapshots, and probes must go on
                 self._changed()
 
     async def _maintain(self) -> None:

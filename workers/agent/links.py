@@ -18,7 +18,7 @@ from workers.system.clock import seconds_since_boot
 
 PROBE_S = 0.2  # between two probes of a link
 PENDING = 10  # unanswered probes that may still succeed
-FIRST_CONTACT_S = 5.0  # a link that never worked is broken after this time at the latest
+FIRST_CONTACT_S = 5.0  # with ``auto``, a link that never worked is broken after this time at the latest
 # ``network_s: auto``. Ranks without snapshots lose work in a restart, so they get more time.
 WITH_SNAPSHOTS_S, WITHOUT_SNAPSHOTS_S = 2.5, 20.0
 _RESET = struct.pack("ii", 1, 0)  # closes without leaving a socket in TIME_WAIT
@@ -82,5 +82,5 @@ class Links:
 
     def broken(self) -> tuple[Link, ...]:
         """Return the links that have been silent for ``limit_s`` seconds."""
-        first_s = min(self.limit_s, FIRST_CONTACT_S)
+        first_s = min(self.limit_s, FIRST_CONTACT_S) if self._auto else self.limit_s
         return tuple(Link(p.address, p.silent_s) for p in self._probes.values() if p.silent_s >= (self.limit_s if p.worked else first_s))

@@ -9,6 +9,7 @@ The same folders also hold what the inbox received, and snapshots that no longer
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import shutil
@@ -51,8 +52,8 @@ def copies(shm: Path) -> tuple[Copy, ...]:
     return tuple(sorted(found, key=lambda c: (c.step, c.rank)))
 
 
-def _copy_files(shm: Path, step: int | str) -> list[tuple[Path, Header]]:
-    files = [folder / name for folder in shm.glob(f"copies-{step}") for name in _names(folder) if _FILE.fullmatch(name)]
+def _copy_files(shm: Path, step: int | str, rank: int | str = "*") -> list[tuple[Path, Header]]:
+    files = map(Path, glob.glob(f"{glob.escape(str(shm))}/copies-{step}/snap-{rank}-0"))
     found = [(path, h) for path in files if (h := read_header(path)) is not None and h.sound and h.state in (COMPLETE, OWN_ONLY)]
     return [(path, header) for path, header in found if path == copy_path(shm, header.rank, header.step)]
 
@@ -151,7 +152,7 @@ def offer(shm: Path, ranks: Sequence[int], per_node: int, rank: int, step: int, 
     The shared part may come from any rank with the same local rank."""
     # Copies first: a rank may overwrite its slot while we read it.
     slots = [(path, header) for _, _, path, header in headers(shm, ranks) if header.complete and header.step == step]
-    for path, header in [*_copy_files(shm, step), *slots]:
+    for path, header in [*_copy_files(shm, step, rank if part == OWN else "*"), *slots]:
         has_it = header.rank == rank if part == OWN else header.complete and header.rank % per_node == rank % per_node
         if has_it and sound(path, header, part):
             return Offer(str(path.relative_to(shm)), header.pack())

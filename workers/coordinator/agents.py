@@ -189,7 +189,7 @@ class Agents:
         if not self.seen[index].node_lost:
             # In an embedded cluster, all nodes are on this machine, so we can end the ranks ourselves.
             ended = CLUSTER_MARK in os.environ and not await asyncio.to_thread(sweep, f"{self._spec.key}.{index}")
-            self.seen[index] = replace(self.seen[index], node_lost=True, over_at=self._clock.now() + (0.0 if ended else RANKS_END_S))
+            self.seen[index] = replace(self.seen[index], node_lost=True, ranks_ended_by=self._clock.now() + (0.0 if ended else RANKS_END_S))
             self._changed()
 
     def heard(self, index: int, status: AgentStatus) -> None:
@@ -261,7 +261,7 @@ class Agents:
         return await in_thread(sweep_machine, self._spec.key, place)
 
     async def _sweep_when_back(self, place: NodePlace) -> None:
-        """The search for orphans spares groups that still run, so the machine's snapshots would fill its memory until the job ends."""
+        """Orphan cleanup skips running groups, so the machine's snapshots would fill its memory until the job ends."""
         while not self.closed:
             await asyncio.sleep(RETURN_CHECK_S)
             with contextlib.suppress(Exception):

@@ -57,7 +57,8 @@ def busy(seen: Observation) -> bool:
 def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Action, ...]]:
     """Return the next action for the pinned step or the newest checkpoint. If both are done, request another checkpoint."""
     statuses = [a.status for a in seen.agents if a.status is not None]
-    if group.stage is not Stage.TRAINING or group.move or not group.stepping or busy(seen) or len(statuses) < len(group.spec.nodes):
+    leaves_soon = group.move is not None and not group.move.save
+    if group.stage is not Stage.TRAINING or leaves_soon or not group.stepping or busy(seen) or len(statuses) < len(group.spec.nodes):
         return group, ()
     step, stale = common_pin(statuses, group.spec.world_size)
     if (trial := _next_trial(group, step)) is not None:
@@ -120,6 +121,8 @@ def save_last(group: Group, seen: Observation, late: bool) -> tuple[Action, ...]
         return (StopRanks(group.generation),)
     if busy(seen):
         return ()
+    if stored and group.roster.untried and (group.best_step or 0) > (group.checkpoint_step or 0):
+        return "the job was changing its nodes, and the new ones did not have the state yet"
     if stored or step is None:
         check = _next_check(group)
         return None if check is None else (check,)

@@ -12,7 +12,7 @@ from workers.policy.budget import charge
 from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.group import REPEAT_S, SHOWN, AgentSeen, Decision, Group, Observation, Recovery, Stage, StopRanks, gone_agents
 from workers.policy.incidents import amend, new_incident, put
-from workers.policy.lost_nodes import breaks, describe, losses
+from workers.policy.lost_nodes import describe, losses
 from workers.policy.verdict import Verdict
 
 LAUNCH_S = 180.0  # generous, because a busy machine forks slowly
@@ -64,7 +64,7 @@ def node_names(group: Group, agents: Iterable[AgentSeen]) -> str:
 def node_verdict(group: Group, seen: Observation, index: int, now: float) -> Verdict:
     agent = next(a for a in seen.agents if a.index == index)
     evidence = losses(group, seen, now)[index].evidence + _meanwhile(group)
-    at = min([agent.missing_since or now, now, *(now - b.link.silent_s for b in breaks(seen, now) if b.peer is agent)])
+    at = min(agent.heard_at or agent.missing_since or now, now)  # calls to a dead node fail only seconds later
     return Verdict(FailureClass.INFRASTRUCTURE, "node_lost", None, evidence, f"node_lost {index}", at, node=group.node_id(index))
 
 

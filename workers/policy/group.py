@@ -97,10 +97,10 @@ class Recovery:
 
 @dataclass(frozen=True)
 class Spare:
-    """A node that the server granted at ``since``, and that does not train yet."""
+    """A node that does not train yet. ``warming_since``: None while it is ready."""
 
     place: NodePlace
-    since: float
+    warming_since: float | None
 
 
 @dataclass(frozen=True)
@@ -116,16 +116,24 @@ class Roster:
     short_since: float | None = None  # since when the lineup has a lost or draining node
     shunned: dict[str, float] = field(default_factory=dict)  # node id -> until when the job does not want it
     elastic: bool = False  # the script allows another number of ranks
-    size_before: int | None = None  # nodes in the last lineup that trained; None: the current one has trained
+    last_trained_size: int | None = None  # nodes in the last lineup that trained; None: the current one has trained
     failed_sizes: frozenset[int] = frozenset()  # numbers of nodes with which the script failed
+
+    @property
+    def untried(self) -> bool:
+        """Whether the lineup has changed and has not trained yet."""
+        return self.last_trained_size is not None
 
 
 @dataclass(frozen=True)
 class Move:
-    """A planned change of the lineup. ``step``: ranks pause after it; None: they get SIGTERM."""
+    """A planned change of the lineup. ``step``: ranks pause after it; None: they get SIGTERM.
+
+    ``save``: write a checkpoint first. A job that shrinks gives its nodes away before it knows that it can train without them."""
 
     at: float
     step: int | None
+    save: bool = False
 
 
 @dataclass(frozen=True)
@@ -290,7 +298,7 @@ class AgentSeen:
     node_lost: bool = False
     alive: bool = False
     heard_at: float | None = None
-    over_at: float | None = None  # if ``node_lost``: when its ranks have certainly ended
+    ranks_ended_by: float | None = None  # if ``node_lost``: when its ranks have certainly ended
 
 
 @dataclass(frozen=True)
@@ -428,14 +436,10 @@ def gone_agents(seen: Observation, now: float) -> list[AgentSeen]:
     return [a for a in seen.agents if a.died or a.node_lost or _silent(a, now)]
 
 
-def responds(agent: AgentSeen) -> bool:
-    return agent.status is not None and agent.missing_since is None and not (agent.died or agent.node_lost)
-
-
 def holders(group: Group, seen: Observation) -> tuple[AgentSeen, ...]:
-    """Return the agents whose memory can be used: those of the lineup, and leaving ones unless they are gone."""
+    """Return the agents whose memory can be used: those of the lineup and of leaving nodes."""
     leaving = {place.index for place in group.roster.leaving}
-    return (*seen.agents, *(a for a in seen.others if a.index in leaving and not a.node_lost and (responds(a) or a.alive)))
+    return (*seen.agents, *(a for a in seen.others if a.index in leaving))
 
 
 def _silent(agent: AgentSeen, now: float) -> bool:

@@ -96,9 +96,9 @@ def now_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gro
             how = f"relaunched in {incident.recovery_seconds:.3f} s; {silent}, so KeepStep cannot tell when training continued"
         message = f"{incident.cause}: {how}{steps}"
         group = group.say(now, EventReason.RECOVERED, message, incident.blamed_rank)
-    full = len(group.spec.nodes) == group.spec.resources.nodes  # a size may have failed only because of the step that was saved
+    full = len(group.spec.nodes) == group.spec.resources.nodes  # then all sizes get another chance
     elastic = group.roster.elastic or all(r.elastic for r in ranks)
-    group = group.with_roster(elastic=elastic, size_before=None, failed_sizes=frozenset() if full else group.roster.failed_sizes)
+    group = group.with_roster(elastic=elastic, last_trained_size=None, failed_sizes=frozenset() if full else group.roster.failed_sizes)
     return replace(group, training=True)
 
 

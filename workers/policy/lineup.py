@@ -7,12 +7,13 @@ A node only moves to the right. If the same machine is granted again, it gets a 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from keepstep.reasons import EventReason
 from workers.contract.messages import NodePlace, NodeReport
 from workers.contract.names import short_id
-from workers.policy.group import AGENT_RETURN_S, AgentSeen, Group, Observation, Spare, responds
+from workers.policy.group import AGENT_RETURN_S, AgentSeen, Group, Observation, Spare
 from workers.policy.lost_nodes import losses
 
 SHUN_S = 600.0  # a node that failed the job is not granted to it again for this long
@@ -36,12 +37,23 @@ def keep_roster(group: Group, seen: Observation, now: float) -> Group:
         retired=tuple(place for place in roster.retired if place.index not in seen.released),
         shunned={node: until for node, until in roster.shunned.items() if until > now},
     )
-    return _retire_spares(group if roster == group.roster else replace(group, roster=roster), seen, now)
-
-
-def _retire_spares(group: Group, seen: Observation, now: float) -> Group:
+    group = group if roster == group.roster else replace(group, roster=roster)
     agents = {agent.index: agent for agent in seen.others}
-    for spare in reversed(group.roster.spares):
+    return _retire_spares(_retire_gone(group, agents, now), agents, now) if roster.spares or roster.leaving else group
+
+
+def _retire_gone(group: Group, agents: Mapping[int, AgentSeen], now: float) -> Group:
+    """Give up on leaving nodes that can no longer hand over their state."""
+    roster = group.roster
+    gone = tuple(place for place in roster.leaving if _why_gone(agents[place.index], now))
+    return group.with_roster(leaving=tuple(place for place in roster.leaving if place not in gone), retired=roster.retired + gone)
+
+
+def _retire_spares(group: Group, agents: Mapping[int, AgentSeen], now: float) -> Group:
+    ready = {index for index, agent in agents.items() if _is_ready(agent)}
+    spares = tuple(Spare(s.place, None if s.place.index in ready else s.warming_since or now) for s in group.roster.spares)
+    group = group.with_roster(spares=spares)
+    for spare in reversed(spares):
         place = spare.place
         problem = _problem(group, spare, agents.get(place.index, AgentSeen(place.index, None)), now)
         if problem is not None:
@@ -56,15 +68,23 @@ def _retire_spares(group: Group, seen: Observation, now: float) -> Group:
 def _problem(group: Group, spare: Spare, agent: AgentSeen, now: float) -> str | None:
     """Return why a spare is of no use, or None."""
     start_s = group.spec.timeouts.start_s
-    if agent.node_lost:
-        return "it left the cluster"
     if agent.status is not None and agent.status.problem:
         return agent.status.problem
-    if agent.status is not None and agent.missing_since is not None and now - agent.missing_since > AGENT_RETURN_S:
-        return f"its agent did not respond for {AGENT_RETURN_S:.0f} s"
-    if not (agent.status and agent.status.ready) and now - spare.since > start_s:
+    if spare.warming_since is not None and now - spare.warming_since > start_s:
         return f"it was not ready within timeouts.start_s = {start_s:g} s"
-    return None
+    starting = agent.status is None and not agent.node_lost
+    return None if starting else _why_gone(agent, now)
+
+
+def _why_gone(agent: AgentSeen, now: float) -> str | None:
+    if agent.node_lost:
+        return "it left the cluster"
+    silent = agent.missing_since is not None and now - agent.missing_since > AGENT_RETURN_S
+    return f"its agent did not respond for {AGENT_RETURN_S:.0f} s" if silent else None
+
+
+def _is_ready(agent: AgentSeen) -> bool:
+    return agent.status is not None and agent.status.ready and agent.missing_since is None and not (agent.died or agent.node_lost)
 
 
 def shun(group: Group, place: NodePlace, now: float) -> Group:
@@ -99,12 +119,7 @@ def _lacking(group: Group) -> int:
     return sizes(group)[0] - len(staying) - len(roster.spares)
 
 
-def _ready_spares(group: Group, seen: Observation) -> list[NodePlace]:
-    ready = {agent.index for agent in seen.others if responds(agent) and agent.status and agent.status.ready}
-    return [spare.place for spare in group.roster.spares if spare.place.index in ready]
-
-
-def best_lineup(group: Group, seen: Observation, now: float) -> Lineup | None:
+def best_lineup(group: Group, now: float) -> Lineup | None:
     """Return the nodes that should train now. None: wait, because the current ones cannot train.
 
     A full lineup is used at once. A smaller one must wait for ``timeouts.shrink_s`` and for spares that are warming up, because each
@@ -112,7 +127,7 @@ def best_lineup(group: Group, seen: Observation, now: float) -> Lineup | None:
     roster, current, allowed = group.roster, group.spec.nodes, sizes(group)
     present = [place for place in current if place.index not in roster.lost]
     draining = [place for place in present if place.index in roster.draining]
-    ready = _ready_spares(group, seen)
+    ready = [spare.place for spare in roster.spares if spare.warming_since is None]
     healthy = [place for place in present if place.index not in roster.draining] + ready
     warming = len(ready) < len(roster.spares)
     waited = roster.short_since is None or now - roster.short_since >= group.spec.timeouts.shrink_s

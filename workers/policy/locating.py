@@ -6,6 +6,7 @@ in the same way, so ranks with the same local rank hold the same part. After a r
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 
@@ -20,7 +21,7 @@ NONFINITE = CheckpointProblem(Unfit.UNWANTED, "its metrics were NaN or infinite"
 
 @dataclass(frozen=True)
 class FromPeers:
-    """A step that is complete once these ranks have fetched the missing parts. ``world_size``: set if it was another one then."""
+    """A step that is complete once these ranks have fetched the missing parts. ``world_size``: that of the snapshots, if it differs."""
 
     step: int
     fetches: tuple[Fetch, ...]
@@ -102,22 +103,24 @@ def _parts(group: Group, seen: Observation) -> dict[tuple[int, int], _Parts]:
 def _fetches(group: Group, parts: _Parts, world_size: int) -> tuple[Fetch, ...] | None:
     """Return what each rank must fetch and from where; None if a part is missing on all nodes."""
     fetches, lineup = [], group.spec.lineup
+    replicas = {local: sorted(nodes) for local, nodes in parts.shared.items()}
     for rank in range(world_size):
         if rank in parts.whole:
             continue
         position, local = divmod(rank, group.spec.resources.processes_per_node)
         home = lineup[position % len(lineup)]
-        own = () if rank in parts.repairable else _nearest(group, home, parts.own[rank])
-        shared = _nearest(group, home, parts.shared[local])
+        own = () if rank in parts.repairable else _nearest(home, sorted(parts.own[rank]))
+        shared = _nearest(home, replicas.get(local, []))
         if not shared or (not own and rank not in parts.repairable):
             return None
         fetches.append(Fetch(rank, own, shared))
     return tuple(fetches)
 
 
-def _nearest(group: Group, home: int, nodes: set[int]) -> tuple[int, ...]:
-    """Return the nodes that are nearest to the rank's own, which spreads the load."""
-    return tuple(sorted(nodes, key=lambda node: (node - home) % group.roster.next_index)[:SOURCES])
+def _nearest(home: int, nodes: list[int]) -> tuple[int, ...]:
+    """Return the first of the sorted ``nodes`` from the rank's own on, which spreads the load."""
+    first = bisect_left(nodes, home)
+    return tuple(nodes[(first + n) % len(nodes)] for n in range(min(SOURCES, len(nodes))))
 
 
 def skip_nonfinite(group: Group, now: float, catalog: tuple[CheckpointFound, ...]) -> Group:

@@ -22,10 +22,10 @@ SPLIT_S = 10.0  # if two nodes respond but cannot reach each other for this long
 
 @dataclass(frozen=True)
 class Loss:
-    """``over``: no rank can run there any more; ``shunned``: the node looks healthy to the server, but the job cannot use it."""
+    """``ranks_ended``: no rank can run there any more; ``shunned``: the node looks healthy to the server, but the job cannot use it."""
 
     evidence: str
-    over: bool
+    ranks_ended: bool
     shunned: bool = False
 
 
@@ -74,7 +74,7 @@ def describe(group: Group, witness: AgentSeen, link: Link) -> str:
 
 def _is_over(group: Group, agent: AgentSeen, broken: list[Break], now: float) -> bool:
     status = agent.status
-    if agent.over_at is not None and now >= agent.over_at:
+    if agent.ranks_ended_by is not None and now >= agent.ranks_ended_by:
         return True
     if status is None:
         return False

@@ -15,7 +15,7 @@ from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
 from workers.contract.names import short_id
-from workers.policy.checkpoint_schedule import step_ahead
+from workers.policy.checkpoint_schedule import common_pin, step_ahead
 from workers.policy.checkpointing import busy
 from workers.policy.ending import STOP_LIMIT_S, lose_group
 from workers.policy.failing import fail, lose_for, node_names, node_verdict
@@ -25,7 +25,8 @@ from workers.policy.lineup import Lineup, best_lineup, shun, sizes
 from workers.policy.lost_nodes import losses
 from workers.policy.verdict import Verdict
 
-PAUSE_S, PAUSE_STEPS = 5.0, 3.0  # after one rank has paused, the others have this many seconds or steps, whichever is longer
+PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
+BY_THE_SCRIPT = (FailureClass.USER, FailureClass.OUT_OF_MEMORY)
 
 
 # lost nodes
@@ -37,7 +38,7 @@ def after_loss(group: Group, seen: Observation, now: float) -> Turn:
     verdict, evidence = node_verdict(group, seen, index, now), losses(group, seen, now)[index].evidence
     if group.recovery is not None and _follows_from_loss(group, verdict):
         facts = {"cause": verdict.cause, "kind": verdict.kind, "evidence": evidence, "hint": "", "action": FollowUp.REPLACE}
-        group = amend(group, **facts, blamed_node=verdict.node, blamed_rank=None)
+        group = amend(group, **facts, at=min(verdict.at, group.recovery.incident.at), blamed_node=verdict.node, blamed_rank=None)
     if group.first or len(group.roster.lost) == len(group.members):
         return lose_for(group, now, verdict, verdict.node, Reason.NODE_LOST, f"{evidence}, so the job needs other nodes")
     if group.recovery is None:
@@ -53,32 +54,33 @@ def _follows_from_loss(group: Group, verdict: Verdict) -> bool:
     return related and incident.cause != verdict.cause and group.recovery.stopped_at is None
 
 
-def must_regroup(group: Group, seen: Observation, now: float) -> bool:
+def needs_new_lineup(group: Group, now: float) -> bool:
     """Return whether stopped ranks should not simply restart on the same nodes."""
-    return not group.first and (best_lineup(group, seen, now) != group.spec.nodes or _awaits_relief(group, now))
+    return not group.first and (best_lineup(group, now) != group.spec.nodes or _failed_on_draining_node(group, now))
 
 
-def _awaits_relief(group: Group, now: float) -> bool:
+def _failed_on_draining_node(group: Group, now: float) -> bool:
     """Return whether a draining node caused the failure. It is probably sick, and restarting there would only use up the budget."""
     if group.recovery is None or now - group.recovery.decided_at > group.spec.timeouts.replace_s:
         return False
-    return any(p.index in group.roster.draining and p.node_id == group.recovery.incident.blamed_node for p in group.spec.nodes)
+    incident, draining = group.recovery.incident, {place.node_id for place in group.spec.nodes if place.index in group.roster.draining}
+    return incident.blamed_node in draining and incident.kind not in BY_THE_SCRIPT
 
 
 def replace_nodes(group: Group, seen: Observation, now: float) -> Turn:
     """Wait until no rank runs and enough nodes are ready, then change the lineup."""
     lost = losses(group, seen, now)
-    if not lost and not must_regroup(group, seen, now):  # the node is back
-        if group.recovery is not None and group.roster.size_before is None:
+    if not lost and not needs_new_lineup(group, now):  # the node is back
+        if group.recovery is not None and not group.roster.untried:
             group = amend(group, action=FollowUp.RESTART)
         return group.go(Stage.STOPPING, now)
-    running = [a for a in seen.agents if not (lost[a.index].over if a.index in lost else _has_stopped(group, a.status))]
+    running = [a for a in seen.agents if not (lost[a.index].ranks_ended if a.index in lost else _has_stopped(group, a.status))]
     waited_s, limit_s = now - group.since, group.spec.timeouts.replace_s
     if running and waited_s > max(limit_s, STOP_LIMIT_S):
         return lose_group(group, now, Reason.NODE_LOST, f"these nodes did not confirm the end of their ranks: {node_names(group, running)}")
     if running:
         return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
-    lineup = best_lineup(group, seen, now)
+    lineup = best_lineup(group, now)
     if lineup is not None and lineup != group.spec.nodes:
         for place in group.spec.nodes:
             group = shun(group, place, now) if place.index in lost and lost[place.index].shunned else group
@@ -110,7 +112,7 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
         leaving=(*roster.leaving, *(place for place in out if place.index not in roster.lost)),
         retired=(*roster.retired, *(place for place in out if place.index in roster.lost)),
         lost=frozenset(),
-        size_before=roster.size_before or len(before),
+        last_trained_size=roster.last_trained_size or len(before),
     )
     return replace(group, spec=replace(group.spec, nodes=lineup), unfetched=()).say(now, reason, text)
 
@@ -122,7 +124,7 @@ def _names(places: list[NodePlace]) -> str:
 def fail_or_undo_resize(group: Group, now: float, verdict: Verdict) -> Decision:
     """Handle a failed rank. If the script fails right after a resize, we blame the new size and don't use it again."""
     size = len(group.spec.nodes)
-    if group.roster.size_before not in (None, size) and verdict.kind in (FailureClass.USER, FailureClass.OUT_OF_MEMORY):
+    if group.roster.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
         group = group.with_roster(failed_sizes=group.roster.failed_sizes | {size})
         evidence = f"the script cannot continue with a world size of {group.spec.world_size}: {verdict.evidence}"
         verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause="cannot_resize", rank=None, evidence=evidence)
@@ -135,25 +137,44 @@ def fail_or_undo_resize(group: Group, now: float, verdict: Verdict) -> Decision:
 def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> tuple[Group, tuple[Action, ...]]:
     """Ask training ranks to pause once a better lineup is ready. Ranks without snapshots get SIGTERM, so that they can save."""
     if group.move is None:
-        settled = not (group.roster.spares or group.roster.draining)
-        if settled or busy(seen) or any(r.ended_at for r in ranks) or best_lineup(group, seen, now) in (None, group.spec.nodes):
+        lineup = _better_lineup(group, seen, now)
+        if lineup is None or busy(seen) or any(r.ended_at for r in ranks):
             return group, ()
         step = step_ahead(ranks) if all(r.restored_at for r in ranks) else None
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
         why = "a node is being drained" if group.roster.short_since is not None else "more nodes are ready"
-        group = replace(group, move=Move(now, step)).say(now, EventReason.MOVING, f"{why}, so {how}")
+        move = Move(now, step, save=len(lineup) < len(group.spec.nodes))
+        group = replace(group, move=move).say(now, EventReason.MOVING, f"{why}, so {how}")
     assert group.move is not None
     return group, (TerminateRanks(group.generation) if group.move.step is None else PauseRanks(group.generation, group.move.step),)
 
 
-def finish_move(group: Group, ranks: tuple[RankReport, ...], now: float) -> Turn | None:
-    """Stop the ranks once they have paused, or exited after SIGTERM. None: they are still training."""
-    if group.move is not None and group.move.step is None:
-        if any(r.ended_at is None for r in ranks) and now < group.move.at + group.spec.timeouts.grace_s:
-            return Decision(group, (TerminateRanks(group.generation),), "GraceRunning", now + REPEAT_S)
-    else:
-        paused = [r for r in ranks if r.phase is RankPhase.PAUSED]
-        late = any(now - (r.phase_at or now) > max(PAUSE_S, PAUSE_STEPS * (r.step_seconds or 0.0)) for r in paused)
-        if len(paused) < group.spec.world_size and not late:
+def _better_lineup(group: Group, seen: Observation, now: float) -> Lineup | None:
+    """Return a lineup that is worth a restart. Growing is not, if ranks may lack the memory for a snapshot."""
+    if group.roster.short_since is None:
+        notes = (reason for a in seen.agents if a.status for _, reason, _ in a.status.notes)
+        if not group.roster.spares or EventReason.SNAPSHOTS_DEGRADED in notes:
             return None
+    lineup = best_lineup(group, now)
+    return None if lineup == group.spec.nodes else lineup
+
+
+def finish_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn | None:
+    """Stop the ranks once they have paused, or exited after SIGTERM. None: they are still training."""
+    move = group.move  # None with paused ranks if the previous coordinator died before it saved its decision
+    if move is not None and move.step is None:
+        if any(r.ended_at is None for r in ranks) and now < move.at + group.spec.timeouts.grace_s:
+            return Decision(group, (TerminateRanks(group.generation),), "GraceRunning", now + REPEAT_S)
+    elif not _have_paused(ranks, now):
+        return None
+    elif move is not None and move.save and (busy(seen) or common_pin([a.status for a in seen.agents if a.status], len(ranks))[0]):
+        return Decision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
     return replace(group.go(Stage.STOPPING, now), training=False, stacks_asked_at=None)
+
+
+def _have_paused(ranks: tuple[RankReport, ...], now: float) -> bool:
+    """Return whether no more ranks will pause. We wait for one that is still working on the step, for example in an evaluation."""
+    paused = [r.step or 0 for r in ranks if r.phase is RankPhase.PAUSED]
+    others = (r for r in ranks if r.phase is not RankPhase.PAUSED)
+    first = min(paused, default=None)
+    return first is not None and all((r.step or 0) >= first and now - (r.step_at or now) > PAUSE_S for r in others)

@@ -47,7 +47,7 @@ from workers.policy.hang_check import check_hang
 from workers.policy.incidents import now_training
 from workers.policy.lineup import keep_roster
 from workers.policy.lost_nodes import breaks
-from workers.policy.replacing import after_loss, begin_move, fail_or_undo_resize, finish_move, must_regroup, replace_nodes
+from workers.policy.replacing import after_loss, begin_move, fail_or_undo_resize, finish_move, needs_new_lineup, replace_nodes
 from workers.policy.restoring import fetch, locate, stage
 from workers.policy.verdict import failed, judge, judge_metrics, judge_success, judge_unseen_files, only_secondary, secondary
 from workers.policy.watching import has_served, report_nonfinite, settled, training_since
@@ -56,7 +56,7 @@ REAL_CAUSE_S = 0.3  # wait this long for the real cause while all failures are s
 PLACING_S = 600.0  # for agents to start; generous, because Ray reports dead ones at once
 PROBLEM_REPORTS_S = 60.0  # after one node reports a problem, wait this long for the others
 FILES_S = 60.0  # for nodes to report which of ``success.files`` exist
-SETTLE_S = 120.0  # a suspension waits this long for the first snapshots of a new lineup
+SETTLE_S = 300.0  # a suspension waits this long for the first snapshots of a new lineup
 
 
 def decide_group(group: Group, seen: Observation, now: float) -> Decision:
@@ -75,7 +75,7 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
         seen.end is not None
         and group.end != seen.end
         and group.stage not in (Stage.CLOSING, Stage.ENDED)
-        and not _too_soon(group, seen, now)
+        and not _suspension_must_wait(group, seen, now)
     ):
         group = replace(group, end=seen.end)
     if group.end is not None and group.stage in _ENDS_AT_ONCE:
@@ -85,9 +85,10 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
     return _HANDLERS[group.stage](group, seen, now)
 
 
-def _too_soon(group: Group, seen: Observation, now: float) -> bool:
+def _suspension_must_wait(group: Group, seen: Observation, now: float) -> bool:
     """Return whether a request to save and end must wait, because the state is still on its way to a new lineup."""
-    return seen.end is not None and seen.end.save and group.roster.size_before is not None and now - seen.end.at < SETTLE_S
+    changing = group.roster.untried or bool(group.roster.lost and group.roster.spares)
+    return seen.end is not None and seen.end.save and changing and now - seen.end.at < SETTLE_S
 
 
 def _remember(group: Group, seen: Observation, now: float) -> Group:
@@ -163,7 +164,7 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
     disturbed, verdict = disturbance(group, seen, now), judge(ranks)
     if disturbed is not None and (verdict is None or all(secondary(r) for r in ranks if failed(r))):
         return fail(group, now, disturbed)
-    if (moving := finish_move(group, ranks, now)) is not None:
+    if (moving := finish_move(group, seen, ranks, now)) is not None:
         return moving
     if verdict is not None:
         if only_secondary(ranks) and now < (until := _cause_known_at(seen, verdict.at)):
@@ -232,9 +233,9 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
         if stuck and now - group.since > AGENT_RETURN_S:
             return lose_group(group, now, Reason.PROCESSES_STUCK, f"processes {stuck} survived SIGKILL. Restart their node")
         return stop_ranks(group, seen, now)
-    if breaks(seen, now):  # it heals, or one of its nodes soon counts as lost
+    if breaks(seen, now) and now - group.since < AGENT_RETURN_S:  # it heals, or one of its nodes soon counts as lost
         return Decision(group, (), "WaitingForNetwork", now + REPEAT_S)
-    if must_regroup(group, seen, now):
+    if needs_new_lineup(group, now):
         return group.go(Stage.REPLACING, now)
     if group.recovery is not None and group.recovery.stopped_at is None:
         group = replace(group, recovery=replace(group.recovery, stopped_at=now))
