@@ -16,7 +16,7 @@ from orchestrator.adapters.ray.session import ray_environment
 from systems.system import SCRIPTS, START_LIMIT_S, Job, Service, environment, free_port, program, wait_for
 
 CPUS = 8
-START = ("-m", "ray.scripts.scripts", "start", "--block", "--node-ip-address=127.0.0.1", "--min-worker-port=0", "--max-worker-port=0")
+START = ("-m", "ray.scripts.scripts", "start", "--block", "--node-ip-address=127.0.0.1")
 POLL = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.1"}  # the default of 2 s would be a large part of a recovery
 
 
@@ -63,6 +63,5 @@ class _Cluster:
     def _add_node(self, stack: ExitStack, log: Path, cpus: int) -> None:
         output = stack.enter_context(log.open("a"))
         started = log.read_text().count("Ray runtime started")
-        options = (f"--address={self._address}", f"--num-cpus={cpus}", "--object-store-memory=200000000", "--dashboard-agent-listen-port=0")
-        stack.enter_context(program(*START, *options, env=self._env, output=output))
+        stack.enter_context(program(str(SCRIPTS / "ray_node.py"), self._address, str(cpus), env=self._env, output=output))
         wait_for(lambda: log.read_text().count("Ray runtime started") > started, START_LIMIT_S, "the start of a node")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 import pytest
@@ -15,10 +16,17 @@ from tests.cluster.test_nodes import raylet_of
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
 
 
-@pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with running(tmp_path_factory.mktemp("three"), nodes=3) as server:
+@pytest.fixture
+def three(tmp_path: Path) -> Iterator[Server]:
+    """A cluster for each test, because KeepStep cordons nodes that die again and again."""
+    (tmp_path / "health.toml").write_text("load_seconds = 1")
+    with running(tmp_path, nodes=3) as server:
         yield server
+
+
+def order(server: Server, verb: str, name: str) -> None:
+    answer = server.post(f"/nodes/{name}/{verb}", {"reason": "a test"})
+    assert answer.is_success, answer.text
 
 
 def kill_everything(job: Job, rank: int) -> None:
@@ -63,4 +71,46 @@ def test_a_spare_takes_over_without_the_server(three: Server) -> None:
     assert_replaced(job, 1, lost)
     wait_event(job, "NodeGranted", 2)  # the next spare
     finish(job)
+    job.assert_nothing_left()
+
+
+def test_a_job_loses_two_of_three_nodes_goes_on_alone_and_grows_back(three: Server) -> None:
+    job = moving(three, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1"}, timeouts={"shrink_s": 0})
+    names = [node_of(job, rank)["name"] for rank in (0, 1)]
+    for count, name in enumerate(names, 1):
+        order(three, "cordon", name)  # or it would be its own replacement, because the server restarts it
+        kill_everything(job, 0)
+        incident = job.recovered(count, 120)
+        assert (incident["action"], incident["restored_from"]) == ("resize", "peer")
+        assert incident["lost_steps"] <= 1
+        wait_event(job, "Resized", count)
+    assert "training on 1 of 3 nodes" in job.get()["message"]
+    for name in names:
+        order(three, "uncordon", name)
+    wait_for("three ranks", lambda: len(job.items("ranks")) == 3 and job.get()["state"] == "RUNNING", 180)
+    assert wait_event(job, "Moved").endswith("from peer; 0 steps lost")
+    finish(job)
+    job.assert_nothing_left()
+
+
+def test_a_size_with_which_the_script_fails_is_skipped(three: Server) -> None:
+    job = moving(three, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1", "BAD_SIZE": "2"}, timeouts={"shrink_s": 0})
+    order(three, "drain", node_of(job, 1)["name"])
+    incident = job.recovered(1, 120)
+    assert (incident["cause"], incident["lost_steps"], incident["restored_from"]) == ("cannot_resize", 0, "peer")
+    assert [checkpoint["step"] for checkpoint in job.items("checkpoints")] == [incident["resumed_step"]]
+    assert wait_event(job, "Resized", 2).startswith("from 2 to 1 nodes")
+    finish(job)
+    job.assert_nothing_left()
+
+
+def test_a_drain_moves_a_job_without_losing_a_step(three: Server) -> None:
+    """The job has no snapshot except the one that it takes for the move, and no other node that could hold a copy."""
+    job = moving(three, {"nodes": 1, "processes_per_node": 2}, checkpoint={"snapshot_every_steps": 10**6})
+    drained = node_of(job, 0)
+    order(three, "drain", drained["name"])
+    assert wait_event(job, "Moved").endswith("from peer; 0 steps lost")
+    assert (node_of(job, 0)["id"] != drained["id"], job.items("incidents")) == (True, [])
+    wait_for("the node is empty", lambda: not three.get(f"/nodes/{drained['name']}")["jobs"] and len(job.actors("Agent")) == 1)
+    assert_undisturbed(job)
     job.assert_nothing_left()
