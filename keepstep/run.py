@@ -208,6 +208,8 @@ class Run:
                 return
             if self._writer.newest < self.steps:
                 self._snapshot(pin=True)
+            else:
+                self._writer.pin_newest()
         with self.phase(RankPhase.PAUSED):
             while not self._stop_requested:
                 time.sleep(0.05)

@@ -63,8 +63,10 @@ class _Server:
             wait_for(lambda: self._client.get(job)["state"] == "CANCELLED", START_LIMIT_S, "the end of the job")
 
     def _repair(self) -> None:
-        """Wait until the server has restarted the killed node. Lift any cordon: KeepStep distrusts a node that dies again and again."""
+        """Wait until the server has restarted the killed node. Clear its history, or KeepStep would cordon it as flapping."""
         wait_for(lambda: all(node["state"] == "READY" for node in self._client.nodes()), START_LIMIT_S, "the return of the node")
+        for node in self._client.nodes():
+            self._client.uncordon(node["name"], "the benchmark killed it")
 
     def _spec(self, folder: Path, ranks: int) -> dict[str, Any]:
         system = self._system
