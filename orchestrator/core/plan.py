@@ -69,11 +69,9 @@ def place_or_explain(world: World, waiting: Iterable[Job], now: float) -> dict[s
         queue = [job for job in queue if job.reason not in (Reason.WAITING_FOR_ROOM, Reason.WAITING_FOR_NODES)]
     if not queue:
         return {**locked}
-    nodes = (
-        None
-        if world.nodes is None
-        else rooms((n for n in world.nodes if n.id not in world.in_check), world.attempts.values(), world.groups)
-    )
+    # A node in a check counts as full, not as missing, so that a large job keeps its reservation.
+    usable = (replace(node, free_cpus=0) if node.id in world.in_check else node for node in world.nodes or ())
+    nodes = None if world.nodes is None else rooms(usable, world.attempts.values(), world.groups)
     since = {job.id: without_group.waiting_since(job, world.attempts.get(job.id)) for job in queue}
     avoided = {job.id: suspects(job, world.attempts.get(job.id)) for job in queue}
     return {**locked, **name_closed_nodes(schedule(queue, since, nodes, now, avoided), queue, world)}

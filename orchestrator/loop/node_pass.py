@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
+from itertools import takewhile
 from typing import Any
 
 from orchestrator.core.model import World
@@ -26,6 +27,7 @@ from workers.contract.health import CheckLevel, CheckResult, CheckStatus, Health
 _log = logging.getLogger(__name__)
 REPORTS_S = 0.5  # passes that follow each other faster reuse the monitors' reports
 USAGE_S = 15.0  # between saves of the nodes' usage
+AMENDED_S = 120.0  # an incident is read again for this long, because its blame may move to a node that turns out to be lost
 MAX_CALLS, MAX_LOAD_CHECKS = 8, 4  # at a time; long checks must leave room for those that jobs wait for
 PARTNERS = 8  # offered to a network check
 Request = CheckRequest | ClearRequest
@@ -74,7 +76,8 @@ class NodePass:
         incidents = self._store.blaming(self._incidents_seen, now - DAY)
         plan = plan_nodes(NodeWorld(records, world.nodes, self._store.alarms(), busy, self._reports, incidents, checked, cleared), now)
         self._save(plan, fence, now)
-        self._incidents_seen = incidents[-1][0] if incidents else self._incidents_seen
+        settled = takewhile(lambda found: abs(now - found[1].at) > AMENDED_S, incidents)
+        self._incidents_seen = max((number for number, _ in settled), default=self._incidents_seen)
         records |= {change.record.name: change.record for change in plan.changes}
         self._start_calls(records, busy)
         return close_nodes(world, records, now)

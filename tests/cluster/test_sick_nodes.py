@@ -59,11 +59,12 @@ def test_xid_79_drains_a_node_although_the_server_keeps_dying(site: Server, rece
     site.kill()
     device.unlink()
     site.up()
-    job.let_finish()
+    assert job.recovered(1)["lost_steps"] == 0
     sick = wait_node(site, name, status="drained")
     assert (sick["conditions"][0]["reason"], sick["cordons"][0]["owner"]) == ("Xid79", "keepstep")
     assert "XID 79" in node_command(site, "list").stdout
-    assert job.wait()["state"] == "SUCCEEDED"
+    job.let_finish()
+    assert (job.wait()["state"], job.get()["attempt"]) == ("SUCCEEDED", 1)
     assert site.post(f"/nodes/{name}/clear", {"reason": "reseated"}).status_code == 202
     wait_node(site, name, pending_check="load")
     site.kill()
@@ -82,7 +83,7 @@ def test_a_black_hole_gets_no_fourth_job_and_returns_through_a_check(site: Serve
     spec = {"framework": "plain", "command": ["true"], "checkpoint": {}, "env": {"OF_A_JOB": "1"}}
     jobs = [site.submit({"a": ""}, resources={"nodes": 1, "cpus_per_node": hole["cpus"]}, **spec) for _ in range(JOBS)]
     assert {job.wait(180)["state"] for job in jobs} == {"SUCCEEDED"}
-    eaten = [job.id for job in jobs for attempt in job.items("attempts") if attempt["nodes"][0]["node_id"] == hole["id"]]
+    eaten = {job.id for job in jobs for attempt in job.items("attempts") if attempt["nodes"][0]["node_id"] == hole["id"]}
     assert 1 <= len(eaten) <= 3
     assert condition in {c["type"] for c in wait_node(site, "local-1", wish="cordoned", pending_check=None)["conditions"]}
     both = site.submit({"a": ""}, **spec)

@@ -32,7 +32,7 @@ class NodeWorld:
     alarms: Alarms = field(default_factory=Alarms)
     busy: Collection[str] = ()  # Ray ids of the nodes that jobs hold
     reports: Mapping[str, HealthReport] = field(default_factory=dict)
-    incidents: Sequence[tuple[int, Incident]] = ()  # new ones that blame a node, with their ids, oldest first
+    incidents: Sequence[tuple[int, Incident]] = ()  # recent ones that blame a node, with their ids, oldest first
     checked: Mapping[str, tuple[CheckResult, ...]] = field(default_factory=dict)  # results of pending checks
     cleared: Collection[str] = ()  # nodes whose pending clear is done
 

@@ -6,12 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.model import NodeState, Wish
+from orchestrator.core.model import NodeState, Wish, World
 from orchestrator.core.nodes import verbs
 from orchestrator.core.nodes.checks import FRESH_S, JOBS_WAIT_S, MAX_RETURNS, RETRY_S, jobs_wait
 from orchestrator.core.nodes.records import DAY
+from orchestrator.core.plan import place_or_explain
 from orchestrator.errors import Refused
-from tests.orchestrator.make import node
+from tests.orchestrator.make import NOW, job, node, spec
 from tests.orchestrator.nodes.fleet import FAILED, PASSED, UNKNOWN, Fleet, fault
 from workers.contract.health import CheckResult
 
@@ -170,3 +171,9 @@ def test_a_head_and_a_worker_of_one_name_share_a_record() -> None:
     fleet.nodes["head"] = replace(node("head", cpus=0), name="n0")
     fleet.look()
     assert (fleet.n0.seen.id, fleet.events, fleet.look().changes) == ("n0", [], [])
+
+
+def test_a_check_does_not_cost_a_large_job_its_reservation() -> None:
+    large, small = job(id="large", spec=spec(resources={"nodes": 2}), created_at=NOW - DAY), job(id="small")
+    world = World((), {}, {}, (node("n0"), node("n1")), in_check=frozenset({"n1"}))
+    assert "reserved for a job that has waited longer" in place_or_explain(world, [large, small], NOW)["small"].message

@@ -13,16 +13,20 @@ from sqlalchemy import Engine, update
 
 from orchestrator.adapters.db.leases import SqlLeases
 from orchestrator.adapters.db.nodes import SqlNodes
+from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import NODES
+from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Node, World
 from orchestrator.core.plan import place_or_explain
 from orchestrator.errors import Conflict, LeaseLost
 from orchestrator.loop.node_pass import MAX_CALLS, NodePass
 from orchestrator.node_service import NodeService
 from tests.orchestrator.make import job, node
-from tests.orchestrator.nodes.fleet import PASSED, fault
+from tests.orchestrator.nodes.fleet import PASSED, failure, fault
+from tests.orchestrator.store.values import new_job, submitted
 from tests.simulation.clock import SimClock, at_once
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
+from workers.contract.messages import FailureClass
 
 
 class Site:
@@ -127,3 +131,12 @@ def test_a_damaged_record_keeps_its_cordon(engine: Engine) -> None:
         connection.execute(update(NODES).values(manual="{"))
     assert site.look().nodes[0].wish == "cordoned"
     assert site.service.uncordon("n0", "ann", "done").advice.status == "healthy"
+
+
+def test_blame_that_moves_gives_one_strike(engine: Engine, store: SqlStore) -> None:
+    site, saved = Site(engine), store.add_job(new_job(0), submitted(new_job(0)), None, "")[0]
+    for verdict in ({"kind": FailureClass.UNKNOWN}, {"cause": "node_lost", "blamed_node": "n1"}):
+        saved = store.save_step(JobStep(saved, None, incidents=(failure(saved.id, at=site.clock.at, **verdict),)), 0)
+        site.look()
+        site.look()
+    assert {name: len(record.strikes) for name, record in site.store.records().items()} == {"n0": 0, "n1": 1, "n2": 0}
