@@ -59,12 +59,14 @@ def test_xid_79_drains_a_node_although_the_server_keeps_dying(site: Server, rece
     site.kill()
     device.unlink()
     site.up()
-    assert job.recovered(1)["lost_steps"] == 0
     sick = wait_node(site, name, status="drained")
     assert (sick["conditions"][0]["reason"], sick["cordons"][0]["owner"]) == ("Xid79", "keepstep")
     assert "XID 79" in node_command(site, "list").stdout
     job.let_finish()
     assert (job.wait()["state"], job.get()["attempt"]) == ("SUCCEEDED", 1)
+    steps = job.noted(0)
+    assert set(steps) == set(range(1, max(steps) + 1))
+    assert len(steps) <= max(steps) + 1  # only the step that was interrupted may repeat
     assert site.post(f"/nodes/{name}/clear", {"reason": "reseated"}).status_code == 202
     wait_node(site, name, pending_check="load")
     site.kill()

@@ -1,6 +1,6 @@
 """Finds nodes that look healthy but keep failing jobs, or keep leaving the cluster. PURE.
 
-Invariant: suspicion is no proof, so it never takes the last nodes of a cluster.
+Invariant: suspicion is no proof, so it spares the last nodes of a cluster, unless they would fail the whole queue.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ MAX_STRIKES = 50  # kept per node
 FLAPS, FLAP_WINDOW_S = 3, 600.0
 # A cordon on suspicion must leave this many nodes. A node that cannot start jobs is worth less than one that sometimes fails them.
 KEEP_NODES, KEEP_NODES_AFTER_LAUNCHES = 2, 1
+QUEUE_JOBS, QUEUE_WINDOW_S = 3, 600.0  # if so many jobs cannot start, the others are better off waiting, even for the last node
 
 
 def gives_strike(incident: Incident) -> bool:
@@ -73,6 +74,8 @@ def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | 
     attempts = {(strike.job_id, strike.attempt) for strike in launches if now - strike.at < DAY}
     if score(launches, now) >= SUSPECT_SCORE or len(attempts) >= FAILED_LAUNCHES:
         strikes, keep, reason, what = launches, KEEP_NODES_AFTER_LAUNCHES, "FailedLaunches", "could not start"
+        if len({s.job_id for s in launches if s.cause == "cannot_start" and now - s.at < QUEUE_WINDOW_S}) >= QUEUE_JOBS:
+            keep = 0
     elif score(strikes, now) >= SUSPECT_SCORE:
         keep, reason, what = KEEP_NODES, "FailedJobs", "failed"
     else:
