@@ -110,7 +110,7 @@ groups:
         annotations:
           summary: KeepStep has stopped cordoning sick nodes of {{ $labels.job }}.
           description: >-
-            It cordoned half of the nodes within 5 minutes, so further sick nodes keep taking jobs.
+            It cordoned half of the nodes in a short time, so further sick nodes keep taking jobs.
             Look for a common cause with `keepstep node list`. Then run `keepstep node reset-breaker -r REASON`.
           runbook: docs/operator-guide.md#alarms
 

@@ -235,7 +235,7 @@ def upgrade() -> None:
         sa.Column("pending_check", sa.Text(), nullable=False),
         sa.Column("pending_clear", sa.Text(), nullable=False),
         sa.Column("last_check", sa.Text(), nullable=False),
-        sa.Column("missed_checks", sa.BigInteger(), nullable=False),
+        sa.Column("checks_since_pass", sa.BigInteger(), nullable=False),
         sa.Column("usage", sa.Text(), nullable=True),
         sa.PrimaryKeyConstraint("name", name="pk_nodes"),
     )

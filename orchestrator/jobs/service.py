@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from keepstep.reasons import EventReason, Reason
 from orchestrator.core.drills import Fault
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
-from orchestrator.core.nodes.waiting import close_nodes
+from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import place_or_explain, waits
 from orchestrator.core.scheduling import Placement, Waiting
 from orchestrator.core.spec import JOB_ID, JobSpec, dump, without_values
@@ -110,7 +110,7 @@ class Service:
         """
         self._check_storage(spec)
         world, now = self._observer.world(None), self._clock.now()
-        world = close_nodes(world, self._store.nodes.records(), now)
+        world = apply_cordons(world, self._store.nodes.records(), now)
         new = Job("job-planned", spec.name, without_values(spec)[0], JobState.PENDING, str(Reason.SUBMITTED), "", now)
         with self._planning:  # this only computes, so several at once would just slow other requests
             return place_or_explain(world, [*filter(waits, world.jobs), new], now)[new.id]

@@ -16,8 +16,8 @@ from typing import Any
 
 from orchestrator.core.model import World
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
-from orchestrator.core.nodes.records import DAY, CheckRequest, ClearRequest, NodeRecord
-from orchestrator.core.nodes.waiting import close_nodes
+from orchestrator.core.nodes.records import DAY, NodeRecord, PendingCheck, PendingClear
+from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.event_log import log_node_events
@@ -30,7 +30,7 @@ USAGE_S = 15.0  # between saves of the nodes' usage
 AMENDED_S = 120.0  # an incident is read again for this long, because its blame may move to a node that turns out to be lost
 MAX_CALLS, MAX_LOAD_CHECKS = 8, 4  # at a time; long checks must leave room for those that jobs wait for
 PARTNERS = 8  # offered to a network check
-Request = CheckRequest | ClearRequest
+Request = PendingCheck | PendingClear
 
 
 def in_thread(call: Callable[[], Any]) -> Future[Any]:
@@ -74,13 +74,14 @@ class NodePass:
         checked, cleared = self._results(records)
         self._reports |= cleared
         incidents = self._store.blaming(self._incidents_seen, now - DAY)
-        plan = plan_nodes(NodeWorld(records, world.nodes, self._store.alarms(), busy, self._reports, incidents, checked, cleared), now)
+        alarms, bundles = self._store.alarms(), {job.id: job.spec.bundle for job in world.jobs}
+        plan = plan_nodes(NodeWorld(records, world.nodes, alarms, busy, self._reports, incidents, checked, cleared, bundles), now)
         self._save(plan, fence, now)
         settled = takewhile(lambda found: abs(now - found[1].at) > AMENDED_S, incidents)
         self._incidents_seen = max((number for number, _ in settled), default=self._incidents_seen)
         records |= {change.record.name: change.record for change in plan.changes}
         self._start_calls(records, busy)
-        return close_nodes(world, records, now)
+        return apply_cordons(world, records, now)
 
     def _read_reports(self, records: Mapping[str, NodeRecord], now: float) -> None:
         if self._monitors is None or abs(now - self._reports_at) < REPORTS_S:
@@ -100,7 +101,7 @@ class NodePass:
             error = future.exception()
             if name not in records or request not in (records[name].pending_check, records[name].pending_clear):
                 del self._calls[name]
-            elif isinstance(request, CheckRequest):
+            elif isinstance(request, PendingCheck):
                 checked[name] = future.result() if error is None else (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
             elif error is None:
                 cleared[name] = future.result()
@@ -120,11 +121,12 @@ class NodePass:
     def _start_calls(self, records: Mapping[str, NodeRecord], busy: Collection[str]) -> None:
         running = {name: request for name, (request, future) in self._calls.items() if not future.done()}
         due = [(name, asked) for name, r in records.items() if r.reachable and (asked := r.pending_clear or r.pending_check)]
-        for name, request in sorted(due, key=lambda pair: (isinstance(pair[1], CheckRequest) and pair[1].routine, pair[1].at)):
+        for name, request in sorted(due, key=lambda pair: (isinstance(pair[1], PendingCheck) and pair[1].routine, pair[1].at)):
             if len(running) >= MAX_CALLS:
                 return
             started = name in running or (name in self._calls and self._calls[name][0] == request)
-            if started or (_is_load(request) and sum(map(_is_load, running.values())) >= MAX_LOAD_CHECKS):
+            no_room = records[name].seen.id in busy or sum(map(_is_load, running.values())) >= MAX_LOAD_CHECKS
+            if started or (_is_load(request) and no_room):
                 continue
             idle = [r.name for r in records.values() if r.takes_jobs and r.name != name and r.seen.id not in busy]
             future = self._submit(partial(self._call, name, request, idle[:PARTNERS]))
@@ -138,7 +140,7 @@ class NodePass:
     def _call(self, name: str, request: Request, partners: Sequence[str]) -> HealthReport | tuple[CheckResult, ...]:
         if self._monitors is None:
             raise Unavailable("the node has no monitor")
-        if isinstance(request, ClearRequest):
+        if isinstance(request, PendingClear):
             return self._monitors.clear(name, request.condition)
         results = self._monitors.check(name, request.level)
         if request.network and partners and all(result.status is not CheckStatus.FAILED for result in results):
@@ -147,4 +149,4 @@ class NodePass:
 
 
 def _is_load(request: Request) -> bool:
-    return isinstance(request, CheckRequest) and request.level is CheckLevel.LOAD
+    return isinstance(request, PendingCheck) and request.level is CheckLevel.LOAD

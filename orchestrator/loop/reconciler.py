@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from orchestrator.core.actions import JobStep, Plan
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.model import Job, World
-from orchestrator.core.nodes.waiting import close_nodes
+from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import plan
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import Conflict, LeaseLost, Unavailable
@@ -161,7 +161,7 @@ class Reconciler:
         except Exception:
             self._errors += 1
             _log.exception("KeepStep cannot decide about the nodes and leaves them as they are")
-        return close_nodes(world, self._store.nodes.records(), self._clock.now())
+        return apply_cordons(world, self._store.nodes.records(), self._clock.now())
 
     def _save(self, decided: Plan, fence: int) -> tuple[list[JobStep], int]:
         """Save the decisions. Return those whose actions may start, and the number of conflicts."""

@@ -57,7 +57,6 @@ def test_xid_79_drains_a_node_although_the_server_keeps_dying(site: Server, rece
     shutil.copy(Path(workers.health.__file__).parent / "recordings" / "xid-79.yaml", device)
     wait_node(site, name, wish="draining")
     site.kill()
-    device.unlink()
     site.up()
     sick = wait_node(site, name, status="drained")
     assert (sick["conditions"][0]["reason"], sick["cordons"][0]["owner"]) == ("Xid79", "keepstep")
@@ -68,6 +67,7 @@ def test_xid_79_drains_a_node_although_the_server_keeps_dying(site: Server, rece
     assert set(steps) == set(range(1, max(steps) + 1))
     assert len(steps) <= max(steps) + 1  # only the step that was interrupted may repeat
     assert site.post(f"/nodes/{name}/clear", {"reason": "reseated"}).status_code == 202
+    device.unlink()
     wait_node(site, name, pending_check="load")
     site.kill()
     site.up()

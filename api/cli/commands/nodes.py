@@ -54,7 +54,7 @@ def get(name: NodeRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
     if as_json:
         return
     print()
-    free = "{} CPUs, {} GPUs, {} GiB".format(*_free(found)) if found["cpus"] else "nothing: it runs no jobs"
+    free = "{} CPUs, {} GPUs, {} GiB".format(*_free(found)) if found["cpus"] else "nothing: it is not a worker"
     show.facts([
         ("address", f"{found['address']}, Ray id {short_id(found['id'])}{', head' if found['head'] else ''}"),
         ("free", free),

@@ -110,8 +110,8 @@ def uncordon(
 )
 def check(here: ServerContext, name: Name, asked: Asked, request: Request) -> NodeOut:
     """Starts an active check. A cordoned node without jobs is checked under load, and KeepStep lifts its own cordon if it passes. Other
-    nodes get a quick check. When `pending_check` is null again, `last_check` has the result. Returns 409 if the node is lost or runs no
-    jobs."""
+    nodes get a quick check. When `pending_check` is null again, `last_check` has the result. Returns 409 if the node is lost or is not
+    a worker."""
     return _whole(here, here.nodes.check(name, asked.by(request), asked.reason))
 
 

@@ -228,7 +228,7 @@ NODES = Table(
     _json("pending_check"),
     _json("pending_clear"),
     _json("last_check"),
-    _number("missed_checks"),
+    _number("checks_since_pass"),
     _text("usage", null=True),  # the newest sample; it is not part of the record and does not change the version
 )
 

@@ -9,11 +9,11 @@ from enum import StrEnum
 
 from orchestrator.core.model import Wish
 from orchestrator.core.nodes.checks import MAX_RETURNS, return_check_at
-from orchestrator.core.nodes.records import Alarms, Finding, NodeRecord
+from orchestrator.core.nodes.records import Alarms, NodeRecord, ServerCondition
 from workers.contract.health import CheckLevel, Condition, HealthAction
 
 BREAKER_TRIPPED = (
-    "KeepStep cordoned half of the nodes within 5 minutes, so it has stopped cordoning. Sick nodes now keep taking jobs. Look for a common "
+    "KeepStep cordoned half of the nodes in a short time, so it has stopped cordoning. Sick nodes now keep taking jobs. Look for a common "
     "cause or a wrong health rule, then run `keepstep node reset-breaker -r REASON`."
 )
 NO_NODE_LEFT = "Every node is cordoned or lost, so no job can start. `keepstep node list` says what to do about each."
@@ -72,7 +72,7 @@ _JOBS = {
 def _lost(record: NodeRecord, problems: list[Condition]) -> Advice:
     following = "It stays cordoned when it rejoins" if record.cordon else "It takes jobs again when it rejoins"
     forget = command("uncordon --force" if record.cordon else "clear", record.name)
-    remedy = _text(*(c.remedy for c in problems if c.type == Finding.UNREACHABLE), f"If it is gone for good, run {forget}")
+    remedy = _text(*(c.remedy for c in problems if c.type == ServerCondition.UNREACHABLE), f"If it is gone for good, run {forget}")
     return Advice(NodeStatus.LOST, record.seen_since, _text("It left the cluster", *_reasons(record)), _text(following), remedy)
 
 
@@ -114,12 +114,12 @@ def _way_back(record: NodeRecord, busy: bool, now: float) -> tuple[str, str | No
 def _stays(record: NodeRecord, worst: Condition, alarms: Alarms) -> str:
     """Return why a node with a problem is not cordoned."""
     if not record.is_worker:
-        return "It runs no jobs, so KeepStep does not cordon it"
+        return "It is not a worker, so KeepStep does not cordon it"
     if record.faults and alarms.breaker_since is not None:
         return "It keeps taking jobs, because the circuit breaker has stopped automatic cordons"
     if (worst.type, worst.subject) in record.ignored:
         return "It keeps taking jobs, because it was uncordoned with force"
-    if worst.type in (Finding.SUSPECT, Finding.FLAPPING):
+    if worst.type in (ServerCondition.SUSPECT, ServerCondition.FLAPPING):
         return "It keeps taking jobs, because too few other nodes do"
     return "It keeps taking jobs"
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from orchestrator.core.model import Node, NodeState
-from orchestrator.core.nodes.records import DAY, Finding, NodeChange, NodeReason, NodeRecord
+from orchestrator.core.nodes.records import DAY, NodeChange, NodeReason, NodeRecord, ServerCondition
 from workers.contract.health import HealthAction, HealthReport
 
 OLD_IDS = 3  # kept per node, because an incident may arrive after its node has restarted
@@ -45,14 +45,15 @@ def _see(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None
         change.log(NodeReason.LOST, "it restarted" if change.record.reachable else "it left the cluster")
     if change.record.reachable:
         change.set(seen_since=now)
-        change.find(Finding.UNREACHABLE, None)
+        change.set_condition(ServerCondition.UNREACHABLE, None)
         change.log(NodeReason.JOINED, f"it joined the cluster from {seen.address}")
     elif was_there or not old.ids:
         why = "; ".join(node.conditions) if node else "Ray no longer lists it"
         remedy = "Check its power and network, and start its Ray worker again."
         change.set(seen_since=now)
-        change.find(
-            Finding.UNREACHABLE, Finding.UNREACHABLE.condition(HealthAction.WARN, "NodeLost", "It left the cluster.", remedy, now, why)
+        change.set_condition(
+            ServerCondition.UNREACHABLE,
+            ServerCondition.UNREACHABLE.condition(HealthAction.WARN, "NodeLost", "It left the cluster.", remedy, now, why),
         )
 
 
@@ -65,7 +66,7 @@ def learn(change: NodeChange, report: HealthReport) -> None:
             change.log(NodeReason.CONDITION_BEGAN, f"{condition.type}: {condition.message}")
     for key in sorted(old.keys() - new.keys()):
         change.log(NodeReason.CONDITION_ENDED, " of ".join(filter(None, key)))
-    ignored = tuple(key for key in change.record.ignored if key in new or key not in old)
+    ignored = tuple(key for key in change.record.ignored if key in new or key in {(c.type, c.subject) for c in change.record.found})
     change.set(reported=report.conditions, monitor_memory=report.memory, ignored=ignored)
 
 

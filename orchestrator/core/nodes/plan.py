@@ -15,7 +15,18 @@ from orchestrator.core.model import Node, Wish
 from orchestrator.core.nodes import checks, suspects
 from orchestrator.core.nodes.advice import BREAKER_TRIPPED, NO_NODE_LEFT
 from orchestrator.core.nodes.observation import forgotten, learn, observe
-from orchestrator.core.nodes.records import EVENT_OF, KEEPSTEP, WISH_OF, Alarms, Cordon, NodeChange, NodeEvent, NodeReason, NodeRecord
+from orchestrator.core.nodes.records import (
+    EVENT_OF,
+    KEEPSTEP,
+    WISH_OF,
+    Alarms,
+    Cordon,
+    NodeChange,
+    NodeEvent,
+    NodeReason,
+    NodeRecord,
+    ServerCondition,
+)
 from workers.contract.health import CheckResult, HealthReport
 from workers.contract.messages import Incident
 
@@ -35,6 +46,7 @@ class NodeWorld:
     incidents: Sequence[tuple[int, Incident]] = ()  # recent ones that blame a node, with their ids, oldest first
     checked: Mapping[str, tuple[CheckResult, ...]] = field(default_factory=dict)  # results of pending checks
     cleared: Collection[str] = ()  # nodes whose pending clear is done
+    bundles: Mapping[str, str | None] = field(default_factory=dict)  # by job id
 
 
 @dataclass(frozen=True)
@@ -58,17 +70,16 @@ def plan_nodes(world: NodeWorld, now: float) -> NodePlan:
     blamed: dict[str | None, list[tuple[int, Incident]]] = {}
     for number, incident in world.incidents:
         blamed.setdefault(names.get(incident.blamed_node or ""), []).append((number, incident))
-    strikes = {}
+    strikes, busy = {}, {names.get(node_id) for node_id in world.busy}
     for name, change in changes.items():
         if name in world.reports:
             learn(change, world.reports[name])
         if name in world.cleared:
             change.set(pending_clear=None)
         if name in world.checked:
-            checks.finish(change, world.checked[name])
-        strikes[name] = suspects.add_strikes(change, blamed.get(name, ()))
+            checks.finish(change, world.checked[name], name in busy)
+        strikes[name] = suspects.add_strikes(change, blamed.get(name, ()), world.bundles)
     tripped = _cordon_all(changes.values(), world.alarms, now)
-    busy = {names.get(node_id) for node_id in world.busy}
     for name, change in changes.items():
         checks.request(change, world.reports.get(name), strikes[name], name in busy)
     listed = {node.name for node in world.nodes}
@@ -83,8 +94,7 @@ def _cordon_all(changes: Collection[NodeChange], alarms: Alarms, now: float) -> 
     excused = suspects.faults_of_jobs(change.record for change in workers)
     open_nodes = sum(change.record.takes_jobs for change in workers)
     size = sum(change.record.reachable for change in workers)
-    counts_from = max(now - BREAKER_WINDOW_S, alarms.breaker_reset_at or 0.0)
-    recent = sum(change.record.automatic is not None and change.record.automatic.at > counts_from for change in workers)
+    recent = sum(_counts_for_breaker(change.record, alarms, now) for change in workers)
     tripped = alarms.breaker_since is not None
     for change in workers:
         was_open = change.record.takes_jobs
@@ -96,6 +106,14 @@ def _cordon_all(changes: Collection[NodeChange], alarms: Alarms, now: float) -> 
             open_nodes, recent = open_nodes - was_open, recent + 1
             tripped = size >= BREAKER_MIN_NODES and 2 * recent >= size
     return tripped
+
+
+def _counts_for_breaker(record: NodeRecord, alarms: Alarms, now: float) -> bool:
+    """Routine checks are spread over time, so a common cause takes longer to show in them."""
+    if record.automatic is None:
+        return False
+    window_s = checks.FRESH_S if any(c.type == ServerCondition.CHECK_FAILED for c in record.found) else BREAKER_WINDOW_S
+    return record.automatic.at > max(now - window_s, alarms.breaker_reset_at or 0.0)
 
 
 def _cordon(change: NodeChange, may_drain: bool) -> None:

@@ -17,16 +17,17 @@ DAY = 86400.0
 WISH_OF = {HealthAction.CORDON: Wish.CORDONED, HealthAction.DRAIN: Wish.DRAINING}
 
 
-class Finding(StrEnum):
+class ServerCondition(StrEnum):
     """Types of the conditions that the server finds itself. All others come from the node's monitor."""
 
     UNREACHABLE = "Unreachable"
     SUSPECT = "Suspect"
     FLAPPING = "Flapping"
-    CHECK_FAILED = "CheckFailed"
+    CHECK_FAILED = "CheckFailed"  # one for each check, which is its subject
+    CHECK_INCOMPLETE = "CheckIncomplete"
 
     def condition(self, action: HealthAction, reason: str, message: str, remedy: str, now: float, evidence: str = "") -> Condition:
-        severity = Severity.CRITICAL if action in WISH_OF or self is Finding.UNREACHABLE else Severity.WARNING
+        severity = Severity.CRITICAL if action in WISH_OF or self is ServerCondition.UNREACHABLE else Severity.WARNING
         return Condition(self.value, "", ConditionStatus.TRUE, reason, message, now, severity, action, remedy, evidence)
 
 
@@ -81,10 +82,11 @@ class Strike:
     job_id: str
     attempt: int
     cause: str
+    program: str  # the job's code bundle, or its id if that is unknown
 
 
 @dataclass(frozen=True)
-class CheckRequest:
+class PendingCheck:
     """A check that is due or running. ``network``: include an all-reduce with other nodes. ``jobs_wait``: new jobs wait for the result."""
 
     level: CheckLevel
@@ -95,7 +97,7 @@ class CheckRequest:
 
 
 @dataclass(frozen=True)
-class ClearRequest:
+class PendingClear:
     """A person's request that the monitor ends its conditions of one type. None: of all types."""
 
     condition: str | None
@@ -137,10 +139,10 @@ class NodeRecord:
     incidents_seen: int = 0  # id of the newest incident that gave a strike
     losses: tuple[float, ...] = ()  # when Ray recently lost it
     returns: tuple[float, ...] = ()  # when KeepStep recently took it back
-    pending_check: CheckRequest | None = None
-    pending_clear: ClearRequest | None = None
+    pending_check: PendingCheck | None = None
+    pending_clear: PendingClear | None = None
     last_check: Check | None = None
-    missed_checks: int = 0  # checks in a row that it did not pass
+    checks_since_pass: int = 0  # checks in a row that it did not pass
 
     @property
     def cordon(self) -> Cordon | None:
@@ -211,11 +213,11 @@ class NodeChange:
     def log(self, reason: NodeReason, message: str) -> None:
         self.events.append(NodeEvent(self.record.name, self.now, reason.value, message, self.actor))
 
-    def find(self, kind: Finding, condition: Condition | None) -> None:
+    def set_condition(self, kind: ServerCondition, condition: Condition | None, subject: str = "") -> None:
         """Begin, update or (None) end one of the server's conditions. An update keeps its start."""
-        found = {c.type: c for c in self.record.found}
+        found, key = {(c.type, c.subject): c for c in self.record.found}, (kind.value, subject)
         if condition is not None:
-            found[kind] = replace(condition, since=found.get(kind, condition).since)
-        elif found.pop(kind, None) is None:
+            found[key] = replace(condition, subject=subject, since=found.get(key, condition).since)
+        elif found.pop(key, None) is None:
             return
         self.set(found=tuple(found.values()))

@@ -6,19 +6,22 @@ Invariant: suspicion is no proof, so it spares the last nodes of a cluster, unle
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from orchestrator.core.nodes.records import DAY, Finding, NodeChange, NodeReason, NodeRecord, Strike
+from orchestrator.core.nodes.records import DAY, NodeChange, NodeReason, NodeRecord, ServerCondition, Strike
 from workers.contract.health import Condition, HealthAction
 from workers.contract.messages import FailureClass, Incident
 from workers.policy.verdict import KILLS
 
 LAUNCH_CAUSES = frozenset({"cannot_start", "start_timeout"})
-CAUSES = LAUNCH_CAUSES | {"signal", "hang", "agent_lost", "node_lost"}
+LOSS_CAUSES = frozenset({"agent_lost", "node_lost"})
+CAUSES = LAUNCH_CAUSES | LOSS_CAUSES | {"signal", "hang"}
 HALF_LIFE_S = 3 * DAY
 STRIKE_LIFE_S = 7 * DAY
 SUSPECT_SCORE = 1 + 0.5 ** (DAY / HALF_LIFE_S)  # two jobs within a day
-FAILED_LAUNCHES = 3  # attempts within a day. If the node is the only free one, one job gets it again and again, and would fail next
+FAILED_LAUNCHES = 3  # attempts within a day. A job keeps getting the only free node, and fails after its fourth attempt
+SAME_OUTAGE_S = 60.0
+HOUR = 3600.0
 MAX_STRIKES = 50  # kept per node
 FLAPS, FLAP_WINDOW_S = 3, 600.0
 # A cordon on suspicion must leave this many nodes. A node that cannot start jobs is worth less than one that sometimes fails them.
@@ -33,12 +36,13 @@ def gives_strike(incident: Incident) -> bool:
     return plausible and incident.kind is FailureClass.INFRASTRUCTURE and incident.drill is None and signal not in KILLS
 
 
-def add_strikes(change: NodeChange, incidents: Iterable[tuple[int, Incident]]) -> list[Strike]:
+def add_strikes(change: NodeChange, incidents: Iterable[tuple[int, Incident]], bundles: Mapping[str, str | None]) -> list[Strike]:
     """Count the ``incidents`` that blame this node, each with its id, and drop old strikes. Return the new strikes."""
     new, now = [], change.now
     for number, incident in incidents:
         if number > change.record.incidents_seen and gives_strike(incident):
-            new.append(Strike(min(incident.at, now), incident.job_id, incident.attempt, incident.cause))
+            program = bundles.get(incident.job_id) or incident.job_id
+            new.append(Strike(min(incident.at, now), incident.job_id, incident.attempt, incident.cause, program))
             change.set(incidents_seen=number)
             change.log(NodeReason.STRIKE, f"{incident.job_id}: {incident.evidence}")
     strikes = tuple(strike for strike in (*change.record.strikes, *new) if now - strike.at < STRIKE_LIFE_S)
@@ -46,10 +50,23 @@ def add_strikes(change: NodeChange, incidents: Iterable[tuple[int, Incident]]) -
     return new
 
 
-def faults_of_jobs(records: Iterable[NodeRecord]) -> set[tuple[str, str]]:
-    """Return (job id, cause) where one job failed the same way on several nodes. Then the job is the likelier cause."""
-    nodes = Counter(key for record in records for key in {(s.job_id, s.cause) for s in record.strikes if s.cause != "node_lost"})
-    return {key for key, count in nodes.items() if count > 1}
+def faults_of_jobs(records: Iterable[NodeRecord]) -> set[Strike]:
+    """Return the strikes whose program failed the same way on another node, within an hour or two. Then it is the likelier cause."""
+    strikes = [(record.name, strike) for record in records for strike in record.strikes if strike.cause != "node_lost"]
+    nodes: dict[tuple[str, str, float], set[str]] = {}
+    for name, strike in strikes:
+        for hours in (-1, 0, 1):
+            nodes.setdefault((strike.program, strike.cause, strike.at // HOUR + hours), set()).add(name)
+    return {strike for _, strike in strikes if len(nodes[strike.program, strike.cause, strike.at // HOUR]) > 1}
+
+
+def _once_per_outage(strikes: Iterable[Strike]) -> list[Strike]:
+    """Every job on a node reports its loss. Keep only the first report."""
+    kept: list[Strike] = []
+    for strike in strikes:
+        if not any({strike.cause, other.cause} <= LOSS_CAUSES and abs(strike.at - other.at) < SAME_OUTAGE_S for other in kept):
+            kept.append(strike)
+    return kept
 
 
 def score(strikes: Iterable[Strike], now: float) -> float:
@@ -57,16 +74,16 @@ def score(strikes: Iterable[Strike], now: float) -> float:
     return sum({strike.job_id: 0.5 ** (max(0.0, now - strike.at) / HALF_LIFE_S) for strike in strikes}.values(), 0.0)
 
 
-def judge(change: NodeChange, excused: Collection[tuple[str, str]], others: int) -> None:
+def judge(change: NodeChange, excused: Collection[Strike], others: int) -> None:
     """Begin or end the conditions Suspect and Flapping. ``excused``: see ``faults_of_jobs``. ``others``: other nodes that take jobs."""
     record = change.record
     if not (record.strikes or record.losses or record.found):
         return
     if record.automatic is not None:
         others = KEEP_NODES  # it is out already
-    strikes = [strike for strike in record.strikes if (strike.job_id, strike.cause) not in excused]
-    change.find(Finding.SUSPECT, _suspect(strikes, others, change.now))
-    change.find(Finding.FLAPPING, _flapping(record, others, change.now))
+    strikes = _once_per_outage(strike for strike in record.strikes if strike not in excused)
+    change.set_condition(ServerCondition.SUSPECT, _suspect(strikes, others, change.now))
+    change.set_condition(ServerCondition.FLAPPING, _flapping(record, others, change.now))
 
 
 def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | None:
@@ -84,7 +101,7 @@ def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | 
     message = f"{len(jobs)} different jobs {what} on it." if len(jobs) > 1 else f"A job {what} on it in {len(attempts)} attempts."
     evidence = ", ".join(f"{job} ({cause})" for job, cause in list(jobs.items())[-5:])
     remedy = f"Find the cause with `keepstep incidents {strikes[-1].job_id}` and repair it."
-    return Finding.SUSPECT.condition(_action(others, keep), reason, message, remedy, now, evidence)
+    return ServerCondition.SUSPECT.condition(_action(others, keep), reason, message, remedy, now, evidence)
 
 
 def _flapping(record: NodeRecord, others: int, now: float) -> Condition | None:
@@ -95,7 +112,7 @@ def _flapping(record: NodeRecord, others: int, now: float) -> Condition | None:
         return None
     message = f"It was lost {losses} times within {FLAP_WINDOW_S / 60:g} minutes."
     remedy = "Check its network link, its power and the log of its Ray worker."
-    return Finding.FLAPPING.condition(_action(others, KEEP_NODES), "RepeatedLosses", message, remedy, now)
+    return ServerCondition.FLAPPING.condition(_action(others, KEEP_NODES), "RepeatedLosses", message, remedy, now)
 
 
 def _action(others: int, keep: int) -> HealthAction:

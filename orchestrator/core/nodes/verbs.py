@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from orchestrator.core.model import Wish
 from orchestrator.core.nodes.advice import command
-from orchestrator.core.nodes.records import EVENT_OF, CheckRequest, ClearRequest, Cordon, Finding, NodeChange, NodeReason
+from orchestrator.core.nodes.records import EVENT_OF, Cordon, NodeChange, NodeReason, PendingCheck, PendingClear, ServerCondition
 from orchestrator.errors import Refused
 from workers.contract.health import CheckLevel
 
@@ -20,7 +20,7 @@ def cordon(change: NodeChange, reason: str, wish: Wish) -> None:
 def uncordon(change: NodeChange, reason: str, force: bool) -> None:
     """Lift all cordons. KeepStep's stays while a fault is proven, unless ``force``. Raises Refused if that leaves nothing to lift."""
     record = change.record
-    proven = [fault for fault in record.faults if fault.type not in (Finding.SUSPECT, Finding.FLAPPING)]
+    proven = [fault for fault in record.faults if fault.type not in (ServerCondition.SUSPECT, ServerCondition.FLAPPING)]
     if record.cordon is None:
         return
     if proven and not force and record.automatic is not None:
@@ -33,7 +33,7 @@ def uncordon(change: NodeChange, reason: str, force: bool) -> None:
     if force:
         change.set(ignored=(*record.ignored, *((fault.type, fault.subject) for fault in proven)))
     _forgive(change)
-    change.set(manual=None, automatic=None)
+    change.set(manual=None, automatic=None, pending_check=None)
     change.log(NodeReason.UNCORDONED, reason)
 
 
@@ -41,11 +41,11 @@ def check(change: NodeChange, reason: str, busy: bool) -> None:
     """Ask for a check: under load if the node is cordoned and no job holds it (``busy``), else a quick one. Raises Refused."""
     record = change.record
     if not record.is_worker:
-        why = "it runs no jobs" if record.reachable else "it is not in the cluster. Start its Ray worker first"
+        why = "it is not a worker" if record.reachable else "it is not in the cluster. Start its Ray worker first"
         raise Refused("node_not_checkable", f"node {record.name} cannot be checked, because {why}")
     load = record.cordon is not None and not busy
     if record.pending_check is None or record.pending_check.level is CheckLevel.QUICK:
-        change.set(pending_check=CheckRequest(CheckLevel.LOAD if load else CheckLevel.QUICK, change.now, network=True, jobs_wait=load))
+        change.set(pending_check=PendingCheck(CheckLevel.LOAD if load else CheckLevel.QUICK, change.now, network=True, jobs_wait=load))
     change.log(NodeReason.CHECK_REQUESTED, reason)
 
 
@@ -56,17 +56,17 @@ def clear(change: NodeChange, reason: str, condition: str | None) -> None:
     if condition is not None and condition not in types:
         has = f"it has {', '.join(types)}" if types else "it has none"
         raise Refused("no_such_condition", f"node {record.name} has no condition of the type {condition!r}; {has}", "condition")
-    if any(condition in (None, c.type) for c in record.reported):
+    if record.reachable and any(condition in (None, c.type) for c in record.reported):
         if record.pending_clear is not None and condition not in (None, record.pending_clear.condition):
             raise Refused("clear_pending", f"node {record.name} is still clearing other conditions; try again in a few seconds")
-        change.set(pending_clear=ClearRequest(condition, change.now))
-    if condition in (None, Finding.SUSPECT, Finding.FLAPPING):
+        change.set(pending_clear=PendingClear(condition, change.now))
+    if condition in (None, ServerCondition.SUSPECT, ServerCondition.FLAPPING):
         _forgive(change)
-    change.set(found=tuple(c for c in change.record.found if condition not in (None, c.type)), missed_checks=0, returns=())
+    change.set(found=tuple(c for c in change.record.found if condition not in (None, c.type)), checks_since_pass=0, returns=())
     change.log(NodeReason.CLEARED, f"{condition or 'all conditions'}: {reason}")
 
 
 def _forgive(change: NodeChange) -> None:
     change.set(strikes=(), losses=())
-    change.find(Finding.SUSPECT, None)
-    change.find(Finding.FLAPPING, None)
+    change.set_condition(ServerCondition.SUSPECT, None)
+    change.set_condition(ServerCondition.FLAPPING, None)

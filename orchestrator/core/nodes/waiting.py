@@ -14,7 +14,7 @@ from orchestrator.core.scheduling import Placement, Room, Waiting, need_per_node
 NAMED = 3  # nodes in a message
 
 
-def close_nodes(world: World, records: Mapping[str, NodeRecord], now: float) -> World:
+def apply_cordons(world: World, records: Mapping[str, NodeRecord], now: float) -> World:
     """Return ``world`` with the wishes and checks in ``records``."""
     if world.nodes is None:
         return world

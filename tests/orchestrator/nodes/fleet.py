@@ -13,7 +13,7 @@ from tests.orchestrator.make import NOW, node
 from workers.contract.health import CheckResult, CheckStatus, Condition, ConditionStatus, HealthAction, HealthReport, Severity
 from workers.contract.messages import FailureClass, FollowUp, Incident
 
-PASSED, FAILED, UNKNOWN = ((CheckResult("disk", CheckStatus(status), "read back 1 MB"),) for status in ("passed", "failed", "unknown"))
+PASSED, FAILED, UNKNOWN = ((CheckResult("memory", CheckStatus(status), "copied 16 MB"),) for status in ("passed", "failed", "unknown"))
 
 
 def fault(action: str = "drain", kind: str = "XidFatal") -> Condition:

@@ -14,7 +14,7 @@ from orchestrator.core.plan import place_or_explain
 from orchestrator.errors import Refused
 from tests.orchestrator.make import NOW, job, node, spec
 from tests.orchestrator.nodes.fleet import FAILED, PASSED, UNKNOWN, Fleet, fault
-from workers.contract.health import CheckResult
+from workers.contract.health import CheckResult, CheckStatus
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,13 @@ def test_a_recent_pass_counts_and_only_gpu_jobs_wait_for_a_new_one(gpus: int) ->
 
 @pytest.mark.parametrize(
     ("results", "status"),
-    [(PASSED, "healthy"), (UNKNOWN, "healthy"), (FAILED, "cordoned"), ((replace(FAILED[0], name="storage"),), "warning")],
+    [
+        (PASSED, "healthy"),
+        (UNKNOWN, "healthy"),
+        (FAILED, "cordoned"),
+        ((replace(FAILED[0], name="storage"),), "warning"),
+        ((replace(FAILED[0], name="shared_memory"),), "warning"),
+    ],
 )
 def test_the_check_after_a_failure(results: tuple[CheckResult, ...], status: str) -> None:
     fleet = Fleet()
@@ -177,3 +183,48 @@ def test_a_check_does_not_cost_a_large_job_its_reservation() -> None:
     large, small = job(id="large", spec=spec(resources={"nodes": 2}), created_at=NOW - DAY), job(id="small")
     world = World((), {}, {}, (node("n0"), node("n1")), in_check=frozenset({"n1"}))
     assert "reserved for a job that has waited longer" in place_or_explain(world, [large, small], NOW)["small"].message
+
+
+@pytest.mark.parametrize(
+    ("results", "returns"),
+    [
+        ({"gpu": "passed", "storage": "failed", "network": "unknown"}, True),
+        ({"gpu": "passed", "network": "failed"}, False),
+        ({"gpu": "skipped", "disk": "passed"}, False),
+    ],
+)
+def test_what_must_pass_after_a_gpu_failed_its_check(results: dict[str, str], returns: bool) -> None:
+    fleet = Fleet()
+    fleet.ask(verbs.check, False)
+    fleet.checked((replace(FAILED[0], name="gpu"),))
+    fleet.look(RETRY_S)
+    fleet.checked(tuple(CheckResult(name, CheckStatus(status), "") for name, status in results.items()))
+    assert (not fleet.cordoned, fleet.n0.pending_check) == (returns, None)
+
+
+def test_checks_that_keep_hanging_warn() -> None:
+    fleet = Fleet()
+    for results, status in ((UNKNOWN, "healthy"), (UNKNOWN, "warning"), (PASSED, "healthy")):
+        fleet.look(FRESH_S)
+        fleet.checked(results)
+        assert fleet.advice.status == status
+
+
+def test_routine_checks_that_fail_one_by_one_trip_the_breaker() -> None:
+    fleet = Fleet(10)
+    fleet.look(FRESH_S)
+    for name in fleet.nodes:
+        fleet.look(300, checked={name: FAILED})
+    assert len(fleet.cordoned) == 5
+
+
+def test_old_requests_are_dropped() -> None:
+    fleet = Fleet()
+    fleet.report(fault())
+    fleet.ask(verbs.check, False)
+    fleet.ask(verbs.uncordon, True)
+    assert fleet.n0.pending_check is None
+    fleet.ask(verbs.clear, None)
+    del fleet.nodes["n0"]
+    fleet.look()
+    assert fleet.n0.pending_clear is None

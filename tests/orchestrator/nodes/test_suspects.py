@@ -47,6 +47,8 @@ def test_what_gives_a_strike(incident: dict[str, Any], strike: bool) -> None:
         (1, "abc", 0, "cannot_start", "cordoned"),
         (1, "abc", 0.01, "cannot_start", "warning"),
         (1, "abc", 0, "start_timeout", "warning"),
+        (3, "abc", 0, "node_lost", "healthy"),
+        (3, "ab", 0.01, "node_lost", "cordoned"),
         (3, "aa", 0, "node_lost", "healthy"),
         (3, "aaa", 0, "node_lost", "cordoned"),
         (3, "aaa", 0.01, "node_lost", "healthy"),
@@ -108,3 +110,10 @@ def test_three_restarts_in_ten_minutes(restarting: list[str], cordoned: list[str
         fleet.nodes |= {name: replace(fleet.nodes[name], id=f"{name}-{start}") for name in restarting}
         fleet.look(200)
     assert fleet.cordoned == cordoned
+
+
+def test_a_sweep_of_one_crashing_program_cordons_nothing() -> None:
+    fleet = Fleet()
+    fleet.incidents = [failure(f"{job}-{name}", blamed_node=name) for job in "ab" for name in fleet.nodes]
+    fleet.look(bundles={incident.job_id: "the same" for incident in fleet.incidents})
+    assert not fleet.cordoned

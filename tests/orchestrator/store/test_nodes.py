@@ -79,7 +79,7 @@ def test_the_server_may_die_after_any_pass(engine: Engine) -> None:
                 site.restart()
         story = [event.reason for event in site.store.history("n0", 100)][1 + 6 * dies_after :]
         assert story == ["ConditionBegan", "NodeDraining", "Cleared", "ConditionEnded", "CheckEnded", "NodeUncordoned"]
-    assert [result.name for result in site.store.records()["n0"].last_check.results] == ["disk", "network"]
+    assert [result.name for result in site.store.records()["n0"].last_check.results] == ["memory", "network"]
     assert site.store.usage(["n1"]) == {"n1": Usage(cpu_percent=50)}
 
 
