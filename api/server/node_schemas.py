@@ -88,7 +88,7 @@ class NodeOut(BaseModel):
     wish: Wish = Field(description="What people or KeepStep want: the strictest of `cordons`.")
     cordons: list[CordonOut] = Field(description="At most one by a person and one by KeepStep.")
     status: NodeStatus = Field(description="State, wish and conditions in one word. `warning`: it has a problem, but takes jobs.")
-    since: Time = Field(description="When the problem or cordon began. For a healthy node, when it joined or KeepStep took it back.")
+    since: Time = Field(description="When the problem or cordon began. For a healthy node, when it joined or was uncordoned.")
     why: str | None = Field(description="Why it is not healthy.")
     next_step: str | None = Field(description="What happens next.")
     remedy: str | None = Field(description="What you should do. null: nothing.")

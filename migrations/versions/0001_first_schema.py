@@ -224,6 +224,7 @@ def upgrade() -> None:
         sa.Column("wish", sa.Text(), nullable=False),
         sa.Column("manual", sa.Text(), nullable=False),
         sa.Column("automatic", sa.Text(), nullable=False),
+        sa.Column("uncordoned_at", sa.Double(), nullable=True),
         sa.Column("reported", sa.Text(), nullable=False),
         sa.Column("found", sa.Text(), nullable=False),
         sa.Column("ignored", sa.Text(), nullable=False),

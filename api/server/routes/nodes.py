@@ -30,9 +30,9 @@ class NodeRequest(BaseModel):
     """Who asks, and why. Both go into the history."""
 
     model_config = ConfigDict(extra="forbid", strict=True, str_strip_whitespace=True)
-    reason: Annotated[str, Field(min_length=1, max_length=500), Visible] = Field(description="Why you ask, 1 to 500 characters.")
+    reason: Annotated[str, Field(min_length=1, max_length=500), Visible] = Field(description="A reason of 1 to 500 characters.")
     actor: Annotated[str, Field(min_length=1, max_length=100), Visible] | None = Field(
-        None, description="Your name, 1 to 100 characters. KeepStep cannot verify it. Default: your network address."
+        None, description="Your name in 1 to 100 characters. KeepStep cannot verify it. Default: your network address."
     )
 
     @field_validator("actor")

@@ -217,6 +217,7 @@ NODES = Table(
     _text("wish"),  # follows from the next two
     _json("manual"),
     _json("automatic"),
+    _instant("uncordoned_at", null=True),
     _json("reported"),
     _json("found"),
     _json("ignored"),

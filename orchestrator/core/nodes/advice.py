@@ -54,10 +54,12 @@ def advise(record: NodeRecord, busy: bool, alarms: Alarms, now: float) -> Advice
         status = NodeStatus.CORDONED if record.wish is Wish.CORDONED else NodeStatus.DRAINING if busy else NodeStatus.DRAINED
         why = _text(*_reasons(record), *(c.message for c in problems[:1] if record.automatic is None))
         following, remedy = _way_back(record, busy, now)
+        if record.seen.head:
+            remedy = _text("Keep it running: it is Ray's head, and all jobs restart if it stops", remedy or "")
         return Advice(status, record.cordon.at, why, _text(_JOBS[record.wish] if busy else "It gets no jobs", following), remedy)
     checking = "A check is running" if record.pending_check and not record.pending_check.routine else ""
     if not problems:
-        return Advice(NodeStatus.HEALTHY, max([record.seen_since, *record.returns]), next_step=_text(checking))
+        return Advice(NodeStatus.HEALTHY, max(record.seen_since, record.uncordoned_at or 0.0), next_step=_text(checking))
     worst = problems[0]
     remedy = _text(worst.remedy, f"Then run {command('clear', record.name)}" if worst.latched or worst in record.found else "")
     return Advice(NodeStatus.WARNING, worst.since, _text(worst.message), _text(_stays(record, worst, alarms), checking), remedy)
@@ -81,7 +83,8 @@ def _reasons(record: NodeRecord) -> list[str]:
     reasons = []
     if record.automatic is not None:
         faults = record.faults
-        reasons.append(faults[0].message if faults else f"It has not passed a check since this fault: {record.automatic.reason}")
+        clearing = "This fault is being cleared: " if record.pending_clear else ""
+        reasons.append(clearing + faults[0].message if faults else f"It has not passed a check since this fault: {record.automatic.reason}")
     if record.manual is not None:
         reasons.append(
             f"{'Drained' if record.manual.wish is Wish.DRAINING else 'Cordoned'} by {record.manual.owner}: {record.manual.reason}"

@@ -125,6 +125,6 @@ def _take_back(change: NodeChange) -> None:
     record = change.record
     change.set(strikes=(), losses=())
     if record.automatic is not None:
-        change.set(automatic=None, returns=(*record.returns, change.now)[-MAX_RETURNS:])
+        change.set(automatic=None, uncordoned_at=change.now, returns=(*record.returns, change.now)[-MAX_RETURNS:])
         if record.manual is None:
             change.log(NodeReason.UNCORDONED, "it passed a check under load")

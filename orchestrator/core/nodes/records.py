@@ -131,6 +131,7 @@ class NodeRecord:
     ids: tuple[str, ...] = ()  # its recent Ray ids, by which incidents and attempts name it
     manual: Cordon | None = None
     automatic: Cordon | None = None
+    uncordoned_at: float | None = None
     reported: tuple[Condition, ...] = ()  # by its monitor
     found: tuple[Condition, ...] = ()  # by the server
     ignored: tuple[tuple[str, str], ...] = ()  # type and subject of conditions that a person overruled, until they end

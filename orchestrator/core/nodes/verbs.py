@@ -25,7 +25,7 @@ def uncordon(change: NodeChange, reason: str, force: bool) -> None:
         return
     if proven and not force and record.automatic is not None:
         if record.manual is None:
-            remedy = f"Repair it and run {command('clear', record.name)}. To use it as it is, uncordon it with force"
+            remedy = f"Repair it and run {command('clear', record.name)}. To use it as it is, add --force"
             raise Refused("node_unhealthy", f"node {record.name} still has a fault: {proven[0].message.rstrip('.')}. {remedy}")
         change.set(manual=None)
         change.log(NodeReason.UNCORDONED, f"{reason} (KeepStep's own cordon stays)")
@@ -33,7 +33,7 @@ def uncordon(change: NodeChange, reason: str, force: bool) -> None:
     if force:
         change.set(ignored=(*record.ignored, *((fault.type, fault.subject) for fault in proven)))
     _forgive(change)
-    change.set(manual=None, automatic=None, pending_check=None)
+    change.set(manual=None, automatic=None, uncordoned_at=change.now, pending_check=None)
     change.log(NodeReason.UNCORDONED, reason)
 
 

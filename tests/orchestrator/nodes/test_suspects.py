@@ -99,7 +99,7 @@ def test_a_suspect_returns_without_its_strikes(by: str) -> None:
     else:
         fleet.ask(verbs.uncordon, False)
     fleet.blame("c")
-    assert fleet.advice.status == "healthy"
+    assert (fleet.advice.status, fleet.now - fleet.advice.since <= 2) == ("healthy", True)
 
 
 @pytest.mark.parametrize(("restarting", "cordoned"), [(["n0"], ["n0"]), (["n0", "n1", "n2"], [])], ids=["one node", "all of Ray"])
