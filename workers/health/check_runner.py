@@ -40,9 +40,19 @@ def longest_s(config: HealthConfig) -> float:
 
 
 class CheckRunner:
-    """``gpus``: UUIDs of those that checks may use. ``failing``: checks whose data a recorded device corrupts."""
+    """``gpus``: UUIDs of those that checks may use. ``failing``: checks whose data a recorded device corrupts.
 
-    def __init__(self, config: HealthConfig, storage: str, gpus: Sequence[str] = (), failing: Collection[str] = ()) -> None:
+    ``killed``: by check, the last process that took too long. Runners of a node share it, so that unkillable processes don't pile up."""
+
+    def __init__(
+        self,
+        config: HealthConfig,
+        storage: str,
+        gpus: Sequence[str] = (),
+        failing: Collection[str] = (),
+        killed: dict[str, Child] | None = None,
+    ) -> None:
+        self._killed = {} if killed is None else killed
         self._config, self._storage, self._gpus, self._failing = config, storage, gpus, failing
         self._env = {"CUDA_VISIBLE_DEVICES": ",".join(gpus), "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
@@ -58,6 +68,9 @@ class CheckRunner:
         results, child = [], None
         with ExitStack() as children:
             for name in SOLO_CHECKS:
+                if stuck := self._stuck(name):
+                    results.append(stuck)
+                    continue
                 try:
                     child = child or children.enter_context(closing(Child(self._env)))
                 except OSError as error:
@@ -73,6 +86,8 @@ class CheckRunner:
         """Run ``ranks`` of an all-reduce with ``size`` ranks. ``address``: at which the others reach them."""
         if find_spec("torch") is None:
             return CheckResult(name, CheckStatus.SKIPPED, "PyTorch is not installed")
+        if stuck := self._stuck(name):
+            return stuck
         began, limit_s = time.monotonic(), self._config.check_timeout_seconds
         with ExitStack() as stack:
             try:
@@ -85,12 +100,20 @@ class CheckRunner:
                 child.send("torch_checks.all_reduce", meeting, rank, size, address, device, limit_s / 6, name in self._failing)
             return combined([self._result(name, child, began, limit_s) for child in children])
 
+    def _stuck(self, name: str) -> CheckResult | None:
+        if name in self._killed and self._killed[name].alive:
+            return CheckResult(name, CheckStatus.UNKNOWN, "its last run still hangs in the kernel; reboot the node if this lasts")
+        return None
+
     def _result(self, name: str, child: Child, began: float, limit_s: float) -> CheckResult:
         try:
             result = self._judged(name, **child.result(began + limit_s - time.monotonic()))
         except CallFailed as error:
             result = CheckResult(name, CheckStatus.FAILED, str(error))
         except TimeoutError:
+            if not self._stuck(name):
+                child.close()
+                self._killed[name] = child
             result = CheckResult(name, CheckStatus.UNKNOWN, f"did not finish within {limit_s:g} s")
         except ChildProcessError as error:
             result = CheckResult(name, CheckStatus.UNKNOWN, str(error))

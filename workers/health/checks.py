@@ -37,7 +37,7 @@ class CheckFailed(Exception):
 
 
 @dataclass(frozen=True)
-class Order:
+class CheckOptions:
     """``load_s``: 0 for a quick check. ``gpus``: how many it may use. ``corrupt``: a recorded device flips a bit of the result."""
 
     load_s: float = 0.0
@@ -70,17 +70,17 @@ def factor() -> Any:
     return (noise % 4).astype(np.float32).reshape(SIDE, SIDE) - 2
 
 
-def verify_product(order: Order, product: Any, where: str) -> None:
-    order.verify(product + 0.0, PRODUCT_HASH, f"{where} computed a wrong matrix product")  # adding 0 turns -0 into 0
+def verify_product(options: CheckOptions, product: Any, where: str) -> None:
+    options.verify(product + 0.0, PRODUCT_HASH, f"{where} computed a wrong matrix product")  # adding 0 turns -0 into 0
 
 
-def launch(order: Order) -> Result:
+def launch(options: CheckOptions) -> Result:
     """Start a launcher as an agent does."""
     for root in (SHM, TMP):
         make_private(root)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs, tempfile.TemporaryFile("w", dir=SHM) as config, tempfile.TemporaryFile(dir=TMP) as log:
-        print(json.dumps({"framework": "plain", "command": ["true"]})[order.corrupt :], file=config, flush=True)
+        print(json.dumps({"framework": "plain", "command": ["true"]})[options.corrupt :], file=config, flush=True)
         command = launcher_command(theirs.fileno(), Path(f"/proc/self/fd/{config.fileno()}"))
         ours.shutdown(socket.SHUT_WR)  # no orders follow, so it exits when it is ready
         passed = (theirs.fileno(), config.fileno())
@@ -95,30 +95,30 @@ def launch(order: Order) -> Result:
     return {"message": "a launcher starts"}
 
 
-def matrix(order: Order) -> Result:
+def matrix(options: CheckOptions) -> Result:
     def multiply(values: Any) -> None:
-        for _ in order.rounds():
-            verify_product(order, values @ values, "the CPU")
+        for _ in options.rounds():
+            verify_product(options, values @ values, "the CPU")
 
-    cores = len(os.sched_getaffinity(0)) if order.load_s else 1
+    cores = len(os.sched_getaffinity(0)) if options.load_s else 1
     with ThreadPoolExecutor(cores) as pool:
         list(pool.map(multiply, [factor()] * cores))
     return {"message": "the CPU multiplies correctly"}
 
 
-def memory(order: Order) -> Result:
-    size_mb = 256 if order.load_s else 16
+def memory(options: CheckOptions) -> Result:
+    size_mb = 256 if options.load_s else 16
     source = np.random.default_rng().bit_generator.random_raw(size_mb * MB // 8)
     expected, copy = _hash(source), np.ones_like(source)  # ones: page faults must not count as copying
     began = time.perf_counter()
     np.copyto(copy, source)
     seconds = time.perf_counter() - began
-    order.verify(copy, expected, "data changed while it was copied in memory")
+    options.verify(copy, expected, "data changed while it was copied in memory")
     return {"message": f"copied {size_mb} MB", "gb_per_s": size_mb * MB / seconds / 1e9}
 
 
-def _write_and_read(order: Order, folder: Path) -> Result:
-    size_mb = 32 if order.load_s else 1
+def _write_and_read(options: CheckOptions, folder: Path) -> Result:
+    size_mb = 32 if options.load_s else 1
     data = os.urandom(size_mb * MB)
     try:
         make_private(folder)
@@ -130,21 +130,21 @@ def _write_and_read(order: Order, folder: Path) -> Result:
             seconds = time.perf_counter() - began
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, not the cache
             file.seek(0)
-            order.verify(file.read(), _hash(data), f"{folder.parent} returned other data than we wrote")
+            options.verify(file.read(), _hash(data), f"{folder.parent} returned other data than we wrote")
     except OSError as error:
         raise CheckFailed(f"cannot write {size_mb} MB to {folder}: {error.strerror or error}") from None
     return {"message": f"wrote {size_mb} MB to {folder.parent}", "gb_per_s": len(data) / seconds / 1e9}
 
 
-def storage(order: Order) -> Result:
-    if not order.storage:
+def storage(options: CheckOptions) -> Result:
+    if not options.storage:
         return {"status": CheckStatus.SKIPPED, "message": "there is no storage"}
-    path = local_path(order.storage)
+    path = local_path(options.storage)
     if path is not None and not path.is_dir():  # writing would create it on the node's own disk
         raise CheckFailed(f"{path} does not exist on this node; mount the storage there")
     name, data = f"check-{uuid.uuid4().hex}", os.urandom(MB)
     try:
-        folder = open_folder(order.storage)
+        folder = open_folder(options.storage)
         folder.write(name, [data])
         try:
             back = b"".join(folder.read(name))
@@ -152,31 +152,31 @@ def storage(order: Order) -> Result:
             folder.remove(name)
     except Exception as error:  # each kind of storage has its own errors
         if path is not None:
-            raise CheckFailed(f"cannot use {order.storage}: {error}") from None
+            raise CheckFailed(f"cannot use {options.storage}: {error}") from None
         # Jobs may bring the credentials that the node lacks.
-        return {"status": CheckStatus.SKIPPED, "message": f"the node itself cannot use {order.storage}: {type(error).__name__}"}
-    order.verify(back, _hash(data), f"{order.storage} returned other data than we wrote")
-    return {"message": f"wrote 1 MB to {order.storage} and read it back"}
+        return {"status": CheckStatus.SKIPPED, "message": f"the node itself cannot use {options.storage}: {type(error).__name__}"}
+    options.verify(back, _hash(data), f"{options.storage} returned other data than we wrote")
+    return {"message": f"wrote 1 MB to {options.storage} and read it back"}
 
 
-def gpu(order: Order) -> Result:
-    if not order.gpus or find_spec("torch") is None:
-        return {"status": CheckStatus.SKIPPED, "message": "PyTorch is not installed" if order.gpus else "there is no idle GPU"}
+def gpu(options: CheckOptions) -> Result:
+    if not options.gpus or find_spec("torch") is None:
+        return {"status": CheckStatus.SKIPPED, "message": "PyTorch is not installed" if options.gpus else "there is no idle GPU"}
     from workers.health.torch_checks import check_gpus
 
-    return check_gpus(order)
+    return check_gpus(options)
 
 
-FUNCTIONS: dict[str, Callable[[Order], Result]] = {
+FUNCTIONS: dict[str, Callable[[CheckOptions], Result]] = {
     "launch": launch,
     "matrix": matrix,
     "memory": memory,
-    "disk": lambda order: _write_and_read(order, TMP),
-    "shared_memory": lambda order: _write_and_read(order, SHM),
+    "disk": lambda options: _write_and_read(options, TMP),
+    "shared_memory": lambda options: _write_and_read(options, SHM),
     "storage": storage,
     "gpu": gpu,
 }
 
 
-def run(name: str, *order: Any) -> Result:
-    return FUNCTIONS[name](Order(*order))
+def run(name: str, *options: Any) -> Result:
+    return FUNCTIONS[name](CheckOptions(*options))

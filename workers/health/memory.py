@@ -6,7 +6,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from workers.health.tracking import Finding, State
+from workers.health.tracking import Onset, State
 
 
 @dataclass(frozen=True)
@@ -38,12 +38,12 @@ def _plain(state: State) -> dict[str, Any]:
         "last_line": state.last_line,
         "slots": state.slots,
         "inventory": state.inventory,
-        "findings": [(*key, asdict(found)) for key, found in sorted(state.findings.items())],
+        "onsets": [(*key, asdict(found)) for key, found in sorted(state.onsets.items())],
         "events": [(*key, times) for key, times in sorted(state.events.items())],
     }
 
 
 def _state(plain: dict[str, Any]) -> State:
-    findings = {(name, subject): Finding(**found) for name, subject, found in plain["findings"]}
+    onsets = {(name, subject): Onset(**found) for name, subject, found in plain["onsets"]}
     events = {(name, subject): tuple(times) for name, subject, times in plain["events"]}
-    return State(plain["boot_id"], plain["last_line"], tuple(plain["slots"]), plain["inventory"], findings, events)
+    return State(plain["boot_id"], plain["last_line"], tuple(plain["slots"]), plain["inventory"], onsets, events)

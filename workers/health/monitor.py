@@ -14,6 +14,7 @@ from workers.contract.health import CheckLevel, CheckResult, Condition, GpuUsage
 from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
 from workers.health.devices import RealDevice, RecordedDevice
+from workers.health.isolation import Child
 from workers.health.memory import Memory, dump, load
 from workers.health.recording import Recording, moment
 from workers.health.rules import HealthConfig
@@ -39,6 +40,7 @@ class NodeMonitor:
         self._real = RealDevice(config.probe_timeout_seconds, storage)
         self._recorded: RecordedDevice | None = None
         self._failing_checks: tuple[str, ...] = ()
+        self._killed: dict[str, Child] = {}
         self._numbers, self._lock, self._checking = itertools.count(), threading.Lock(), threading.Lock()
 
     def poll(self, now: float, clock_offset_s: float | None = None, recording: Recording | None = None) -> Answer:
@@ -85,7 +87,7 @@ class NodeMonitor:
     def check(self, level: CheckLevel, use_gpus: bool) -> tuple[CheckResult, ...]:
         """Run the active checks. ``use_gpus``: no job holds a GPU of this node."""
         with self._checking:
-            return self._runner(use_gpus).run(level)
+            return self._runner(use_gpus, reserved=level is CheckLevel.LOAD).run(level)
 
     def offer_all_reduce(self, address: str, use_gpus: bool) -> Rendezvous | None:
         """Return where and how this node could meet another one; None: it has no PyTorch."""
@@ -97,11 +99,11 @@ class NodeMonitor:
         """Take part in an all-reduce of two nodes. ``address``: this node's."""
         return self._runner(rendezvous.on_gpus).all_reduce("network", rendezvous, [rank], 2, address)
 
-    def _runner(self, use_gpus: bool) -> CheckRunner:
-        return CheckRunner(self._config, self._storage, self._idle_gpus() if use_gpus else [], self._failing_checks)
+    def _runner(self, use_gpus: bool, reserved: bool = False) -> CheckRunner:
+        return CheckRunner(self._config, self._storage, self._idle_gpus(reserved) if use_gpus else [], self._failing_checks, self._killed)
 
-    def _idle_gpus(self) -> list[str]:
-        return idle_gpus(self._real.latest, os.environ.get("CUDA_VISIBLE_DEVICES", ""))
+    def _idle_gpus(self, reserved: bool = False) -> list[str]:
+        return idle_gpus(self._real.latest, os.environ.get("CUDA_VISIBLE_DEVICES", ""), reserved)
 
     def close(self) -> None:
         self._real.close()
@@ -115,11 +117,14 @@ def conditions_in(memory: Memory, rules: tracking.Rules) -> tuple[Condition, ...
     return tuple(sorted(merged.values(), key=lambda one: (-list(HealthAction).index(one.action), one.since)))
 
 
-def idle_gpus(reading: Reading, visible: str) -> list[str]:
-    """Return the UUIDs of the GPUs that no program uses. ``visible``: the node's CUDA_VISIBLE_DEVICES; empty: all."""
+def idle_gpus(reading: Reading, visible: str, reserved: bool) -> list[str]:
+    """Return the UUIDs of the GPUs that no program uses. ``visible``: the node's CUDA_VISIBLE_DEVICES; empty: all.
+
+    Unless the node is ``reserved`` for checks, leave out GPUs that allow only one process. A check would lock a starting job out."""
     ours = [gpu for index, gpu in reading.get("gpu", {}).items() if not visible or {index, gpu.get("uuid")} & set(visible.split(","))]
+    ours = [gpu for gpu in ours if not gpu.get("mig") and (reserved or not gpu.get("exclusive"))]
     return [
-        gpu["uuid"] for gpu in ours if "uuid" in gpu and not gpu.get("processes") and gpu.get("memory_percent", 0) < IDLE_MEMORY_PERCENT
+        gpu["uuid"] for gpu in ours if "uuid" in gpu and gpu.get("processes") == 0 and gpu.get("memory_percent", 0) < IDLE_MEMORY_PERCENT
     ]
 
 

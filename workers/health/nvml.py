@@ -68,6 +68,8 @@ QUERIES: dict[str, Callable[[Any], Any]] = {
     "pcie_lanes": nv.nvmlDeviceGetCurrPcieLinkWidth,
     "pcie_replays": nv.nvmlDeviceGetPcieReplayCounter,
     "nvlinks": _nvlinks,
+    "mig": lambda gpu: nv.nvmlDeviceGetMigMode(gpu)[0] == nv.NVML_DEVICE_MIG_ENABLE,
+    "exclusive": lambda gpu: nv.nvmlDeviceGetComputeMode(gpu) != nv.NVML_COMPUTEMODE_DEFAULT,
     "fabric_state": lambda gpu: _filled(nv.nvmlDeviceGetGpuFabricInfo, gpu, nv.c_nvmlGpuFabricInfo_t()).state,
 }
 
@@ -85,7 +87,8 @@ class GpuProbe:
             gpus = {str(index): _read_gpu(index) for index in range(nv.nvmlDeviceGetCount())}
             reading = {"driver": {"": {"gpus": len(gpus), "error": ""}}, "gpu": gpus}
         except nv.NVMLError as error:
-            release, reading = True, {"driver": {"": {"error": _name(error)}}}
+            count = {"gpus": 0} if error.value == nv.NVML_ERROR_DRIVER_NOT_LOADED else {}
+            release, reading = True, {"driver": {"": {"error": _name(error), **count}}}
         if release and self._open:
             self._open = False
             with suppress(nv.NVMLError):

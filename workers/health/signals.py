@@ -27,7 +27,7 @@ SIGNALS = {
         "ecc_uncorrected ecc_uncorrected_per_minute retired_pages pcie_lanes pcie_lanes_missing pcie_replays pcie_replays_per_minute "
         "nvlinks nvlinks_missing fabric_state",
         "name uuid pci error",
-        "hardware_slowdown sram_worn_out remap_pending remap_failed retirement_pending",
+        "hardware_slowdown sram_worn_out remap_pending remap_failed retirement_pending mig exclusive needs_no_recovery",
     ),
     "probe": _values("failures timeouts gpus_known", "name error"),
     "xid": _values("code", "line", "known_gpu"),
@@ -55,7 +55,8 @@ def polled(reading: Reading, slots: Sequence[str]) -> list[Signal]:
 def _gpu(index: str, values: dict[str, Any], slots: Sequence[str]) -> Signal:
     slot = slots.index(values["pci"]) if values.get("pci") in slots else index
     slowed = {"hardware_slowdown": bool(int(values["slowdown_bits"]) & HARDWARE_SLOWDOWN)} if "slowdown_bits" in values else {}
-    return Signal("gpu", f"GPU {slot}", {"error": ""} | values | slowed)
+    links = {"nvlinks_missing": 0} if values.get("mig") else {}  # MIG turns NVLink off
+    return Signal("gpu", f"GPU {slot}", {"error": "", "needs_no_recovery": values.get("recovery_action") == 0} | values | slowed | links)
 
 
 def gpu_slots(known: Sequence[str], reading: Reading) -> tuple[str, ...]:

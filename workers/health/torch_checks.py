@@ -15,33 +15,46 @@ import torch.distributed as dist
 
 from workers.agent.network_interface import interface_of
 from workers.contract.health import CheckStatus
-from workers.health.checks import MB, CheckFailed, Order, Result, factor, verify_product
+from workers.health.checks import MB, CheckFailed, CheckOptions, Result, factor, verify_product
 
 BATCH = 256  # products at once, of 1 MB each; enough to fill all cores of a GPU
 REPEATS = 5
 NO_CUDA = {"status": CheckStatus.SKIPPED, "message": "this build of PyTorch has no CUDA"}
+# Parts of CUDA errors that say nothing about the hardware.
+NOT_A_FAULT = {
+    **dict.fromkeys(("is too old", "version is insufficient", "no kernel image", "ARCH_MISMATCH"), CheckStatus.SKIPPED),
+    **dict.fromkeys(("out of memory", "ALLOC_FAILED", "busy or unavailable"), CheckStatus.UNKNOWN),
+}
 
 
-def check_gpus(order: Order) -> Result:
+def excused(error: Exception) -> Result:
+    """Return a result if PyTorch does not suit the GPU, or another program uses it. Raise any other error again."""
+    for words, status in NOT_A_FAULT.items():
+        if words in str(error):
+            return {"status": status, "message": f"PyTorch cannot use the GPU: {str(error).splitlines()[0][:200]}"}
+    raise error
+
+
+def check_gpus(options: CheckOptions) -> Result:
     """Exercise all GPUs at the same time, which also tests power supply and cooling."""
     if torch.version.cuda is None:
         return NO_CUDA
     try:
-        with ThreadPoolExecutor(order.gpus) as pool:
-            speeds = list(pool.map(partial(exercise, order), [f"cuda:{index}" for index in range(order.gpus)]))
-    except torch.OutOfMemoryError:
-        return {"status": CheckStatus.UNKNOWN, "message": "another program uses the memory of a GPU"}
-    return {"message": f"every idle GPU ({order.gpus}) multiplies correctly, and the slowest copies", "gb_per_s": min(speeds)}
+        with ThreadPoolExecutor(options.gpus) as pool:
+            speeds = list(pool.map(partial(exercise, options), [f"cuda:{index}" for index in range(options.gpus)]))
+    except RuntimeError as error:
+        return excused(error)
+    return {"message": f"every idle GPU ({options.gpus}) multiplies correctly, and copies memory", "gb_per_s": min(speeds)}
 
 
-def exercise(order: Order, device: str, batch: int = BATCH) -> float:
+def exercise(options: CheckOptions, device: str, batch: int = BATCH) -> float:
     """Multiply and copy on one device. Return its copy speed in GB/s. Raises CheckFailed."""
     name = "the CPU" if device == "cpu" else f"GPU-{torch.cuda.get_device_properties(device).uuid}"
     values = torch.from_numpy(factor()).to(device).repeat(batch, 1, 1)
-    for _ in order.rounds():
+    for _ in options.rounds():
         for typed in (values, values.half()):  # 16-bit floats use the tensor cores
             products = typed @ typed
-            verify_product(order, products[0].float().cpu().numpy(), name)
+            verify_product(options, products[0].float().cpu().numpy(), name)
             if not (products == products[0]).all():
                 raise CheckFailed(f"{name} computed different results for the same matrix product")
     copy = torch.zeros_like(values)
@@ -59,6 +72,10 @@ def all_reduce(meeting: tuple[str, int], rank: int, size: int, address: str, dev
     on_gpu = device != "cpu"
     if on_gpu and torch.version.cuda is None:
         return NO_CUDA
+    try:
+        _when_ready(torch.ones(1, device=device))
+    except RuntimeError as error:
+        return excused(error)
     _join(meeting, rank, size, address, device, timedelta(seconds=timeout_s))
     size_mb = 256 if on_gpu else 4
     pattern = (torch.arange(size_mb * MB // 4, dtype=torch.int32, device=device) % 251).float()

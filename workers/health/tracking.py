@@ -45,8 +45,8 @@ class Poll:
 
 
 @dataclass(frozen=True)
-class Finding:
-    """What we saw when a condition began. The action comes from the rules of the day."""
+class Onset:
+    """What we saw when a condition began. The action comes from the current rules."""
 
     since: float
     reason: str
@@ -63,7 +63,7 @@ class State:
     last_line: int | None = None  # lines up to this number are dealt with
     slots: tuple[str, ...] = ()
     inventory: dict[str, float] = field(default_factory=dict)
-    findings: dict[Key, Finding] = field(default_factory=dict)
+    onsets: dict[Key, Onset] = field(default_factory=dict)
     events: dict[Key, tuple[float, ...]] = field(default_factory=dict)  # times within the rule's window
     streaks: dict[Key, int] = field(default_factory=dict)  # polls in a row that speak for beginning or ending a condition
     previous: dict[Key, tuple[Signal, float]] = field(default_factory=dict)  # by signal and subject, with the uptime then
@@ -75,25 +75,27 @@ def advance(state: State, poll: Poll, rules: Rules) -> State:
         state = _rebooted(state, poll.boot_id, rules)
     state, polled = _derive(state, poll)
     state = _follow_log(state, poll, rules)
-    findings, streaks = {key: found for key, found in state.findings.items() if key[0] in rules}, dict(state.streaks)
+    onsets, streaks = {key: found for key, found in state.onsets.items() if key[0] in rules}, dict(state.streaks)
     for name, rule in rules.items():
-        held = [subject for kind, subject in findings if kind == name]
+        held = [subject for kind, subject in onsets if kind == name]
         if rule.signal in poll.reading:
             seen = {signal.subject: signal for signal in polled if signal.name == rule.signal}
             for subject in {*seen, *held, *(subject for kind, subject in streaks if kind == name)}:
                 key = (name, subject)
-                found, streaks[key] = _step(rule, findings.pop(key, None), streaks.get(key, 0), seen.get(subject), poll)
-                findings |= {key: found} if found else {}
-        elif rule.signal in poll.unreadable and rule.latch == "no":
-            findings |= {(name, subject): replace(findings[name, subject], unknown=True) for subject in held}
-    return replace(state, findings=findings, streaks={key: polls for key, polls in streaks.items() if polls})
+                found, streaks[key] = _step(rule, onsets.pop(key, None), streaks.get(key, 0), seen.get(subject), poll)
+                onsets |= {key: found} if found else {}
+        elif rule.signal in poll.unreadable or (rule.signal == "gpu" and "driver" in poll.reading):  # or NVML answered with an error
+            streaks = {key: polls for key, polls in streaks.items() if key[0] != name}
+            onsets |= {(name, subject): replace(onsets[name, subject], unknown=rule.latch == "no") for subject in held}
+    return replace(state, onsets=onsets, streaks={key: polls for key, polls in streaks.items() if polls})
 
 
 def _rebooted(state: State, boot_id: str, rules: Rules) -> State:
     """End what a reboot cures. Polled conditions stay until their signals are good."""
     kept = {name for name, rule in rules.items() if rule.latch != "until_reboot"}
-    findings = {key: found for key, found in state.findings.items() if key[0] in kept}
-    return State(boot_id, None, state.slots, state.inventory, findings, {key: at for key, at in state.events.items() if key[0] in kept})
+    onsets = {key: found for key, found in state.onsets.items() if key[0] in kept}
+    last_line = -1 if state.boot_id else None  # on a node that we know, every line of the new boot is news
+    return State(boot_id, last_line, state.slots, state.inventory, onsets, {key: at for key, at in state.events.items() if key[0] in kept})
 
 
 def _derive(state: State, poll: Poll) -> tuple[State, list[Signal]]:
@@ -107,13 +109,13 @@ def _derive(state: State, poll: Poll) -> tuple[State, list[Signal]]:
     return replace(state, slots=slots, inventory=inventory, previous=previous), compared
 
 
-def _step(rule: Rule, found: Finding | None, streak: int, signal: Signal | None, poll: Poll) -> tuple[Finding | None, int]:
-    """Return the finding and the streak of one rule for one subject. ``signal``: None if the subject is gone."""
+def _step(rule: Rule, found: Onset | None, streak: int, signal: Signal | None, poll: Poll) -> tuple[Onset | None, int]:
+    """Return the onset and the streak of one rule for one subject. ``signal``: None if the subject is gone."""
     if found is None:
         if signal is None or not meets(signal, rule.when):
             return None, 0
         begins = streak + 1 >= rule.polls and poll.uptime_s >= rule.quiet_seconds
-        return (_finding(rule, signal, poll.now), 0) if begins else (None, streak + 1)
+        return (_onset(rule, signal, poll.now), 0) if begins else (None, streak + 1)
     if rule.latch != "no":
         return found, 0
     holds = signal is not None and (meets(signal, rule.when) or meets(signal, rule.stays_while or rule.when))
@@ -126,7 +128,7 @@ def _follow_log(state: State, poll: Poll, rules: Rules) -> State:
     """Count new lines of the kernel log, and end conditions whose lines have left their window."""
     windows = {name: rule.window_seconds for name, rule in rules.items()}
     events = {key: tuple(at for at in times if poll.now - at < windows.get(key[0], 0)) for key, times in state.events.items()}
-    findings, last_line, lines = dict(state.findings), state.last_line, poll.lines or ()
+    onsets, last_line, lines = dict(state.onsets), state.last_line, poll.lines or ()
     if last_line is None and poll.lines is not None:
         last_line = max((line.number for line in lines if line.age_s > OLD_LINE_S), default=-1)
     new = {line.text: line.number for line in lines if last_line is not None and line.number > last_line}
@@ -138,10 +140,10 @@ def _follow_log(state: State, poll: Poll, rules: Rules) -> State:
             if not times or poll.now - times[-1] >= BURST_S:
                 times = events[key] = (*times, poll.now)[-rule.count :]
             if len(times) >= rule.count:
-                findings.setdefault(key, _finding(rule, signal, poll.now))
+                onsets.setdefault(key, _onset(rule, signal, poll.now))
     expiring = {name: rule.count for name, rule in rules.items() if rule.signal in EVENTS and rule.latch == "no"}
-    findings = {key: found for key, found in findings.items() if len(events.get(key, ())) >= expiring.get(key[0], 0)}
-    return replace(state, last_line=last_line, findings=findings, events={key: times for key, times in events.items() if times})
+    onsets = {key: found for key, found in onsets.items() if len(events.get(key, ())) >= expiring.get(key[0], 0)}
+    return replace(state, last_line=last_line, onsets=onsets, events={key: times for key, times in events.items() if times})
 
 
 def _rules_for(signal: Signal, rules: Rules) -> Rules:
@@ -150,32 +152,32 @@ def _rules_for(signal: Signal, rules: Rules) -> Rules:
     return {name: rule for name, rule in met.items() if not (rule.fallback and explained)}
 
 
-def _finding(rule: Rule, signal: Signal, now: float) -> Finding:
+def _onset(rule: Rule, signal: Signal, now: float) -> Onset:
     values = " ".join(f"{name}={signal.values[name]}" for name in (*rule.when, "pci", "uuid") if name in signal.values)
-    return Finding(now, signal.fill(rule.reason), signal.fill(rule.message), signal.values.get("line", values)[:EVIDENCE_CHARS])
+    return Onset(now, signal.fill(rule.reason), signal.fill(rule.message), signal.values.get("line", values)[:EVIDENCE_CHARS])
 
 
 def clear(state: State, condition_type: str | None, rules: Rules) -> State:
     """End conditions of one type, or all. If one was about missing hardware, the node as it is now becomes the standard."""
-    ended = {key for key in state.findings if condition_type in (None, key[0])}
+    ended = {key for key in state.onsets if condition_type in (None, key[0])}
     accepted = {signals.inventory_key(value, subject) for name, subject in ended if name in rules for value in rules[name].when}
     return replace(
         state,
         slots=() if signals.inventory_key("gpus_missing", "") in accepted else state.slots,
         inventory={key: most for key, most in state.inventory.items() if key not in accepted},
-        findings={key: found for key, found in state.findings.items() if key not in ended},
+        onsets={key: found for key, found in state.onsets.items() if key not in ended},
         events={key: times for key, times in state.events.items() if key not in ended},
         streaks={key: polls for key, polls in state.streaks.items() if key not in ended},
     )
 
 
 def conditions(state: State, rules: Rules) -> list[Condition]:
-    """Return the conditions that hold. If the driver names a recovery action for a GPU, it replaces ours and our remedy."""
-    held = [(name, subject, found, rules[name]) for (name, subject), found in sorted(state.findings.items()) if name in rules]
+    """Return the conditions that hold. If the driver names a recovery action for a GPU, it decides about that GPU's XIDs."""
+    held = [(name, subject, found, rules[name]) for (name, subject), found in sorted(state.onsets.items()) if name in rules]
     overruling = {subject: rule for _, subject, _, rule in sorted(held, key=lambda one: one[2].since) if rule.overrules and rule.enforce}
     listed = []
     for name, subject, found, rule in held:
-        deciding = overruling.get(subject, rule) if rule.signal == "xid" or rule.latch == "until_reboot" else rule
+        deciding = overruling.get(subject, rule) if rule.signal == "xid" else rule
         status = ConditionStatus.UNKNOWN if found.unknown else ConditionStatus.TRUE
         action = deciding.action if rule.enforce else HealthAction.RECORD
         listed.append(
@@ -189,7 +191,7 @@ def conditions(state: State, rules: Rules) -> list[Condition]:
 
 def in_doubt(state: State, rules: Rules) -> bool:
     """Return whether a signal is bad that will take the node out if it lasts."""
-    return any(rules[key[0]].enforce and rules[key[0]].action in BLOCKING for key in state.streaks.keys() - state.findings.keys())
+    return any(rules[key[0]].enforce and rules[key[0]].action in BLOCKING for key in state.streaks.keys() - state.onsets.keys())
 
 
 def warning(condition_type: str, message: str, since: float, remedy: str) -> Condition:

@@ -71,7 +71,8 @@ class MonitorClient:
 
     def check_network(self, nodes: Sequence[str], partners: Sequence[str]) -> dict[str, CheckResult]:
         def run(pairs: list[Pair]) -> list[CheckResult]:
-            return list(self._pairs.map(lambda pair: self._cluster.call("check_pair", pair), pairs))
+            # A partner may get a job at any time, so its GPUs are off limits.
+            return list(self._pairs.map(lambda pair: self._cluster.call("check_pair", pair, set(pair) <= set(nodes)), pairs))
 
         return check_in_pairs(nodes, partners, run, Random())
 

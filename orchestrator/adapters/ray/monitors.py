@@ -105,14 +105,18 @@ class RayMonitors:
     def check(self, name: str, level: CheckLevel) -> tuple[CheckResult, ...]:
         try:
             node, actor = self._running(name)
-            return tuple(_get([actor.check.remote(level, _gpus_are_free(node))], longest_s(self._config))[0])
+            use_gpus = _gpus_are_free(node)
+            (results,) = _get([actor.check.remote(level, use_gpus)], longest_s(self._config))
+            return tuple(map(_disturbed, results) if use_gpus and not _gpus_are_free(node) else results)
         except Unavailable as error:
             return (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
 
-    def check_pair(self, pair: pairing.Pair) -> CheckResult:
+    def check_pair(self, pair: pairing.Pair, use_gpus: bool) -> CheckResult:
         try:
             both = [self._running(name) for name in pair]
-            offers = _get([actor.offer_all_reduce.remote(node.address, _gpus_are_free(node)) for node, actor in both], RESPONSE_S)
+            offers = _get(
+                [actor.offer_all_reduce.remote(node.address, use_gpus and _gpus_are_free(node)) for node, actor in both], RESPONSE_S
+            )
             if None in offers:
                 return CheckResult(pairing.NAME, CheckStatus.SKIPPED, "PyTorch is not installed on both nodes")
             two_machines = offers[0].host != offers[1].host  # NCCL refuses two ranks on one GPU
@@ -262,6 +266,12 @@ def _gpus_are_free(node: Watched) -> bool:
     from ray._private.state import available_resources_per_node
 
     return bool(node.gpus and answer(available_resources_per_node).get(node.node_id, {}).get("GPU") == node.gpus)
+
+
+def _disturbed(result: CheckResult) -> CheckResult:
+    if result.name in ("gpu", "all_reduce") and result.status is CheckStatus.FAILED:
+        return replace(result, status=CheckStatus.UNKNOWN, message=f"a job took the GPUs during the check: {result.message}")
+    return result
 
 
 def _get(calls: list[Any], limit_s: float) -> list[Any]:

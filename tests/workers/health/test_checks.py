@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -12,8 +13,9 @@ import pytest
 from workers.agent.tcp_ports import PortBlock
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus
 from workers.health.check_runner import LOOPBACK, SOLO_CHECKS, CheckRunner, Rendezvous
-from workers.health.checks import CheckFailed, Order
+from workers.health.checks import CheckFailed, CheckOptions
 from workers.health.files import load_config
+from workers.health.isolation import Child
 from workers.health.pairing import Pair, check_in_pairs
 from workers.system.processes import SHM_ROOT, TMP_ROOT
 
@@ -41,6 +43,12 @@ def test_an_unusable_folder_missing_storage_and_slow_memory(folder: Path) -> Non
     assert "is not a folder" in results[0].message
 
 
+def test_a_check_does_not_run_while_its_last_process_lives(folder: Path) -> None:
+    with closing(Child()) as survivor:
+        results = CheckRunner(CONFIG, "", killed={"disk": survivor}).run(CheckLevel.QUICK)
+    assert [one.name for one in results if one.status is CheckStatus.UNKNOWN] == ["disk"]
+
+
 def test_a_check_that_does_not_finish_proves_nothing(folder: Path) -> None:
     results = CheckRunner(replace(CONFIG, check_timeout_seconds=0), "").run(CheckLevel.QUICK)
     assert results[0].status is CheckStatus.UNKNOWN
@@ -49,11 +57,14 @@ def test_a_check_that_does_not_finish_proves_nothing(folder: Path) -> None:
 
 @pytest.mark.slow
 def test_the_work_for_gpus_on_the_cpu() -> None:
-    from workers.health.torch_checks import exercise
+    from workers.health.torch_checks import excused, exercise
 
-    assert exercise(Order(), "cpu", batch=2) > 0
+    assert excused(RuntimeError("CUDA error: no kernel image is available"))["status"] == "skipped"
+    with pytest.raises(RuntimeError):
+        excused(RuntimeError("CUDA error: uncorrectable ECC error encountered"))
+    assert exercise(CheckOptions(), "cpu", batch=2) > 0
     with pytest.raises(CheckFailed, match="wrong matrix product"):
-        exercise(Order(corrupt=True), "cpu", batch=2)
+        exercise(CheckOptions(corrupt=True), "cpu", batch=2)
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from workers.health.files import EXAMPLES, load_config, load_recording
 from workers.health.memory import Memory, dump, load
 from workers.health.monitor import NodeMonitor, idle_gpus
 from workers.health.recording import Recording, moment
-from workers.health.tracking import Finding, State
+from workers.health.tracking import Onset, State
 from workers.system.processes import descendants, os_state
 
 CONFIG = load_config()
@@ -86,7 +86,7 @@ def test_nvml_hangs_and_comes_back() -> None:
 
 
 def test_a_drill_leaves_real_conditions_alone() -> None:
-    real = State(findings={("RowRemapFailed", "GPU 1"): Finding(1.0, "", "real", "")})
+    real = State(onsets={("RowRemapFailed", "GPU 1"): Onset(1.0, "", "real", "")})
     with closing(NodeMonitor(CONFIG, "", dump(Memory(real)))) as monitor:
         for recording in (load_recording(EXAMPLES / "healthy.yaml"), None):
             report = poll(monitor, recording)
@@ -114,4 +114,5 @@ def test_a_recording_of_this_machine_can_be_played(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("visible", "expected"), [("", ["a", "d"]), ("1,3", ["d"]), ("a", ["a"])])
 def test_checks_get_only_idle_gpus(visible: str, expected: list[str]) -> None:
     gpus = [{"uuid": "a"}, {"uuid": "b", "processes": 1}, {"uuid": "c", "memory_percent": 60}, {"uuid": "d"}, {"error": "GpuIsLost"}]
-    assert idle_gpus({"gpu": {str(index): gpu for index, gpu in enumerate(gpus)}}, visible) == expected
+    gpus = [{"processes": 0} | gpu for gpu in (*gpus, {"uuid": "e", "mig": True}, {"uuid": "f", "exclusive": True})] + [{"uuid": "g"}]
+    assert idle_gpus({"gpu": {str(index): gpu for index, gpu in enumerate(gpus)}}, visible, reserved=False) == expected

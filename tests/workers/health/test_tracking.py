@@ -108,13 +108,17 @@ READINGS = [  # a healthy reading, a later one, and the conditions when that las
     (gpu(nvlinks=18), gpu(nvlinks=17), {"NvlinkDown": "drain"}),
     (gpu(nvlinks=0), gpu(nvlinks=0, fabric_state=0), {}),
     (gpu(nvlinks=18), gpu(), {}),
+    (gpu(nvlinks=18), gpu(nvlinks=0, mig=True), {}),
+    (gpu(ecc_uncorrected=2), gpu(ecc_uncorrected=3, recovery_action=0), {}),
+    (gpu(), gpu(error="ResetRequired", recovery_action=4), {"GpuLost": "drain", "GpuNeedsResetWhenIdle": "cordon"}),
+    (gpu(), {"driver": {"": {"error": "DriverNotLoaded", "gpus": 0}}}, {"GpuDriverUnreadable": "warn", "GpuCountLow": "drain"}),
     (gpu(), gpu(fabric_state=2), {"FabricDown": "cordon"}),
     (gpu(), gpu(error="NoPermission"), {}),
     (gpu(), gpu(error="Unknown"), {"GpuUnreadable": "cordon"}),
     (gpu(), gpu(remap_pending=True, remap_failed=True), {"RowRemapPending": "warn", "RowRemapFailed": "drain"}),
     (gpu(pcie_lanes=16), gpu(pcie_lanes=8, busy_percent=0), {}),
     (gpu(pcie_lanes=16), gpu(pcie_lanes=8, busy_percent=99), {"PcieNarrow": "record"}),  # not enforced
-    (gpu(), {"driver": {"": {"error": "DriverNotLoaded"}}}, {"GpuDriverUnreadable": "warn"}),
+    (gpu(), {"driver": {"": {"error": "NoPermission"}}}, {"GpuDriverUnreadable": "warn"}),
     ({}, disk(20_000, 1), {}),  # a large disk
     ({}, disk(60, 95), {}),  # a small one
     ({}, disk(0, 0, "storage"), {"DiskLow": "warn"}),
@@ -145,6 +149,15 @@ def test_old_lines_count_only_on_a_node_that_was_watched_before(node: Node) -> N
     node.restart_monitor()
     node.now += 7200
     assert node.log(xid(48), age_s=3600) == {"XidFatal": "drain"}
+    node.reboot()
+    node.now += 7200
+    assert node.log(xid(79), age_s=3600) == {"XidNeedsReboot": "drain"}
+
+
+def test_doubt_ends_when_the_signal_cannot_be_read(node: Node) -> None:
+    node.poll(gpu(slowdown_bits=0x08))
+    node.poll({"driver": {"": {"error": "Unknown"}}})
+    assert not tracking.in_doubt(node.state, node.rules)
 
 
 def test_a_new_monitor_does_not_count_lines_again(node: Node) -> None:
