@@ -39,7 +39,9 @@ class Run:
 
     def __init__(self, seed: int, nodes: int | None = None) -> None:
         self.dice, self.clock = Dice(seed), SimClock()
-        self.cluster = SimCluster(self.clock, self.dice, nodes=nodes or self.dice.random.randint(1, 5))
+        self.storm = seed % 3 == 2  # mostly nodes fail, so that jobs live long enough to change them several times
+        self.cluster = SimCluster(self.clock, self.dice, nodes=nodes or (5 if self.storm else self.dice.random.randint(1, 4)))
+        self.cluster.cuts_off |= self.storm
         self.engine = open_engine("sqlite://")
         METADATA.create_all(self.engine)
         add_lease(self.engine)
@@ -79,8 +81,11 @@ class Run:
             for _ in range(ROUNDS):
                 self.clock.at += self.dice.between(0.05, 6)
                 self.cluster.advance()
-                self._user()
-                self._accident()
+                if self.storm:
+                    self._storm()
+                if not self.storm or self.dice.fault(0.3):
+                    self._user()
+                    self._accident()
                 self.turn()
                 self.check_now()
             self._calm()
@@ -88,6 +93,24 @@ class Run:
             self.engine.dispose()
 
     # who does what
+
+    def _storm(self) -> None:
+        random, cluster = self.dice.random, self.cluster
+        if len(self.jobs) < 2:
+            resources = {"nodes": random.randint(1, 3), "min_nodes": 1, "spare_nodes": random.randint(0, 1)}
+            command = ["train", "250", random.choice(["elastic", "elastic", "sharded", "replicated"])]
+            timeouts = {"start_s": 60, "shrink_s": random.choice([0, 5]), "replace_s": 30}
+            self.submit({"name": "storm", "framework": "plain", "command": command, "resources": resources, "timeouts": timeouts})
+        for nodes in (cluster.down, cluster.draining):
+            nodes -= {node for node in sorted(nodes) if self.dice.fault(0.1)}
+            nodes |= {random.choice(cluster.node_ids)} if self.dice.fault(0.06) else set()
+        self._unplug()
+
+    def _unplug(self) -> None:
+        cluster = self.cluster
+        cluster.unplugged = {node: since for node, since in cluster.unplugged.items() if not self.dice.fault(0.25)}
+        if cluster.cuts_off and self.dice.fault(0.12):  # the first node flaps
+            cluster.unplugged.setdefault(self.dice.random.choice([cluster.node_ids[0], *cluster.node_ids]), self.clock.now())
 
     def _user(self) -> None:
         if len(self.jobs) < 5 and self.dice.random.random() < 0.15:
@@ -168,9 +191,7 @@ class Run:
             cluster.down ^= {node}
         if self.dice.fault(0.04):
             cluster.draining ^= {random.choice(cluster.node_ids)}
-        cluster.unplugged = {node: since for node, since in cluster.unplugged.items() if not self.dice.fault(0.25)}
-        if cluster.cuts_off and self.dice.fault(0.15):  # the first node flaps
-            cluster.unplugged.setdefault(random.choice([cluster.node_ids[0], *cluster.node_ids]), now)
+        self._unplug()
         keys = sorted(cluster.groups)
         if not keys or not self.dice.fault(0.3):
             return
@@ -219,7 +240,7 @@ class Run:
                 continue
             if self.dice.fault(0.04):
                 self.wakes_at[which] = self.clock.now() + self.dice.between(1, 30)
-            if self.dice.fault(0.02):
+            if self.dice.fault(0.1 if self.storm else 0.02):
                 self.clocks[which].skew = self.dice.random.choice([-3600.0, -30.0, 0.0, 30.0, 3600.0])
             if self.clock.now() >= self.wakes_at[which] or not self.dice.faults:
                 self._serve(which)

@@ -18,6 +18,7 @@ from orchestrator.core.states import AttemptState
 from orchestrator.loop import leadership
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
+from tests.simulation.test_nodes import training, until
 from workers.policy import lineup, lost_nodes
 
 SEEDS = 200
@@ -87,7 +88,8 @@ MUTANTS: dict[Patch, str] = {
     a_lost_node_is_replaced_at_once: "never two live copies",
     every_job_may_shrink: "shrinks only as far as allowed",
 }
-AFTER_MANY_SEEDS = {a_node_that_is_cut_off_is_dead, a_clock_tells_for_how_long, a_lost_node_is_replaced_at_once, every_job_may_shrink}
+NEED_A_RELAUNCH = {a_node_that_is_cut_off_is_dead, a_clock_tells_for_how_long}  # rare in random runs, which mostly replace nodes
+AFTER_MANY_SEEDS = {a_lost_node_is_replaced_at_once, every_job_may_shrink}
 
 
 @pytest.mark.parametrize("broken", MUTANTS)
@@ -103,9 +105,32 @@ def test_a_broken_rule_is_found(broken: Patch, rule: str, monkeypatch: pytest.Mo
     caplog.set_level(logging.CRITICAL)
     broken(monkeypatch)
     with pytest.raises(Violation, match=rule):
-        run_seeds()
+        run_seeds(lose_the_only_node if broken in NEED_A_RELAUNCH else lambda seed: Run(seed).whole())
 
 
-def run_seeds() -> None:
+def run_seeds(run: Callable[[int], None]) -> None:
     for seed in range(SEEDS):
-        Run(seed).whole()
+        run(seed)
+
+
+def lose_the_only_node(seed: int) -> None:
+    """The node is cut off while the clocks of the servers jump ahead."""
+    run = Run(seed, nodes=2)
+    run.dice.faults, run.cluster.cuts_off = False, True
+
+    def relaunched() -> bool:
+        for clock in run.clocks:
+            clock.skew += 30.0
+        return run.job(run.jobs[0]).attempt == 2
+
+    try:
+        training(run, nodes=1)
+        run.cluster.down.add("node0")
+        until(run, relaunched)
+    finally:
+        run.engine.dispose()
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_relaunch_breaks_no_rule(seed: int) -> None:
+    lose_the_only_node(seed)
