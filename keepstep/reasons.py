@@ -82,6 +82,7 @@ class EventReason(StrEnum):
     LONG_PAUSE = "LongPause"  # no step for a while, but a rank may still be working
 
     # Changing nodes
+    NODE_DRAINING = "NodeDraining"  # the job must leave one of its nodes
     NODE_GRANTED = "NodeGranted"  # the job got another node, as a replacement or a spare
     SPARE_LOST = "SpareLost"  # such a node failed before it trained
     MOVING = "Moving"  # ranks pause, to leave a draining node or to grow

@@ -130,6 +130,7 @@ class NodeRef(BaseModel):
 
     index: int = Field(description="Counts the nodes in the order in which the attempt got them, from 0.")
     node_id: str
+    name: str
 
 
 class AttemptOut(BaseModel):
@@ -150,7 +151,7 @@ class AttemptOut(BaseModel):
     def of(cls, attempt: model.Attempt) -> AttemptOut:
         return cls(
             attempt=attempt.number, state=attempt.state, outcome=attempt.outcome, reason=attempt.reason, message=attempt.message,
-            nodes=[NodeRef(index=node.index, node_id=node.node_id) for node in attempt.nodes], generation=attempt.generation,
+            nodes=[NodeRef(index=p.index, node_id=p.node_id, name=p.label) for p in attempt.nodes], generation=attempt.generation,
             created_at=utc(attempt.created_at), started_at=utc_or_none(attempt.started_at), ended_at=utc_or_none(attempt.ended_at),
         )  # fmt: skip
 
@@ -162,6 +163,7 @@ class RankOut(BaseModel):
     local_rank: int
     node_index: int
     node_id: str
+    node_name: str
     generation: int
     pid: int | None = Field(description="Process id on the node.")
     state: RankState
@@ -179,7 +181,8 @@ class RankOut(BaseModel):
     @classmethod
     def of(cls, rank: messages.RankReport) -> RankOut:
         return cls(
-            rank=rank.rank, local_rank=rank.local_rank, node_index=rank.node_index, node_id=rank.node_id, generation=rank.generation,
+            rank=rank.rank, local_rank=rank.local_rank, node_index=rank.node_index, node_id=rank.node_id,
+            node_name=rank.place.label, generation=rank.generation,
             pid=rank.pid, state=rank.state, phase=rank.phase, phase_at=utc_or_none(rank.phase_at), step=rank.step,
             step_at=utc_or_none(rank.step_at), step_seconds=rank.step_seconds, exit_code=rank.exit_code, signal=rank.signal,
             started_at=utc_or_none(rank.started_at), ended_at=utc_or_none(rank.ended_at),
@@ -286,7 +289,7 @@ class PlanOut(BaseModel):
         start = OriginOut.of(origin)
         if isinstance(answer, Waiting):
             return cls(fits=False, reason=answer.reason, message=answer.message, nodes=[], origin=start)
-        nodes = [NodeRef(index=place.index, node_id=place.node_id) for place in answer.nodes]
+        nodes = [NodeRef(index=place.index, node_id=place.node_id, name=place.label) for place in answer.nodes]
         return cls(
             fits=True,
             reason=Reason.PLACED,

@@ -66,7 +66,7 @@ class _Server:
         """Wait until the server has restarted the killed node. Clear its history, or KeepStep would cordon it as flapping."""
         wait_for(lambda: all(node["state"] == "READY" for node in self._client.nodes()), START_LIMIT_S, "the return of the node")
         for node in self._client.nodes():
-            self._client.uncordon(node["name"], "the benchmark killed it")
+            self._client.clear_node(node["name"], "the benchmark killed it")
 
     def _spec(self, folder: Path, ranks: int) -> dict[str, Any]:
         system = self._system

@@ -97,6 +97,7 @@ class NodeRef(TypedDict):
 
     index: int
     node_id: str
+    name: str
 
 
 class Attempt(TypedDict):
@@ -121,6 +122,7 @@ class Rank(TypedDict):
     local_rank: int
     node_index: int
     node_id: str
+    node_name: str
     generation: int
     pid: int | None
     state: RankState

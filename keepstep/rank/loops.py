@@ -24,7 +24,7 @@ def work_after(source: str, line: int) -> tuple[list[Lines], bool]:
     loops = [i for i, node in enumerate(inside) if isinstance(node, ast.For | ast.AsyncFor | ast.While)]
     outermost = loops[0] if loops else 0
     after = (s for i in range(len(inside) - 1, outermost, -1) for s in _siblings_after(inside[i - 1], inside[i]))
-    return [(s.lineno, s.end_lineno or s.lineno) for s in after if _does_work(s)], bool(loops)
+    return [(s.lineno, s.end_lineno or s.lineno) for s in after if s.lineno > line and _does_work(s)], bool(loops)
 
 
 def _path(tree: ast.Module, line: int) -> list[ast.AST]:

@@ -17,7 +17,6 @@ from orchestrator.core.model import Attempt, Event, Wish, World
 from orchestrator.core.scheduling import Pool, need_per_node, order, rooms
 from orchestrator.core.states import AttemptState
 from workers.contract.messages import Grant, NodePlace, NodeReport
-from workers.contract.names import short_id
 
 
 def grant_nodes(decided: Mapping[str, JobStep], world: World, now: float, roots: Roots) -> dict[str, JobStep]:
@@ -55,9 +54,8 @@ def _add_nodes(step: JobStep, report: NodeReport, count: int, pool: Pool, now: f
     chosen = pool.take_some(need_per_node(job.spec.resources), count - len(_unacknowledged(attempt, report)), barred)
     if not chosen:
         return step
-    first = job.spec.resources.nodes + attempt.nodes_added
-    new = tuple(NodePlace(index, node_id) for index, node_id in enumerate(chosen, first))
-    event = Event(job.id, now, str(EventReason.NODE_GRANTED), f"warming up {', '.join(map(short_id, chosen))}", attempt=attempt.number)
+    new = pool.places(chosen, job.spec.resources.nodes + attempt.nodes_added)
+    event = Event(job.id, now, str(EventReason.NODE_GRANTED), f"warming up {', '.join(p.label for p in new)}", attempt=attempt.number)
     attempt = replace(attempt, nodes=attempt.nodes + new, nodes_added=attempt.nodes_added + len(new))
     return replace(step, attempt=attempt, events=(*step.events, event), changed=True)
 

@@ -10,7 +10,7 @@ Invariants
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import MappingProxyType
 
 import numpy as np
@@ -58,6 +58,7 @@ class NodeRoom:
     id: str
     total: Room
     free: Room
+    name: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True)
@@ -104,7 +105,7 @@ def rooms(nodes: Iterable[Node], attempts: Iterable[Attempt], groups: Mapping[tu
         for share, in_ray in reserved.get(node.id, ()):
             ours = ours.without(share)
             rays = rays if in_ray else rays.without(share)
-        found.append(NodeRoom(node.id, total, ours.at_most(rays)))
+        found.append(NodeRoom(node.id, total, ours.at_most(rays), node.name))
     return found
 
 
@@ -128,7 +129,7 @@ def schedule(
         need, count = need_per_node(job.spec.resources), job.spec.resources.nodes
         chosen = pool.take(need, count, avoided.get(job.id, ()))
         if chosen is not None:
-            answers[job.id] = Placement(tuple(NodePlace(index, node_id) for index, node_id in enumerate(chosen)))
+            answers[job.id] = Placement(pool.places(chosen, 0))
             continue
         answers[job.id] = _why(pool, need, count, position)
         if pool.able(need) >= count and now - since[job.id] >= BACKFILL_S:
@@ -153,6 +154,7 @@ class Pool:
     def __init__(self, nodes: Sequence[NodeRoom]) -> None:
         nodes = sorted(nodes, key=lambda node: node.id)
         self._ids = np.array([node.id for node in nodes])
+        self._names = {node.id: node.name for node in nodes}
         self._total = _table(node.total for node in nodes)
         self._free = _table(node.free for node in nodes)
         self._open = np.ones(len(nodes), bool)  # False: reserved for a job that has waited for BACKFILL_S
@@ -179,6 +181,9 @@ class Pool:
         """Like ``take``, but reserve fewer nodes if too few have room, and never ``barred`` ones."""
         count = min(count, int((self._open & _hold(self._free, need) & ~np.isin(self._ids, list(barred))).sum()))
         return (self.take(need, count, barred) or []) if count > 0 else []
+
+    def places(self, ids: Sequence[str], first_index: int) -> tuple[NodePlace, ...]:
+        return tuple(NodePlace(index, node_id, self._names[node_id]) for index, node_id in enumerate(ids, first_index))
 
     def keep(self, need: Room) -> None:
         """Reserve all nodes that are large enough for ``need``."""

@@ -12,7 +12,6 @@ from orchestrator.core.group_spec import Roots, creation
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.scheduling import Placement, Waiting
 from orchestrator.core.states import AttemptState, Desired, JobState
-from workers.contract.names import short_id
 
 
 def without_group(d: JobDecision) -> None:
@@ -51,7 +50,7 @@ def place(job: Job, attempt: Attempt | None, placement: Placement, now: float, r
         prior_best_step=job.best_step,
     )
     d.new_attempt(new)
-    names = ", ".join(short_id(node.node_id) for node in placement.nodes)
+    names = ", ".join(node.label for node in placement.nodes)
     d.job_is(JobState.STARTING, Reason.PLACED, f"starting attempt {new.number} on {names}", attempt=new.number)
     d.do(creation(d.job, new, roots))
     return d.step()

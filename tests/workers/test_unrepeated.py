@@ -24,6 +24,7 @@ SCRIPTS = {
     "inside of try": ("for b in data:\n    try:\n        run.step()\n    finally:\n        pass\n    upload()", [6], True),
     "in a function without a loop": ("def train():\n    run.step()\n    upload()\nfor b in data:\n    train()", [3], False),
     "in a function, last": ("def train():\n    loss()\n    run.step()\nfor b in data:\n    train()\n    evaluate()", [], False),
+    "after a semicolon": ("for b in data:\n    train(); run.step()", [], True),
     "not in a loop": ("train()\nrun.step()", [], False),
 }
 

@@ -238,7 +238,7 @@ class Ranks:
             report = RankReport(
                 number, self.index, self.spec.nodes[position].node_id, local_rank, order.generation, None, RankState.LAUNCHED
             )
-            self._ranks[number] = _Rank(replace(report, started_at=time.time()), order.await_step)
+            self._ranks[number] = _Rank(replace(report, started_at=time.time(), node_name=self.spec.nodes[position].name), order.await_step)
             log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number))
             env = {
                 **self._secrets.values,

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from keepstep.rank.report import ErrorReport, Identifier, RankPhase, Source
 from keepstep.reasons import Reason
-from workers.contract.names import group_key
+from workers.contract.names import group_key, short_id
 
 SCHEMA = 1
 
@@ -82,6 +82,12 @@ class NodePlace:
 
     index: int
     node_id: str
+    name: str = field(default="", compare=False)
+
+    @property
+    def label(self) -> str:
+        """What messages call the node."""
+        return self.name or short_id(self.node_id)
 
 
 @dataclass(frozen=True)
@@ -267,6 +273,11 @@ class RankReport:
     oom_killed: str | None = None  # evidence that the kernel killed it for its memory, for messages
     disk_full: str | None = None  # the full disk when it failed, for messages
     tail: str = ""  # last log lines, unless it exited with code 0
+    node_name: Identifier = ""
+
+    @property
+    def place(self) -> NodePlace:
+        return NodePlace(self.node_index, self.node_id, self.node_name)
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, Place
 from workers.agent.actor import Agent
 from workers.agent.address import NodeGone, address_of
 from workers.contract.messages import GroupSpec, NodePlace
-from workers.contract.names import agent_name, reservation_name, short_id
+from workers.contract.names import agent_name, reservation_name
 from workers.contract.secrets import Secrets
 from workers.system.processes import sweep
 
@@ -43,7 +43,7 @@ def make_agent(spec: GroupSpec, place: NodePlace, secrets: Secrets) -> Any:
     """Return the agent of a node. Create it if it does not exist. Raises NodeGone."""
     address, reservation = address_of(place.node_id), _reservation(spec.key, place)
     if reservation is None:
-        raise NodeGone(f"node {short_id(place.node_id)} was released")
+        raise NodeGone(f"node {place.label} was released")
     options: dict[str, Any] = {
         "name": agent_name(spec.key, place.index),
         "lifetime": "detached",

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, FollowUp, Outcome
-from workers.contract.names import short_id
 from workers.policy.budget import charge
 from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.group import REPEAT_S, SHOWN, AgentSeen, Decision, Group, Observation, Recovery, Stage, StopRanks, gone_agents
@@ -27,7 +26,7 @@ def start_problem(group: Group, seen: Observation, now: float) -> Verdict | None
     index, status = next(((i, s) for i, s in problems if s.problem_kind == FailureClass.USER), problems[0])
     everywhere = 1 < len(problems) == len(seen.agents) and all(s.problem_kind == FailureClass.UNKNOWN for _, s in problems)
     kind = FailureClass.USER if status.problem_kind == FailureClass.USER or everywhere else FailureClass.INFRASTRUCTURE
-    evidence = f"node {short_id(group.node_id(index))} cannot start the command: {status.problem}"
+    evidence = f"node {group.place(index).label} cannot start the command: {status.problem}"
     return Verdict(kind, "cannot_start", None, evidence, f"cannot_start {status.problem}", now)
 
 
@@ -58,19 +57,19 @@ def disturbance(group: Group, seen: Observation, now: float) -> Verdict | None:
 
 
 def node_names(group: Group, agents: Iterable[AgentSeen]) -> str:
-    return ", ".join(short_id(group.node_id(agent.index)) for agent in agents)
+    return ", ".join(group.place(agent.index).label for agent in agents)
 
 
 def node_verdict(group: Group, seen: Observation, index: int, now: float) -> Verdict:
     agent = next(a for a in seen.agents if a.index == index)
     evidence = losses(group, seen, now)[index].evidence + _meanwhile(group)
     at = min(agent.heard_at or agent.missing_since or now, now)  # calls to a dead node fail only seconds later
-    return Verdict(FailureClass.INFRASTRUCTURE, "node_lost", None, evidence, f"node_lost {index}", at, node=group.node_id(index))
+    return Verdict(FailureClass.INFRASTRUCTURE, "node_lost", None, evidence, f"node_lost {index}", at, node=group.place(index).node_id)
 
 
 def _agent_verdict(group: Group, agent: AgentSeen, now: float) -> Verdict:
-    node, at = group.node_id(agent.index), min(agent.missing_since or now, now)
-    evidence = f"the agent on node {short_id(node)} was lost{_meanwhile(group) or ', and its ranks with it'}"
+    node, at = group.place(agent.index).node_id, min(agent.missing_since or now, now)
+    evidence = f"the agent on node {group.place(agent.index).label} was lost{_meanwhile(group) or ', and its ranks with it'}"
     drill = "agent" if any(r.drill == "agent" for r in (agent.status.ranks if agent.status else ())) else None
     return Verdict(FailureClass.INFRASTRUCTURE, "agent_lost", None, evidence, f"agent_lost {agent.index}", at, drill=drill, node=node)
 
@@ -110,7 +109,7 @@ def not_ready(group: Group, seen: Observation, now: float, verdict: Verdict) -> 
     """Handle nodes that cannot get ready. During a recovery, this belongs to the incident that is open."""
     if verdict.kind != FailureClass.USER:
         unfit = unready(seen)
-        node = group.node_id(unfit[0].index) if len(unfit) == 1 or len(unfit) < len(seen.agents) else None
+        node = group.place(unfit[0].index).node_id if len(unfit) == 1 or len(unfit) < len(seen.agents) else None
         if group.recovery is not None and node is not None:  # so that the next attempt avoids this node
             group = amend(group, blamed_node=node)
         return lose_for(group, now, verdict, node, _LOST_FOR[verdict.cause], verdict.evidence)

@@ -192,8 +192,8 @@ class Group:
         """All nodes that need an agent."""
         return (*self.spec.nodes, *(spare.place for spare in self.roster.spares), *self.roster.leaving)
 
-    def node_id(self, index: int) -> str:
-        return next(place.node_id for place in self.members if place.index == index)
+    def place(self, index: int) -> NodePlace:
+        return next(place for place in self.members if place.index == index)
 
     def say(self, now: float, reason: Reason | EventReason, message: str, rank: int | None = None) -> Group:
         event = GroupEvent(self.next_seq, now, str(reason), message, self.generation if self.generation >= 0 else None, rank)
@@ -251,14 +251,19 @@ class Group:
             return GroupPhase.RECOVERING, f"waiting for a free node, at most timeouts.replace_s = {self.spec.timeouts.replace_s:g} s"
         if self.stage == Stage.TRAINING:
             if self.training:
-                size, full = len(self.spec.nodes), self.spec.resources.nodes
-                return GroupPhase.RUNNING, f"generation {self.generation} is training" + (f" on {size} of {full} nodes" * (size < full))
+                return GroupPhase.RUNNING, self._training_text()
             phase = GroupPhase.STARTING if first else GroupPhase.RECOVERING
             if self.stepping and self.restore is not None and self.best_step is not None:
                 return phase, f"repeating steps {self.restore.step + 1} to {self.best_step}"
             return phase, "waiting for the first new step"
         at_first, later, message = SHOWN[self.stage]
         return (at_first if first else later), message
+
+    def _training_text(self) -> str:
+        size, full = len(self.spec.nodes), self.spec.resources.nodes
+        text = f"generation {self.generation} is training" + (f" on {size} of {full} nodes" if size < full else "")
+        draining = ", ".join(place.label for place in self.spec.nodes if place.index in self.roster.draining)
+        return f"{text}; it leaves {draining} when a replacement is ready" if draining else text
 
 
 @dataclass(frozen=True)

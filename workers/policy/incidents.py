@@ -8,7 +8,6 @@ from typing import Any
 from keepstep.rank.report import Source
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FollowUp, Incident, RankReport
-from workers.contract.names import short_id
 from workers.policy.group import KEPT_INCIDENTS, Group, Recovery
 from workers.policy.verdict import Verdict
 
@@ -29,7 +28,7 @@ def amend(group: Group, **facts: Any) -> Group:
 def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -> Incident:
     """Return a new incident. The attempt continues, unless the caller changes the action."""
     at = verdict.at or now
-    where = f", on node {short_id(node)}" if node is not None and verdict.rank is not None else ""
+    where = next((f", on node {r.place.label}" for r in group.ranks if r.rank == verdict.rank), "")
     steps = [r.step for r in group.ranks if r.step and r.generation == group.generation]
     restored = group.restore.step if group.restore is not None else 0
     return Incident(

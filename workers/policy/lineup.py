@@ -12,7 +12,6 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason
 from workers.contract.messages import NodePlace, NodeReport
-from workers.contract.names import short_id
 from workers.policy.group import AGENT_RETURN_S, AgentSeen, Group, Observation, Spare
 from workers.policy.lost_nodes import losses
 
@@ -25,6 +24,10 @@ def keep_roster(group: Group, seen: Observation, now: float) -> Group:
     """Accept granted nodes as spares, record which nodes must go, and retire spares that are unfit or not needed."""
     roster = group.roster
     if seen.grant is not None:
+        for place in group.spec.nodes:
+            if place.index in seen.grant.draining and place.index not in roster.draining:
+                text = f"node {place.label} is being drained, so the job will leave it. `keepstep node get {place.label}` says why"
+                group = group.say(now, EventReason.NODE_DRAINING, text)
         new = tuple(Spare(place, now) for place in seen.grant.nodes if place.index >= roster.next_index)
         next_index = max([roster.next_index, *(spare.place.index + 1 for spare in new)])
         roster = replace(roster, spares=roster.spares + new, next_index=next_index, draining=seen.grant.draining)
@@ -57,7 +60,7 @@ def _retire_spares(group: Group, agents: Mapping[int, AgentSeen], now: float) ->
         place = spare.place
         problem = _problem(group, spare, agents.get(place.index, AgentSeen(place.index, None)), now)
         if problem is not None:
-            text = f"node {short_id(place.node_id)} cannot stand in: {problem}. The job asks for another one"
+            text = f"node {place.label} cannot stand in: {problem}. The job asks for another one"
             group = shun(group, place, now).say(now, EventReason.SPARE_LOST, text)
         if problem is not None or place.index in group.roster.draining or _lacking(group) + group.spec.resources.spare_nodes < 0:
             spares = tuple(other for other in group.roster.spares if other is not spare)

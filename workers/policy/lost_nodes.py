@@ -10,7 +10,6 @@ from collections import Counter
 from dataclasses import dataclass
 
 from workers.contract.agent_messages import Link
-from workers.contract.names import short_id
 from workers.policy.group import AgentSeen, Group, Observation
 
 # After Ray lost a node: its agent ends the ranks after 10 s without a coordinator, plus 9 s in which Ray has not confirmed the node.
@@ -89,4 +88,4 @@ def _heard(agent: AgentSeen, now: float) -> bool:
 
 
 def _name(group: Group, agent: AgentSeen) -> str:
-    return short_id(group.node_id(agent.index))
+    return group.place(agent.index).label

@@ -14,7 +14,6 @@ from keepstep.rank.report import RankPhase
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
-from workers.contract.names import short_id
 from workers.policy.checkpoint_schedule import common_pin, step_ahead
 from workers.policy.checkpointing import busy
 from workers.policy.ending import STOP_LIMIT_S, lose_group
@@ -118,7 +117,7 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
 
 
 def _names(places: list[NodePlace]) -> str:
-    return ", ".join(short_id(place.node_id) for place in places)
+    return ", ".join(place.label for place in places)
 
 
 def fail_or_undo_resize(group: Group, now: float, verdict: Verdict) -> Decision:

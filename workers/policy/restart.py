@@ -11,7 +11,6 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, RankReport
-from workers.contract.names import short_id
 from workers.policy.checkpointing import take_results, tend
 from workers.policy.ending import closing, end, end_idle, ended, finish, lose_group, saving
 from workers.policy.failing import (
@@ -120,7 +119,7 @@ def _place(group: Group, seen: Observation, now: float) -> Turn:
 def _warm(group: Group, seen: Observation, now: float) -> Turn:
     gone = gone_agents(seen, now)
     if gone and now - group.since > AGENT_RETURN_S:
-        return lose_group(group, now, Reason.NODE_LOST, f"the agent on node {short_id(group.node_id(gone[0].index))} was lost")
+        return lose_group(group, now, Reason.NODE_LOST, f"the agent on node {group.place(gone[0].index).label} was lost")
     problem = start_problem(group, seen, now)
     all_reported = all(a.status is not None and (a.status.ready or a.status.problem) for a in seen.agents)
     if problem is not None and (all_reported or problem.kind == FailureClass.USER or now - group.since > PROBLEM_REPORTS_S):
@@ -225,7 +224,7 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
     """Wait until all ranks have ended and lost agents have been replaced. Then start the next generation."""
     gone = gone_agents(seen, now)
     if gone and now - group.since > AGENT_RETURN_S:
-        node = short_id(group.node_id(gone[0].index))
+        node = group.place(gone[0].index).label
         text = f"the agent on node {node} was lost and could not be replaced within {AGENT_RETURN_S:.0f} s"
         return lose_group(group, now, Reason.NODE_LOST, text)
     if gone or not all_stopped(seen):

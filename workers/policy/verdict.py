@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from workers.contract.messages import FailureClass, RankReport
-from workers.contract.names import short_id
 
 # What a rank reports when it loses a peer (gloo, NCCL, TensorFlow, JAX).
 SECONDARY = (
@@ -93,7 +92,7 @@ def judge(ranks: Sequence[RankReport]) -> Verdict | None:
         early = min(left_early, key=lambda r: r.ended_at or 0.0)
         return _early_exit(early, first)
     if first.launcher_lost:
-        evidence = f"the launcher on node {short_id(first.node_id)} exited, which ended its ranks"
+        evidence = f"the launcher on node {first.place.label} exited, which ended its ranks"
         signature = f"launcher_lost {first.node_index}"
         return Verdict(FailureClass.INFRASTRUCTURE, "launcher_lost", None, evidence, signature, first.ended_at or 0.0)
     if first.signal is not None:

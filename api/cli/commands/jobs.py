@@ -135,7 +135,7 @@ def plan(file: SpecFile, as_json: AsJson = False, state_dir: StateDir = None) ->
         show.as_json(answer | upload)
     else:
         show.facts([("fits now", "yes" if answer["fits"] else "no"), ("reason", answer["reason"]), ("message", answer["message"]),
-                    ("nodes", [node["node_id"] for node in answer["nodes"]]), ("starts from", answer["origin"])])  # fmt: skip
+                    ("nodes", [node["name"] for node in answer["nodes"]]), ("starts from", answer["origin"])])  # fmt: skip
 
 
 def ls(

@@ -11,7 +11,6 @@ from api.cli.commands.follow import follow as follow_log
 from api.cli.commands.follow import follow_events
 from api.cli.commands.options import AsJson, JobRef, Rank, StateDir, connect
 from api.cli.terminal import Log
-from workers.contract.names import short_id
 
 
 def logs(
@@ -101,7 +100,7 @@ def attempts(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -
         show.table(
             ["ATTEMPT", "STATE", "OUTCOME", "NODES", "CREATED", "ENDED", "MESSAGE"],
             [
-                [a["attempt"], a["state"], a["outcome"], [short_id(n["node_id"]) for n in a["nodes"]], show.when(a["created_at"]),
+                [a["attempt"], a["state"], a["outcome"], [n["name"] for n in a["nodes"]], show.when(a["created_at"]),
                  show.when(a["ended_at"]), a["message"]]
                 for a in items
             ],
@@ -117,7 +116,7 @@ def ranks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
         show.table(
             ["RANK", "STATE", "PHASE", "STEP", "STEP S", "PID", "NODE", "GEN", "EXIT", "SIGNAL"],
             [
-                [r["rank"], r["state"], r["phase"], r["step"], r["step_seconds"], r["pid"], short_id(r["node_id"]), r["generation"],
+                [r["rank"], r["state"], r["phase"], r["step"], r["step_seconds"], r["pid"], r["node_name"], r["generation"],
                  r["exit_code"], r["signal"]]
                 for r in items
             ],
