@@ -37,11 +37,11 @@ FAILS = ("kill", "kill", "hang", "bug")
 class Run:
     """Everything of one seed."""
 
-    def __init__(self, seed: int, nodes: int | None = None) -> None:
+    def __init__(self, seed: int, nodes: int | None = None, cuts_off: bool = False) -> None:
         self.dice, self.clock = Dice(seed), SimClock()
         self.storm = seed % 3 == 2  # mostly nodes fail, so that jobs live long enough to change them several times
         self.cluster = SimCluster(self.clock, self.dice, nodes=nodes or (5 if self.storm else self.dice.random.randint(1, 4)))
-        self.cluster.cuts_off |= self.storm
+        self.cluster.cuts_off |= cuts_off or self.storm
         self.engine = open_engine("sqlite://")
         METADATA.create_all(self.engine)
         add_lease(self.engine)

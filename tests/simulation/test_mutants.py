@@ -115,8 +115,8 @@ def run_seeds(run: Callable[[int], None]) -> None:
 
 def lose_the_only_node(seed: int) -> None:
     """The node is cut off while the clocks of the servers jump ahead."""
-    run = Run(seed, nodes=2)
-    run.dice.faults, run.cluster.cuts_off = False, True
+    run = Run(seed, nodes=2, cuts_off=True)
+    run.dice.faults = False
 
     def relaunched() -> bool:
         for clock in run.clocks:

@@ -14,8 +14,8 @@ from tests.simulation.group import CHECKPOINT_EVERY, SimGroup
 
 @pytest.fixture
 def run() -> Iterator[Run]:
-    run = Run(seed=1, nodes=4)
-    run.dice.faults, run.cluster.cuts_off = False, True
+    run = Run(seed=1, nodes=4, cuts_off=True)
+    run.dice.faults = False
     yield run
     run.engine.dispose()
 
