@@ -84,7 +84,7 @@ class EventReason(StrEnum):
     # Changing nodes
     NODE_DRAINING = "NodeDraining"  # the job must leave one of its nodes
     NODE_GRANTED = "NodeGranted"  # the job got another node, as a replacement or a spare
-    SPARE_LOST = "SpareLost"  # such a node failed before it trained
+    SPARE_LOST = "SpareLost"  # such a node failed, or was taken back, before it trained
     MOVING = "Moving"  # ranks pause, to leave a draining node or to grow
     MOVED = "Moved"
     NODE_REPLACED = "NodeReplaced"

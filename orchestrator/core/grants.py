@@ -2,7 +2,8 @@
 
 Invariants
 - A node is saved with the attempt before its coordinator hears of it. It stays there until the coordinator has released it.
-- Running jobs come before the queue, because they hold other nodes while they wait. Replacements come before spares.
+- Replacements come before the queue, because their jobs hold other nodes while they wait. Spares wait for their turn in it.
+- A job that lacks a node gets the idle spare of another job, unless that one has a higher priority.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from keepstep.reasons import EventReason
+from keepstep.reasons import EventReason, Reason
 from orchestrator.core.actions import GrantNodes, JobStep
 from orchestrator.core.group_spec import Roots, group_spec
 from orchestrator.core.model import Attempt, Event, Wish, World
@@ -25,13 +26,33 @@ def grant_nodes(decided: Mapping[str, JobStep], world: World, now: float, roots:
         return {}
     reports = {job_id: report for job_id, step in decided.items() if (report := _node_report(step, world)) is not None}
     steps = {job_id: decided[job_id] for job_id in reports}
-    asking = sorted((step.job for step in steps.values() if reports[step.job.id].wanted), key=order)
-    if asking:
+    jobs = sorted((step.job for step in steps.values()), key=order)
+    if any(report.wanted for report in reports.values()):
         pool = Pool(rooms(world.nodes, world.attempts.values(), world.groups))
-        for job, count in [*((job, reports[job.id].missing) for job in asking), *((job, reports[job.id].wanted) for job in asking)]:
-            steps[job.id] = _add_nodes(steps[job.id], reports[job.id], count, pool, now)
-    draining = {node.id for node in world.nodes if node.wish is Wish.DRAINING}
-    return {job_id: _tell_coordinator(step, reports[job_id], draining, roots) for job_id, step in steps.items()}
+        first_waiting = min((order(job) for job in world.jobs if job.reason == Reason.WAITING_FOR_ROOM), default=None)
+        requests = [(job, reports[job.id].missing) for job in jobs]
+        requests += [(job, reports[job.id].wanted) for job in jobs if first_waiting is None or order(job) < first_waiting]
+        for job, count in requests:
+            if count:
+                steps[job.id] = _add_nodes(steps[job.id], reports[job.id], count, pool, now)
+    wishes = {node.id: node.wish for node in world.nodes}
+    recalled = _recall([steps[job.id] for job in jobs], reports, wishes)
+    for job_id, report in reports.items():
+        step, attempt = steps[job_id], _attempt(steps[job_id])
+        grant = Grant(
+            nodes=_unacknowledged(attempt, report),
+            draining=frozenset(place.index for place in attempt.nodes if wishes.get(place.node_id) is Wish.DRAINING),
+            sick=frozenset(place.index for place in attempt.nodes if place.node_id in world.sick),
+            recalled=frozenset(index for owner, index in recalled if owner == job_id),
+        )
+        if grant != Grant(draining=report.draining, sick=report.sick):
+            steps[job_id] = replace(step, actions=(*step.actions, GrantNodes(group_spec(step.job, attempt, roots), grant)))
+    return steps
+
+
+def _attempt(step: JobStep) -> Attempt:
+    assert step.attempt is not None
+    return step.attempt
 
 
 def _node_report(step: JobStep, world: World) -> NodeReport | None:
@@ -48,10 +69,8 @@ def _unacknowledged(attempt: Attempt, report: NodeReport) -> tuple[NodePlace, ..
 
 def _add_nodes(step: JobStep, report: NodeReport, count: int, pool: Pool, now: float) -> JobStep:
     """Add free nodes until ``count`` are on their way to the coordinator."""
-    job, attempt = step.job, step.attempt
-    assert attempt is not None
-    barred = report.shunned | {place.node_id for place in attempt.nodes}
-    chosen = pool.take_some(need_per_node(job.spec.resources), count - len(_unacknowledged(attempt, report)), barred)
+    job, attempt = step.job, _attempt(step)
+    chosen = pool.take_some(need_per_node(job.spec.resources), count - len(_unacknowledged(attempt, report)), _barred(attempt, report))
     if not chosen:
         return step
     new = pool.places(chosen, job.spec.resources.nodes + attempt.nodes_added)
@@ -60,10 +79,24 @@ def _add_nodes(step: JobStep, report: NodeReport, count: int, pool: Pool, now: f
     return replace(step, attempt=attempt, events=(*step.events, event), changed=True)
 
 
-def _tell_coordinator(step: JobStep, report: NodeReport, draining: set[str], roots: Roots) -> JobStep:
-    attempt = step.attempt
-    assert attempt is not None
-    grant = Grant(_unacknowledged(attempt, report), frozenset(place.index for place in attempt.nodes if place.node_id in draining))
-    if not grant.nodes and grant.draining == report.draining:
-        return step
-    return replace(step, actions=(*step.actions, GrantNodes(group_spec(step.job, attempt, roots), grant)))
+def _barred(attempt: Attempt, report: NodeReport) -> frozenset[str]:
+    return report.shunned | {place.node_id for place in attempt.nodes}
+
+
+def _recall(steps: list[JobStep], reports: Mapping[str, NodeReport], wishes: Mapping[str, Wish]) -> set[tuple[str, int]]:
+    """Return (job id, index) of idle spares that are cordoned, or that another job needs. ``steps``: in the order of the queue."""
+    idle = [(step.job, place) for step in reversed(steps) for place in _attempt(step).nodes if place.index in reports[step.job.id].idle]
+    recalled = {(owner.id, place.index) for owner, place in idle if wishes.get(place.node_id) is Wish.CORDONED}
+    for step in (step for step in steps if reports[step.job.id].missing):
+        attempt, report, need = _attempt(step), reports[step.job.id], need_per_node(step.job.spec.resources)
+        barred = _barred(attempt, report)
+        usable = [
+            (owner.id, place.index)
+            for owner, place in idle
+            if owner.spec.priority <= step.job.spec.priority
+            and need.at_most(need_per_node(owner.spec.resources)) == need
+            and place.node_id not in barred
+            and (owner.id, place.index) not in recalled
+        ]
+        recalled.update(usable[: max(0, report.missing - len(_unacknowledged(attempt, report)))])
+    return recalled

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+import workers.health
 from tests.cluster.conftest import Job, Server, kill, running, wait_for
 from tests.cluster.moving import assert_replaced, assert_undisturbed, finish, moving, node_of, wait_event
 from tests.cluster.test_nodes import raylet_of
@@ -19,7 +21,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
 @pytest.fixture
 def three(tmp_path: Path) -> Iterator[Server]:
     """A cluster for each test, because KeepStep cordons nodes that die again and again."""
-    (tmp_path / "health.toml").write_text("load_seconds = 1")
+    (tmp_path / "health.toml").write_text("poll_seconds = 1")
     with running(tmp_path, nodes=3) as server:
         yield server
 
@@ -114,3 +116,15 @@ def test_a_drain_moves_a_job_without_losing_a_step(three: Server) -> None:
     wait_for("the node is empty", lambda: not three.get(f"/nodes/{drained['name']}")["jobs"] and len(job.actors("Agent")) == 1)
     assert_undisturbed(job)
     job.assert_nothing_left()
+
+
+def test_ranks_that_fail_on_a_broken_gpu_before_its_monitor_knows_move_to_another_node(three: Server) -> None:
+    (devices := three.state_dir / "devices").mkdir(exist_ok=True)
+    job = moving(three, {"nodes": 2})
+    sick = node_of(job, 1)
+    wait_for("its monitor runs", lambda: len(job.actors("NodeMonitor")) == 3)
+    (job.home / "work" / "broken-1").touch()
+    shutil.copy(Path(workers.health.__file__).parent / "recordings" / "xid-79.yaml", devices / f"{sick['name']}.yaml")
+    wait_event(job, "NodeReplaced")
+    assert {(i["cause"], i["blamed_node"], i["lost_steps"]) for i in job.items("incidents")} == {("hardware", sick["id"], 0)}
+    finish(job)

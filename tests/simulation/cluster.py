@@ -25,6 +25,7 @@ class SimCluster:
         self.down: set[str] = set()  # lost nodes
         self.unplugged: dict[str, float] = {}  # nodes without network that Ray has not lost yet: since when
         self.draining: set[str] = set()
+        self.cordoned: set[str] = set()
         self.cuts_off = dice.random.random() < 0.5  # what runs on a lost node goes on for a while
         self.cut_off: dict[tuple[Key, str], float] = {}  # until when something of a group runs on such a node, or until that is back
         self.node_ids = [f"node{n}" for n in range(nodes)]
@@ -82,10 +83,11 @@ class SimCluster:
         self.in_between()
         self._answer()
         used = self._used()
+        wishes = dict.fromkeys(self.cordoned, Wish.CORDONED) | dict.fromkeys(self.draining, Wish.DRAINING)
         return tuple(
             Node(
                 node, node, "10.0.0.1", NodeState.UNREACHABLE if node in self.down else NodeState.READY, NODE_CPUS, 0, 64.0,
-                NODE_CPUS - used[node], 0, 64.0, wish=Wish.DRAINING if node in self.draining else Wish.SCHEDULABLE,
+                NODE_CPUS - used[node], 0, 64.0, wish=wishes.get(node, Wish.SCHEDULABLE),
             )
             for node in self.node_ids
         )  # fmt: skip

@@ -31,10 +31,10 @@ def until(run: Run, holds: Callable[[], Any]) -> None:
     raise AssertionError([run.job(job_id).message for job_id in run.jobs])
 
 
-def submit(run: Run, script: str = "replicated", **resources: int) -> None:
+def submit(run: Run, script: str = "replicated", priority: int = 50, **resources: int) -> None:
     command = ["train", str(ENDLESS), script]
     spec = {"framework": "plain", "command": command, "resources": {"cpus_per_node": 4} | resources, "timeouts": {"replace_s": 60}}
-    run.submit({"name": f"job {len(run.jobs)}"} | spec)
+    run.submit({"name": f"job {len(run.jobs)}", "priority": priority} | spec)
 
 
 def training(run: Run, script: str = "replicated", **resources: int) -> SimGroup:
@@ -102,3 +102,23 @@ def test_a_job_saves_before_it_shrinks_for_a_drain(run: Run) -> None:
     run.cluster.draining = {"node1"}
     trains_again(run, group)
     assert (group.group.spec.lineup, group.group.checkpoint_step) == ((0, 2, 3), group.group.restore.step)
+
+
+@pytest.mark.parametrize(("priority", "gets_it"), [(50, True), (49, False)])
+def test_an_idle_spare_goes_to_a_job_that_lacks_a_node(run: Run, priority: int, gets_it: bool) -> None:
+    owner, group = training(run, nodes=1, spare_nodes=1), training(run, nodes=2, priority=priority)
+    run.cluster.down = {"node3"}
+    until(run, lambda: group.group.generation > 0 or group.group.outcome)
+    assert (group.group.outcome is None, not owner.group.roster.spares) == (gets_it, gets_it)
+
+
+def test_a_cordoned_spare_is_exchanged(run: Run) -> None:
+    group = training(run, nodes=1, spare_nodes=1)
+    run.cluster.cordoned = {"node0", "node1"}
+    until(run, lambda: [agent.node_id for agent in group.reserved] == ["node0", "node2"])
+
+
+def test_a_spare_waits_for_a_job_with_a_higher_priority(run: Run) -> None:
+    training(run, nodes=1)
+    submit(run, nodes=4, priority=90)
+    assert not training(run, nodes=1, spare_nodes=1).group.roster.spares

@@ -94,6 +94,7 @@ ELASTIC = {"elastic": True, "short_since": NOW - 10}
         pytest.param(3, {"draining": {0}}, (), (), (0, 1, 2), id="a drain waits for a node"),
         pytest.param(3, {"draining": {0}, "lost": {2}}, (3,), (), (0, 1, 3), id="lost nodes first"),
         pytest.param(3, ELASTIC | {"draining": {0, 1}}, (), (), (0, 2), id="drains as far as it can"),
+        pytest.param(3, {"draining": {0, 1}, "sick": {0}}, (3,), (), (3, 1, 2), id="then sick ones"),
         pytest.param(2, {"elastic": True}, (3, 4), (), (0, 1, 3), id="grows"),
     ],
 )
@@ -133,6 +134,8 @@ def test_a_broken_link_between_responding_nodes_names_both_and_blames_none() -> 
     assert (incident.cause, incident.blamed_node) == ("network", None)
     assert "node n0 at 10.0.0.0 cannot reach its neighbor at 10.0.0.1" in incident.message
     assert decide_group(failed, seen, NOW).reason == "WaitingForNetwork"
+    apart = decide_group(failed, look(witness(10), witness(10, 1)), NOW).group
+    assert (apart.stage, apart.incidents) == (Stage.REPLACING, (incident,))
 
 
 def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None:
@@ -146,6 +149,7 @@ def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None
 
 
 DRAIN = {"draining": frozenset({1})}
+SICK = DRAIN | {"sick": frozenset({1})}
 
 
 def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
@@ -170,9 +174,17 @@ def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_no_success() ->
     assert short(decide_group(asked.group, look(*exited, others=(SPARE,)), NOW + 1)) == (Stage.STOPPING, STOP, "StoppingRanks")
 
 
-@pytest.mark.parametrize(("blamed", "ago_s", "stage"), [("n1", 1, Stage.REPLACING), ("n0", 1, Stage.LOCATING), ("n1", 901, Stage.LOCATING)])
-def test_ranks_do_not_restart_on_a_draining_node_that_failed(blamed: str, ago_s: float, stage: Stage) -> None:
-    before = trained(Stage.STOPPING, (), DRAIN, recovery=recovery(decided_at=NOW - ago_s, blamed_node=blamed))
+@pytest.mark.parametrize(
+    ("roster", "blamed", "ago_s", "stage"),
+    [
+        (SICK, "n1", 1, Stage.REPLACING),
+        (DRAIN, "n1", 1, Stage.LOCATING),
+        (SICK, "n0", 1, Stage.LOCATING),
+        (SICK, "n1", 901, Stage.LOCATING),
+    ],
+)
+def test_ranks_do_not_restart_on_a_sick_node_that_failed(roster: dict[str, Any], blamed: str, ago_s: float, stage: Stage) -> None:
+    before = trained(Stage.STOPPING, (), roster, recovery=recovery(decided_at=NOW - ago_s, blamed_node=blamed))
     assert decide_group(before, look(status(0), status(1)), NOW).group.stage is stage
 
 
@@ -214,3 +226,9 @@ def test_an_old_spare_may_restart_its_launcher() -> None:
 def test_a_job_grows_only_if_it_can_take_a_snapshot(notes: tuple[Any, ...], events: list[str]) -> None:
     before = trained(Stage.TRAINING, roster={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
     assert said(decide_group(before, look(status(0, rank(0), notes=notes), others=(SPARE,)), NOW)) == events
+
+
+@pytest.mark.parametrize(("roster", "stage", "cause"), [(SICK, Stage.STOPPING, "hardware"), (DRAIN, Stage.CLOSING, "exception")])
+def test_an_error_on_a_sick_node_does_not_fail_the_job(roster: dict[str, Any], stage: Stage, cause: str) -> None:
+    after = decide_group(trained(Stage.TRAINING, (), roster), look(status(0, rank(0)), status(1, RAISED)), NOW).group
+    assert (after.stage, after.incidents[-1].cause) == (stage, cause)

@@ -92,10 +92,12 @@ class NodePlace:
 
 @dataclass(frozen=True)
 class Grant:
-    """From the server: new ``nodes`` for a group, and the indexes of all its nodes that it should leave."""
+    """From the server: new ``nodes`` for a group, and by index the nodes that it should give up."""
 
     nodes: tuple[NodePlace, ...] = ()
     draining: frozenset[int] = frozenset()
+    sick: frozenset[int] = frozenset()  # draining because of a fault
+    recalled: frozenset[int] = frozenset()  # only if they are still idle spares
 
 
 @dataclass(frozen=True)
@@ -105,6 +107,8 @@ class NodeReport:
     held: frozenset[int]  # indexes; the group has released all others below ``next_index``
     next_index: int  # it has not heard of nodes from this index on
     draining: frozenset[int] = frozenset()  # as in the last grant
+    sick: frozenset[int] = frozenset()  # likewise
+    idle: frozenset[int] = frozenset()  # spares that it does not need now
     missing: int = 0  # nodes that it lacks to train at full size
     wanted: int = 0  # the same, plus spares
     shunned: frozenset[str] = frozenset()  # ids of nodes that it cannot use

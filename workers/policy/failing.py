@@ -62,7 +62,10 @@ def node_names(group: Group, agents: Iterable[AgentSeen]) -> str:
 
 def node_verdict(group: Group, seen: Observation, index: int, now: float) -> Verdict:
     agent = next(a for a in seen.agents if a.index == index)
-    evidence = losses(group, seen, now)[index].evidence + _meanwhile(group)
+    loss = losses(group, seen, now)[index]
+    evidence = loss.evidence + _meanwhile(group)
+    if loss.shunned:  # either end of the link may be at fault
+        return Verdict(FailureClass.INFRASTRUCTURE, "network", None, evidence, "network", now)
     at = min(agent.heard_at or agent.missing_since or now, now)  # calls to a dead node fail only seconds later
     return Verdict(FailureClass.INFRASTRUCTURE, "node_lost", None, evidence, f"node_lost {index}", at, node=group.place(index).node_id)
 

@@ -30,7 +30,7 @@ def keep_roster(group: Group, seen: Observation, now: float) -> Group:
                 group = group.say(now, EventReason.NODE_DRAINING, text)
         new = tuple(Spare(place, now) for place in seen.grant.nodes if place.index >= roster.next_index)
         next_index = max([roster.next_index, *(spare.place.index + 1 for spare in new)])
-        roster = replace(roster, spares=roster.spares + new, next_index=next_index, draining=seen.grant.draining)
+        roster = replace(roster, spares=roster.spares + new, next_index=next_index, draining=seen.grant.draining, sick=seen.grant.sick)
     lost = frozenset(losses(group, seen, now))
     short = any(place.index in lost or place.index in roster.draining for place in group.spec.nodes)
     roster = replace(
@@ -42,7 +42,8 @@ def keep_roster(group: Group, seen: Observation, now: float) -> Group:
     )
     group = group if roster == group.roster else replace(group, roster=roster)
     agents = {agent.index: agent for agent in seen.others}
-    return _retire_spares(_retire_gone(group, agents, now), agents, now) if roster.spares or roster.leaving else group
+    recalled = seen.grant.recalled & _idle(group) if seen.grant else frozenset()
+    return _retire_spares(_retire_gone(group, agents, now), agents, recalled, now) if roster.spares or roster.leaving else group
 
 
 def _retire_gone(group: Group, agents: Mapping[int, AgentSeen], now: float) -> Group:
@@ -52,7 +53,7 @@ def _retire_gone(group: Group, agents: Mapping[int, AgentSeen], now: float) -> G
     return group.with_roster(leaving=tuple(place for place in roster.leaving if place not in gone), retired=roster.retired + gone)
 
 
-def _retire_spares(group: Group, agents: Mapping[int, AgentSeen], now: float) -> Group:
+def _retire_spares(group: Group, agents: Mapping[int, AgentSeen], recalled: frozenset[int], now: float) -> Group:
     ready = {index for index, agent in agents.items() if _is_ready(agent)}
     spares = tuple(Spare(s.place, None if s.place.index in ready else s.warming_since or now) for s in group.roster.spares)
     group = group.with_roster(spares=spares)
@@ -62,7 +63,9 @@ def _retire_spares(group: Group, agents: Mapping[int, AgentSeen], now: float) ->
         if problem is not None:
             text = f"node {place.label} cannot stand in: {problem}. The job asks for another one"
             group = shun(group, place, now).say(now, EventReason.SPARE_LOST, text)
-        if problem is not None or place.index in group.roster.draining or _lacking(group) + group.spec.resources.spare_nodes < 0:
+        elif place.index in recalled:
+            group = group.say(now, EventReason.SPARE_LOST, f"node {place.label} was cordoned, or another job needs it to train")
+        if problem is not None or place.index in group.roster.draining | recalled or _lacking(group) + group.spec.resources.spare_nodes < 0:
             spares = tuple(other for other in group.roster.spares if other is not spare)
             group = group.with_roster(spares=spares, retired=(*group.roster.retired, place))
     return group
@@ -102,6 +105,8 @@ def node_report(group: Group) -> NodeReport:
         held=frozenset(place.index for place in (*group.members, *roster.retired)),
         next_index=roster.next_index,
         draining=roster.draining,
+        sick=roster.sick,
+        idle=_idle(group),
         missing=0 if ending else max(0, lacking),
         wanted=0 if ending else max(0, lacking + group.spec.resources.spare_nodes),
         shunned=frozenset(roster.shunned),
@@ -122,6 +127,11 @@ def _lacking(group: Group) -> int:
     return sizes(group)[0] - len(staying) - len(roster.spares)
 
 
+def _idle(group: Group) -> frozenset[int]:
+    """Return the newest spares, as many as are left over."""
+    return frozenset(spare.place.index for spare in group.roster.spares[::-1][: max(0, -_lacking(group))])
+
+
 def best_lineup(group: Group, now: float) -> Lineup | None:
     """Return the nodes that should train now. None: wait, because the current ones cannot train.
 
@@ -129,7 +139,9 @@ def best_lineup(group: Group, now: float) -> Lineup | None:
     change restarts all ranks. Draining nodes stay as long as the job cannot do without them."""
     roster, current, allowed = group.roster, group.spec.nodes, sizes(group)
     present = [place for place in current if place.index not in roster.lost]
+    blamed = group.recovery.incident.blamed_node if group.recovery else None
     draining = [place for place in present if place.index in roster.draining]
+    draining.sort(key=lambda place: (place.index in roster.sick, place.node_id == blamed))  # the last ones go first
     ready = [spare.place for spare in roster.spares if spare.warming_since is None]
     healthy = [place for place in present if place.index not in roster.draining] + ready
     warming = len(ready) < len(roster.spares)

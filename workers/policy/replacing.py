@@ -55,15 +55,14 @@ def _follows_from_loss(group: Group, verdict: Verdict) -> bool:
 
 def needs_new_lineup(group: Group, now: float) -> bool:
     """Return whether stopped ranks should not simply restart on the same nodes."""
-    return not group.first and (best_lineup(group, now) != group.spec.nodes or _failed_on_draining_node(group, now))
+    return not group.first and (best_lineup(group, now) != group.spec.nodes or _failed_on_sick_node(group, now))
 
 
-def _failed_on_draining_node(group: Group, now: float) -> bool:
-    """Return whether a draining node caused the failure. It is probably sick, and restarting there would only use up the budget."""
+def _failed_on_sick_node(group: Group, now: float) -> bool:
+    """Return whether a sick node caused the failure. Restarting there would only use up the budget."""
     if group.recovery is None or now - group.recovery.decided_at > group.spec.timeouts.replace_s:
         return False
-    incident, draining = group.recovery.incident, {place.node_id for place in group.spec.nodes if place.index in group.roster.draining}
-    return incident.blamed_node in draining and incident.kind not in BY_THE_SCRIPT
+    return any(p.index in group.roster.sick and p.node_id == group.recovery.incident.blamed_node for p in group.spec.nodes)
 
 
 def replace_nodes(group: Group, seen: Observation, now: float) -> Turn:
@@ -120,14 +119,24 @@ def _names(places: list[NodePlace]) -> str:
     return ", ".join(place.label for place in places)
 
 
-def fail_or_undo_resize(group: Group, now: float, verdict: Verdict) -> Decision:
-    """Handle a failed rank. If the script fails right after a resize, we blame the new size and don't use it again."""
+def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
+    """Handle a failed rank. Its script is not to blame on a sick node, or right after a resize. Then we don't use that size again."""
     size = len(group.spec.nodes)
-    if group.roster.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
+    if verdict.kind is FailureClass.USER and any(r.rank == verdict.rank and _seems_sick(group, r.place) for r in group.ranks):
+        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause="hardware", advice="this node has a fault")
+    elif group.roster.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
         group = group.with_roster(failed_sizes=group.roster.failed_sizes | {size})
         evidence = f"the script cannot continue with a world size of {group.spec.world_size}: {verdict.evidence}"
         verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause="cannot_resize", rank=None, evidence=evidence)
     return fail(group, now, verdict)
+
+
+def _seems_sick(group: Group, place: NodePlace) -> bool:
+    """Ranks restart on a broken GPU before the node's monitor reports it, and then fail with all kinds of errors."""
+    incident = group.recovery.incident if group.recovery else None
+    return place.index in group.roster.sick or (
+        incident is not None and (incident.cause, incident.blamed_node) == ("hardware", place.node_id)
+    )
 
 
 # planned moves

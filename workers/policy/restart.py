@@ -46,7 +46,7 @@ from workers.policy.hang_check import check_hang
 from workers.policy.incidents import now_training
 from workers.policy.lineup import keep_roster
 from workers.policy.lost_nodes import breaks
-from workers.policy.replacing import after_loss, begin_move, fail_or_undo_resize, finish_move, needs_new_lineup, replace_nodes
+from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, rank_failed, replace_nodes
 from workers.policy.restoring import fetch, locate, stage
 from workers.policy.verdict import failed, judge, judge_metrics, judge_success, judge_unseen_files, only_secondary, secondary
 from workers.policy.watching import has_served, report_nonfinite, settled, training_since
@@ -168,7 +168,7 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
     if verdict is not None:
         if only_secondary(ranks) and now < (until := _cause_known_at(seen, verdict.at)):
             return Decision(group, (), "WaitingForCulprit", until)
-        return fail_or_undo_resize(group, now, verdict)
+        return rank_failed(group, now, verdict)
     if len(ranks) == group.spec.world_size and all(r.exit_code == 0 for r in ranks):
         return _all_exited(group, seen, ranks, now)
     if len(ranks) < group.spec.world_size and now - group.since > LAUNCH_S:

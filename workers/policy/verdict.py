@@ -31,6 +31,12 @@ OUT_OF_MEMORY_TYPES = ("MemoryError", "OutOfMemoryError", "ResourceExhaustedErro
 OUT_OF_MEMORY_WORDS = ("can't allocate memory", "RESOURCE_EXHAUSTED")
 CHILD_KILLED = ("is killed by signal", "exited unexpectedly")  # PyTorch's messages for a killed data loader worker
 DISK_FULL_WORDS = ("No space left on device", "Disk quota exceeded", "[Errno 28]", "[Errno 122]")
+# What CUDA reports when a GPU breaks under a running program.
+HARDWARE_WORDS = (
+    "uncorrectable ECC error", "uncorrectable NVLink error", "unspecified launch failure", "GPU is lost", "CUDA error: unknown error",
+    "CUDA unknown error", "CUDA_ERROR_ECC_UNCORRECTABLE", "CUDA_ERROR_NVLINK_UNCORRECTABLE", "CUDA_ERROR_LAUNCH_FAILED",
+    "CUDA_ERROR_UNKNOWN",
+)  # fmt: skip
 # Errors that a full disk never causes.
 NEVER_DISK_FULL = (
     "AssertionError", "AttributeError", "ImportError", "IndexError", "KeyError", "ModuleNotFoundError", "NameError", "NotImplementedError",
@@ -226,6 +232,7 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, str | None, str
         "oom_killed",
         ": {oom_killed}",
     ),
+    (lambda r: _message_has(r, HARDWARE_WORDS), FailureClass.INFRASTRUCTURE, "hardware", "; the GPU may be broken"),
     (_is_disk_full, FailureClass.DISK_FULL, "disk_full", "; disk full: {disk}"),
     (
         lambda r: _message_has(r, ADDRESS_IN_USE),

@@ -15,7 +15,7 @@ from workers.policy.verdict import KILLS
 
 LAUNCH_CAUSES = frozenset({"cannot_start", "start_timeout"})
 LOSS_CAUSES = frozenset({"agent_lost", "node_lost"})
-CAUSES = LAUNCH_CAUSES | LOSS_CAUSES | {"signal", "hang"}
+CAUSES = LAUNCH_CAUSES | LOSS_CAUSES | {"signal", "hang", "hardware"}
 HALF_LIFE_S = 3 * DAY
 STRIKE_LIFE_S = 7 * DAY
 SUSPECT_SCORE = 1 + 0.5 ** (DAY / HALF_LIFE_S)  # two jobs within a day

@@ -20,7 +20,9 @@ def apply_cordons(world: World, records: Mapping[str, NodeRecord], now: float) -
         return world
     known = [(node, records.get(node.name)) for node in world.nodes]
     nodes = tuple(replace(node, wish=record.wish) if record and record.cordon else node for node, record in known)
-    return replace(world, nodes=nodes, in_check=frozenset(node.id for node, record in known if record and jobs_wait(record, now)))
+    in_check = frozenset(node.id for node, record in known if record and jobs_wait(record, now))
+    sick = frozenset(node.id for node, record in known if record and record.automatic and record.automatic.wish is Wish.DRAINING)
+    return replace(world, nodes=nodes, in_check=in_check, sick=sick)
 
 
 def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Job], world: World) -> dict[str, Placement | Waiting]:

@@ -23,6 +23,9 @@ try:
 except BlockingIOError:
     Path("beside").touch()
 
+broken_gpu = Path("broken-" + os.environ["KEEPSTEP_GROUP"].partition("@")[0].rpartition(".")[2])  # by the index of this node
+if broken_gpu.exists():
+    raise RuntimeError("No CUDA GPUs are available")
 run = keepstep.start()
 assert str(run.world_size) != os.environ.get("BAD_SIZE"), "the batch does not fit"
 torch.manual_seed(0)
@@ -37,6 +40,8 @@ run.restore(model=model, optimizer=optimizer, data=data, elastic="ELASTIC" in os
 with open("samples", "a", buffering=1) as notes:
     for samples in data.forever():
         time.sleep(float(os.environ.get("STEP_S", "0.1")))
+        if broken_gpu.exists():
+            raise RuntimeError("CUDA error: unspecified launch failure")
         optimizer.zero_grad()
         (model(inputs[samples]) - 1).pow(2).mean().backward()
         optimizer.step()
