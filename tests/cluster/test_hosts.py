@@ -50,6 +50,14 @@ def server(hosts: Hosts) -> Deployed:
     return server
 
 
+@pytest.fixture(autouse=True)
+def no_strikes(server: Deployed) -> None:
+    """Otherwise a machine that failed in the jobs of two tests would be cordoned."""
+    for node in server.get("/nodes")["items"]:
+        for verb in ("clear", "uncordon"):
+            server.post(f"/nodes/{node['name']}/{verb}", {"reason": "the next test"})
+
+
 def test_a_training_with_checkpoints_in_s3_goes_on_after_a_machine_lost_power(hosts: Hosts, server: Deployed) -> None:
     env = {"OMP_NUM_THREADS": "1", "ENOUGH": "/srv/enough", "STEP_S": "0.2"}
     job = server.training(checkpoint={"every_steps": 20, "storage": f"{BUCKET}/jobs"}, env=env)
