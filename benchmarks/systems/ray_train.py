@@ -16,7 +16,7 @@ from orchestrator.adapters.ray.session import ray_environment
 from systems.system import SCRIPTS, START_LIMIT_S, Job, Service, environment, free_port, program, wait_for
 
 CPUS = 8
-START = ("-m", "ray.scripts.scripts", "start", "--block", "--node-ip-address=127.0.0.1")
+START = ("-P", "-m", "ray.scripts.scripts", "start", "--block", "--node-ip-address=127.0.0.1")
 POLL = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.1"}  # the default of 2 s would be a large part of a recovery
 
 

@@ -155,7 +155,7 @@ PARAMETERS = [
     ("jobs/a/logs?tail=-1", "tail", "0 to 10000"),
     ("jobs/a/logs?follow=perhaps", "follow", "true or false"),
     ("jobs/a/checkpoints/9223372036854775808/download", "step", "0 to 2^63 - 1"),
-    (f"nodes/{LONG}", "ref", "1 to 200 characters"),
+    ("nodes/" + "x" * 256, "name", "1 to 255 characters"),
 ]  # fmt: skip
 
 

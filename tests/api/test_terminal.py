@@ -29,7 +29,8 @@ from workers.contract.messages import Outcome
 API = Path(api.cli.terminal.__file__).parent
 TITLE, PASTE, MARK = "\x1b]0;owned\x07", "\x1b]52;c;cm0gLXJm\x1b\\", "\u202e"
 EVIL = f"{TITLE}{PASTE}{MARK}\x1b[2J\x9b31m\x7f\r\u200b\u2028 says a job"
-ON_THIS_MACHINE = {"up", "api", "reconciler", "down", "doctor", "demo", "upgrade", "check", "release", "head", "worker"}  # ask no server
+# These ask no server.
+ON_THIS_MACHINE = {"up", "api", "reconciler", "down", "doctor", "demo", "upgrade", "check", "release", "head", "worker", "record"}
 
 
 class HostileCluster(NoCluster):

@@ -1,6 +1,6 @@
 """Finds nodes that look healthy but keep failing jobs, or keep leaving the cluster. PURE.
 
-Invariant: suspicion is no proof, so it spares the last nodes of a cluster, unless they would fail the whole queue.
+Invariant: the last nodes of a cluster are not cordoned on suspicion, unless they would fail the whole queue.
 """
 
 from __future__ import annotations
