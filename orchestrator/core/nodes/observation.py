@@ -18,7 +18,7 @@ def observe(records: Mapping[str, NodeRecord], nodes: Iterable[Node], now: float
     listed: dict[str, list[Node]] = {}
     for node in nodes:
         listed.setdefault(node.name, []).append(node)
-    # If all ids are new, Ray itself has restarted, which is no node's fault.
+    # If all ids are new, Ray itself has restarted, so we blame no node.
     same_cluster = any(name in records and node.id in records[name].ids for name, found in listed.items() for node in found)
     changes = {}
     for name in sorted(records.keys() | listed.keys()):
@@ -71,5 +71,5 @@ def learn(change: NodeChange, report: HealthReport) -> None:
 
 
 def forgotten(record: NodeRecord, now: float) -> bool:
-    """Return whether a lost node is no longer worth listing: a person cleared it, or it has been gone for long. A cordon keeps it."""
+    """Return whether a lost node is no longer worth listing: a person cleared it, or it has been gone for a day. A cordon keeps it."""
     return not record.reachable and record.cordon is None and (not record.found or now - record.seen_since > FORGET_S)
