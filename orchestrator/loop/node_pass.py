@@ -81,7 +81,7 @@ class NodePass:
         self._incidents_seen = max((number for number, _ in settled), default=self._incidents_seen)
         records |= {change.record.name: change.record for change in plan.changes}
         self._start_calls(records, busy)
-        return apply_cordons(world, records, now)
+        return apply_cordons(world, records, now, monitored=self._monitors is not None)
 
     def _read_reports(self, records: Mapping[str, NodeRecord], now: float) -> None:
         if self._monitors is None or abs(now - self._reports_at) < REPORTS_S:

@@ -57,9 +57,9 @@ class CheckRunner:
         self._env = {"CUDA_VISIBLE_DEVICES": ",".join(gpus), "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
     def run(self, level: CheckLevel) -> tuple[CheckResult, ...]:
-        if level is CheckLevel.QUICK:
-            return tuple(self._solo(0.0))
-        results = self._solo(self._config.load_seconds)
+        results = self._solo(self._config.load_seconds if level is CheckLevel.LOAD else 0.0)
+        if level is CheckLevel.QUICK and len(self._gpus) < 2:
+            return tuple(results)
         block, size = PortBlock(LOOPBACK), max(2, len(self._gpus))
         block.free()
         return (*results, self.all_reduce("all_reduce", Rendezvous(LOOPBACK, block.port, len(self._gpus) > 1), range(size), size, LOOPBACK))

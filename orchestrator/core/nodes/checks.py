@@ -65,6 +65,12 @@ def jobs_wait(record: NodeRecord, now: float) -> bool:
     return check is not None and check.jobs_wait and (check.level is CheckLevel.LOAD or abs(now - check.at) < JOBS_WAIT_S)
 
 
+def awaits_first_check(record: NodeRecord, now: float) -> bool:
+    """Return whether a GPU node has just joined and has had no check since. Its monitor needs a moment before it can run one."""
+    checked = record.last_check is not None and record.last_check.node_id == record.seen.id
+    return record.seen.gpus > 0 and not checked and abs(now - record.seen_since) < JOBS_WAIT_S
+
+
 def finish(change: NodeChange, results: tuple[CheckResult, ...], busy: bool) -> None:
     """Apply the results of the pending check. ``busy``: jobs hold the node."""
     before, now, asked = change.record, change.now, change.record.pending_check

@@ -7,20 +7,20 @@ from dataclasses import replace
 from functools import cache
 
 from orchestrator.core.model import Job, Node, NodeState, Wish, World
-from orchestrator.core.nodes.checks import jobs_wait
+from orchestrator.core.nodes.checks import awaits_first_check, jobs_wait
 from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.core.scheduling import Placement, Room, Waiting, need_per_node
 
 NAMED = 3  # nodes in a message
 
 
-def apply_cordons(world: World, records: Mapping[str, NodeRecord], now: float) -> World:
-    """Return ``world`` with the wishes and checks in ``records``."""
+def apply_cordons(world: World, records: Mapping[str, NodeRecord], now: float, monitored: bool = False) -> World:
+    """Return ``world`` with the wishes and checks in ``records``. ``monitored``: new nodes will get a check."""
     if world.nodes is None:
         return world
     known = [(node, records.get(node.name)) for node in world.nodes]
     nodes = tuple(replace(node, wish=record.wish) if record and record.cordon else node for node, record in known)
-    in_check = frozenset(node.id for node, record in known if record and jobs_wait(record, now))
+    in_check = frozenset(node.id for node, r in known if r and (jobs_wait(r, now) or (monitored and awaits_first_check(r, now))))
     sick = frozenset(node.id for node, record in known if record and record.automatic and record.automatic.wish is Wish.DRAINING)
     return replace(world, nodes=nodes, in_check=in_check, sick=sick)
 

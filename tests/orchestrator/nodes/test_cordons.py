@@ -8,7 +8,7 @@ import pytest
 
 from orchestrator.core.model import NodeState, Wish, World
 from orchestrator.core.nodes import verbs
-from orchestrator.core.nodes.checks import FRESH_S, JOBS_WAIT_S, MAX_RETURNS, RETRY_S, jobs_wait
+from orchestrator.core.nodes.checks import FRESH_S, JOBS_WAIT_S, MAX_RETURNS, RETRY_S, awaits_first_check, jobs_wait
 from orchestrator.core.nodes.records import DAY
 from orchestrator.core.plan import place_or_explain
 from orchestrator.errors import Refused
@@ -110,6 +110,17 @@ def test_a_node_that_keeps_falling_sick_waits_for_a_person() -> None:
     fleet.ask(verbs.check, False)
     fleet.checked(PASSED)
     assert not fleet.cordoned
+
+
+@pytest.mark.parametrize("gpus", [0, 8])
+def test_jobs_wait_for_the_first_check_of_a_gpu_node_even_before_its_monitor_reports(gpus: int) -> None:
+    fleet = Fleet(gpus=gpus)
+    fleet.nodes["new"] = replace(fleet.nodes["n0"], id="new", name="new")
+    fleet.look()
+    new = fleet.records["new"]
+    assert (new.pending_check, awaits_first_check(new, fleet.now)) == (None, gpus > 0)
+    assert not awaits_first_check(new, fleet.now + JOBS_WAIT_S), "a monitor that never starts must not block the node"
+    assert not awaits_first_check(fleet.n0, fleet.now)
 
 
 @pytest.mark.parametrize("gpus", [0, 8])

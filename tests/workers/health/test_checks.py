@@ -56,6 +56,12 @@ def test_a_check_that_does_not_finish_proves_nothing(folder: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_quick_check_of_several_gpus_includes_their_all_reduce(folder: Path) -> None:
+    results = CheckRunner(CONFIG, str(folder), gpus=("GPU-a", "GPU-b")).run(CheckLevel.QUICK)
+    assert [one.name for one in results] == [*SOLO_CHECKS, "all_reduce"]
+
+
+@pytest.mark.slow
 def test_the_work_for_gpus_on_the_cpu() -> None:
     from workers.health.torch_checks import excused, exercise
 
