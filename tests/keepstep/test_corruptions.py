@@ -35,7 +35,8 @@ from workers.checkpoint.writer import commit, write_share
 from workers.contract.agent_messages import CheckpointProblem, RestoreOrder
 from workers.contract.messages import GroupSpec, Outcome
 from workers.coordinator.checkpoint_listing import read_catalog
-from workers.policy.group import Decision, FetchPeers, Group, Launch, ReadCatalog, Stage, StageCheckpoint
+from workers.policy.actions import FetchPeers, Launch, ReadCatalog, StageCheckpoint
+from workers.policy.group import Decision, Group, Stage
 from workers.policy.restart import decide_group
 
 NODES, PER_NODE = 2, 2

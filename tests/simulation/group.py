@@ -15,13 +15,9 @@ from tests.simulation.checkpoint_tasks import SimTasks, Storage
 from tests.simulation.clock import Dice
 from workers.contract.agent_messages import CheckpointFound
 from workers.contract.messages import FailureClass, Grant, GroupReport, GroupSpec, NodePlace
-from workers.policy.checkpoint_actions import RequestCheckpoint, Task, Unpin
-from workers.policy.checkpointing import committing
-from workers.policy.group import (
-    EndRequest,
+from workers.policy.actions import (
     FetchPeers,
     Launch,
-    Observation,
     PauseRanks,
     ReadCatalog,
     Regroup,
@@ -31,8 +27,10 @@ from workers.policy.group import (
     TakeStacks,
     TerminateRanks,
     Unstage,
-    new_group,
 )
+from workers.policy.checkpoint_actions import RequestCheckpoint, Task, Unpin
+from workers.policy.checkpointing import committing
+from workers.policy.group import EndRequest, Observation, new_group
 from workers.policy.lineup import node_report
 from workers.policy.restart import decide_group
 

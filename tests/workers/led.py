@@ -17,10 +17,11 @@ from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import GroupSpec
 from workers.contract.secrets import Secrets
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
+from workers.policy.actions import Action
 from workers.policy.checkpoint_actions import RequestCheckpoint, Task, Unpin
 from workers.policy.checkpoint_schedule import save_progress
 from workers.policy.checkpointing import committing, save_last, take_results, tend
-from workers.policy.group import Action, AgentSeen, Group, Observation, SavedGroup, Stage, new_group, ranks_of
+from workers.policy.group import AgentSeen, Group, Observation, SavedGroup, Stage, new_group, ranks_of
 
 NO_SECRETS = Secrets()
 SCRIPT = """

@@ -35,21 +35,9 @@ from workers.contract.messages import (
     Success,
     Timeouts,
 )
+from workers.policy.actions import Launch, StopRanks, TerminateRanks
 from workers.policy.checkpoint_actions import SaveCheckpoint
-from workers.policy.group import (
-    AGENT_RETURN_S,
-    AgentSeen,
-    Decision,
-    EndRequest,
-    Group,
-    Launch,
-    Observation,
-    Recovery,
-    Stage,
-    StopRanks,
-    TerminateRanks,
-    new_group,
-)
+from workers.policy.group import AGENT_RETURN_S, AgentSeen, Decision, EndRequest, Group, Observation, Recovery, Stage, new_group
 
 NOW = 1_800_000_000.0
 GENERATION = 3

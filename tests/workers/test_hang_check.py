@@ -9,7 +9,8 @@ import pytest
 from tests.workers.make import GENERATION, NOW, STOP, TRAINS, look, rank, ranks_seen, spec, status
 from tests.workers.test_hangs import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
 from workers.contract.agent_messages import RankStacks, WaitsFor
-from workers.policy.group import REPEAT_S, Group, Observation, Stage, TakeStacks
+from workers.policy.actions import TakeStacks
+from workers.policy.group import REPEAT_S, Group, Observation, Stage
 from workers.policy.hang_check import AGAIN_S, LOST_S, STACKS_S
 from workers.policy.restart import decide_group
 

@@ -7,8 +7,9 @@ from dataclasses import replace
 from keepstep.rank.report import Source
 from tests.workers.make import NOW, ended, group, look, rank, ranks_seen, status
 from workers.contract.agent_messages import RestoreOrder
+from workers.policy.actions import Launch, StopRanks
 from workers.policy.failing import LAUNCH_S
-from workers.policy.group import AgentSeen, Launch, Stage, StopRanks
+from workers.policy.group import AgentSeen, Stage
 from workers.policy.restart import decide_group
 
 KILLED = ended(1, -9, NOW - 0.1)

@@ -10,7 +10,8 @@ from keepstep.rank.report import Source
 from tests.workers.make import NOW, committed, found, group, held, idle, look, recovery, said, short, spec, status, with_memory
 from workers.contract.agent_messages import AgentStatus, Copy, Fetch, RestoreOrder
 from workers.contract.messages import Outcome
-from workers.policy.group import AgentSeen, FetchPeers, Group, Launch, Observation, ReadCatalog, Stage, StageCheckpoint
+from workers.policy.actions import FetchPeers, Launch, ReadCatalog, StageCheckpoint
+from workers.policy.group import AgentSeen, Group, Observation, Stage
 from workers.policy.locating import from_peers, newest_in_memory
 from workers.policy.restart import decide_group
 from workers.policy.restoring import STORAGE_S

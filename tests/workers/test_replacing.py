@@ -29,7 +29,8 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import Copy, Link
 from workers.contract.messages import Grant, NodePlace
-from workers.policy.group import AgentSeen, EndRequest, Group, Move, PauseRanks, Release, Spare, Stage
+from workers.policy.actions import PauseRanks, Release
+from workers.policy.group import AgentSeen, EndRequest, Group, Move, Spare, Stage
 from workers.policy.lineup import best_lineup, node_report
 from workers.policy.lost_nodes import losses
 from workers.policy.restart import decide_group

@@ -32,7 +32,8 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import RestoreOrder, Unfit
 from workers.contract.messages import Outcome, RunEnded
-from workers.policy.group import Observation, ReadCatalog, Stage, StageCheckpoint
+from workers.policy.actions import ReadCatalog, StageCheckpoint
+from workers.policy.group import Observation, Stage
 from workers.policy.restart import decide_group
 from workers.policy.restoring import STORAGE_S
 

@@ -33,19 +33,9 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Outcome
+from workers.policy.actions import Launch, ReadCatalog, StopRanks
 from workers.policy.failing import LAUNCH_S
-from workers.policy.group import (
-    AGENT_LOST_S,
-    AGENT_RETURN_S,
-    AgentSeen,
-    Group,
-    Launch,
-    Observation,
-    ReadCatalog,
-    Stage,
-    StopRanks,
-    new_group,
-)
+from workers.policy.group import AGENT_LOST_S, AGENT_RETURN_S, AgentSeen, Group, Observation, Stage, new_group
 from workers.policy.restart import PLACING_S, decide_group
 
 SILENT = AgentSeen(1, None, NOW - 10)

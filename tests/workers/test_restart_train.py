@@ -33,7 +33,8 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, GroupPhase, RankReport
-from workers.policy.group import AGENT_LOST_S, AGENT_PAUSED_S, AgentSeen, Group, Observation, Stage, TakeStacks, Unstage, new_group
+from workers.policy.actions import TakeStacks, Unstage
+from workers.policy.group import AGENT_LOST_S, AGENT_PAUSED_S, AgentSeen, Group, Observation, Stage, new_group
 from workers.policy.restart import REAL_CAUSE_S, decide_group
 
 

@@ -26,32 +26,24 @@ from workers.coordinator.arguments import joined
 from workers.coordinator.change_notifier import ChangeNotifier
 from workers.coordinator.checkpoint_listing import Listing
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
-from workers.policy.checkpoint_actions import RequestCheckpoint, Task, Unpin
-from workers.policy.checkpoint_schedule import save_progress
-from workers.policy.checkpointing import committing
-from workers.policy.group import (
-    REPEAT_S,
+from workers.policy.actions import (
     Action,
-    AgentSeen,
-    EndRequest,
     FetchPeers,
     Launch,
-    Note,
-    Observation,
     PauseRanks,
     ReadCatalog,
     Regroup,
     Release,
-    SavedGroup,
-    Stage,
     StageCheckpoint,
     StopRanks,
     TakeStacks,
     TerminateRanks,
     Unstage,
-    new_group,
-    ranks_of,
 )
+from workers.policy.checkpoint_actions import RequestCheckpoint, Task, Unpin
+from workers.policy.checkpoint_schedule import save_progress
+from workers.policy.checkpointing import committing
+from workers.policy.group import REPEAT_S, AgentSeen, EndRequest, Note, Observation, SavedGroup, Stage, new_group, ranks_of
 from workers.policy.lineup import node_report
 from workers.policy.restart import decide_group
 from workers.system.clock import StallDetector, SteadyClock

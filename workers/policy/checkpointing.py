@@ -17,6 +17,7 @@ from typing import Any
 
 from keepstep.reasons import EventReason
 from workers.contract.messages import CheckpointRecord
+from workers.policy.actions import Action, StopRanks
 from workers.policy.checkpoint_actions import (
     BytesRead,
     Copied,
@@ -35,7 +36,7 @@ from workers.policy.checkpoint_actions import (
 )
 from workers.policy.checkpoint_retention import to_prune
 from workers.policy.checkpoint_schedule import common_pin, pause, step_to_ask
-from workers.policy.group import KEPT_RECORDS, Action, Group, Observation, Stage, StopRanks
+from workers.policy.group import KEPT_RECORDS, Group, Observation, Stage
 from workers.policy.locating import newest_in_memory
 
 COMMITS_IN = frozenset({Stage.TRAINING, Stage.FINISHING, Stage.ENDING, Stage.SAVING})

@@ -10,20 +10,9 @@ from dataclasses import replace
 from keepstep.rank.report import RankPhase
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FollowUp, Outcome, RankReport
+from workers.policy.actions import Action, StopRanks, TerminateRanks
 from workers.policy.checkpointing import save_last
-from workers.policy.group import (
-    AGENT_RETURN_S,
-    REPEAT_S,
-    Action,
-    Decision,
-    Group,
-    Observation,
-    Stage,
-    StopRanks,
-    TerminateRanks,
-    gone_agents,
-    ranks_of,
-)
+from workers.policy.group import AGENT_RETURN_S, REPEAT_S, Decision, Group, Observation, Stage, gone_agents, ranks_of
 from workers.policy.incidents import put
 
 FINAL_SAVE_S = 900.0  # for the final checkpoint; KeepStep gives up sooner if storage accepts no data

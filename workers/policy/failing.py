@@ -7,9 +7,10 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, FollowUp, Outcome
+from workers.policy.actions import StopRanks
 from workers.policy.budget import charge
 from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
-from workers.policy.group import REPEAT_S, SHOWN, AgentSeen, Decision, Group, Observation, Recovery, Stage, StopRanks, gone_agents
+from workers.policy.group import REPEAT_S, SHOWN, AgentSeen, Decision, Group, Observation, Recovery, Stage, gone_agents
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lost_nodes import describe, losses
 from workers.policy.verdict import Verdict

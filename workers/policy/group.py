@@ -1,4 +1,4 @@
-"""PURE: the state of a group, what its coordinator observes, and the actions it can take.
+"""PURE: the state of a group, and what its coordinator observes.
 
 The coordinator saves the Group with its agents before it acts, so that a restarted coordinator continues where the last one stopped.
 """
@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Any
 
 from keepstep.reasons import EventReason, Reason
-from workers.contract.agent_messages import AgentStatus, CheckpointFound, Fetch, RestoreOrder
+from workers.contract.agent_messages import AgentStatus, CheckpointFound, RestoreOrder
 from workers.contract.messages import (
     CheckpointCheck,
     CheckpointRecord,
@@ -25,7 +25,8 @@ from workers.contract.messages import (
     RankReport,
     RunEnded,
 )
-from workers.policy.checkpoint_actions import CheckpointState, Order, Result, Task
+from workers.policy.actions import Action
+from workers.policy.checkpoint_actions import CheckpointState, Result, Task
 
 AGENT_LOST_S = 3.0  # an agent that does not respond for this long is gone
 AGENT_PAUSED_S = 15.0  # the same while Ray says that it is alive: its ranks keep training
@@ -338,90 +339,6 @@ class Observation:
     results: tuple[Result, ...] = ()  # of checkpoint tasks
     notes: tuple[Note, ...] = ()
     lapse_s: float = 0.0  # time in which this process did not run; deadlines move by it
-
-
-@dataclass(frozen=True)
-class StopRanks:
-    """Send SIGKILL to all processes of all ranks up to ``generation``."""
-
-    generation: int
-
-
-@dataclass(frozen=True)
-class TerminateRanks:
-    """Send SIGTERM to each rank's main process, once."""
-
-    generation: int
-
-
-@dataclass(frozen=True)
-class PauseRanks:
-    """Ask the ranks of ``generation`` to take a snapshot after ``step`` and wait."""
-
-    generation: int
-    step: int
-
-
-@dataclass(frozen=True)
-class Regroup:
-    """Make agents adopt a new lineup. They keep snapshots that no longer belong to their ranks as copies."""
-
-    lineup: tuple[int, ...]
-
-
-@dataclass(frozen=True)
-class Release:
-    """End the agent of a retired node, and free its resources."""
-
-    place: NodePlace
-
-
-@dataclass(frozen=True)
-class TakeStacks:
-    """Collect the Python stacks of all ranks as evidence. ``asked_at`` identifies the request."""
-
-    asked_at: float
-
-
-@dataclass(frozen=True)
-class Launch:
-    """Fork the ranks of ``generation``. ``await_step``: the first step that no earlier generation finished."""
-
-    generation: int
-    restore: RestoreOrder
-    await_step: int
-
-
-@dataclass(frozen=True)
-class ReadCatalog:
-    """List the checkpoints in storage. ``asked_at`` identifies the request."""
-
-    asked_at: float
-
-
-@dataclass(frozen=True)
-class StageCheckpoint:
-    """Read a checkpoint into shared memory on every node and verify it."""
-
-    url: str
-
-
-@dataclass(frozen=True)
-class Unstage:
-    """Free the memory of staged checkpoints after the ranks have restored."""
-
-
-@dataclass(frozen=True)
-class FetchPeers:
-    """Complete the snapshots of ``step`` from other nodes' memory. ``gather``: every node needs those of all ranks, after a resize."""
-
-    step: int
-    fetches: tuple[Fetch, ...]
-    gather: bool = False
-
-
-RankAction = StopRanks | TerminateRanks | PauseRanks | TakeStacks | Launch
-Action = RankAction | Regroup | Release | ReadCatalog | StageCheckpoint | Unstage | FetchPeers | Order | Task
 
 
 @dataclass(frozen=True)

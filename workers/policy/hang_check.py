@@ -10,7 +10,8 @@ from dataclasses import dataclass, replace
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RankStacks
 from workers.contract.messages import RankReport
-from workers.policy.group import REPEAT_S, Group, Observation, TakeStacks
+from workers.policy.actions import TakeStacks
+from workers.policy.group import REPEAT_S, Group, Observation
 from workers.policy.hangs import Silence, describe_pause, is_certain, judge_hang
 from workers.policy.verdict import Verdict
 from workers.policy.watching import silence, suspicious_after

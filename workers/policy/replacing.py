@@ -14,11 +14,12 @@ from keepstep.rank.report import RankPhase
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
+from workers.policy.actions import Action, PauseRanks, StopRanks, TerminateRanks
 from workers.policy.checkpoint_schedule import common_pin, step_ahead
 from workers.policy.checkpointing import busy
 from workers.policy.ending import STOP_LIMIT_S, lose_group
 from workers.policy.failing import fail, lose_for, node_names, node_verdict
-from workers.policy.group import REPEAT_S, Action, Decision, Group, Move, Observation, PauseRanks, Stage, StopRanks, TerminateRanks, Turn
+from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, Stage, Turn
 from workers.policy.incidents import amend
 from workers.policy.lineup import Lineup, best_lineup, shun, sizes
 from workers.policy.lost_nodes import losses

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, RankReport
+from workers.policy.actions import Action, Launch, Release, TerminateRanks, Unstage
 from workers.policy.checkpointing import take_results, tend
 from workers.policy.ending import closing, end, end_idle, ended, finish, lose_group, saving
 from workers.policy.failing import (
@@ -28,16 +29,11 @@ from workers.policy.group import (
     AGENT_LOST_S,
     AGENT_RETURN_S,
     REPEAT_S,
-    Action,
     Decision,
     Group,
-    Launch,
     Observation,
-    Release,
     Stage,
-    TerminateRanks,
     Turn,
-    Unstage,
     all_stopped,
     gone_agents,
     ranks_of,

@@ -11,23 +11,10 @@ from keepstep.rank.report import Source
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import CheckpointFound, RestoreOrder, Unfit
 from workers.contract.messages import Outcome
+from workers.policy.actions import Action, FetchPeers, ReadCatalog, Regroup, StageCheckpoint
 from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.failing import disturbance, fail, stop_ranks
-from workers.policy.group import (
-    REPEAT_S,
-    Action,
-    Decision,
-    FetchPeers,
-    Group,
-    Observation,
-    ReadCatalog,
-    Regroup,
-    Stage,
-    StageCheckpoint,
-    Turn,
-    all_stopped,
-    holders,
-)
+from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, all_stopped, holders
 from workers.policy.incidents import put, resumed
 from workers.policy.locating import NONFINITE, from_peers, newest_generation, skip_damaged, skip_nonfinite, whole_in_memory, without_storage
 from workers.policy.verdict import Verdict

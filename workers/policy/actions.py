@@ -1,0 +1,93 @@
+"""PURE: the actions that a decision can ask of the coordinator. Each is safe to repeat."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from workers.contract.agent_messages import Fetch, RestoreOrder
+from workers.contract.messages import NodePlace
+from workers.policy.checkpoint_actions import Order, Task
+
+
+@dataclass(frozen=True)
+class StopRanks:
+    """Send SIGKILL to all processes of all ranks up to ``generation``."""
+
+    generation: int
+
+
+@dataclass(frozen=True)
+class TerminateRanks:
+    """Send SIGTERM to each rank's main process, once."""
+
+    generation: int
+
+
+@dataclass(frozen=True)
+class PauseRanks:
+    """Ask the ranks of ``generation`` to take a snapshot after ``step`` and wait."""
+
+    generation: int
+    step: int
+
+
+@dataclass(frozen=True)
+class Regroup:
+    """Make agents adopt a new lineup. They keep snapshots that no longer belong to their ranks as copies."""
+
+    lineup: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class Release:
+    """End the agent of a retired node, and free its resources."""
+
+    place: NodePlace
+
+
+@dataclass(frozen=True)
+class TakeStacks:
+    """Collect the Python stacks of all ranks as evidence. ``asked_at`` identifies the request."""
+
+    asked_at: float
+
+
+@dataclass(frozen=True)
+class Launch:
+    """Fork the ranks of ``generation``. ``await_step``: the first step that no earlier generation finished."""
+
+    generation: int
+    restore: RestoreOrder
+    await_step: int
+
+
+@dataclass(frozen=True)
+class ReadCatalog:
+    """List the checkpoints in storage. ``asked_at`` identifies the request."""
+
+    asked_at: float
+
+
+@dataclass(frozen=True)
+class StageCheckpoint:
+    """Read a checkpoint into shared memory on every node and verify it."""
+
+    url: str
+
+
+@dataclass(frozen=True)
+class Unstage:
+    """Free the memory of staged checkpoints after the ranks have restored."""
+
+
+@dataclass(frozen=True)
+class FetchPeers:
+    """Complete the snapshots of ``step`` from other nodes' memory. ``gather``: every node needs those of all ranks, after a resize."""
+
+    step: int
+    fetches: tuple[Fetch, ...]
+    gather: bool = False
+
+
+RankAction = StopRanks | TerminateRanks | PauseRanks | TakeStacks | Launch
+Action = RankAction | Regroup | Release | ReadCatalog | StageCheckpoint | Unstage | FetchPeers | Order | Task
