@@ -7,6 +7,7 @@ import socket
 import pytest
 
 from workers.agent import tcp_ports
+from workers.agent.network_interface import interface_of
 from workers.agent.tcp_ports import BLOCK, FIRST, OUTGOING, PortBlock, blocks
 
 HOST = "127.0.0.1"
@@ -51,4 +52,12 @@ def test_a_rank_may_listen_at_all_of_them() -> None:
     servers = [socket.create_server((HOST, block.port + n)) for n in range(BLOCK)]
     for server in servers:
         server.close()
+    block.free()
+
+
+@pytest.mark.skipif(interface_of("::1") is None, reason="needs IPv6")
+def test_a_block_can_have_an_ipv6_address() -> None:
+    block = PortBlock("::1")
+    with socket.socket(socket.AF_INET6) as other, pytest.raises(OSError, match="in use"):
+        other.bind(("::1", block.port))
     block.free()

@@ -12,6 +12,8 @@ import random
 import socket
 from pathlib import Path
 
+from keepstep.snapshot.neighbor import family_of
+
 BLOCK = 16
 FIRST, LAST = 20_000, 65_535  # Ray's workers and most servers use lower ports
 OUTGOING = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -48,7 +50,7 @@ class PortBlock:
         return True
 
     def _bind(self, host: str, port: int) -> int:
-        self._sockets.append(socket.socket(socket.AF_INET, socket.SOCK_STREAM))
+        self._sockets.append(socket.socket(family_of(host), socket.SOCK_STREAM))
         self._sockets[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._sockets[-1].bind((host, port))
         bound: int = self._sockets[-1].getsockname()[1]

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from keepstep.snapshot.neighbor import family_of
 from workers.agent.network_interface import interface_of
 from workers.contract.health import CheckStatus
 from workers.health.checks import MB, CheckFailed, CheckOptions, Result, factor, verify_product
@@ -102,7 +103,8 @@ def _join(meeting: tuple[str, int], rank: int, size: int, address: str, device: 
     if device != "cpu":
         torch.cuda.set_device(device)
     host, port = meeting
-    listener = socket.create_server((host, port)).detach() if rank == 0 else None  # by default, torch listens on every address
+    # By default, torch listens on every address.
+    listener = socket.create_server((host, port), family=family_of(host)).detach() if rank == 0 else None
     store = dist.TCPStore(host, port, size, is_master=rank == 0, timeout=timeout, master_listen_fd=listener)
     dist.init_process_group("gloo" if device == "cpu" else "nccl", store=store, rank=rank, world_size=size, timeout=timeout)
 

@@ -296,8 +296,10 @@ def serve_store(order: dict[str, Any], port_pipe: int) -> None:
     """Serve one generation's rendezvous store until killed. It listens before any rank starts, so no rank has to retry its connection."""
     from torch.distributed import TCPStore
 
+    from keepstep.snapshot.neighbor import family_of
+
     # By default, torch listens on every address of the machine.
-    listener = socket.create_server((order["host"], order["port"]), backlog=socket.SOMAXCONN)
+    listener = socket.create_server((order["host"], order["port"]), family=family_of(order["host"]), backlog=socket.SOMAXCONN)
     port = listener.getsockname()[1]
     store = TCPStore(order["host"], port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
     os.write(port_pipe, f"{store.port}\n".encode())

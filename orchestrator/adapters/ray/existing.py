@@ -15,7 +15,7 @@ def check_reachable(address: str) -> None:
     """Check that something accepts connections at ``address``. Ray itself would try for a minute, uninterruptibly. Raises Unavailable."""
     host, _, port = address.rpartition(":")
     try:
-        socket.create_connection((host, int(port)), timeout=KNOCK_S).close()
+        socket.create_connection((host.strip("[]"), int(port)), timeout=KNOCK_S).close()
     except (OSError, ValueError) as error:  # ValueError: no port in the address
         raise Unavailable(f"ray: cannot connect to {address}: {error}") from error
 
