@@ -144,6 +144,15 @@ class Hosts:
         assert done.returncode == 0, f"host-{number}: {script}\n{done.stdout}{done.stderr}"
         return done.stdout
 
+    def processes(self, number: int, name: str) -> list[psutil.Process]:
+        """Return the machine's processes whose name starts with ``name``."""
+        found = []
+        for process in psutil.Process(self._processes[number].pid).children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                if process.name().startswith(name):
+                    found.append(process)
+        return found
+
     def cut(self, number: int) -> None:
         run("ip", "link", "set", f"{self._name}v{number}", "down")
 

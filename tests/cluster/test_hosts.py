@@ -139,6 +139,28 @@ def test_a_machine_that_is_cut_off_is_replaced_and_no_step_is_lost(hosts: Hosts,
     assert_undisturbed(job)
 
 
+@pytest.mark.timeout(900)
+def test_a_killed_monitor_harms_no_job_and_a_killed_raylet_is_replaced(hosts: Hosts, server: Deployed) -> None:
+    job = moving(server, {"nodes": 2, "spare_nodes": 1})
+    lost = node_of(job, 1)["id"]
+    number = number_of(server, lost)
+
+    def monitors() -> list[psutil.Process]:
+        return [process for process in hosts.processes(number, "ray::NodeMon") if process.children()]  # its probes have started
+
+    monitor = wait_for("the monitor", monitors, 120)[0]
+    monitor.kill()
+    wait_for("a new monitor", lambda: set(monitors()) - {monitor})
+    wait_for_spare(job)
+    assert job.items("incidents") == []
+    granted = job.reasons().count("NodeGranted")
+    (raylet,) = hosts.processes(number, "raylet")
+    raylet.kill()
+    assert_replaced(job, 1, lost)
+    wait_event(job, "NodeGranted", granted + 1)  # systemd has restarted the worker
+    assert_undisturbed(job)
+
+
 def cut_off(hosts: Hosts, server: Deployed) -> tuple[Job, int, list[int]]:
     """A job that trains on one machine, which nobody else can reach any more; that machine, and the job's processes on it."""
     files = {"train.py": (SCRIPTS / "alone.py").read_text(), "trains.py": (SCRIPTS / "trains.py").read_text()}
