@@ -150,7 +150,7 @@ def test_what_asks_the_cluster_is_answered(ready: Running, cluster: SimCluster) 
     assert ready.http.post("/api/v1/jobs/trains/drills", json={"fault": "kill", "rank": 1}).json() == {"message": "kill: rank 1"}
 
 
-@pytest.mark.parametrize(("filled", "examples"), [(True, 10), (False, 4)])
+@pytest.mark.parametrize(("filled", "examples"), [pytest.param(True, 10, marks=pytest.mark.slow), (False, 4)])
 def test_every_answer_is_in_the_document(ready: Running, cluster: SimCluster, filled: bool, examples: int) -> None:
     assert broken(ready, fill(ready, cluster) if filled else [], examples) == {}
 

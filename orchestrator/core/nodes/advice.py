@@ -13,7 +13,7 @@ from orchestrator.core.nodes.records import Alarms, NodeRecord, ServerCondition
 from workers.contract.health import CheckLevel, Condition, HealthAction
 
 BREAKER_TRIPPED = (
-    "KeepStep cordoned half of the nodes in a short time, so it has stopped cordoning. Sick nodes now keep taking jobs. Look for a common "
+    "KeepStep cordoned half of the nodes in a short time, so it has stopped cordoning. Newly sick nodes still get jobs. Look for a common "
     "cause or a wrong health rule, then run `keepstep node reset-breaker -r REASON`."
 )
 NO_NODE_LEFT = "Every node is cordoned or lost, so no job can start. `keepstep node list` says what to do about each."
