@@ -31,6 +31,21 @@ class Source(StrEnum):
 
 
 @dataclass(frozen=True)
+class StepTimes:
+    """How a rank spent its time, from the end of its generation's first step to the end of its newest one. Values only grow.
+
+    The parts are seconds within ``seconds`` and do not overlap. The rest is computing. None: KeepStep cannot measure it for this script."""
+
+    steps: int
+    seconds: float
+    data_wait: float | None = None
+    communication: float | None = None  # that computing did not hide, including the wait for slower ranks
+    checkpoint: float = 0.0  # snapshots and the phase "save"
+    between_steps: float = 0.0  # the phase "eval"
+    compile: float = 0.0  # the phase "compile"
+
+
+@dataclass(frozen=True)
 class ErrorReport:
     """A Python exception of a rank, as text."""
 

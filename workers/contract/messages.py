@@ -9,9 +9,10 @@ from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import Any, Literal
 
-from keepstep.rank.report import ErrorReport, Identifier, RankPhase, Source
+from keepstep.rank.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
 from keepstep.reasons import Reason
 from workers.contract.names import group_key, short_id
+from workers.contract.timesheet import Timesheet
 
 SCHEMA = 1
 
@@ -278,6 +279,7 @@ class RankReport:
     disk_full: str | None = None  # the full disk when it failed, for messages
     tail: str = ""  # last log lines, unless it exited with code 0
     node_name: Identifier = ""
+    times: StepTimes | None = None  # up to ``step``
 
     @property
     def place(self) -> NodePlace:
@@ -372,6 +374,7 @@ class RunEnded:
     reason: Reason
     message: str
     at: float | None
+    timesheet: Timesheet | None = None
 
 
 @dataclass(frozen=True)
@@ -414,6 +417,7 @@ class GroupReport:
     unsaved: str | None = None  # why the final state is not in storage
     ended_at: float | None = None
     nodes: NodeReport | None = None  # None until the coordinator has found its agents
+    timesheet: Timesheet | None = None  # likewise; it grows without a new ``version``
     schema: int = SCHEMA
 
 

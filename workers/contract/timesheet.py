@@ -1,0 +1,41 @@
+"""Where the time of an attempt went, as its coordinator reports it. It holds only durations, so clocks are never compared."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+
+class Bucket(StrEnum):
+    """Every second in which a job holds nodes falls into exactly one bucket."""
+
+    STARTUP = "startup"  # agents, imports, the script's own setup, restoring
+    FIRST_STEP = "first_step"  # includes compilation
+    PRODUCTIVE = "productive"  # computing new steps
+    DATA_WAIT = "data_wait"
+    COMMUNICATION = "communication"  # the part that computing does not hide
+    CHECKPOINT = "checkpoint"  # training stood still for a snapshot or a save
+    BETWEEN_STEPS = "between_steps"  # evaluation and the like
+    REPEATED_STEPS = "repeated_steps"
+    RECOVERY = "recovery"  # from the last step before a failure to the first step after it
+    MOVING = "moving"  # the same for a planned change of nodes
+    ENDING = "ending"  # after the last step
+    UNMEASURED = "unmeasured"  # the script ran, but reports no steps
+
+
+@dataclass(frozen=True)
+class Timesheet:
+    """Seconds by bucket since the attempt's first coordinator started.
+
+    ``pending_s`` follow the ``settled`` seconds and end at the time of the report. Their bucket is a guess: the silence since the last step
+    may still turn out to be an evaluation or a hang. Once the group has ended, nothing is pending and nothing grows.
+    ``age_s``: from the same start to the time of the report, also after the end. ``steps``: new steps, without repeated ones.
+
+    A coordinator that takes over recomputes the time since its state was saved. So settled values can briefly fall, or shift a little.
+    """
+
+    settled: dict[Bucket, float] = field(default_factory=dict)
+    pending: Bucket = Bucket.STARTUP
+    pending_s: float = 0.0
+    age_s: float = 0.0
+    steps: int = 0
