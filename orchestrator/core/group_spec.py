@@ -68,6 +68,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         prior_longest_pause=job.longest_pause,
         committed_step=job.stored_step or 0,
         origin=job.origin,
+        follows_failure=bool(job.open_incidents),
     )
 
 

@@ -45,6 +45,8 @@ class SimRank:
     await_step: int
     new_step_at: float | None = None
     step_at: float | None = None
+    restored: int | None = None  # known from its first step on
+    first_step_at: float | None = None
     hung: bool = False
     paused_at: float | None = None
     exit_code: int | None = None
@@ -66,6 +68,8 @@ class SimRank:
 
     def reach(self, step: int, now: float) -> None:
         if step > self.step:
+            if self.first_step_at is None:
+                self.restored, self.first_step_at = self.step, now
             self.step, self.step_at = step, now
         if self.new_step_at is None and self.step >= self.await_step:
             self.new_step_at = now
@@ -273,7 +277,9 @@ class SimAgent:
             signal=rank.signal,
             signaled_by_us=rank.signaled_by_us,
             reports_steps=True,
+            restored=rank.restored,
             restored_at=rank.started_at,
+            first_step_at=rank.first_step_at,
             elastic=self.elastic,
             os_state="S" if not ended else None,
             started_at=rank.started_at,

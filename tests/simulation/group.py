@@ -15,6 +15,7 @@ from tests.simulation.checkpoint_tasks import SimTasks, Storage
 from tests.simulation.clock import Dice
 from workers.contract.agent_messages import CheckpointFound
 from workers.contract.messages import FailureClass, Grant, GroupReport, GroupSpec, NodePlace
+from workers.policy.accounting import timesheet
 from workers.policy.actions import (
     FetchPeers,
     Launch,
@@ -263,6 +264,7 @@ class SimGroup:
 
     def _publish(self) -> None:
         new = self._report()
+        self.report = replace(self.report, timesheet=new.timesheet)
         if replace(new, version=self.report.version) != self.report:
             self.history = [*self.history[-20:], self.report]
             self.version += 1
@@ -296,6 +298,7 @@ class SimGroup:
             unsaved=group.unsaved,
             ended_at=group.ended_at,
             nodes=node_report(group),
+            timesheet=timesheet(group, self.trained_at),
         )
 
     # what happens to it

@@ -199,6 +199,7 @@ class GroupSpec:
     prior_longest_pause: float = 0.0  # longest harmless time between two steps in earlier attempts, seconds
     committed_step: int = 0  # newest committed checkpoint of earlier attempts, else that of ``origin``; 0: none
     origin: Origin | None = None  # used until the job has its own checkpoint
+    follows_failure: bool = False  # the job has not trained since its last incident
     schema: int = SCHEMA
 
     @property

@@ -26,6 +26,7 @@ from workers.coordinator.arguments import joined
 from workers.coordinator.change_notifier import ChangeNotifier
 from workers.coordinator.checkpoint_listing import Listing
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
+from workers.policy.accounting import timesheet
 from workers.policy.actions import (
     Action,
     FetchPeers,
@@ -121,7 +122,7 @@ class Coordinator:
         self.agents.track(self.group)
         self.checkpoints.committer.spec, self.checkpoints.committer.leading = self.group.spec, committing(self.group)
         self.listing.keep_up()
-        if replace(self.group, ranks=()) != replace(before, ranks=()):
+        if replace(self.group, ranks=before.ranks, books=before.books) != before:  # a successor gets these two from the ranks
             self.sequence += 1
             if not any(
                 isinstance(a, StopRanks | Launch) and a not in self._running for a in decision.actions
@@ -290,6 +291,7 @@ class Coordinator:
             unsaved=group.unsaved,
             ended_at=group.ended_at,
             nodes=node_report(group) if self.agents.term else None,
+            timesheet=timesheet(group, self.clock.now()) if self.agents.term else None,
         )
 
     async def news(self, seen: int) -> int:

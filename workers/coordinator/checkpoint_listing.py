@@ -17,6 +17,7 @@ from workers.checkpoint.outcome import read_outcome, write_outcome
 from workers.checkpoint.owner import Fenced, FolderOwner, claim
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
 from workers.contract.messages import GroupSpec, Origin, Outcome, RunEnded
+from workers.policy.accounting import timesheet
 from workers.policy.group import Group, Stage
 from workers.system.background import in_thread
 
@@ -66,8 +67,9 @@ class Listing:
         group = self.group()
         if group.outcome not in (Outcome.SUCCEEDED, Outcome.FAILED):
             return
+        spec, sheet = self.spec, timesheet(group, group.books.until)
         ended = RunEnded(
-            self.spec.job_id, self.spec.attempt, group.generation, group.outcome, Reason(group.reason), group.message, group.ended_at
+            spec.job_id, spec.attempt, group.generation, group.outcome, Reason(group.reason), group.message, group.ended_at, sheet
         )
         try:
             await in_thread(write_outcome, self.spec.storage_url, ended, limit_s=READ_S)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
+from keepstep.rank.report import StepTimes
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import AgentStatus, CheckpointFound, RestoreOrder
 from workers.contract.messages import (
@@ -25,6 +26,7 @@ from workers.contract.messages import (
     RankReport,
     RunEnded,
 )
+from workers.contract.timesheet import Bucket
 from workers.policy.actions import Action
 from workers.policy.checkpoint_actions import CheckpointState, Result, Task
 
@@ -139,6 +141,21 @@ class Move:
 
 
 @dataclass(frozen=True)
+class Books:
+    """Where the time from ``opened_at`` to ``until`` went. See ``workers.policy.accounting``."""
+
+    opened_at: float
+    until: float
+    generation: int  # the newest one with settled work
+    best_step: int  # steps up to this one are repeated ones
+    step: int = 0  # the newest settled step of that generation
+    times: dict[int, StepTimes] = field(default_factory=dict)  # by rank, as of then
+    seconds: dict[Bucket, float] = field(default_factory=dict)
+    new_steps: int = 0
+    closed: bool = False
+
+
+@dataclass(frozen=True)
 class Group:
     """``generation``: the newest one launched; ``spec.first_generation - 1`` before the first."""
 
@@ -147,6 +164,7 @@ class Group:
     since: float
     generation: int
     roster: Roster
+    books: Books
     move: Move | None = None
     incarnations: dict[int, str] = field(default_factory=dict)  # by node: the agent process that launched this generation
     training: bool = False  # this generation has made progress
@@ -286,6 +304,7 @@ def new_group(spec: GroupSpec, now: float) -> Group:
         now,
         spec.first_generation - 1,
         Roster(next_index=len(spec.nodes)),
+        Books(now, now, spec.first_generation - 1, spec.prior_best_step or 0),
         failures=spec.prior_failures,
         best_step=spec.prior_best_step,
         reports_steps=spec.prior_best_step is not None,

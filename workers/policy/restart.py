@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, RankReport
+from workers.policy.accounting import keep_books
 from workers.policy.actions import Action, Launch, Release, TerminateRanks, Unstage
 from workers.policy.checkpointing import take_results, tend
 from workers.policy.ending import closing, end, end_idle, ended, finish, lose_group, saving
@@ -62,7 +63,7 @@ def decide_group(group: Group, seen: Observation, now: float) -> Decision:
     while isinstance(turn, Group):
         turn = _take_turn(turn, seen, now)
     group, actions = tend(turn.group, seen, now)
-    return replace(turn, group=group, actions=(*turn.actions, *tasks, *actions, *map(Release, group.roster.retired)))
+    return replace(turn, group=keep_books(group, now), actions=(*turn.actions, *tasks, *actions, *map(Release, group.roster.retired)))
 
 
 def _take_turn(group: Group, seen: Observation, now: float) -> Turn:

@@ -1,0 +1,149 @@
+"""PURE: puts every second of an attempt into one bucket.
+
+    start-up | first step | steps ... | recovery or move | repeated steps | steps ... | ending
+
+Time is settled only once we know what it was spent on: a silence may end in a step or in a failure. Each entry begins where the last one
+ended, so the buckets add up by construction.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.rank.report import RankPhase, StepTimes
+from workers.contract.messages import Outcome, RankReport
+from workers.contract.timesheet import Bucket, Timesheet
+from workers.policy.group import Books, Group, Stage
+
+RANKS_RUN = frozenset({Stage.LAUNCHING, Stage.TRAINING, Stage.ENDING})
+LAST_STAGES = frozenset({Stage.FINISHING, Stage.ENDING, Stage.SAVING, Stage.CLOSING, Stage.ENDED})
+PHASES = {
+    RankPhase.COMPILE: Bucket.FIRST_STEP,
+    RankPhase.EVAL: Bucket.BETWEEN_STEPS,
+    RankPhase.SAVE: Bucket.CHECKPOINT,
+    RankPhase.PAUSED: Bucket.MOVING,
+    RankPhase.DONE: Bucket.ENDING,
+}
+# Fields of StepTimes. If one rank spends time on these, all others wait for it.
+STALLS = {"compile": Bucket.FIRST_STEP, "between_steps": Bucket.BETWEEN_STEPS, "checkpoint": Bucket.CHECKPOINT}
+
+
+def keep_books(group: Group, now: float) -> Group:
+    """Settle the time that the newest rank reports explain, and all the rest once the group has ended."""
+    books = group.books
+    if books.closed:
+        return group
+    if group.ranks and group.ranks[0].generation > books.generation:
+        books = _book_start(group, books, now)
+    if group.ranks and group.ranks[0].generation == books.generation:
+        books = _book_steps(group, books, now)
+    if group.stage is Stage.ENDED:
+        books = replace(_settle(books, now, now, {_pending(group, books): 1.0}), closed=True)
+    return group if books is group.books else replace(group, books=books)
+
+
+def timesheet(group: Group, now: float) -> Timesheet:
+    """Return where the group's time went until ``now``."""
+    books = group.books
+    pending_s = 0.0 if books.closed else max(0.0, now - books.until)
+    return Timesheet(books.seconds, _pending(group, books), pending_s, max(now, books.until) - books.opened_at, books.new_steps)
+
+
+def _settle(books: Books, until: float, now: float, shares: dict[Bucket, float]) -> Books:
+    """Divide the time up to ``until`` by ``shares``, which add up to 1. ``until`` comes from a node's clock, which may be ahead."""
+    length = min(until, now) - books.until
+    if length <= 0:
+        return books
+    added = {bucket: books.seconds.get(bucket, 0.0) + length * share for bucket, share in shares.items() if share > 0}
+    return replace(books, until=books.until + length, seconds=books.seconds | added)
+
+
+def _gap(group: Group, books: Books, generation: int) -> Bucket:
+    """Return why no work was done between the last generation that worked and ``generation``."""
+    if any(books.generation <= incident.generation < generation for incident in group.incidents):
+        return Bucket.RECOVERY
+    if books.generation >= group.spec.first_generation:
+        return Bucket.MOVING
+    return Bucket.RECOVERY if group.spec.follows_failure else Bucket.STARTUP
+
+
+def _book_start(group: Group, books: Books, now: float) -> Books:
+    """Settle a generation's time up to its first step. A first step that a failure or a move made necessary counts toward that."""
+    ranks, generation = group.ranks, group.ranks[0].generation
+    gap = _gap(group, books, generation)
+    first = min((r for r in ranks if r.first_step_at), key=lambda r: r.first_step_at or now, default=None)
+    ready_at = max(r.restored_at or r.started_at or 0.0 for r in ([first] if first else ranks))
+    books = _settle(books, ready_at, now, {gap: 1.0})
+    if first is None:
+        return _book_unmeasured(group, books, now)
+    books = _settle(books, first.first_step_at or now, now, {Bucket.FIRST_STEP if gap is Bucket.STARTUP else gap: 1.0})
+    restored = first.restored or 0
+    return _reach(replace(books, generation=generation, best_step=max(books.best_step, restored), times={}), restored + 1)
+
+
+def _book_unmeasured(group: Group, books: Books, now: float) -> Books:
+    """Settle a generation that is over, if its script reports no steps."""
+    ranks, generation = group.ranks, group.ranks[0].generation
+    runs = generation == group.generation and group.stage in RANKS_RUN
+    never_steps = not group.reports_steps or (not books.best_step and all(r.exit_code == 0 for r in ranks))
+    if runs or not never_steps:
+        return books
+    ended_at = next((i.at for i in group.incidents if i.generation == generation), max(r.ended_at or now for r in ranks))
+    return replace(_settle(books, ended_at, now, {Bucket.UNMEASURED: 1.0}), generation=generation)
+
+
+def _book_steps(group: Group, books: Books, now: float) -> Books:
+    """Settle the steps that all running ranks have reported. Once they stop, settle those that any rank has finished."""
+    stepped = [(r.step, r.step_at, r.ended_at is None) for r in group.ranks if r.step and r.step_at]
+    running = [(step, at) for step, at, runs in stepped if runs and group.stage is Stage.TRAINING]
+    step, at = min(running) if running else max(((step, at) for step, at, _ in stepped), default=(0, now))
+    if step <= books.step:
+        return books
+    repeated = (min(step, books.best_step) - books.step) / (step - books.step)
+    shares = {bucket: share * (1 - repeated) for bucket, share in _step_shares(group.ranks, books.times).items()}
+    books = _settle(books, at, now, shares | {Bucket.REPEATED_STEPS: repeated})
+    return _reach(replace(books, times=books.times | {r.rank: r.times for r in group.ranks if r.times}), step)
+
+
+def _reach(books: Books, step: int) -> Books:
+    best_step = max(books.best_step, step)
+    return replace(books, step=step, best_step=best_step, new_steps=books.new_steps + best_step - books.best_step)
+
+
+def _step_shares(ranks: tuple[RankReport, ...], settled: dict[int, StepTimes]) -> dict[Bucket, float]:
+    """Return how the ranks divided their time since ``settled``, as shares that add up to 1."""
+    pairs = [(r.times, settled.get(r.rank, StepTimes(0, 0.0))) for r in ranks if r.times]
+    pairs = [(new, old) for new, old in pairs if new.seconds > old.seconds]
+    if not pairs:
+        return {Bucket.PRODUCTIVE: 1.0}
+    lengths = [new.seconds - old.seconds for new, old in pairs]
+
+    def spent(part: str) -> list[float]:
+        return [(getattr(new, part) or 0.0) - (getattr(old, part) or 0.0) for new, old in pairs]
+
+    def mean(part: str) -> float:
+        return sum(spent(part)) / sum(lengths)
+
+    claims = {bucket: max(spent(part)) / max(lengths) for part, bucket in STALLS.items()}
+    waited_for_stalls = sum(claims.values()) - sum(map(mean, STALLS))  # the waiting ranks took this for communication
+    claims |= {Bucket.DATA_WAIT: mean("data_wait"), Bucket.COMMUNICATION: mean("communication") - max(0.0, waited_for_stalls)}
+    shares: dict[Bucket, float] = {}
+    for bucket, claim in (*claims.items(), (Bucket.PRODUCTIVE, 1.0)):
+        shares[bucket] = max(0.0, min(claim, 1.0 - sum(shares.values())))
+    return shares
+
+
+def _pending(group: Group, books: Books) -> Bucket:
+    """Return the most likely bucket of the time that is not settled yet."""
+    if group.outcome is Outcome.LOST or any(incident.generation >= group.generation for incident in group.incidents):
+        return Bucket.RECOVERY
+    ranks = [r for r in group.ranks if r.generation == group.generation]
+    if not ranks or books.generation < group.generation:
+        gap = _gap(group, books, group.generation)
+        if ranks and not group.reports_steps:
+            return Bucket.UNMEASURED
+        return Bucket.FIRST_STEP if gap is Bucket.STARTUP and any(r.restored_at for r in ranks) else gap
+    if group.stage is not Stage.TRAINING:
+        return Bucket.ENDING if group.stage in LAST_STAGES else Bucket.MOVING
+    stepping = Bucket.REPEATED_STEPS if books.step < books.best_step else Bucket.PRODUCTIVE
+    return next((PHASES[r.phase] for r in ranks if r.phase in PHASES), stepping)
