@@ -11,6 +11,7 @@ from pydantic import BaseModel, Field
 from keepstep.rank.report import RankPhase, Source
 from keepstep.reasons import Reason
 from orchestrator.core import model
+from orchestrator.core.estimates import estimated_end, estimated_start
 from orchestrator.core.lost_attempts import budgets
 from orchestrator.core.scheduling import Placement, Waiting
 from orchestrator.core.spec import shown
@@ -105,6 +106,13 @@ class JobOut(BaseModel):
     checkpoint_step: int | None = Field(description="Step of the newest checkpoint.")
     unreachable_since: Time | None = Field(description="Since when KeepStep cannot reach the job's processes. null if it can.")
     checkpoint_progress: CheckpointProgress | None = Field(description="The checkpoint that is being written now. null if there is none.")
+    estimated_end_at: Time | None = Field(
+        description="When a running job will reach `success.steps`, from its recent speed and the time that failures have cost so far. "
+        "At most its time limit. null without `success.steps` or a measured speed."
+    )
+    estimated_start_at: Time | None = Field(
+        description="When a waiting job will get its nodes. null if that depends on a job whose end is unknown."
+    )
 
     @classmethod
     def of(cls, job: model.Job, now: float) -> JobOut:
@@ -118,6 +126,7 @@ class JobOut(BaseModel):
             parent=job.parent, origin=OriginOut.of(job.origin),
             unreachable_since=utc_or_none(job.unreachable_since),
             checkpoint_progress=CheckpointProgress.of(job),
+            estimated_end_at=utc_or_none(estimated_end(job, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),
         )  # fmt: skip
 
 

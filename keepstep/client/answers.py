@@ -90,6 +90,8 @@ class Job(TypedDict):
     checkpoint_step: int | None
     unreachable_since: str | None
     checkpoint_progress: CheckpointProgress | None
+    estimated_end_at: str | None
+    estimated_start_at: str | None
 
 
 class NodeRef(TypedDict):

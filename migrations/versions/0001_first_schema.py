@@ -39,6 +39,8 @@ def upgrade() -> None:
         sa.Column("ended_at", sa.Double(), nullable=True),
         sa.Column("look_again_at", sa.Double(), nullable=True),
         sa.Column("saving", sa.Text(), nullable=False),
+        sa.Column("pace", sa.Text(), nullable=False),
+        sa.Column("estimated_start_at", sa.Double(), nullable=True),
         sa.Column("suspended_at", sa.Double(), nullable=True),
         sa.Column("suspended_s", sa.Double(), nullable=False),
         sa.Column("resumed_at", sa.Double(), nullable=True),

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from orchestrator.core.absence import Absence
+from orchestrator.core.pace import Pace
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
 from workers.contract.messages import CheckpointRecord, Failure, GroupReport, Incident, NodePlace, Origin, Outcome, RankReport, SaveProgress
@@ -50,6 +51,8 @@ class Job:
     started_at: float | None = None  # first time RUNNING, or when its ranks began if they ended before
     ended_at: float | None = None
     saving: SaveProgress | None = None  # the checkpoint that is being written
+    pace: Pace = field(default_factory=Pace)
+    estimated_start_at: float | None = None  # valid while it waits for room
     look_again_at: float | None = None  # when the reconciler must decide again even if nothing changes
 
     @property

@@ -11,6 +11,7 @@ from dataclasses import replace
 from keepstep.reasons import Reason
 from orchestrator.core import lifecycle, without_group
 from orchestrator.core.actions import JobStep, Plan, RemoveGroup
+from orchestrator.core.estimates import estimated_starts
 from orchestrator.core.grants import grant_nodes
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.model import Job, World
@@ -40,12 +41,14 @@ def plan(world: World, now: float, roots: Roots) -> Plan:
     steps |= granted
     world = replace(world, attempts=world.attempts | {job_id: step.attempt for job_id, step in granted.items() if step.attempt})
     waiting = {job.id: job for job in world.jobs if waits(job) and job.id in steps and not steps[job.id].changed}
-    for job_id, answer in place_or_explain(world, waiting.values(), now).items():
+    answers = place_or_explain(world, waiting.values(), now)
+    starts = estimated_starts(world, answers, now)
+    for job_id, answer in answers.items():
         job, attempt = waiting[job_id], world.attempts.get(job_id)
         if isinstance(answer, Placement):
             steps[job_id] = without_group.place(job, attempt, answer, now, roots)
         else:
-            steps[job_id] = without_group.wait(job, attempt, answer, now)
+            steps[job_id] = without_group.wait(job, attempt, answer, now, starts.get(job_id))
     return Plan(
         steps=tuple(steps.values()),
         look_again_at=min((step.job.look_again_at for step in steps.values() if step.job.look_again_at is not None), default=None),

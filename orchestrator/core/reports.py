@@ -46,6 +46,8 @@ def learn(d: JobDecision, report: GroupReport) -> None:
         failures=merged(d.job.failures, report.failures, since=d.now - d.job.spec.restart.window_s),
         started_at=d.job.started_at or report.started_at or _ran_since(report),
     )
+    if report.timesheet is not None:
+        d.learn(pace=d.job.pace.after(report.attempt, len(report.ranks), report.timesheet))
     d.learn(open_incidents=known_open(d.job.open_incidents, report.incidents))
     if report.started_at is not None:
         _close(d, report, report.started_at)

@@ -182,6 +182,11 @@ class Pool:
         count = min(count, int((self._open & _hold(self._free, need) & ~np.isin(self._ids, list(barred))).sum()))
         return (self.take(need, count, barred) or []) if count > 0 else []
 
+    def give_back(self, need: Room, ids: Sequence[str]) -> None:
+        """Free room on these nodes, as far as they are in the pool."""
+        self._free[:, np.isin(self._ids, ids)] += _column(need)
+        self._largest.pop(True, None)
+
     def places(self, ids: Sequence[str], first_index: int) -> tuple[NodePlace, ...]:
         return tuple(NodePlace(index, node_id, self._names[node_id]) for index, node_id in enumerate(ids, first_index))
 

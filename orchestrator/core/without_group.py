@@ -56,10 +56,10 @@ def place(job: Job, attempt: Attempt | None, placement: Placement, now: float, r
     return d.step()
 
 
-def wait(job: Job, attempt: Attempt | None, waiting: Waiting, now: float) -> JobStep:
+def wait(job: Job, attempt: Attempt | None, waiting: Waiting, now: float, estimated_start_at: float | None = None) -> JobStep:
     """Keep the job in the queue and record why it waits."""
     d = JobDecision(job, attempt, now)
-    d.job_is(JobState.PENDING, waiting.reason, waiting.message)
+    d.job_is(JobState.PENDING, waiting.reason, waiting.message, estimated_start_at=estimated_start_at)
     if (limit := run_limit(job)) is not None:
         d.look_again(limit)
     return d.step()

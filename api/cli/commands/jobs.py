@@ -151,10 +151,15 @@ def ls(
         show.items_as_json(jobs)
     else:
         show.table(
-            ["ID", "NAME", "STATE", "REASON", "STEP", "RESTARTS", "AGE"],
-            [[j["id"], j["name"], j["state"], j["reason"], j["step"], j["restarts"], show.age(j["created_at"])] for j in jobs],
+            ["ID", "NAME", "STATE", "REASON", "STEP", "RESTARTS", "AGE", "ETA"],
+            [[j["id"], j["name"], j["state"], j["reason"], j["step"], j["restarts"], show.age(j["created_at"]), _eta(j)] for j in jobs],
             cut=("NAME", "REASON"),
         )
+
+
+def _eta(job: Job) -> str | None:
+    start, end = job["estimated_start_at"], job["estimated_end_at"]
+    return f"starts in {show.until(start)}" if start else show.until(end) if end else None
 
 
 def get(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
@@ -170,7 +175,7 @@ def _show(job: dict[str, Any]) -> None:
     spec, need = job["spec"], job["spec"]["resources"]
     names = ["id", "name", "state", "reason", "message", "step", "best_step", "checkpoint_step", "metrics", "restarts"]
     names += ["attempt", "generation", "parent", "origin"]
-    times = ["created_at", "started_at", "ended_at", "suspended_at", "unreachable_since"]
+    times = ["created_at", "started_at", "ended_at", "suspended_at", "unreachable_since", "estimated_start_at", "estimated_end_at"]
     show.facts(
         [(name, job[name]) for name in names]
         + [("budgets", ", ".join(f"{kind} {b['used']} of {b['limit']}" for kind, b in job["budgets"].items()))]

@@ -121,9 +121,18 @@ def when(at: str | None) -> str | None:
 
 def age(at: str) -> str:
     """Format the time since ``at`` in its largest unit, such as `3 h`."""
-    seconds = max(0, (datetime.now(UTC) - datetime.fromisoformat(at)).total_seconds())
+    return _in_largest_unit((datetime.now(UTC) - datetime.fromisoformat(at)).total_seconds(), 1)
+
+
+def until(at: str) -> str:
+    """Format the time until ``at``, such as `110 min` or `5 h`."""
+    return _in_largest_unit((datetime.fromisoformat(at) - datetime.now(UTC)).total_seconds(), 3)
+
+
+def _in_largest_unit(seconds: float, at_least: int) -> str:
+    seconds = max(0, seconds)
     for unit, length in (("d", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= length:
+        if seconds >= at_least * length:
             return f"{seconds // length:.0f} {unit}"
     return f"{seconds:.0f} s"
 

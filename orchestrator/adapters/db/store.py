@@ -61,7 +61,7 @@ _FINAL = sorted(state.value for state in FINAL)
 _OPEN = sorted(state.value for state in JobState if not state.final)
 _ATTEMPT_OPEN = sorted(state.value for state in AttemptState if state != AttemptState.ENDED)
 _INTENT = ("desired", "grace_s")
-_EXPLANATION = ("reason", "message", "look_again_at")
+_EXPLANATION = ("reason", "message", "estimated_start_at", "look_again_at")
 _FIXED = ("id", "name", "spec", "created_at", "version", "parent", "origin", "deleting_at")
 
 # These run often, and building a statement takes longer than running it.

@@ -8,6 +8,7 @@ from typing import Any
 from keepstep.rank.report import ErrorReport, RankPhase, Source
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
+from orchestrator.core.pace import Pace, Progress
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
 from workers.contract.messages import (
@@ -146,6 +147,8 @@ def full_step(job: Job) -> JobStep:
         ended_at=T0 + 9,
         look_again_at=T0 + 10,
         saving=SaveProgress(20, 5, 10),
+        pace=Pace(Progress(9, 8.5, 7), Progress(6, 5.5, 4), Progress(3, 2.5, 1), 2, 4),
+        estimated_start_at=1_800_000_000.5,
         suspended_at=T0 + 11,
         suspended_s=0.125,
         resumed_at=T0 + 12,

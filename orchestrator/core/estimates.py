@@ -1,0 +1,80 @@
+"""Estimates when a job will be done, and when a waiting job will start. PURE. Without a basis, there is no estimate."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from keepstep.reasons import Reason
+from orchestrator.core.model import Job, World
+from orchestrator.core.scheduling import Placement, Pool, Room, Waiting, need_per_node, order, rooms
+from orchestrator.core.states import Desired, JobState
+from orchestrator.core.without_group import run_limit
+
+HORIZON_S = 10 * 365 * 86400.0  # a later end means that success.steps is not meant to be reached
+QUEUE_DEPTH = 100  # jobs further back get no estimate
+DRIFT, DRIFT_S = 0.1, 5.0  # a saved estimate stays until it is off by this share of the wait, and by this many seconds
+
+
+@dataclass(frozen=True, order=True)
+class _Vacancy:
+    at: float
+    need: Room = field(compare=False)
+    nodes: Sequence[str] = field(compare=False)
+
+
+def remaining_s(job: Job) -> float | None:
+    """Return how many seconds the job needs for the rest of ``success.steps`` once it runs."""
+    goal, per_step = job.spec.success.steps, job.pace.seconds_per_step
+    if goal is None or per_step is None or job.step is None or job.step > goal:
+        return None
+    seconds = (goal - job.step) * per_step
+    return seconds if seconds < HORIZON_S else None
+
+
+def estimated_end(job: Job, now: float) -> float | None:
+    """Return when a running job will reach ``success.steps``, or its time limit if that comes first. Unix seconds."""
+    trains = job.state is JobState.RUNNING and job.desired is Desired.RUN and job.unreachable_since is None
+    if not trains or (seconds := remaining_s(job)) is None:
+        return None
+    return min(now + seconds, run_limit(job) or now + seconds)
+
+
+def estimated_start(job: Job, now: float) -> float | None:
+    """Return the saved estimate of a job that still waits for room, unless it is overdue. Unix seconds."""
+    at = job.estimated_start_at
+    return max(at, now) if at is not None and at > now - DRIFT_S and job.reason == Reason.WAITING_FOR_ROOM else None
+
+
+def estimated_starts(world: World, answers: Mapping[str, Placement | Waiting], now: float) -> dict[str, float]:
+    """Return when waiting jobs will start, by id, given the scheduler's ``answers``.
+
+    Plays the queue forward. A job whose end is unknown keeps its nodes, so the first job that needs them ends the estimates.
+    """
+    queue = [job for job in world.jobs if isinstance(answer := answers.get(job.id), Waiting) and answer.reason is Reason.WAITING_FOR_ROOM]
+    vacancies = _vacancies(world, now) if queue else []
+    if not vacancies or world.nodes is None or any(isinstance(answer, Placement) for answer in answers.values()):
+        return {}  # after a placement, the next pass follows at once
+    pool, at, starts = Pool(rooms(world.nodes, world.attempts.values(), world.groups)), now, dict[str, float]()
+    for job in heapq.nsmallest(QUEUE_DEPTH, queue, key=order):
+        need = need_per_node(job.spec.resources)
+        while (nodes := pool.take(need, job.spec.resources.nodes, ())) is None:
+            if not vacancies:
+                return starts
+            vacancy = heapq.heappop(vacancies)
+            pool.give_back(vacancy.need, vacancy.nodes)
+            at = max(at, vacancy.at)
+        saved = job.estimated_start_at
+        starts[job.id] = saved if saved is not None and abs(saved - at) < max(DRIFT_S, DRIFT * (at - now)) else at
+        if (seconds := remaining_s(job)) is not None:
+            heapq.heappush(vacancies, _Vacancy(at + seconds, need, nodes))
+    return starts
+
+
+def _vacancies(world: World, now: float) -> list[_Vacancy]:
+    return sorted(
+        _Vacancy(at, need_per_node(job.spec.resources), [place.node_id for place in world.attempts[job.id].nodes])
+        for job in world.jobs
+        if job.id in world.attempts and (at := estimated_end(job, now)) is not None
+    )

@@ -1,0 +1,96 @@
+"""When jobs will end and start, and when KeepStep gives no number."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from orchestrator.core.estimates import estimated_end, estimated_start
+from orchestrator.core.model import Job, Wish, World
+from orchestrator.core.pace import HALF_LIFE_S, Pace
+from orchestrator.core.plan import plan
+from orchestrator.core.states import Desired, JobState
+from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
+from workers.contract.messages import NodePlace
+from workers.contract.timesheet import Bucket, Timesheet
+
+
+def sheet(steps: int, **seconds: float) -> Timesheet:
+    return Timesheet({Bucket(name): value for name, value in seconds.items()}, steps=steps + 1)
+
+
+ONE_PER_SECOND = Pace().after(1, 2, sheet(100, startup=500, first_step=60, productive=70, data_wait=20, between_steps=10))
+
+
+def running(goal: int | None = 1000, name: str = "a", **changes: Any) -> Job:
+    facts = {"spec": spec(success={"steps": goal}), "step": 100, "pace": ONE_PER_SECOND, "attempt": 1, "started_at": NOW} | changes
+    return job(facts.pop("state", JobState.RUNNING), name, **facts)
+
+
+@pytest.mark.parametrize(
+    ("given", "seconds"),
+    [
+        (running(), 900),
+        (running(pace=ONE_PER_SECOND.after(2, 2, sheet(100, productive=100, recovery=15, repeated_steps=5))), 990),
+        (running(spec=spec(success={"steps": 1000}, timeouts={"run_hours": 0.1})), 360),
+        (running(None), None),
+        (running(50), None),
+        (running(10**9), None),
+        (running(pace=Pace().after(1, 2, sheet(2, productive=2))), None),
+        (running(unreachable_since=NOW), None),
+        (running(desired=Desired.CANCEL), None),
+        (running(state=JobState.SUSPENDED), None),
+    ],
+)
+def test_the_end(given: Job, seconds: float | None) -> None:
+    at = estimated_end(given, NOW)
+    assert (at and round(at - NOW)) == seconds
+
+
+def test_the_pace_follows_a_change_of_speed_or_size() -> None:
+    fast = Pace().after(1, 2, sheet(10**6, productive=10**6))
+    hours = int(20 * HALF_LIFE_S)
+    assert fast.after(1, 2, sheet(10**6 + hours // 2, productive=10**6 + hours)).seconds_per_step == pytest.approx(2, rel=0.01)
+    assert ONE_PER_SECOND.after(1, 1, sheet(150, productive=200)).seconds_per_step == pytest.approx(2, rel=0.02)
+
+
+def test_a_timesheet_that_starts_over_keeps_the_pace() -> None:
+    pace = ONE_PER_SECOND.after(1, 2, sheet(0)).after(1, 2, sheet(10, productive=10))
+    assert (pace.total.steps, pace.seconds_per_step) == (110, pytest.approx(1))
+
+
+def waiting(name: str, nodes: int, **changes: Any) -> Job:
+    return job(id=name, spec=spec(resources={"nodes": nodes}, success={"steps": 150}), **changes)
+
+
+def starts(goals: list[int | None], queue: list[Job], cordoned: str = "") -> list[int | None]:
+    """Each goal is a running job that fills a node."""
+    holders = [running(goal, f"n{n}") for n, goal in enumerate(goals)]
+    nodes = tuple(node(j.id, cpus=1, free_cpus=0, wish=Wish.CORDONED if j.id == cordoned else Wish.SCHEDULABLE) for j in holders)
+    attempts = {j.id: attempt(job_id=j.id, nodes=(NodePlace(0, j.id),)) for j in holders}
+    decided = plan(World((*holders, *queue), attempts, {(j.id, 1): seen() for j in holders}, nodes), NOW, ROOTS)
+    found = {step.job.id: estimated_start(step.job, NOW) for step in decided.steps}
+    return [(at := found[j.id]) and round(at - NOW) for j in queue]
+
+
+@pytest.mark.parametrize(
+    ("goals", "queue", "expected"),
+    [
+        ([400, 200], [waiting("x", 1), waiting("y", 1), waiting("z", 1)], [100, 300, None]),
+        ([400, 200], [waiting("x", 2)], [300]),
+        ([None, 200], [waiting("x", 2), waiting("y", 1)], [None, None]),
+        ([200], [waiting("x", 3), waiting("y", 1)], [None, 100]),
+        ([200], [waiting("x", 1, step=100, pace=ONE_PER_SECOND), waiting("y", 1)], [100, 150]),
+        ([200], [waiting("x", 1, estimated_start_at=NOW + 95)], [95]),
+        ([200], [waiting("x", 1, estimated_start_at=NOW + 50)], [100]),
+    ],
+)
+def test_the_start(goals: list[int | None], queue: list[Job], expected: list[int | None]) -> None:
+    assert starts(goals, queue) == expected
+
+
+def test_a_cordoned_node_and_an_overdue_estimate_promise_nothing() -> None:
+    assert starts([400, 200], [waiting("x", 1)], cordoned="n1") == [300]
+    assert estimated_start(replace(waiting("x", 1), reason="WaitingForRoom", estimated_start_at=NOW - 60), NOW) is None

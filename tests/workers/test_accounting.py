@@ -1,0 +1,144 @@
+"""Which bucket each second of an attempt falls into. Times count from the coordinator's start."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.rank.report import RankPhase, StepTimes
+from tests.workers.make import spec
+from workers.contract.messages import FailureClass, FollowUp, Incident, RankReport, RankState
+from workers.policy.accounting import keep_books, timesheet
+from workers.policy.group import Stage, new_group
+
+
+class Story:
+    """A group of two ranks."""
+
+    def __init__(self, reports_steps: bool = True, **changes: Any) -> None:
+        self.group = replace(new_group(spec(**changes), 0.0), reports_steps=reports_steps)
+
+    def at(self, now: float, **changes: Any) -> None:
+        self.group = keep_books(replace(self.group, **changes), now)
+
+    def launch(self, now: float, restored: int | None = 0) -> None:
+        """Restoring takes 1 s, and the first step 2 s."""
+        generation = self.group.generation + 1
+        ranks = tuple(RankReport(n, n, "node", 0, generation, 1, RankState.RUNNING, started_at=now) for n in range(2))
+        self.at(now, generation=generation, stage=Stage.TRAINING, ranks=ranks)
+        if restored is not None:
+            self.ranks(now + 3, restored=restored, restored_at=now + 1, first_step_at=now + 3, step=restored + 1, step_at=now + 3)
+
+    def ranks(self, now: float, only: int | None = None, **changes: Any) -> None:
+        self.at(now, ranks=tuple(replace(r, **changes) if only in (None, r.rank) else r for r in self.group.ranks))
+
+    def step(self, now: float, step: int, **changes: Any) -> None:
+        self.ranks(now, step=step, step_at=now, **changes)
+
+    def fail(self, now: float) -> None:
+        incident = Incident("job", 1, self.group.generation, now, "signal", FailureClass.UNKNOWN, "", FollowUp.RESTART)
+        self.at(now, stage=Stage.STOPPING, incidents=(*self.group.incidents, incident))
+
+    def end(self, now: float) -> dict[str, float]:
+        self.at(now, stage=Stage.ENDED)
+        self.at(now + 1000)
+        sheet = timesheet(self.group, now + 1000)
+        assert (sum(sheet.settled.values()), sheet.pending_s, sheet.age_s) == (pytest.approx(now), 0, now + 1000)
+        return {bucket: round(seconds, 6) for bucket, seconds in sheet.settled.items() if seconds > 1e-6}
+
+
+@pytest.fixture
+def story() -> Story:
+    """Its first step ends at 10 s."""
+    story = Story()
+    story.launch(7)
+    return story
+
+
+START = {"startup": 8, "first_step": 2}
+
+
+def test_steps_are_divided_as_the_ranks_measured_them(story: Story) -> None:
+    story.step(20, 11, times=StepTimes(10, 10, data_wait=3, communication=2, checkpoint=1))
+    story.step(50, 21, times=StepTimes(20, 40, data_wait=3, communication=4, checkpoint=1, between_steps=20))
+    assert story.end(55) == START | {
+        "productive": 12,
+        "data_wait": 3,
+        "communication": 4,
+        "checkpoint": 1,
+        "between_steps": 20,
+        "ending": 5,
+    }
+    assert story.group.books.new_steps == 21
+
+
+def test_waiting_for_the_evaluation_of_one_rank_is_not_communication(story: Story) -> None:
+    story.step(40, 11, only=1, times=StepTimes(10, 30, communication=21))
+    story.step(40, 11, only=0, times=StepTimes(10, 30, communication=1, between_steps=20))
+    assert story.end(40) == START | {"productive": 9, "communication": 1, "between_steps": 20}
+
+
+def test_a_hang_counts_from_the_last_step_and_lost_steps_count_once(story: Story) -> None:
+    story.step(30, 21)
+    story.ranks(31, phase=RankPhase.EVAL)
+    assert (timesheet(story.group, 600).pending, timesheet(story.group, 600).pending_s) == ("between_steps", 570)
+    story.fail(630)
+    assert timesheet(story.group, 630).pending == "recovery"
+    story.launch(631, restored=None)
+    story.fail(632)
+    story.launch(637, restored=10)
+    story.step(660, 31)
+    assert story.end(660) == START | {"productive": 30, "recovery": 610, "repeated_steps": 10}
+    assert story.group.books.new_steps == 31
+
+
+def test_a_move_is_not_a_failure_even_after_one(story: Story) -> None:
+    story.fail(11)
+    story.launch(12, restored=1)
+    story.at(16, stage=Stage.STOPPING)
+    story.launch(19, restored=2)
+    assert story.end(22) == START | {"recovery": 5, "moving": 7}
+
+
+def test_the_start_after_a_lost_attempt_is_recovery() -> None:
+    story = Story(follows_failure=True, first_generation=3, prior_best_step=15)
+    story.launch(7, restored=10)
+    story.step(19, 20)
+    assert (story.end(19), story.group.books.new_steps) == ({"recovery": 10, "repeated_steps": 4, "productive": 5}, 5)
+
+
+def test_the_steps_of_another_job_are_not_new() -> None:
+    story = Story()
+    story.launch(7, restored=500)
+    assert story.group.books.new_steps == 1
+
+
+def test_a_script_without_steps_is_not_called_productive() -> None:
+    story = Story(reports_steps=False)
+    story.launch(7, restored=None)
+    assert timesheet(story.group, 50).pending == "unmeasured"
+    story.fail(100)
+    story.launch(102, restored=None)
+    story.ranks(200, exit_code=0, ended_at=200)
+    assert story.end(201) == {"startup": 7, "unmeasured": 191, "recovery": 2, "ending": 1}
+
+
+def test_a_group_that_never_launched_only_started() -> None:
+    assert Story().end(4) == {"startup": 4}
+
+
+@pytest.mark.parametrize("step_at", [-3600, 3600])
+def test_wrong_clocks_and_counters_neither_add_nor_remove_time(story: Story, step_at: float) -> None:
+    story.ranks(20, step=5, step_at=step_at, times=StepTimes(4, 10, data_wait=50, communication=-3))
+    story.step(30, 9)
+    assert min(story.group.books.seconds.values()) > 0
+    story.end(30)
+
+
+def test_a_coordinator_with_old_books_reaches_the_same_result(story: Story) -> None:
+    saved = story.group.books
+    story.step(20, 11, times=StepTimes(10, 10, data_wait=8))
+    story.step(30, 21, times=StepTimes(20, 20, data_wait=9))
+    assert keep_books(replace(story.group, books=saved), 35).books.seconds == pytest.approx(story.group.books.seconds)
