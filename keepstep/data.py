@@ -12,10 +12,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from keepstep.rank.environment import read_environment
+from keepstep.rank.stopwatch import DATA_WAIT, STOPWATCH, timed
 from keepstep.snapshot.tree import StateError, is_torch
 
 if TYPE_CHECKING:
     from keepstep.frameworks.loading import Loader
+
+__all__ = ["Batches", "timed"]
 
 
 class Batches:
@@ -72,8 +75,10 @@ class Batches:
     def __iter__(self) -> Iterator[Any]:
         """Yield this rank's part of each batch that is left in the epoch."""
         epoch, numbers = self.remaining()
+        # With sample indices or tf.data, the real loading happens elsewhere.
+        pick = _pick if self._counts_steps or isinstance(self._data, int) else STOPWATCH.timed(DATA_WAIT, _pick)
         for number in numbers:
-            batch = _pick(self._data, self.samples(epoch, number))
+            batch = pick(self._data, self.samples(epoch, number))
             if not self._counts_steps:
                 self.advance()
             yield batch

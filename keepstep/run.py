@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from types import FrameType, SimpleNamespace
 from typing import Any
 
@@ -28,6 +29,7 @@ from keepstep.rank.report import RankPhase, Source
 from keepstep.rank.restoring import read_state
 from keepstep.rank.status_page import MAX_STEP, StatusPage, unix_time
 from keepstep.rank.step_calls import note_calls, repeated_loop
+from keepstep.rank.stopwatch import CHECKPOINT, COMMUNICATION, STOPWATCH
 from keepstep.reasons import EventReason
 from keepstep.snapshot.admission import shortage_warning
 from keepstep.snapshot.elastic import CONSENT
@@ -85,6 +87,9 @@ class Run:
         self._stop_requested = False
         self._stop_seen = False  # should_stop returned True
         self._failed = False
+        STOPWATCH.reset()
+        if self.world_size == 1 and getattr(self.strategy, "num_replicas_in_sync", 1) == 1:
+            STOPWATCH.add(COMMUNICATION, 0.0)
         if self._board:
             self._board.attach()
 
@@ -187,6 +192,7 @@ class Run:
                 self._set_phase(RankPhase.STEP)
             if values and self._metrics:
                 self._metrics.publish(self.steps, values)
+            self._board.times(self.steps, STOPWATCH.finish_step())
             self._board.finish_step(self.steps, unix_time(), self._phases_s)
             if not self._calls_noted and self._environment.shm:
                 self._calls_noted = True
@@ -240,6 +246,7 @@ class Run:
             self._overdue = False
             self._snapshot(pin)
 
+    @partial(STOPWATCH.timed, CHECKPOINT)
     def _snapshot(self, pin: bool) -> None:
         assert self._writer is not None
         assert self._parts is not None
@@ -313,6 +320,7 @@ class Run:
 
     def _set_phase(self, phase: RankPhase) -> None:
         self._phase = phase
+        STOPWATCH.phase(phase)
         if self._board:
             self._board.phase(phase)
 

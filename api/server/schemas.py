@@ -8,9 +8,10 @@ from typing import Annotated, Any, Generic, TypeVar
 
 from pydantic import BaseModel, Field
 
-from keepstep.rank.report import RankPhase, Source
+from keepstep.rank.report import RankPhase, Source, StepTimes
 from keepstep.reasons import Reason
 from orchestrator.core import model
+from orchestrator.core.bottleneck import mean_step
 from orchestrator.core.estimates import estimated_end, estimated_start
 from orchestrator.core.lost_attempts import budgets
 from orchestrator.core.scheduling import Placement, Waiting
@@ -165,6 +166,26 @@ class AttemptOut(BaseModel):
         )  # fmt: skip
 
 
+class StepShares(BaseModel):
+    """How a rank's steps of the last minutes divide up, without evaluation and compilation. The shares add up to 1."""
+
+    compute: float = Field(description="The rest of the step, including waits that KeepStep cannot measure.")
+    data_wait: float | None = Field(description="Waiting for the next batch. null if KeepStep cannot measure it.")
+    communication: float | None = Field(description="Waiting for the network and for slower ranks. null if KeepStep cannot measure it.")
+    checkpoint: float = Field(description="Snapshots and the phase `save`.")
+
+    @classmethod
+    def of(cls, times: StepTimes | None) -> StepShares | None:
+        if times is None or (step := mean_step(times)) is None:
+            return None
+        return cls(
+            compute=step.compute / step.seconds,
+            data_wait=None if times.data_wait is None else step.data_wait / step.seconds,
+            communication=None if times.communication is None else step.communication / step.seconds,
+            checkpoint=step.checkpoint / step.seconds,
+        )
+
+
 class RankOut(BaseModel):
     """One training process."""
 
@@ -181,6 +202,8 @@ class RankOut(BaseModel):
     step: int | None
     step_at: Time | None
     step_seconds: float | None = Field(description="Median duration of recent steps in seconds.")
+    own_work_seconds: float | None = Field(description="Mean time per step for loading and computing. A slow rank has the most.")
+    shares: StepShares | None = Field(description="null until the second step.")
     exit_code: int | None
     signal: int | None
     started_at: Time | None
@@ -189,11 +212,13 @@ class RankOut(BaseModel):
 
     @classmethod
     def of(cls, rank: messages.RankReport) -> RankOut:
+        step = mean_step(rank.recent_times)
         return cls(
             rank=rank.rank, local_rank=rank.local_rank, node_index=rank.node_index, node_id=rank.node_id,
             node_name=rank.place.label, generation=rank.generation,
             pid=rank.pid, state=rank.state, phase=rank.phase, phase_at=utc_or_none(rank.phase_at), step=rank.step,
             step_at=utc_or_none(rank.step_at), step_seconds=rank.step_seconds, exit_code=rank.exit_code, signal=rank.signal,
+            own_work_seconds=step.own_work if step else None, shares=StepShares.of(rank.recent_times),
             started_at=utc_or_none(rank.started_at), ended_at=utc_or_none(rank.ended_at),
             error=None if rank.error is None else {name: getattr(rank.error, name) for name in ("type", "message", "traceback", "place")},
         )  # fmt: skip

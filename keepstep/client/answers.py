@@ -117,6 +117,15 @@ class Attempt(TypedDict):
     ended_at: str | None
 
 
+class StepShares(TypedDict):
+    """How a rank's recent steps divide up. None: KeepStep cannot measure it."""
+
+    compute: float
+    data_wait: float | None
+    communication: float | None
+    checkpoint: float
+
+
 class Rank(TypedDict):
     """One training process of the newest attempt."""
 
@@ -133,6 +142,8 @@ class Rank(TypedDict):
     step: int | None
     step_at: str | None
     step_seconds: float | None
+    own_work_seconds: float | None
+    shares: StepShares | None
     exit_code: int | None
     signal: int | None
     started_at: str | None

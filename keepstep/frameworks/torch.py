@@ -44,6 +44,7 @@ from keepstep.frameworks.sharded import (
     refuse_unsharded,
     zero_state,
 )
+from keepstep.frameworks.torch_timing import Timing
 from keepstep.frameworks.wrapping import uncompiled, unwrap
 from keepstep.rank.agreement import Store
 from keepstep.rank.environment import Environment
@@ -77,6 +78,9 @@ class Torch:
         self._orders: dict[str, BucketOrder] = {}
         self._loaders: list[DataLoader[Any]] = []
         self._fetched: list[int] = []  # batches taken from each loader up to the last step
+        self.timing = Timing(self.device) if launched else None
+        if self.timing:
+            self.timing.watch({})
         if not dist.is_initialized():
             self.store = self._join(place, launched)
 
@@ -107,6 +111,8 @@ class Torch:
         self._trainable, self._optimizers = Trainable(parts, self._trainable), Optimizers(parts.values())
         self._orders = bucket_orders(parts, self._orders)
         self._loaders = [part for part in parts.values() if isinstance(part, DataLoader)]
+        if self.timing:
+            self.timing.watch(parts)
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return (state that is equal on all ranks, state of this rank). Tensors are not copied."""
@@ -200,6 +206,8 @@ class Torch:
         return not self._alone and ranks_may_drift(parts)
 
     def close(self) -> None:
+        if self.timing:
+            self.timing.close()
         if self._joined and dist.is_initialized():
             dist.destroy_process_group()
 

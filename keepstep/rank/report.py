@@ -8,6 +8,7 @@ from typing import Annotated
 
 # A string that KeepStep, the job spec or code defines. All other strings may contain a script's output, so secrets are masked in them.
 Identifier = Annotated[str, "name"]
+ENOUGH_STEPS = 20  # the times of fewer steps say little about a job
 
 
 class RankPhase(StrEnum):

@@ -8,18 +8,20 @@ still read the last step of a killed one.
 from __future__ import annotations
 
 import json
+import math
 import mmap
 import os
 import struct
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from keepstep.rank.report import RankPhase
+from keepstep.rank.report import RankPhase, StepTimes
 
 MAGIC = 0x4B53424F41524431  # "KSBOARD1"
-SIZE = 8192
+SIZE = 12288
 RING = 64  # number of recent steps kept with their times
 MAX_STEP = 2**53 - 1  # larger numbers lose precision in some JSON parsers
 unix_time = time.time  # a reference, in case the script replaces time.time
@@ -29,13 +31,15 @@ _PHASES = tuple(RankPhase)
 _WORD = struct.Struct("<Q")
 _TIME = struct.Struct("<d")
 _STEP = struct.Struct("<Qdd")  # step, time of its end, seconds in announced phases before it
+_TIMES = struct.Struct("<QQ6d")  # step, then the fields of StepTimes with NaN for None
 # Offsets
 _AT_MAGIC, _AT_GENERATION, _AT_PID, _AT_PHASE, _AT_PHASE_AT = 0, 8, 16, 24, 32
 _AT_STEP, _AT_RESTORED, _AT_RESTORED_AT, _AT_STARTED_AT, _AT_ATTACHED = 40, 56, 64, 72, 80
 _AT_REQUEST, _AT_FIRST_STEP_AT, _AT_FAILED_AT, _AT_NONFINITE, _AT_LONGEST = 88, 96, 104, 112, 120
 _AT_PAUSE, _AT_ELASTIC = 128, 136
 _AT_RING = 144
-_AT_METRICS = _AT_RING + RING * _STEP.size  # sequence, length, text
+_AT_TIMES = _AT_RING + RING * _STEP.size  # also a ring, so that a kill while writing leaves the last step's entry intact
+_AT_METRICS = _AT_TIMES + RING * _TIMES.size  # sequence, length, text
 _METRICS_ROOM = SIZE - _AT_METRICS - 16
 
 
@@ -62,6 +66,7 @@ class StatusView:
     nonfinite: dict[str, int]  # metric -> first step of this generation where it was NaN or infinite
     nonfinite_since: int  # see Metrics.nonfinite_since
     elastic: bool = False  # the script allows another number of ranks
+    times: StepTimes | None = None  # up to ``step``
 
 
 class StatusPage:
@@ -112,6 +117,10 @@ class StatusPage:
         self._put(_AT_ELASTIC, elastic)
         self._put_time(_AT_RESTORED_AT, unix_time())
 
+    def times(self, step: int, values: Sequence[float]) -> None:
+        """Record the stopwatch's values. Readers see them after ``finish_step``."""
+        _TIMES.pack_into(self._memory, _AT_TIMES + (step % RING) * _TIMES.size, step, *values)
+
     def finish_step(self, step: int, at: float, phases_s: float = 0.0) -> None:
         """Record that ``step`` ended at Unix time ``at``, with ``phases_s`` seconds in announced phases since the previous step."""
         before = self._get(_AT_STEP)
@@ -161,6 +170,7 @@ class StatusPage:
     def read(self) -> StatusView:
         """Return the current contents. Raises ValueError if a value is impossible."""
         step = self._step(_AT_STEP)
+        times = self._read_times(step)
         metrics, nonfinite = self._read_metrics()
         ring = [_STEP.unpack_from(self._memory, _AT_RING + i * _STEP.size) for i in range(RING)]
         found = sorted(entry for entry in ring if 0 < entry[0] <= step and 0 <= entry[1] < _LATEST)
@@ -185,6 +195,7 @@ class StatusPage:
             nonfinite=nonfinite,
             nonfinite_since=self._step(_AT_NONFINITE),
             elastic=bool(self._get(_AT_ELASTIC)),
+            times=times,
         )
 
     def _phase(self) -> RankPhase:
@@ -198,6 +209,12 @@ class StatusPage:
         if step > MAX_STEP:
             raise ValueError(f"invalid step {step}")
         return step
+
+    def _read_times(self, step: int) -> StepTimes | None:
+        found, steps, seconds, data_wait, communication, *rest = _TIMES.unpack_from(self._memory, _AT_TIMES + (step % RING) * _TIMES.size)
+        data_wait, communication = (None if math.isnan(value) else value for value in (data_wait, communication))
+        valid = steps < step == found and all(0 <= (value or 0) < _LATEST for value in (seconds, data_wait, communication, *rest))
+        return StepTimes(steps, seconds, data_wait, communication, *rest) if valid else None
 
     def _read_metrics(self) -> tuple[dict[str, float], dict[str, int]]:
         before = self._get(_AT_METRICS)

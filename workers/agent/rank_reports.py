@@ -3,10 +3,38 @@
 from __future__ import annotations
 
 import statistics
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from typing import Any
 
+from keepstep.rank.report import ENOUGH_STEPS, StepTimes
 from keepstep.rank.status_page import StatusView
 from workers.contract.messages import RankReport, RankState
+
+WINDOW_S = 180.0  # recent times cover once to twice this much, or more if steps are slow
+_ZERO = StepTimes(0, 0.0)
+
+
+@dataclass(frozen=True)
+class Window:
+    """The ``recent`` times of a rank: its totals minus those at ``start``. It begins with the previous generation's, if there are any."""
+
+    recent: StepTimes | None = None
+    start: StepTimes = _ZERO
+    next_start: StepTimes = _ZERO
+
+    def moved(self, totals: StepTimes | None) -> Window:
+        """Return the window that ends at ``totals``."""
+        if totals is None or (self.recent is not None and totals.steps < ENOUGH_STEPS <= self.recent.steps):
+            return self
+        newest = _since(self.next_start, totals)
+        if newest.seconds - newest.between_steps >= WINDOW_S and newest.steps >= ENOUGH_STEPS:
+            return Window(newest, self.next_start, totals)
+        return Window(_since(self.start, totals), self.start, self.next_start)
+
+
+def _since(start: StepTimes, end: StepTimes) -> StepTimes:
+    fields: dict[str, Any] = {name: None if value is None else value - (getattr(start, name) or 0) for name, value in vars(end).items()}
+    return StepTimes(**fields)
 
 
 def from_board(report: RankReport, board: StatusView, await_step: int) -> RankReport:
@@ -19,6 +47,7 @@ def from_board(report: RankReport, board: StatusView, await_step: int) -> RankRe
         phase_at=board.phase_at,
         step=board.step or None,
         step_at=board.step_at,
+        times=board.times,
         step_seconds=statistics.median(board.gaps) if board.gaps else None,
         longest_pause=board.longest_pause or None,
         started_at=board.started_at,

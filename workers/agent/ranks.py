@@ -24,7 +24,7 @@ from keepstep.rank.status_page import StatusPage
 from keepstep.reasons import EventReason
 from workers.agent.launcher_link import LauncherLink
 from workers.agent.rank_environment import launcher_environment, rank_environment
-from workers.agent.rank_reports import from_board, urgent
+from workers.agent.rank_reports import Window, from_board, urgent
 from workers.agent.rendezvous import RendezvousStores
 from workers.agent.tcp_ports import ReservedPort
 from workers.agent.working_dir import saved_folder
@@ -51,6 +51,7 @@ MAX_EARLY_EXITS = 3
 class _Rank:
     report: RankReport
     await_step: int
+    window: Window
     board: StatusPage | None = None
     signs: Signs = field(default_factory=Signs)
 
@@ -231,6 +232,7 @@ class Ranks:
         """Start the ranks of a generation. Their pids follow later. Raises ConnectionError if the launcher has exited."""
         position = self.spec.lineup.index(self.index)
         self.generation, self._uses_own_store, self._never_forked = order.generation, order.agent_store and position == 0, False
+        recent = {number: rank.window.recent for number, rank in self._ranks.items()}
         self.evidence, self._ranks = Evidence(), {}
         for local_rank, number in enumerate(self.numbers):
             error_path(self.shm, number).unlink(missing_ok=True)
@@ -238,7 +240,8 @@ class Ranks:
             report = RankReport(
                 number, self.index, self.spec.nodes[position].node_id, local_rank, order.generation, None, RankState.LAUNCHED
             )
-            self._ranks[number] = _Rank(replace(report, started_at=time.time(), node_name=self.spec.nodes[position].name), order.await_step)
+            report = replace(report, started_at=time.time(), node_name=self.spec.nodes[position].name, recent_times=recent.get(number))
+            self._ranks[number] = _Rank(report, order.await_step, Window(report.recent_times))
             log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number))
             env = {
                 **self._secrets.values,
@@ -399,9 +402,11 @@ class Ranks:
         rank.signs.show(
             (board.generation, board.step, board.phase, board.phase_at, board.restored_at, board.reports_steps, board.failed_at)
         )
+        rank.window = rank.window.moved(board.times)
         failed_now = board.failed_at is not None and report.failed_at is None
         rank.report = replace(
             from_board(report, board, rank.await_step),
+            recent_times=rank.window.recent,
             error=read_error(error_path(self.shm, report.rank)) if board.failed_at else report.error,
             disk_full=describe_full_disks(self._folders) if failed_now else report.disk_full,
             os_state=os_state(report.pid) if report.pid and report.ended_at is None else None,

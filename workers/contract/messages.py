@@ -281,6 +281,7 @@ class RankReport:
     tail: str = ""  # last log lines, unless it exited with code 0
     node_name: Identifier = ""
     times: StepTimes | None = None  # up to ``step``
+    recent_times: StepTimes | None = None  # of the last minutes; right after a restart in place, those from before it
 
     @property
     def place(self) -> NodePlace:

@@ -37,6 +37,7 @@ _OUTER_FRAMES = (
     "keepstep/rank/program.py",
     "<frozen runpy>",
 )
+_TIMERS = ("keepstep/rank/stopwatch.py", "keepstep/frameworks/torch_timing.py")  # they wrap calls of the script, in any of its threads
 Threads = list[dict[str, Any]]
 NOT_TAKEN: tuple[Threads, str] = ([], f"KeepStep takes stacks of the first {MAX_CHILDREN} child processes of a rank only")
 TAKES_LOCK = re.compile(r"\.acquire\(|^\s*(async )?with [\w.\[\]'\"]+( as \w+)?:")  # matched against a line of source code
@@ -164,8 +165,8 @@ def _is_library(filename: str) -> bool:
 
 
 def _frames(thread: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the frames, innermost first, without those outside of the script."""
-    return [f for f in thread["frames"] if not f["filename"].endswith(_OUTER_FRAMES)]
+    """Return the frames, innermost first, without our timers and those outside of the script."""
+    return [f for f in thread["frames"] if not f["filename"].endswith(_OUTER_FRAMES + _TIMERS)]
 
 
 def _line(frame: dict[str, Any]) -> str:

@@ -114,10 +114,10 @@ def ranks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
         show.items_as_json(items)
     else:
         show.table(
-            ["RANK", "STATE", "PHASE", "STEP", "STEP S", "PID", "NODE", "GEN", "EXIT", "SIGNAL"],
+            ["RANK", "STATE", "PHASE", "STEP", "STEP S", "WORK S", "PID", "NODE", "GEN", "EXIT", "SIGNAL"],
             [
-                [r["rank"], r["state"], r["phase"], r["step"], r["step_seconds"], r["pid"], r["node_name"], r["generation"],
-                 r["exit_code"], r["signal"]]
+                [r["rank"], r["state"], r["phase"], r["step"], r["step_seconds"], r["own_work_seconds"], r["pid"], r["node_name"],
+                 r["generation"], r["exit_code"], r["signal"]]
                 for r in items
             ],
         )  # fmt: skip

@@ -1,0 +1,119 @@
+"""Measures how long a PyTorch rank waits for data and for other ranks. It touches no tensor and never waits for a GPU.
+
+DDP waits for its all-reduces in a callback that autograd runs after the last gradient. We queue one callback before it and one after it.
+The time between them is the communication that computing did not hide. Under ``no_sync``, nothing runs between them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections import deque
+from time import perf_counter
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from keepstep.frameworks.wrapping import ddp_modules
+from keepstep.rank.stopwatch import COMMUNICATION, DATA_WAIT, STOPWATCH
+
+# (module, class, method). ``__iter__`` starts the worker processes, by default in each epoch.
+LOADING = (
+    ("torch.utils.data.dataloader", "_BaseDataLoaderIter", "__next__"),
+    ("torch.utils.data.dataloader", "DataLoader", "__iter__"),
+    ("torchdata.stateful_dataloader", "StatefulDataLoader", "__iter__"),
+)
+MAX_PENDING = 1024  # waits that the GPU has not reached yet
+_after_backward = torch.autograd.Variable._execution_engine.queue_callback
+
+
+class HostTimer:
+    """Times communication on CPUs, where a collective blocks its caller."""
+
+    def __init__(self) -> None:
+        self._begun: float | None = None
+
+    def start(self) -> None:
+        self._begun = perf_counter()
+
+    def stop(self) -> None:
+        begun, self._begun = self._begun, None
+        if begun is not None:
+            STOPWATCH.add(COMMUNICATION, perf_counter() - begun)
+
+
+class CudaTimer:
+    """Times communication on a GPU, where a collective blocks only the stream. A wait counts once the GPU has passed it."""
+
+    def __init__(self) -> None:
+        self._begun: Any = None
+        self._pending: deque[tuple[Any, Any]] = deque(maxlen=MAX_PENDING)
+
+    def start(self) -> None:
+        self._begun = self._record()
+
+    def stop(self) -> None:
+        begun, self._begun = self._begun, None
+        if begun is None or (ended := self._record()) is None:
+            return
+        self._pending.append((begun, ended))
+        with contextlib.suppress(RuntimeError):
+            while self._pending and self._pending[0][1].query():
+                begun, ended = self._pending.popleft()
+                STOPWATCH.add(COMMUNICATION, max(0.0, begun.elapsed_time(ended) / 1000))
+
+    def _record(self) -> Any:
+        with contextlib.suppress(RuntimeError):  # the script's own next call reports a broken GPU
+            if not torch.cuda.is_current_stream_capturing():  # events in a CUDA graph have no times
+                return torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True))
+        return None
+
+
+class Timing:
+    """Owns the hooks."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._timer = CudaTimer() if device.type == "cuda" else HostTimer()
+        self._hooks = contextlib.ExitStack()
+
+    def watch(self, parts: dict[str, Any]) -> None:
+        """Measure all data loaders, and the DDP modules among ``parts``. This replaces earlier hooks."""
+        self.close()
+        for module, name, method in LOADING:
+            kind = getattr(sys.modules.get(module), name, None)
+            self._wrap(kind, method, lambda function: STOPWATCH.timed(DATA_WAIT, function))
+        modules = [ddp for ddp in ddp_modules(parts).values() if ddp.process_group.size() > 1]
+        if modules:
+            self._wrap(DistributedDataParallel, "_sync_buffers", self._timed_broadcast)
+        for ddp in modules:
+            trainable = [param for param in ddp.parameters() if param.requires_grad and param.is_leaf]
+            # One hook is enough, unless a pass may leave its parameter out.
+            for param in trainable[:1] + (trainable[-1:] if ddp.find_unused_parameters or ddp.static_graph else []):
+                self._hooks.enter_context(param.register_post_accumulate_grad_hook(self._on_gradient))
+
+    def close(self) -> None:
+        self._hooks.close()
+
+    def _wrap(self, kind: Any, method: str, wrap: Any) -> None:
+        if (function := getattr(kind, method, None)) is not None:
+            setattr(kind, method, wrap(function))
+            self._hooks.callback(setattr, kind, method, function)
+
+    def _timed_broadcast(self, function: Any) -> Any:
+        """A model with buffers, such as batch norm, also waits for other ranks before its forward pass."""
+
+        def broadcast(ddp: DistributedDataParallel) -> None:
+            self._timer.start()
+            function(ddp)
+            self._timer.stop()
+
+        return torch.compiler.disable(broadcast)
+
+    def _on_gradient(self, param: torch.Tensor) -> None:
+        if not torch.compiler.is_compiling():
+            _after_backward(self._before_wait)
+
+    def _before_wait(self) -> None:
+        _after_backward(self._timer.stop)  # DDP's callback is in the queue by now
+        self._timer.start()

@@ -1,0 +1,169 @@
+"""Says what limits the speed of a job, and what to try next, from the recent step times of its ranks. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from statistics import median, median_low
+
+from keepstep.rank.report import ENOUGH_STEPS, StepTimes
+from orchestrator.core.model import Attempt
+from orchestrator.core.spec import JobSpec
+from workers.contract.messages import RankReport
+
+
+class BottleneckKind(StrEnum):
+    DATA = "data"
+    COMMUNICATION = "communication"
+    CHECKPOINT = "checkpoint"
+    SLOW_RANK = "slow_rank"
+    COMPUTE = "compute"
+    UNKNOWN = "unknown"
+
+
+# The share of a step from which a loss is worth acting on. Of those that reach it, the largest is the verdict.
+THRESHOLDS = {
+    BottleneckKind.DATA: 0.10,
+    BottleneckKind.COMMUNICATION: 0.10,
+    BottleneckKind.CHECKPOINT: 0.05,  # well above the 1 % that automatic snapshots aim for
+    BottleneckKind.SLOW_RANK: 0.10,
+}
+PROFILE = "Run `keepstep profile` while the job trains to see which operations take the time."
+# Advice by framework. None: any other.
+FASTER_DATA = {
+    "pytorch": "Raise the DataLoader's num_workers (try 4 per rank), or move the files to local disk.",
+    "tensorflow": "Pass num_parallel_calls to the dataset's map and end it with prefetch, or move the files to local disk.",
+    None: "Load the next batch in the background, or move the files to local disk.",
+}
+MEASURE_DATA = {"tensorflow": PROFILE, None: "Wrap your data source: `for batch in keepstep.data.timed(source)`."}
+MEASURE_COMMUNICATION = {
+    "pytorch": "Pass the DistributedDataParallel module to run.restore. If you use none, run `keepstep profile`.",
+    "tensorflow": PROFILE,
+    None: "Compare the step time with that of a single rank.",
+}
+
+
+@dataclass(frozen=True)
+class Bottleneck:
+    """``share``: the part of each step that it takes, from 0 to 1. ``rank`` and ``node`` (its name) are set for a slow rank."""
+
+    kind: BottleneckKind
+    message: str
+    next_step: str
+    share: float | None = None
+    rank: int | None = None
+    node: str | None = None
+
+
+@dataclass(frozen=True)
+class MeanStep:
+    """The mean step of a rank in seconds, without evaluation and compilation. Parts that are not measured are 0."""
+
+    seconds: float
+    data_wait: float
+    communication: float
+    checkpoint: float
+
+    @property
+    def own_work(self) -> float:
+        """Loading and computing. All ranks have the same step time, but a slow one has more work of its own."""
+        return max(0.0, self.seconds - self.communication - self.checkpoint)
+
+    @property
+    def compute(self) -> float:
+        return max(0.0, self.own_work - self.data_wait)
+
+
+def mean_step(times: StepTimes | None) -> MeanStep | None:
+    """Return the mean step, or None if no step was measured."""
+    if times is None or times.steps <= 0 or (seconds := times.seconds - times.between_steps - times.compile) <= 0:
+        return None
+    return MeanStep(*((part or 0.0) / times.steps for part in (seconds, times.data_wait, times.communication, times.checkpoint)))
+
+
+def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> Bottleneck:
+    """Return the verdict on the last minutes in which ``attempt`` trained."""
+    ranks = attempt.ranks if attempt else ()
+    times = [rank.recent_times for rank in ranks if rank.recent_times and rank.recent_times.steps >= ENOUGH_STEPS]
+    steps = [step for step in map(mean_step, times) if step]
+    if not steps or len(steps) < len(ranks):
+        return _too_few_steps(ranks)
+    seconds = min(step.seconds for step in steps)  # longer ones include the wait for another rank's evaluation
+    sees_waits = all(one.communication is not None for one in times)
+    # Slow data on a few ranks shows as a slow rank, but only if we see the others wait.
+    data_wait = (median_low if sees_waits else max)([step.data_wait for step in steps])
+    losses = [_data(data_wait / seconds, spec), _checkpoint(max(step.checkpoint for step in steps) / seconds, spec)]
+    if sees_waits and len(ranks) > 1:
+        # The rank that arrives last waits only for the network.
+        losses += [_communication(min(step.communication for step in steps) / seconds), _slow_rank(ranks, steps, seconds)]
+    if found := [loss for loss in losses if (loss.share or 0.0) >= THRESHOLDS[loss.kind]]:
+        return max(found, key=lambda loss: loss.share or 0.0)
+    if any(one.data_wait is None for one in times):
+        return _missing("data", _advice(MEASURE_DATA, spec))
+    if not sees_waits:
+        return _missing("communication", _advice(MEASURE_COMMUNICATION, spec))
+    share = min(1.0, median(step.compute for step in steps) / seconds)
+    message = f"Computing takes {_percent(share)} of each step. Little time is lost to waiting."
+    return Bottleneck(BottleneckKind.COMPUTE, message, "To go faster, try mixed precision or more GPUs.", share)
+
+
+def _data(share: float, spec: JobSpec) -> Bottleneck:
+    return _loss(BottleneckKind.DATA, "Waiting for data", share, _advice(FASTER_DATA, spec))
+
+
+def _communication(share: float) -> Bottleneck:
+    advice = "Exchange gradients less often: use larger batches, or accumulate gradients under no_sync()."
+    return _loss(BottleneckKind.COMMUNICATION, "Communication between ranks", share, advice)
+
+
+def _checkpoint(share: float, spec: JobSpec) -> Bottleneck:
+    advice = "Save less often: check checkpoint.every_steps, checkpoint.every_seconds and the script's own saves."
+    if spec.checkpoint.snapshot_every_steps != "auto":
+        advice = "Set checkpoint.snapshot_every_steps to auto, which keeps snapshots near 1 %."
+    return _loss(BottleneckKind.CHECKPOINT, "Saving the training state", share, advice)
+
+
+def _loss(kind: BottleneckKind, subject: str, share: float, advice: str) -> Bottleneck:
+    share = min(1.0, share)
+    return Bottleneck(kind, f"{subject} takes {_percent(share)} of each step.", advice, share)
+
+
+def _slow_rank(ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: float) -> Bottleneck:
+    rank, slow = max(zip(ranks, steps, strict=True), key=lambda pair: pair[1].own_work)
+    others = [step for step in steps if step is not slow]
+    usual = median_low(step.own_work for step in others)
+    # A barrier in the script looks like work. So the others must also be seen to wait.
+    late = min(slow.own_work - usual, median(step.communication for step in others) - slow.communication)
+    share, node = min(1.0, late / seconds), rank.place.label
+    message = f"Rank {rank.rank} on node {node} needs {_duration(slow.own_work)} per step, and a typical rank {_duration(usual)}. "
+    message += f"Waiting for it takes {_percent(share)} of each step."
+    advice = f"Unless your script gives this rank more work, check its node: `keepstep node get {node}`."
+    if slow.data_wait - median_low(step.data_wait for step in others) > late / 2:
+        advice = f"This rank waits longer for data. Check the disk and the free CPUs of node {node}."
+    return Bottleneck(BottleneckKind.SLOW_RANK, message, advice, share, rank.rank, node)
+
+
+def _too_few_steps(ranks: Sequence[RankReport]) -> Bottleneck:
+    if not ranks:
+        return Bottleneck(BottleneckKind.UNKNOWN, "No rank has started, so there are no step times.", "Look again when the job trains.")
+    if not any(rank.step or rank.recent_times for rank in ranks):
+        return Bottleneck(BottleneckKind.UNKNOWN, "The script has reported no steps.", "Make sure that it calls run.step() in each step.")
+    return Bottleneck(BottleneckKind.UNKNOWN, "Too few steps were measured.", f"Let the job train for more than {ENOUGH_STEPS} steps.")
+
+
+def _missing(signal: str, advice: str) -> Bottleneck:
+    message = f"KeepStep cannot see how long this script waits for {signal}. Nothing else stands out."
+    return Bottleneck(BottleneckKind.UNKNOWN, message, advice)
+
+
+def _advice(table: dict[str | None, str], spec: JobSpec) -> str:
+    return table.get(spec.framework, table[None])
+
+
+def _percent(share: float) -> str:
+    return f"{share * 100:.0f} %"
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds:.2f} s" if seconds >= 0.9995 else f"{seconds * 1000:.3g} ms"

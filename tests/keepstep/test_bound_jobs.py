@@ -1,0 +1,51 @@
+"""Real ranks that are built to be bound by one thing get the right verdict."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from keepstep.rank.status_page import StatusPage
+from orchestrator.core.bottleneck import Bottleneck
+from tests.keepstep.warm import Warm
+from tests.orchestrator.test_bottleneck import judge
+
+pytestmark = pytest.mark.slow
+
+
+def verdict(shm: Path, ranks: int, framework: str = "pytorch") -> Bottleneck:
+    times = [StatusPage.open(shm / f"board-{rank}").read().times for rank in range(ranks)]
+    print(times)
+    return judge(*times, framework=framework)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "ranks", "kind", "rank"),
+    [
+        ("data loader", 2, "data", None),
+        ("data stateful", 1, "data", None),
+        ("data workers", 1, "data", None),
+        ("data arrays", 1, "data", None),
+        ("data timed", 1, "data", None),
+        ("data unseen", 1, "unknown", None),
+        ("communication loader", 2, "communication", None),
+        ("checkpoint loader", 2, "checkpoint", None),
+        ("rank-2 loader", 3, "slow_rank", 2),
+        ("rank-1 loader accumulate", 2, "slow_rank", 1),
+        ("data-0 loader buffers compiled", 2, "slow_rank", 0),
+        ("compute loader", 2, "compute", None),
+    ],
+)
+def test_pytorch(warm: Warm, shm: Path, arguments: str, ranks: int, kind: str, rank: int | None) -> None:
+    warm.run(shm, ranks, f"train_bound.py {arguments}", [0] * ranks, KEEPSTEP_SNAPSHOT_EVERY="1" if kind == "checkpoint" else "1000")
+    found = verdict(shm, ranks)
+    assert (found.kind, found.rank) == (kind, rank), found
+
+
+def test_times_of_a_killed_rank_match_its_steps(warm: Warm, shm: Path) -> None:
+    warm.run(shm, 1, "train_bound.py data loader killed", [-9])
+    board = StatusPage.open(shm / "board-0").read()
+    assert board.times is not None
+    assert board.times.steps == board.step - 1 == 21
+    assert board.times.seconds == pytest.approx(board.steps[-1][1] - board.steps[0][1], rel=0.03)

@@ -1,0 +1,70 @@
+"""Step times on their way from the stopwatch over the status page to the window of recent times."""
+
+from __future__ import annotations
+
+import math
+import threading
+from pathlib import Path
+
+from keepstep.rank.report import RankPhase, StepTimes
+from keepstep.rank.status_page import StatusPage
+from keepstep.rank.stopwatch import COMMUNICATION, DATA_WAIT, Stopwatch
+from workers.agent.rank_reports import WINDOW_S, Window
+
+
+def test_each_second_counts_once() -> None:
+    passed: list[float] = []
+    watch = Stopwatch(lambda: sum(passed))
+    load = watch.timed(DATA_WAIT, watch.timed(DATA_WAIT, passed.append))
+    load(100)
+    assert watch.finish_step() == [0, 0, math.nan, math.nan, 0, 0, 0]
+    load(1)
+    watch.phase(RankPhase.EVAL)
+    load(2)
+    watch.add(COMMUNICATION, 1)
+    watch.phase(RankPhase.SAVE)
+    passed.append(4)
+    watch.phase(RankPhase.STEP)
+    background = threading.Thread(target=load, args=[8])
+    background.start()
+    background.join()
+    assert watch.finish_step() == [1, 15, 1, math.nan, 4, 2, 0]
+    passed.append(1)
+    watch.add(COMMUNICATION, 50)
+    assert watch.finish_step() == [2, 16, 1, 1, 4, 2, 0]
+
+
+def test_readers_see_only_valid_times_of_finished_steps(tmp_path: Path) -> None:
+    board = StatusPage.create(tmp_path / "board", 0, 1)
+    assert board.read().times is None
+    board.times(7, [1, 9, math.nan, 1, 2, 3, 0])
+    board.finish_step(7, 1.0)
+    board.times(8, [2, math.inf, 0, 0, 0, 0, 0])
+    assert board.read().times == StepTimes(1, 9, None, 1, 2, 3, 0)
+    board.finish_step(8, 2.0)
+    assert board.read().times is None
+
+
+def test_the_window_forgets_a_healthy_month() -> None:
+    month = 30 * 86400
+    window = Window().moved(StepTimes(month, month, 0.0))
+    for second in range(1, 1000):
+        window = window.moved(StepTimes(month + second, month + second, second / 2))
+        assert window.recent is not None
+        if second >= WINDOW_S:
+            assert WINDOW_S <= window.recent.seconds <= 2 * WINDOW_S
+            assert window.recent.data_wait == window.recent.seconds / 2
+
+
+def test_the_window_keeps_enough_slow_steps() -> None:
+    window = Window()
+    for step in range(20, 100):
+        window = window.moved(StepTimes(step, step * 600))
+        assert window.recent is not None
+        assert 20 <= window.recent.steps <= 40
+
+
+def test_times_from_before_a_restart_last_until_there_are_enough_new_ones() -> None:
+    before, after = StepTimes(50, 5), StepTimes(20, 9)
+    window = Window(before).moved(None).moved(StepTimes(19, 8))
+    assert (window.recent, window.moved(after).recent) == (before, after)

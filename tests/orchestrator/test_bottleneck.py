@@ -1,0 +1,61 @@
+"""The verdict on a job's speed, as a table."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from keepstep.rank.report import StepTimes
+from orchestrator.core.bottleneck import Bottleneck, find_bottleneck
+from orchestrator.core.model import Attempt
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.states import AttemptState
+from workers.contract.messages import RankReport, RankState
+
+
+def judge(*times: StepTimes | None, framework: str = "pytorch") -> Bottleneck:
+    ranks = tuple(RankReport(n, n, "id", 0, 0, 1, RankState.RUNNING, node_name=f"gpu-{n}", recent_times=t) for n, t in enumerate(times))
+    spec = JobSpec.model_validate({"name": "job", "framework": framework, "command": ("python", "train.py")})
+    return find_bottleneck(Attempt("job", 1, AttemptState.ACTIVE, (), 1, 0, 1, 0.0, ranks=ranks), spec)
+
+
+def rank(data: float | None = 0, waits: float | None = 0, **others: Any) -> StepTimes:
+    return StepTimes(**{"steps": 100, "seconds": 100.0} | others, data_wait=data, communication=waits)
+
+
+CASES = {
+    "data": ([rank(34), rank(35)], "data", "Waiting for data takes 34 % of each step. Raise the DataLoader's num_workers"),
+    "data at the threshold": ([rank(10)], "data", "10 %"),
+    "all just below": ([rank(9, 9, checkpoint=4)] * 2, "compute", "78 %"),
+    "communication": ([rank(0, 30), rank(0, 33)], "communication", "30 %"),
+    "the largest loss wins": ([rank(15, 30, checkpoint=20)] * 2, "communication", "30 %"),
+    "checkpoint": ([rank(checkpoint=5)], "checkpoint", "5 %"),
+    "one rank saves": ([rank(checkpoint=30), rank(0, 30)], "checkpoint", "30 %"),
+    "slow rank": (
+        [rank(0, 42), rank(0, 2), rank(0, 42)],
+        "slow_rank",
+        "Rank 1 on node gpu-1 needs 980 ms per step, and a typical rank 580",
+    ),
+    "one of two nodes is slow": ([rank(0, 40), rank(0, 40), rank(), rank()], "slow_rank", "keepstep node get gpu-2"),
+    "slow data on one rank": ([rank(40), rank(0, 40)], "slow_rank", "waits longer for data"),
+    "the same with unseen waits": ([rank(40, None), rank(0, None)], "data", "40 %"),
+    "one rank evaluates": ([rank(between_steps=50), rank(0, 50)], "compute", "100 %"),
+    "the same with a barrier": ([rank(between_steps=50), rank()], "compute", "100 %"),
+    "phases are not part of a step": ([rank(8, between_steps=30, compile=30)], "data", "20 %"),
+    "data unseen": ([rank(None)], "unknown", "waits for data"),
+    "communication unseen": ([rank(0, None)] * 2, "unknown", "waits for communication"),
+    "a loss despite missing signals": ([rank(None, None, checkpoint=20)], "checkpoint", "20 %"),
+    "too early": ([rank(50, steps=19)], "unknown", "Too few steps"),
+    "a new node": ([rank(50), None], "unknown", "Too few steps"),
+    "only phases": ([rank(between_steps=100)], "unknown", "Too few steps"),
+    "no steps": ([None], "unknown", "run.step()"),
+    "no ranks": ([], "unknown", "No rank has started"),
+}
+
+
+@pytest.mark.parametrize(("times", "kind", "words"), CASES.values(), ids=CASES)
+def test_verdict(times: list[StepTimes | None], kind: str, words: str) -> None:
+    found = judge(*times)
+    assert found.kind == kind
+    assert words in f"{found.message} {found.next_step}"
