@@ -26,11 +26,11 @@ class _Vacancy:
 
 def remaining_s(job: Job) -> float | None:
     """Return how many seconds the job needs for the rest of ``success.steps`` once it runs."""
-    goal, per_step = job.spec.success.steps, job.pace.seconds_per_step
-    if goal is None or per_step is None or job.step is None or job.step > goal:
+    goal = job.spec.success.steps
+    if goal is None or job.step is None or job.step > goal:
         return None
-    seconds = (goal - job.step) * per_step
-    return seconds if seconds < HORIZON_S else None
+    seconds = job.pace.seconds_for(goal - job.step)
+    return seconds if seconds is not None and seconds < HORIZON_S else None
 
 
 def estimated_end(job: Job, now: float) -> float | None:
@@ -48,15 +48,20 @@ def estimated_start(job: Job, now: float) -> float | None:
 
 
 def estimated_starts(world: World, answers: Mapping[str, Placement | Waiting], now: float) -> dict[str, float]:
-    """Return when waiting jobs will start, by id, given the scheduler's ``answers``.
-
-    Plays the queue forward. A job whose end is unknown keeps its nodes, so the first job that needs them ends the estimates.
-    """
+    """Return when waiting jobs will start, by id, given the scheduler's ``answers``."""
     queue = [job for job in world.jobs if isinstance(answer := answers.get(job.id), Waiting) and answer.reason is Reason.WAITING_FOR_ROOM]
     vacancies = _vacancies(world, now) if queue else []
     if not vacancies or world.nodes is None or any(isinstance(answer, Placement) for answer in answers.values()):
         return {}  # after a placement, the next pass follows at once
-    pool, at, starts = Pool(rooms(world.nodes, world.attempts.values(), world.groups)), now, dict[str, float]()
+    free, starts = rooms(world.nodes, world.attempts.values(), world.groups), dict[str, float]()
+    for on_gpus in (True, False):  # the two kinds rarely wait for each other
+        starts |= _play([job for job in queue if bool(job.spec.resources.gpus_per_node) is on_gpus], Pool(free), [*vacancies], now)
+    return starts
+
+
+def _play(queue: list[Job], pool: Pool, vacancies: list[_Vacancy], now: float) -> dict[str, float]:
+    """Play the queue forward. A job whose end is unknown keeps its nodes, so the first job that needs them ends the estimates."""
+    at, starts = now, dict[str, float]()
     for job in heapq.nsmallest(QUEUE_DEPTH, queue, key=order):
         need = need_per_node(job.spec.resources)
         while (nodes := pool.take(need, job.spec.resources.nodes, ())) is None:
@@ -76,5 +81,5 @@ def _vacancies(world: World, now: float) -> list[_Vacancy]:
     return sorted(
         _Vacancy(at, need_per_node(job.spec.resources), [place.node_id for place in world.attempts[job.id].nodes])
         for job in world.jobs
-        if job.id in world.attempts and (at := estimated_end(job, now)) is not None
+        if job.state is JobState.RUNNING and job.id in world.attempts and (at := estimated_end(job, now) or run_limit(job)) is not None
     )

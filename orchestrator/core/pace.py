@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass
 
 from workers.contract.timesheet import Bucket, Timesheet
 
 HALF_LIFE_S = 3600.0  # older steps count half as much, so that the pace follows a job that speeds up or slows down
 MIN_STEPS = 5
 RESIZED = 0.01  # the weight that steps keep when the number of ranks changes
-STEPPING = (Bucket.PRODUCTIVE, Bucket.DATA_WAIT, Bucket.COMMUNICATION, Bucket.CHECKPOINT, Bucket.BETWEEN_STEPS)
+SAMPLE = 0.1  # interruptions are spread over at least this share of the remaining time, or one early failure would predict thousands
+STEPPING = (Bucket.PRODUCTIVE, Bucket.DATA_WAIT, Bucket.COMMUNICATION)
+PAUSING = (Bucket.CHECKPOINT, Bucket.BETWEEN_STEPS)
 INTERRUPTED = (Bucket.RECOVERY, Bucket.REPEATED_STEPS, Bucket.MOVING)
 
 
@@ -17,14 +19,11 @@ INTERRUPTED = (Bucket.RECOVERY, Bucket.REPEATED_STEPS, Bucket.MOVING)
 class Progress:
     steps: float = 0.0
     stepping_s: float = 0.0
+    pausing_s: float = 0.0
     interrupted_s: float = 0.0
 
     def plus(self, other: Progress, weight: float = 1.0) -> Progress:
-        return Progress(
-            self.steps + weight * other.steps,
-            self.stepping_s + weight * other.stepping_s,
-            self.interrupted_s + weight * other.interrupted_s,
-        )
+        return Progress(*(own + weight * added for own, added in zip(astuple(self), astuple(other), strict=True)))
 
 
 @dataclass(frozen=True)
@@ -37,22 +36,23 @@ class Pace:
     attempt: int = 0
     ranks: int = 0
 
-    @property
-    def seconds_per_step(self) -> float | None:
-        """The recent time per step, plus the share that interruptions have added so far. None until there are enough steps."""
-        if self.total.steps < MIN_STEPS:
+    def seconds_for(self, steps: int) -> float | None:
+        """Return how long more steps will take; None until enough were measured.
+
+        Steps take as long as recent ones. Pauses and interruptions are rare, so they count with their average over the whole job."""
+        total, recent = self.total, self.recent
+        if total.steps < MIN_STEPS or min(total.stepping_s, recent.steps) <= 0:
             return None
-        return self.recent.stepping_s / self.recent.steps * (1 + self.total.interrupted_s / self.total.stepping_s)
+        undisturbed_s = steps * (recent.stepping_s / recent.steps + total.pausing_s / total.steps)
+        return undisturbed_s * (1 + total.interrupted_s / max(total.stepping_s + total.pausing_s, SAMPLE * undisturbed_s))
 
     def after(self, attempt: int, ranks: int, sheet: Timesheet) -> Pace:
-        """Return the pace with the steps that are new in ``sheet``."""
-        stepping_s, interrupted_s = (sum(sheet.settled.get(bucket, 0.0) for bucket in buckets) for buckets in (STEPPING, INTERRUPTED))
-        counted = Progress(max(0, sheet.steps - 1), stepping_s, interrupted_s)  # the first step has its own bucket
+        """Return the pace with what is new in ``sheet``."""
+        seconds = (sum(sheet.settled.get(bucket, 0.0) for bucket in buckets) for buckets in (STEPPING, PAUSING, INTERRUPTED))
+        counted = Progress(max(0, sheet.steps - 1), *seconds)  # the first step has its own bucket
         new = counted.plus(self.counted, -1.0) if attempt == self.attempt else counted
-        if new.steps < 0:  # a new coordinator counts from an earlier state
-            return replace(self, counted=counted)
-        if new.steps == 0 or new.stepping_s <= 0:
+        if new.steps < 0 or new.stepping_s < 0:  # a new coordinator has not caught up yet
             return self
-        new = replace(new, interrupted_s=max(0.0, new.interrupted_s))
+        ranks = ranks if new.steps else self.ranks  # reports are incomplete during a recovery
         weight = 0.5 ** (new.stepping_s / HALF_LIFE_S) if ranks == self.ranks else RESIZED
         return Pace(self.total.plus(new), new.plus(self.recent, weight), counted, attempt, ranks)

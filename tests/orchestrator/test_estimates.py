@@ -35,6 +35,7 @@ def running(goal: int | None = 1000, name: str = "a", **changes: Any) -> Job:
         (running(), 900),
         (running(pace=ONE_PER_SECOND.after(2, 2, sheet(100, productive=100, recovery=15, repeated_steps=5))), 990),
         (running(spec=spec(success={"steps": 1000}, timeouts={"run_hours": 0.1})), 360),
+        (running(100_100, pace=ONE_PER_SECOND.after(2, 0, sheet(0, recovery=600))), 106_000),
         (running(None), None),
         (running(50), None),
         (running(10**9), None),
@@ -52,13 +53,14 @@ def test_the_end(given: Job, seconds: float | None) -> None:
 def test_the_pace_follows_a_change_of_speed_or_size() -> None:
     fast = Pace().after(1, 2, sheet(10**6, productive=10**6))
     hours = int(20 * HALF_LIFE_S)
-    assert fast.after(1, 2, sheet(10**6 + hours // 2, productive=10**6 + hours)).seconds_per_step == pytest.approx(2, rel=0.01)
-    assert ONE_PER_SECOND.after(1, 1, sheet(150, productive=200)).seconds_per_step == pytest.approx(2, rel=0.02)
+    assert fast.after(1, 2, sheet(10**6 + hours // 2, productive=10**6 + hours)).seconds_for(1) == pytest.approx(2, rel=0.01)
+    short = Pace().after(1, 2, sheet(100, productive=100))
+    assert short.after(1, 1, sheet(150, productive=200)).seconds_for(1) == pytest.approx(2, rel=0.02)
+    assert fast.after(1, 2, sheet(10**6 + 1, productive=10**6 + 1, between_steps=7200)).seconds_for(1) == pytest.approx(1.0072)
 
 
-def test_a_timesheet_that_starts_over_keeps_the_pace() -> None:
-    pace = ONE_PER_SECOND.after(1, 2, sheet(0)).after(1, 2, sheet(10, productive=10))
-    assert (pace.total.steps, pace.seconds_per_step) == (110, pytest.approx(1))
+def test_an_older_timesheet_changes_nothing() -> None:
+    assert ONE_PER_SECOND.after(1, 2, sheet(10, productive=10)) == ONE_PER_SECOND
 
 
 def waiting(name: str, nodes: int, **changes: Any) -> Job:

@@ -125,6 +125,19 @@ def test_a_script_without_steps_is_not_called_productive() -> None:
     assert story.end(201) == {"startup": 7, "unmeasured": 191, "recovery": 2, "ending": 1}
 
 
+def test_a_script_that_loads_its_own_checkpoint_is_not_said_to_repeat_steps() -> None:
+    story = Story(prior_best_step=500)
+    story.launch(7)
+    story.step(20, 11, restored=None)
+    assert story.end(20) == START | {"unmeasured": 10}
+
+
+def test_an_evaluation_that_a_suspension_cuts_short(story: Story) -> None:
+    story.ranks(11, phase=RankPhase.EVAL)
+    story.at(100, stage=Stage.ENDING, since=100)
+    assert story.end(130) == START | {"between_steps": 90, "ending": 30}
+
+
 def test_a_group_that_never_launched_only_started() -> None:
     assert Story().end(4) == {"startup": 4}
 

@@ -51,6 +51,7 @@ from workers.system.clock import StallDetector, SteadyClock
 
 _log = logging.getLogger(__name__)
 STALL_CHECK_S = 0.5  # interval of the check for stalls of this process
+BOOKS_S = 60.0  # between saves, if only rank reports and books change
 
 
 class Coordinator:
@@ -122,7 +123,8 @@ class Coordinator:
         self.agents.track(self.group)
         self.checkpoints.committer.spec, self.checkpoints.committer.leading = self.group.spec, committing(self.group)
         self.listing.keep_up()
-        if replace(self.group, ranks=before.ranks, books=before.books) != before:  # a successor gets these two from the ranks
+        books_due = self.group.books.until // BOOKS_S != before.books.until // BOOKS_S
+        if books_due or replace(self.group, ranks=before.ranks, books=before.books) != before:
             self.sequence += 1
             if not any(
                 isinstance(a, StopRanks | Launch) and a not in self._running for a in decision.actions

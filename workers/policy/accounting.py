@@ -37,6 +37,8 @@ def keep_books(group: Group, now: float) -> Group:
         books = _book_start(group, books, now)
     if group.ranks and group.ranks[0].generation == books.generation:
         books = _book_steps(group, books, now)
+        if group.stage is Stage.ENDING and any(r.phase is RankPhase.EVAL for r in group.ranks):  # no step may follow to report it
+            books = _settle(books, group.since, now, {Bucket.BETWEEN_STEPS: 1.0})
     if group.stage is Stage.ENDED:
         books = replace(_settle(books, now, now, {_pending(group, books): 1.0}), closed=True)
     return group if books is group.books else replace(group, books=books)
@@ -85,7 +87,7 @@ def _book_unmeasured(group: Group, books: Books, now: float) -> Books:
     """Settle a generation that is over, if its script reports no steps."""
     ranks, generation = group.ranks, group.ranks[0].generation
     runs = generation == group.generation and group.stage in RANKS_RUN
-    never_steps = not group.reports_steps or (not books.best_step and all(r.exit_code == 0 for r in ranks))
+    never_steps = not group.reports_steps or (not books.best_step and all(r.exit_code == 0 or r.restored_at is None for r in ranks))
     if runs or not never_steps:
         return books
     ended_at = next((i.at for i in group.incidents if i.generation == generation), max(r.ended_at or now for r in ranks))
@@ -101,7 +103,9 @@ def _book_steps(group: Group, books: Books, now: float) -> Books:
         return books
     repeated = (min(step, books.best_step) - books.step) / (step - books.step)
     shares = {bucket: share * (1 - repeated) for bucket, share in _step_shares(group.ranks, books.times).items()}
-    books = _settle(books, at, now, shares | {Bucket.REPEATED_STEPS: repeated})
+    # Without run.restore, steps count from 1 again even if the script has loaded its own checkpoint.
+    again = Bucket.REPEATED_STEPS if any(r.restored is not None for r in group.ranks) else Bucket.UNMEASURED
+    books = _settle(books, at, now, shares | {again: repeated})
     return _reach(replace(books, times=books.times | {r.rank: r.times for r in group.ranks if r.times}), step)
 
 
