@@ -23,6 +23,7 @@ from orchestrator.core.group_spec import Roots, roots, storage_url
 from orchestrator.core.lease import Lease, foreign
 from orchestrator.core.model import Job
 from orchestrator.jobs.checkpoint_inventory import Inventory
+from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.retention import Retention
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
@@ -54,6 +55,7 @@ class Control:
     bundles: Bundles
     roots: Roots
     clock: Clock
+    costs: Costs
     cluster_problem: Callable[[], str | None] = lambda: None  # why this server is not connected to Ray; None: it is
     _leader_clock: RemoteClock = field(default_factory=RemoteClock)
 
@@ -93,6 +95,7 @@ def assemble(
     sole: bool,
     ranks_may_outlive_ray: bool = False,
     monitors: Monitors | None = None,
+    costs: Costs | None = None,
 ) -> Control:
     """Create a server's parts without starting them. ``wake``: starts the next reconciler pass. ``cluster``: name of the Ray cluster.
     ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer."""
@@ -114,7 +117,10 @@ def assemble(
         store, groups, nodes, clock, places, wake, leadership, secrets, inventory.settle,
         ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake),
     )  # fmt: skip
-    return Control(service, NodeService(store.nodes, nodes, clock, wake), reconciler, leadership, leases, store, bundles, places, clock)
+    costs = costs or Costs(store, clock)
+    return Control(
+        service, NodeService(store.nodes, nodes, clock, wake), reconciler, leadership, leases, store, bundles, places, clock, costs
+    )
 
 
 @contextmanager
@@ -164,6 +170,7 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
         control = assemble(
             store, cluster, cluster, clock, settings.storage, wake, leases, place, keys,
             sole=sole, ranks_may_outlive_ray=settings.ray_address is not None, monitors=monitors_of(cluster, settings),
+            costs=Costs(store, clock, settings.prices, settings.currency),
         )  # fmt: skip
         control = replace(control, cluster_problem=lambda: cluster.problem)
         if role is Role.API:

@@ -8,6 +8,7 @@ from typing import Protocol
 
 from orchestrator.core.actions import JobStep
 from orchestrator.core.lease import Lease
+from orchestrator.core.ledger.totals import Entry, Selection
 from orchestrator.core.metrics import JobMetrics
 from orchestrator.core.model import Attempt, Checkpoint, Event, GroupView, Job, Node
 from orchestrator.core.nodes.plan import NodePlan
@@ -186,6 +187,14 @@ class Outbox(Protocol):
         ...
 
 
+class LedgerStore(Protocol):
+    """The periods in which jobs held nodes, including deleted jobs. Raises Unavailable."""
+
+    def entries(self, selection: Selection, price_changes: Collection[float]) -> list[Entry]:
+        """Sum up the selected periods. No sum reaches across one of ``price_changes`` (Unix seconds)."""
+        ...
+
+
 class Store(Protocol):
     """Jobs in SQL. Every method is one transaction. Raises Unavailable if the database does not respond, Unreadable if a requested record
     is damaged. Lists skip such records."""
@@ -195,6 +204,9 @@ class Store(Protocol):
 
     @property
     def outbox(self) -> Outbox: ...
+
+    @property
+    def ledger(self) -> LedgerStore: ...
 
     # intent: written by the service
     def add_job(self, job: Job, event: Event, idempotency_key: str | None, body_hash: str, sealed: str | None = None) -> tuple[Job, bool]:

@@ -19,6 +19,7 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import TOKEN_FILE, state_folder, stored_token
+from orchestrator.core.ledger.prices import Price
 from orchestrator.core.spec import NO_PASSWORD
 from orchestrator.state_folder import KEY_FILE
 from workers.contract.exposed_secrets import has_url_secret
@@ -39,6 +40,8 @@ class Settings(BaseSettings):
     ray_address: str | None = Field(None, description="host:port of an existing Ray cluster; default: start an embedded one")
     storage: str = Field("", description="fsspec URL or folder for bundles, logs and checkpoints; default: storage/ in the state folder")
     keep_days: float | None = Field(None, ge=0, le=36500, description="days after which ended jobs are deleted; default: never")
+    prices: list[Price] = Field([], max_length=1000, description="prices of GPU and CPU hours; default: costs are shown in hours")
+    currency: str = Field("USD", min_length=1, max_length=8, description="the unit of all prices")
     token: SecretStr | None = Field(None, description="access token; default: the one in the state folder")
 
     @field_validator("token")

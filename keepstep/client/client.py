@@ -21,7 +21,21 @@ from keepstep.client.finding import find
 from keepstep.client.transport import StreamEvent, Transport
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Attempt, Checkpoint, Cluster, Drill, Event, Incident, Job, JobState, Node, Plan, Rank
+    from keepstep.client.answers import (
+        Attempt,
+        Checkpoint,
+        Cluster,
+        Drill,
+        Event,
+        Incident,
+        Job,
+        JobState,
+        Ledger,
+        Node,
+        Plan,
+        Rank,
+        UsageReport,
+    )
     from keepstep.client.job_file import JobFile
     from keepstep.client.upload_survey import Survey
 
@@ -320,6 +334,22 @@ class Client:
     def read_checkpoint(self, job: str, step: int, into: IO[bytes]) -> None:
         """Write what ``download_checkpoint`` downloads into an open file."""
         self._server.download(_path(job, "checkpoints", str(step), "download"), into)
+
+    # Costs
+
+    def ledger(self, job: str) -> Ledger:
+        """Return where a job's time and money went."""
+        return cast("Ledger", self._server.get(_path(job, "ledger")))
+
+    def usage(self, group_by: str = "job", since: str | None = None, until: str | None = None, limit: int = PAGE) -> UsageReport:
+        """Sum up all jobs by "job", "day" or "label:NAME", and return up to ``limit`` groups. ``since``, ``until`` (not included): dates
+        or full hours in UTC, such as "2026-03-01"."""
+        query = {"group_by": group_by, "from": since, "to": until}
+        report = self._server.get("/usage", limit=min(limit, PAGE), **query)
+        while report["next_cursor"] is not None and (left := limit - len(report["items"])) > 0:
+            page = self._server.get("/usage", limit=min(left, PAGE), cursor=report["next_cursor"], **query)
+            report = page | {"items": report["items"] + page["items"]}
+        return cast("UsageReport", report)
 
     # Nodes. ``node`` is a name or an id. ``reason`` goes into the node's history, with your user and host name.
 

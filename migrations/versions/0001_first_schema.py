@@ -48,6 +48,7 @@ def upgrade() -> None:
         sa.Column("origin", sa.Text(), nullable=False),
         sa.Column("deleting_at", sa.Double(), nullable=True),
         sa.Column("longest_pause", sa.Double(), nullable=False),
+        sa.Column("waits", sa.Text(), nullable=False),
         sa.PrimaryKeyConstraint("id", name="pk_jobs"),
     )
     op.create_index("ix_jobs_created_at_id", "jobs", ["created_at", "id"], unique=False)
@@ -106,6 +107,7 @@ def upgrade() -> None:
         sa.Column("checks_seen", sa.Double(), nullable=True),
         sa.Column("prior_best_step", sa.BigInteger(), nullable=True),
         sa.Column("ranks", sa.Text(), nullable=False),
+        sa.Column("meter", sa.Text(), nullable=False),
         sa.Column("outcome", sa.Text(), nullable=True),
         sa.Column("reason", sa.Text(), nullable=False),
         sa.Column("message", sa.Text(), nullable=False),
@@ -266,12 +268,44 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("id", name="pk_notices"),
         sqlite_autoincrement=True,
     )
+    op.create_table(
+        "periods",
+        sa.Column("job_id", sa.Text(), nullable=False),
+        sa.Column("attempt", sa.BigInteger(), nullable=False),
+        sa.Column("number", sa.BigInteger(), nullable=False),
+        sa.Column("name", sa.Text(), nullable=False),
+        sa.Column("start", sa.Double(), nullable=False),
+        sa.Column("day", sa.Double(), nullable=False),
+        sa.Column("shares", sa.Text(), nullable=False),
+        sa.Column("steps", sa.Double(), nullable=False),
+        sa.Column("startup", sa.Double(), nullable=False),
+        sa.Column("first_step", sa.Double(), nullable=False),
+        sa.Column("productive", sa.Double(), nullable=False),
+        sa.Column("data_wait", sa.Double(), nullable=False),
+        sa.Column("communication", sa.Double(), nullable=False),
+        sa.Column("checkpoint", sa.Double(), nullable=False),
+        sa.Column("between_steps", sa.Double(), nullable=False),
+        sa.Column("repeated_steps", sa.Double(), nullable=False),
+        sa.Column("recovery", sa.Double(), nullable=False),
+        sa.Column("moving", sa.Double(), nullable=False),
+        sa.Column("ending", sa.Double(), nullable=False),
+        sa.Column("unmeasured", sa.Double(), nullable=False),
+        sa.PrimaryKeyConstraint("job_id", "attempt", "number", name="pk_periods"),
+    )
+    op.create_index("ix_periods_start", "periods", ["start"], unique=False)
+    op.create_table(
+        "past_labels",
+        sa.Column("job_id", sa.Text(), nullable=False),
+        sa.Column("key", sa.Text(), nullable=False),
+        sa.Column("value", sa.Text(), nullable=False),
+        sa.PrimaryKeyConstraint("job_id", "key", name="pk_past_labels"),
+    )
     op.bulk_insert(leases, [{"name": "reconciler", "fence": 0, "holder": None, "cluster": None, "beats": 0, "passed_at": None}])
 
 
 def downgrade() -> None:
     for table in (
         "secrets", "labels", "incidents", "idempotency_keys", "events", "checkpoints", "attempts", "past_jobs", "past_failures", "meta",
-        "leases", "jobs", "nodes", "node_events", "notices",
+        "leases", "jobs", "nodes", "node_events", "notices", "periods", "past_labels",
     ):  # fmt: skip
         op.drop_table(table)

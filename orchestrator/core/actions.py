@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from orchestrator.core.ledger.periods import Period
 from orchestrator.core.model import Attempt, Event, Job
 from orchestrator.core.states import JobState
-from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, GroupSpec, Incident
+from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, GroupSpec, Incident, RunEnded
 
 
 @dataclass(frozen=True)
@@ -62,6 +63,8 @@ class JobStep:
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
     actions: tuple[Action, ...] = ()
     changed: bool = True
+    periods: tuple[Period, ...] = ()  # of the attempt; upserted by number, or deleted if they have no length
+    run_ended: RunEnded | None = None  # corrects the periods of an earlier attempt
 
     @property
     def explanation_only(self) -> bool:

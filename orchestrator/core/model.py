@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from orchestrator.core.absence import Absence
+from orchestrator.core.ledger.periods import Meter, Waits
 from orchestrator.core.pace import Pace
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -54,6 +55,7 @@ class Job:
     pace: Pace = field(default_factory=Pace)
     estimated_start_at: float | None = None  # valid while it waits for room
     look_again_at: float | None = None  # when the reconciler must decide again even if nothing changes
+    waits: Waits = field(default_factory=Waits)  # since its submit, without the current one
 
     @property
     def stored_step(self) -> int | None:
@@ -87,6 +89,7 @@ class Attempt:
     started_at: float | None = None
     ended_at: float | None = None
     nodes_added: int = 0  # after its start, as replacements and spares
+    meter: Meter | None = None
 
     @property
     def all_left(self) -> bool:
@@ -174,6 +177,7 @@ class GroupView:
     problem: str | None = None
     absence: Absence | None = None
     in_state_s: float = 0.0
+    watched_s: float = 0.0  # how long this server has observed the group without a break
 
 
 @dataclass(frozen=True)

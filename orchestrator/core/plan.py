@@ -14,14 +14,17 @@ from orchestrator.core.actions import JobStep, Plan, RemoveGroup
 from orchestrator.core.estimates import estimated_starts
 from orchestrator.core.grants import grant_nodes
 from orchestrator.core.group_spec import Roots
+from orchestrator.core.ledger.booking import book
 from orchestrator.core.model import Job, World
 from orchestrator.core.nodes.waiting import name_closed_nodes
 from orchestrator.core.scheduling import Placement, Waiting, rooms, schedule, suspects
 from orchestrator.core.states import Desired, JobState
 
 
-def plan(world: World, now: float, roots: Roots) -> Plan:
-    """Return what to save and do, given the ``world`` as observed at ``now`` (Unix seconds)."""
+def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> Plan:
+    """Return what to save and do, given the ``world`` as observed at ``now`` (Unix seconds).
+
+    ``book_all``: also book the time of jobs without news, because their cluster is about to stop."""
     steps: dict[str, JobStep] = {}
     broken: dict[str, str] = {}
     orphaned = {job_id for job_id, _ in world.orphaned_groups}
@@ -39,6 +42,7 @@ def plan(world: World, now: float, roots: Roots) -> Plan:
             broken[job.id] = f"{type(error).__name__}: {error}"
     granted = grant_nodes(steps, world, now, roots)
     steps |= granted
+    observed = world
     world = replace(world, attempts=world.attempts | {job_id: step.attempt for job_id, step in granted.items() if step.attempt})
     waiting = {job.id: job for job in world.jobs if waits(job) and job.id in steps and not steps[job.id].changed}
     answers = place_or_explain(world, waiting.values(), now)
@@ -49,12 +53,26 @@ def plan(world: World, now: float, roots: Roots) -> Plan:
             steps[job_id] = without_group.place(job, attempt, answer, now, roots)
         else:
             steps[job_id] = without_group.wait(job, attempt, answer, now, starts.get(job_id))
+    if book_all:
+        steps = {job_id: replace(step, changed=True) for job_id, step in steps.items()}
+    broken |= _add_bookings(steps, observed, now)
     return Plan(
         steps=tuple(steps.values()),
         look_again_at=min((step.job.look_again_at for step in steps.values() if step.job.look_again_at is not None), default=None),
         sweep=tuple(RemoveGroup(*key) for key in sorted(world.orphaned_groups)),
         broken=broken,
     )
+
+
+def _add_bookings(steps: dict[str, JobStep], world: World, now: float) -> dict[str, str]:
+    """Add the bookings to ``steps``, and return errors by job id. A step whose booking fails stays valid."""
+    nodes, errors = {node.id: node for node in world.nodes or ()}, {}
+    for job in (job for job in world.jobs if job.id in steps):
+        try:
+            steps[job.id] = book(steps[job.id], job, world.attempts.get(job.id), world.groups.get((job.id, job.attempt)), nodes, now)
+        except Exception as error:
+            errors[job.id] = f"its time cannot be booked: {type(error).__name__}: {error}"
+    return errors
 
 
 def waits(job: Job) -> bool:

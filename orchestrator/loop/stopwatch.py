@@ -16,6 +16,7 @@ from orchestrator.core.states import AttemptState
 
 Key = tuple[str, int]
 LONGEST_S = 10.0  # the most that counts between two observations; if more time passed, this server was suspended
+BREAK_S = 30.0  # a longer time between two observations is a break in watching
 
 
 @dataclass(frozen=True)
@@ -24,6 +25,8 @@ class _Seen:
     state: AttemptState
     in_state_s: float = 0.0
     absent_s: float | None = None  # None: not absent
+    watched_s: float = 0.0
+    unknown: bool = False
 
 
 class Stopwatch:
@@ -44,17 +47,18 @@ def _timed(view: GroupView, seen: _Seen) -> GroupView:
     absence = view.absence
     if absence is not None and seen.absent_s is not None:
         absence = replace(absence, for_s=seen.absent_s)
-    return replace(view, in_state_s=seen.in_state_s, absence=absence)
+    return replace(view, in_state_s=seen.in_state_s, absence=absence, watched_s=seen.watched_s)
 
 
 def _next(last: _Seen | None, view: GroupView, state: AttemptState, now: float) -> _Seen:
-    absent = view.presence is Presence.ABSENT
+    absent, unknown = view.presence is Presence.ABSENT, view.presence is Presence.UNKNOWN
     if last is None:
-        return _Seen(now, state, absent_s=0.0 if absent else None)
+        return _Seen(now, state, absent_s=0.0 if absent else None, unknown=unknown)
     passed_s = min(now - last.at, LONGEST_S)
     in_state_s = last.in_state_s + (passed_s if view.presence is not Presence.UNKNOWN else 0.0) if state is last.state else 0.0
     absent_s = None if not absent else 0.0 if last.absent_s is None else last.absent_s + passed_s
-    return _Seen(now, state, in_state_s, absent_s)
+    watched_s = 0.0 if last.unknown or now - last.at > BREAK_S else last.watched_s + now - last.at
+    return _Seen(now, state, in_state_s, absent_s, watched_s, unknown)
 
 
 class RemoteClock:

@@ -43,7 +43,7 @@ def _save_once(store: Store, groups: Groups, fence: int, now: float, roots: Root
         views = groups.observe([(job.id, job.attempt) for job in jobs], None)
     except Unavailable:
         return False
-    steps = plan(World(jobs, attempts, views, nodes=None), now, roots).steps
+    steps = plan(World(jobs, attempts, views, nodes=None), now, roots, book_all=True).steps
     try:
         for step in steps:
             store.save_step(step, fence)

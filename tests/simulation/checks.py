@@ -30,6 +30,7 @@ class CheckedStore:
 
     def __init__(self, store: Any, dice: Dice, storage: Storage, left_of: Callable[[str], list[Any]]) -> None:
         self._store, self._dice, self._storage, self._left_of = store, dice, storage, left_of
+        self.saved: Callable[[JobStep], None] = lambda step: None
         self.crash = ""  # the next save has a crash before or after it
         self._attempts: dict[str, dict[int, Attempt]] = {}  # as saved last
 
@@ -90,6 +91,7 @@ class CheckedStore:
             if lost and (saved.id, step.attempt.number) in self._left_of(saved.id):
                 raise Violation(f"a group is lost when it is gone, not when it is silent: {saved.id}.{step.attempt.number}")
             known[step.attempt.number] = step.attempt
+        self.saved(step)
         if self._dice.fault(0.01):
             raise Unavailable("saved, but the answer was lost")
         if self._dice.fault(0.01) or crash == "after":

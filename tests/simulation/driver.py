@@ -20,6 +20,7 @@ from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
 from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.reconciler import Reconciler
+from tests.simulation.audit import Audit
 from tests.simulation.checks import CheckedStore, Violation, check_verdict
 from tests.simulation.clock import Crash, Dice, JumpyClock, SimClock, at_once
 from tests.simulation.cluster import SimCluster
@@ -48,6 +49,8 @@ class Run:
         self.leases = DicedLeases(self.engine, self.dice)
         self.store: Any = CheckedStore(SqlStore(self.engine), self.dice, self.cluster.storage, self.cluster.left_of)
         self.cluster.saved_attempt = self.store.saved_attempt
+        self.audit = Audit(self.store.ledger, self.cluster, lambda: any(clock.skew for clock in self.clocks))
+        self.store.saved = self.audit.saved
         self.wake = threading.Event()
         self.secrets = JobSecrets(self.store, FernetVault(lambda make: ()))
         ids = iter(range(10**6))
@@ -89,6 +92,7 @@ class Run:
                 self.turn()
                 self.check_now()
             self._calm()
+            self.audit.finish()
         finally:
             self.engine.dispose()
 

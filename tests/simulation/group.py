@@ -31,7 +31,7 @@ from workers.policy.actions import (
 )
 from workers.policy.checkpoint_actions import RequestCheckpoint, Task, Unpin
 from workers.policy.checkpointing import committing
-from workers.policy.group import EndRequest, Observation, new_group
+from workers.policy.group import EndRequest, Observation, Stage, new_group
 from workers.policy.lineup import node_report
 from workers.policy.restart import decide_group
 
@@ -54,7 +54,8 @@ class SimGroup:
         self.violations: list[str] = []
         self.coordinator_back_at: float | None = None
         self.silent_until = 0.0
-        self.trained_at = now
+        self.made_at = self.trained_at = now
+        self.over_at: float | None = None
         self.catalog: tuple[CheckpointFound, ...] | None = None
         self.tasks = SimTasks(spec, dice, storage)
         self.requested = 0  # the step of a checkpoint that the ranks were asked for
@@ -161,6 +162,8 @@ class SimGroup:
                 return  # its placement group has no room yet
             decision = decide_group(self.group, seen, now)
             self.kept, self.group = self.group, decision.group
+            if self.group.stage is Stage.ENDED and self.kept.stage is not Stage.ENDED:
+                self.over_at = now
             self.tasks.committing = committing(self.group)
             self.watch(self, False)
             if not self.coordinator:

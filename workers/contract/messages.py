@@ -420,6 +420,7 @@ class GroupReport:
     ended_at: float | None = None
     nodes: NodeReport | None = None  # None until the coordinator has found its agents
     timesheet: Timesheet | None = None  # likewise; it grows without a new ``version``
+    run_ended: RunEnded | None = None  # the outcome that an earlier attempt left in storage
     schema: int = SCHEMA
 
 

@@ -1,4 +1,4 @@
-"""Where the time of an attempt went, as its coordinator reports it. It holds only durations, so clocks are never compared."""
+"""Where the time of an attempt went, as its coordinator reports it."""
 
 from __future__ import annotations
 
@@ -39,3 +39,4 @@ class Timesheet:
     pending_s: float = 0.0
     age_s: float = 0.0
     steps: int = 0
+    opened_at: float = field(default=0.0, compare=False)  # that start, on the node's clock; it changes if all saved state was lost

@@ -294,6 +294,7 @@ class Coordinator:
             ended_at=group.ended_at,
             nodes=node_report(group) if self.agents.term else None,
             timesheet=timesheet(group, self.clock.now()) if self.agents.term else None,
+            run_ended=self.listing.run_ended,
         )
 
     async def news(self, seen: int) -> int:

@@ -48,7 +48,8 @@ def timesheet(group: Group, now: float) -> Timesheet:
     """Return where the group's time went until ``now``."""
     books = group.books
     pending_s = 0.0 if books.closed else max(0.0, now - books.until)
-    return Timesheet(books.seconds, _pending(group, books), pending_s, max(now, books.until) - books.opened_at, books.new_steps)
+    age_s = max(now, books.until) - books.opened_at
+    return Timesheet(books.seconds, _pending(group, books), pending_s, age_s, books.new_steps, books.opened_at)
 
 
 def _settle(books: Books, until: float, now: float, shares: dict[Bucket, float]) -> Books:

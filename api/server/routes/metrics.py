@@ -18,12 +18,14 @@ from api.server import threads
 from api.server.context import ServerContext
 from api.server.errors import documented
 from orchestrator.bootstrap import database_failures
+from orchestrator.core.ledger.totals import Totals
 from orchestrator.core.metrics import JobMetrics, Spread
 from orchestrator.core.nodes.advice import NodeStatus
 from orchestrator.core.nodes.records import KEEPSTEP, Alarms
 from orchestrator.errors import Unavailable
 from orchestrator.loop.reconciler import Work
 from orchestrator.node_service import NodeView
+from workers.contract.timesheet import Bucket
 
 router = APIRouter(tags=["health"], route_class=threads.Route)
 TEXT: dict[int | str, dict[str, Any]] = {200: {"description": "Metrics in Prometheus text format", "content": {"text/plain": {}}}}
@@ -37,6 +39,7 @@ def metrics(here: ServerContext) -> Response:
     with suppress(Unavailable):  # metrics of this process do not need the database
         found += _of_loop(here.pass_age_s())
         found += _of_jobs(here.store.figures(), here.clock.now())
+        found += _of_usage(here.costs.overall(), here.costs.currency)
         found += _of_nodes(here.nodes.stored(), here.store.nodes.alarms())
     registry = CollectorRegistry()
     registry.register(_Collected([*found, *_of_server(here.work(), database_failures())]))
@@ -84,6 +87,25 @@ def _of_jobs(figures: JobMetrics, now: float) -> Iterator[Metric]:
     for job_id, at in figures.checkpointed_at.items():
         ages.add_metric([job_id], max(0.0, now - at))
     yield ages
+
+
+def _of_usage(totals: Totals, currency: str | None) -> Iterator[Metric]:
+    """These are gauges, because the newest seconds can change their bucket. Prometheus would read that as the reset of a counter."""
+    for name, what, amounts, factor in (
+        ("keepstep_held_seconds", "Time in which jobs held nodes", totals.seconds, 1),
+        ("keepstep_held_gpu_seconds", "GPU time that jobs held", totals.gpu_hours, 3600),
+        ("keepstep_held_cpu_seconds", "Core time that jobs held", totals.cpu_hours, 3600),
+    ):
+        family = GaugeMetricFamily(name, f"{what}, including deleted jobs.", labels=["bucket"])
+        for bucket in Bucket:
+            family.add_metric([bucket], factor * amounts.get(bucket, 0.0))
+        yield family
+    cost = GaugeMetricFamily("keepstep_cost", "Cost of all held time that has a price.", labels=["bucket", "currency"])
+    if currency is not None:
+        for bucket in Bucket:
+            cost.add_metric([bucket, currency], totals.costs.get(bucket, 0.0))
+    yield cost
+    yield GaugeMetricFamily("keepstep_missing_prices", "Prices that keepstep_cost lacks.", value=len(totals.missing_prices))
 
 
 def _of_nodes(views: Sequence[NodeView], alarms: Alarms) -> Iterator[Metric]:

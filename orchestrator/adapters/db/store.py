@@ -37,6 +37,7 @@ from sqlalchemy import (
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.leases import guard
+from orchestrator.adapters.db.ledger import SqlLedger, keep_labels, save_bookings
 from orchestrator.adapters.db.metrics import archive, figures
 from orchestrator.adapters.db.nodes import SqlNodes, SqlOutbox, add_notices
 from orchestrator.adapters.db.notifications import notify
@@ -82,7 +83,7 @@ class SqlStore:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self.nodes, self.outbox = SqlNodes(engine), SqlOutbox(engine)
+        self.nodes, self.outbox, self.ledger = SqlNodes(engine), SqlOutbox(engine), SqlLedger(engine)
 
     def close(self) -> None:
         """Close idle connections."""
@@ -157,6 +158,7 @@ class SqlStore:
             upsert(connection, CHECKPOINTS, list(checkpoints.values()), ("url",))
             for check in step.checks:
                 record_check(connection, step.job.id, check)
+            save_bookings(connection, step)
             add_notices(connection, about_job(step))
             if step.pruned:
                 pruned = CHECKPOINTS.c.url.in_([clean(url) for url in step.pruned])
@@ -328,11 +330,12 @@ class SqlStore:
             return list(connection.execute(select(CHECKPOINTS.c.step).where(*mine).order_by(CHECKPOINTS.c.step)).scalars())
 
     def delete_job(self, job_id: str) -> None:
-        """Delete a job with all its rows. Its share in the counters stays."""
+        """Delete a job with all its rows. Its usage and its share in the counters stay."""
         mine = JOBS.c.id == clean(job_id)
         with writing(self._engine) as connection:
             if connection.execute(select(JOBS.c.id).where(mine).with_for_update()).first() is not None:  # else it is archived already
                 archive(connection, clean(job_id))
+                keep_labels(connection, clean(job_id))
                 connection.execute(delete(JOBS).where(mine))
 
     def _history(

@@ -2,7 +2,7 @@
 
 - Times are doubles in Unix seconds: the same in both databases, and without time zones. In PostgreSQL, ``to_timestamp`` formats them.
 - JSON is stored as text, because PostgreSQL's JSON type rejects NaN, which a loss can be.
-- Deleting a job deletes all its rows.
+- Deleting a job deletes all its rows, except its periods.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ from __future__ import annotations
 from typing import Any
 
 from sqlalchemy import BigInteger, Boolean, Column, Double, ForeignKey, Index, Integer, MetaData, Table, Text, UniqueConstraint
+
+from workers.contract.timesheet import Bucket
 
 METADATA = MetaData(
     naming_convention={
@@ -89,6 +91,7 @@ JOBS = Table(
     _json("origin"),
     _instant("deleting_at", null=True),
     _double("longest_pause"),
+    _json("waits"),
     Index(None, "parent"),
     Index(None, "state"),
     Index(None, "name"),
@@ -127,6 +130,7 @@ ATTEMPTS = Table(
     _instant("checks_seen", null=True),
     _number("prior_best_step", null=True),
     _json("ranks"),
+    _json("meter"),
     _text("outcome", null=True),
     _text("reason"),
     _text("message"),
@@ -273,6 +277,27 @@ PAST_FAILURES = Table(
     _text("kind"),
     _double("recovery_seconds", null=True),
     _number("lost_steps", null=True),
+)
+
+# The ledger. It has a column of seconds for each bucket, so that the database can sum them up.
+PERIODS = Table(
+    "periods",
+    METADATA,
+    Column("job_id", Text, primary_key=True),
+    Column("attempt", BigInteger, primary_key=True),
+    Column("number", BigInteger, primary_key=True),
+    _text("name"),
+    _instant("start"),
+    _instant("day"),  # midnight in UTC
+    _json("shares"),
+    _double("steps"),
+    *(_double(bucket.value) for bucket in Bucket),
+    Index(None, "start"),
+)
+
+# Labels of deleted jobs, for usage reports.
+PAST_LABELS = Table(
+    "past_labels", METADATA, Column("job_id", Text, primary_key=True), Column("key", Text, primary_key=True), _text("value")
 )
 
 # The key is inserted before its job, in the same transaction. Its primary key lets only one of several identical requests make a job.

@@ -7,6 +7,7 @@ from typing import Any
 
 from keepstep.rank.report import ErrorReport, RankPhase, Source
 from orchestrator.core.actions import JobStep
+from orchestrator.core.ledger.periods import Meter, Period, Share, Waits
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.pace import Pace, Progress
 from orchestrator.core.spec import JobSpec
@@ -25,9 +26,11 @@ from workers.contract.messages import (
     RankState,
     SaveProgress,
 )
+from workers.contract.timesheet import Bucket, Timesheet
 
 FENCE = 0  # of the lease that nobody has taken yet
 T0 = 1_790_000_000.123456  # with more digits than a clock of microseconds keeps
+PERIOD = Period(1, T0 + 2, (Share(16, 3.0, (("pool", "é"),)),), 2.0, {Bucket.PRODUCTIVE: 2.0}, 7)
 
 
 def job_id(number: int) -> str:
@@ -150,6 +153,7 @@ def full_step(job: Job) -> JobStep:
         pace=Pace(Progress(9, 8.5, 7), Progress(6, 5.5, 4), Progress(3, 2.5, 1), 2, 4),
         estimated_start_at=1_800_000_000.5,
         suspended_at=T0 + 11,
+        waits=Waits(1.5, 2.5),
         suspended_s=0.125,
         resumed_at=T0 + 12,
     )
@@ -166,6 +170,7 @@ def full_step(job: Job) -> JobStep:
         generation=3,
         report_version=2**33,
         nodes_added=2,
+        meter=Meter(T0 + 3, (PERIOD,), {Bucket.STARTUP: 1.0}, {Bucket.STARTUP: 0.5}, Timesheet({Bucket.PRODUCTIVE: 2.0}), 0.25, 7),
         events_seen=12,
         checkpoints_seen=1_800_000_000.5,
         checks_seen=1_800_000_000.75,
@@ -180,7 +185,7 @@ def full_step(job: Job) -> JobStep:
     events = (Event(job.id, T0 + 4, "RankKilled", "killed", "attempt-2", 1, 2, 3, 1), Event(job.id, T0 + 5, "Recovering", "restarts"))
     url = checkpoint(job, 16).url
     checks = (CheckpointCheck(url, T0 + 6, None), CheckpointCheck(url, T0 + 7, "flipped é\0"))
-    return JobStep(status, attempt, events, (incident(job),), (checkpoint(job, 16), checkpoint(job, 17)), checks=checks)
+    return JobStep(status, attempt, events, (incident(job),), (checkpoint(job, 16), checkpoint(job, 17)), checks=checks, periods=(PERIOD,))
 
 
 def ordered(job: Job) -> Job:

@@ -1,0 +1,161 @@
+"""Commands that answer what jobs cost, what was wasted, and what to change."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from api.cli.commands import show
+from api.cli.commands.options import AsJson, JobRef, StateDir, connect
+
+if TYPE_CHECKING:
+    from keepstep.client.answers import Ledger, Totals
+
+BUCKETS = {
+    "productive": "training new steps",
+    "data_wait": "waiting for data",
+    "communication": "waiting for other ranks",
+    "checkpoint": "saving state",
+    "between_steps": "work between steps",
+    "recovery": "recovering from failures",
+    "repeated_steps": "repeating lost steps",
+    "moving": "moving to other nodes",
+    "startup": "starting",
+    "first_step": "first step, compiling",
+    "ending": "ending",
+    "unmeasured": "no steps reported",
+}
+FAILURES = ("recovery", "repeated_steps")
+
+
+def ledger(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Show what a job cost, what was wasted, and what to change."""
+    with connect(state_dir) as client:
+        found = client.ledger(job)
+    if as_json:
+        show.as_json(found)
+    elif not found["held_seconds"]:
+        show.facts([("cost", "nothing: the job has not held any nodes"), _waits(found)])
+    else:
+        show.facts([*_summary(found), *_job_facts(found)])
+        unit = _unit(found)
+        _buckets(found, unit)
+        if len(found["attempts"]) > 1:
+            print()
+            rows = [(a["attempt"], a["outcome"], _duration(a["held_seconds"]), a["steps"], *_cells(a, unit)) for a in found["attempts"]]
+            show.table(["ATTEMPT", "OUTCOME", "TIME", "STEPS", *_columns(unit)], rows)
+
+
+def usage(
+    group_by: Annotated[str, typer.Option(help="`job`, `day` or `label:NAME`, such as `label:team`.")] = "job",
+    since: Annotated[str | None, typer.Option("--from", help="First day or full hour in UTC, such as 2026-03-01.")] = None,
+    until: Annotated[str | None, typer.Option("--to", help="First day or full hour that no longer counts.")] = None,
+    limit: Annotated[int, typer.Option(min=1, help="Show at most this many rows. The totals always cover all.")] = 50,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Show what all jobs cost, by job, day or label. Includes deleted jobs."""
+    with connect(state_dir) as client:
+        report = client.usage(group_by, since, until, limit)
+    if as_json:
+        show.as_json(report)
+    elif not report["items"]:
+        show.line("No job held any nodes in this time.")
+    else:
+        show.facts([("time", f"from {since or 'the first job'} until {until or 'now'}"), *_summary(report["total"])])
+        unit, rows = _unit(report["total"]), []
+        for group in report["items"]:
+            name, waste = " ".join(filter(None, (group["key"], group["name"]))) or "(no label)", group["largest_waste"]
+            rows.append((name, *_cells(group, unit), waste and BUCKETS.get(waste["kind"], waste["kind"])))
+        print()
+        show.table([group_by.removeprefix("label:").upper(), *_columns(unit), "LARGEST WASTE"], rows)
+        if report["next_cursor"] is not None:
+            show.remark(f"only the first {limit} rows are shown; raise --limit to see more")
+        _buckets(report["total"], unit)
+
+
+def _summary(totals: Totals) -> Iterator[tuple[str, str]]:
+    unit, waste = _unit(totals), totals["largest_waste"]
+    amounts = _amounts(totals, unit)
+    whole, failures = sum(amounts.values()), sum(amounts[name] for name in FAILURES)
+    hours = " and ".join(f"{_number(n)} {kind} hours" for kind, n in (("GPU", totals["gpu_hours"]), ("CPU", totals["cpu_hours"])) if n)
+    yield "cost", hours if totals["cost"] is None else f"{_at_least(totals)}{_number(whole)} {unit} for {hours}"
+    if totals["missing_prices"]:
+        lacking = f"missing: {', '.join(totals['missing_prices'])}" if totals["currency"] else "none set, so costs are in hours"
+        yield "prices", f"{lacking}. Add [[prices]] to the server's config.toml."
+    yield "lost to failures", f"{_number(failures)} {unit} ({_percent(failures / whole)})" if failures else "nothing"
+    goodput = _percent(totals["goodput"])
+    yield "goodput", f"{goodput} of the measured time went into new steps" if goodput else "unknown, because no steps were reported"
+    yield "largest waste", waste["message"] if waste else "nothing notable"
+    if waste:
+        yield "what to change", waste["next_step"]
+
+
+def _job_facts(found: Ledger) -> Iterator[tuple[str, str]]:
+    yield "speed of steps", f"{found['verdict']['message']} {found['verdict']['next_step']}"
+    if steps := found["steps"]:
+        unit = _unit(found)
+        yield "steps", f"{steps:,}, at {_number(1000 * sum(_amounts(found, unit).values()) / steps)} {unit} per 1,000"
+    yield _waits(found)
+    if found["ettr"] is not None:
+        yield "ETTR", f"{_percent(found['ettr'])} (goodput if the queue counts too)"
+
+
+def _waits(found: Ledger) -> tuple[str, str]:
+    suspended = f", {_duration(found['suspended_seconds'])} suspended" if found["suspended_seconds"] else ""
+    return "free of charge", f"{_duration(found['queued_seconds'])} in the queue{suspended}"
+
+
+def _buckets(totals: Totals, unit: str) -> None:
+    amounts, held = _amounts(totals, unit), totals["held_seconds"]
+    rows = [(BUCKETS.get(name, name), seconds, amounts[name]) for name, seconds in totals["buckets"].items() if seconds]
+    rows = [*sorted(rows, key=lambda row: -row[1]), ("total", held, sum(amounts.values()))]
+    print()
+    cells = [(name, _duration(seconds), _percent(seconds / held if held else None), _number(amount)) for name, seconds, amount in rows]
+    show.table(["SPENT ON", "TIME", "OF TIME", unit.upper()], cells)
+
+
+def _columns(unit: str) -> list[str]:
+    return [unit.upper(), "LOST TO FAILURES", "GOODPUT"]
+
+
+def _cells(totals: Totals, unit: str) -> tuple[str | None, ...]:
+    amounts, goodput = _amounts(totals, unit), _percent(totals["goodput"])
+    if not amounts:
+        return "no price", None, goodput
+    return _at_least(totals) + _number(sum(amounts.values())), _number(sum(amounts[name] for name in FAILURES)), goodput
+
+
+def _unit(totals: Totals) -> str:
+    """Return the best unit for costs: money, else GPU hours, else CPU hours."""
+    if totals["cost"] is not None and totals["currency"]:
+        return totals["currency"]
+    return "GPU hours" if totals["gpu_hours"] else "CPU hours"
+
+
+def _amounts(totals: Totals, unit: str) -> dict[str, float]:
+    hours = {"GPU hours": totals["gpu_hours_by_bucket"], "CPU hours": totals["cpu_hours_by_bucket"]}
+    return hours.get(unit) or totals["cost_by_bucket"] or {}
+
+
+def _at_least(totals: Totals) -> str:
+    return "at least " if totals["missing_prices"] and totals["cost"] is not None else ""
+
+
+def _number(amount: float) -> str:
+    """Format with two decimals, or up to six if the amount would look like zero."""
+    decimals = min(6, 1 - math.floor(math.log10(amount))) if 0 < amount < 0.01 else 2
+    return f"{amount:,.{decimals}f}"
+
+
+def _percent(share: float | None) -> str | None:
+    return None if share is None else f"{100 * share:.1f} %"
+
+
+def _duration(seconds: float) -> str:
+    if seconds < 120:
+        return f"{seconds:.2f} s"
+    return f"{seconds / 60:.1f} min" if seconds < 7200 else f"{seconds / 3600:,.1f} h"

@@ -1,0 +1,94 @@
+"""The LedgerStore port in SQL, and the bookings that are saved with a job's step."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import lru_cache
+from typing import Any
+
+from pydantic import TypeAdapter
+from sqlalchemy import Connection, Engine, case, delete, func, insert, null, select, union_all
+
+from orchestrator.adapters.db.engine import reading
+from orchestrator.adapters.db.pages import readable
+from orchestrator.adapters.db.rows import clean, row
+from orchestrator.adapters.db.statements import upsert
+from orchestrator.adapters.db.tables import ATTEMPTS, LABELS, PAST_LABELS, PERIODS
+from orchestrator.core.actions import JobStep
+from orchestrator.core.ledger.booking import book_late
+from orchestrator.core.ledger.periods import Period, Share
+from orchestrator.core.ledger.totals import Entry, Selection
+from orchestrator.core.model import Attempt, Job
+from orchestrator.core.nodes.records import DAY
+from workers.contract.timesheet import Bucket
+
+_SHARES = TypeAdapter(tuple[Share, ...])
+_BUCKETS = tuple(Bucket)
+_KEYS = {"job": PERIODS.c.job_id, "attempt": PERIODS.c.attempt, "period": PERIODS.c.start, "day": PERIODS.c.day}
+_SUMS = [func.sum(PERIODS.c[name]) for name in ("steps", *map(str, Bucket))]
+
+
+class SqlLedger:
+    """Implements orchestrator.ports.LedgerStore. Thread-safe."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def entries(self, selection: Selection, price_changes: Collection[float]) -> list[Entry]:
+        kind, _, label = (selection.group_by or "").partition(":")
+        source: Any = PERIODS
+        key: Any = _KEYS.get(kind)
+        if label:
+            labels = union_all(*(select(table).where(table.c.key == clean(label)) for table in (LABELS, PAST_LABELS))).subquery()
+            source, key = PERIODS.outerjoin(labels, labels.c.job_id == PERIODS.c.job_id), labels.c.value
+        query = select(null() if key is None else key, func.min(PERIODS.c.name), func.min(PERIODS.c.start), PERIODS.c.shares, *_SUMS)
+        query = query.select_from(source).group_by(*([] if key is None else [key]), PERIODS.c.shares)
+        if price_changes:
+            query = query.group_by(case(*((PERIODS.c.start < at, number) for number, at in enumerate(sorted(price_changes)))))
+        if selection.since is not None:
+            query = query.where(PERIODS.c.start >= selection.since)
+        if selection.until is not None:
+            query = query.where(PERIODS.c.start < selection.until)
+        if selection.job_ids is not None:
+            query = query.where(PERIODS.c.job_id.in_(selection.job_ids))
+        with reading(self._engine) as connection:
+            found = connection.execute(query).all()
+        return [
+            Entry(group, name, start, _parsed(shares), {b: s for b, s in zip(_BUCKETS, seconds, strict=True) if s}, steps)
+            for group, name, start, shares, steps, *seconds in found
+        ]
+
+
+def save_bookings(connection: Connection, step: JobStep) -> None:
+    if step.attempt is None:
+        return
+    _save(connection, step.job, step.attempt.number, step.periods)
+    ended = step.run_ended
+    if ended is not None and ended.timesheet is not None and ended.attempt < step.attempt.number:
+        found = connection.execute(select(ATTEMPTS).where(ATTEMPTS.c.job_id == step.job.id, ATTEMPTS.c.number == ended.attempt)).all()
+        for earlier in readable(Attempt, ATTEMPTS, found):
+            corrected, periods = book_late(earlier, ended.timesheet)
+            upsert(connection, ATTEMPTS, [row(ATTEMPTS, corrected)], ("job_id", "number"))
+            _save(connection, step.job, ended.attempt, periods)
+
+
+def keep_labels(connection: Connection, job_id: str) -> None:
+    """Save a job's labels for usage reports. Call it just before the job is deleted."""
+    connection.execute(insert(PAST_LABELS).from_select(LABELS.columns.keys(), select(LABELS).where(LABELS.c.job_id == job_id)))
+
+
+def _save(connection: Connection, job: Job, attempt: int, periods: Sequence[Period]) -> None:
+    owner = {"job_id": job.id, "attempt": attempt, "name": clean(job.name)}
+    rows = [
+        owner | row(PERIODS, period) | {"day": period.start // DAY * DAY} | {str(b): period.buckets.get(b, 0.0) for b in _BUCKETS}
+        for period in periods
+        if period.seconds
+    ]
+    upsert(connection, PERIODS, rows, ("job_id", "attempt", "number"))
+    if empty := [period.number for period in periods if not period.seconds]:
+        connection.execute(delete(PERIODS).where(PERIODS.c.job_id == job.id, PERIODS.c.attempt == attempt, PERIODS.c.number.in_(empty)))
+
+
+@lru_cache(maxsize=1000)
+def _parsed(shares: str) -> tuple[Share, ...]:
+    return _SHARES.validate_json(shares)

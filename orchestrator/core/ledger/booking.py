@@ -1,0 +1,126 @@
+"""Adds the time that a job has used to the decision about it, so that both are saved together. PURE.
+
+Invariants
+- The coordinator's timesheet has the last word. Without one, only time in which this server watched the group counts. So neither a jump of
+  the clock nor a server that was down can invent hours.
+- The meter stops when the attempt's outcome is known. Only the timesheet that the attempt left in storage can still correct it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+
+from orchestrator.core.actions import JobStep
+from orchestrator.core.ledger.periods import HOUR, TINY_S, Meter, Period, Share, Waits, added, fill, stretch, without
+from orchestrator.core.lost_attempts import ON_PURPOSE
+from orchestrator.core.model import Attempt, GroupView, Job, Node
+from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.without_group import waiting_since
+from workers.contract.messages import Outcome
+from workers.contract.timesheet import Bucket, Timesheet
+
+EVERY_S = 30.0  # between two bookings of a job that has no other news
+UNWATCHED_START_S = 15.0  # the most that counts for starting a coordinator while no server watches
+GUESS_S = 6 * HOUR  # older guesses of a coordinator become final, so that few periods stay open
+HOLDING = (AttemptState.PLANNED, AttemptState.ACTIVE, AttemptState.ENDING)
+
+
+def book(step: JobStep, job: Job, before: Attempt | None, view: GroupView | None, nodes: Mapping[str, Node], now: float) -> JobStep:
+    """Return ``step`` with its bookings. ``job``, ``before``: job and attempt before the decision. ``nodes``: by id."""
+    if step.job.state is not job.state:
+        step = replace(step, job=replace(step.job, waits=waits_until(job, before, now)))
+    attempt = step.attempt
+    if attempt is None:
+        return step
+    if before is None or before.number != attempt.number:
+        first = Period(0, attempt.created_at, _shares(attempt, nodes, ()))
+        return replace(step, attempt=replace(attempt, meter=Meter(now, (first,))))
+    meter = before.meter
+    if meter is None or view is None or before.state not in HOLDING or not (step.changed or abs(now - meter.read_at) >= EVERY_S):
+        return step
+    shares = meter.open[-1].shares
+    if attempt.nodes != before.nodes:
+        shares = _shares(attempt, nodes, shares)
+    attempt, periods = _post(attempt, _read(meter, before, view, now), shares)
+    run_ended = view.report.run_ended if view.report is not None else None
+    return replace(step, attempt=attempt, periods=periods, run_ended=run_ended, changed=True)
+
+
+def book_late(attempt: Attempt, sheet: Timesheet) -> tuple[Attempt, tuple[Period, ...]]:
+    """Correct an attempt that seemed lost, but had ended and left ``sheet`` in storage. Return it and its changed periods."""
+    if (meter := attempt.meter) is None:
+        return attempt, ()
+    return _post(attempt, _adopt(meter, sheet, attempt.created_at), meter.open[-1].shares)
+
+
+def waits_until(job: Job, attempt: Attempt | None, now: float) -> Waits:
+    """Return the job's waits, including the current one. ``attempt``: its newest."""
+    if job.state is JobState.PENDING:
+        return replace(job.waits, queued_s=job.waits.queued_s + max(0.0, now - waiting_since(job, attempt)))
+    if job.state is JobState.SUSPENDED and job.suspended_at is not None:
+        return replace(job.waits, suspended_s=job.waits.suspended_s + max(0.0, now - job.suspended_at))
+    return job.waits
+
+
+def _shares(attempt: Attempt, nodes: Mapping[str, Node], earlier: tuple[Share, ...]) -> tuple[Share, ...]:
+    """Sum up the attempt's nodes by their labels. A node that Ray does not list now counts as the most common kind so far."""
+    usual = max(earlier, key=lambda share: share.cpus).labels if earlier else ()
+    kinds = Counter(tuple(sorted(nodes[p.node_id].labels.items())) if p.node_id in nodes else usual for p in attempt.nodes)
+    return tuple(Share(count * attempt.gpus_per_node, count * attempt.cpus_per_node, labels) for labels, count in sorted(kinds.items()))
+
+
+def _read(meter: Meter, attempt: Attempt, view: GroupView, now: float) -> Meter:
+    """Advance the meter to ``now``."""
+    gone_s = view.absence.for_s if view.absence is not None and attempt.state is not AttemptState.PLANNED else 0.0
+    unreported_s = meter.unreported_s + max(0.0, min(now - meter.read_at, view.watched_s, 2 * EVERY_S) - gone_s)
+    meter, report = replace(meter, read_at=now, unreported_s=unreported_s), view.report
+    if report is None or report.timesheet is None or (report.version < attempt.report_version and report.outcome is None):
+        return meter
+    return _adopt(meter, report.timesheet, attempt.created_at)
+
+
+def _adopt(meter: Meter, sheet: Timesheet, created_at: float) -> Meter:
+    """Replace the unreported time with what ``sheet`` says about it."""
+    if (old := meter.sheet) is None:
+        # The node's clock may be wrong, and the report may have been slow. In doubt, the job pays less.
+        readings = (sheet.opened_at - created_at, meter.read_at - sheet.age_s - created_at)
+        seconds = min((reading for reading in readings if reading >= 0), default=0.0)
+        watched_s = max(0.0, meter.unreported_s - sheet.age_s)
+        meter = replace(meter, lead_in=added({_first_bucket(sheet): min(seconds, watched_s + UNWATCHED_START_S)}))
+    elif sheet.opened_at != old.opened_at:  # a new coordinator found no saved state
+        gap = {Bucket.RECOVERY: meter.unreported_s - sheet.age_s}
+        meter = replace(meter, lead_in=added(meter.lead_in, old.settled, {old.pending: old.pending_s}, gap), steps=0)
+    return replace(meter, sheet=sheet, unreported_s=0.0)
+
+
+def _first_bucket(sheet: Timesheet) -> Bucket:
+    """Return how the timesheet began. An attempt that follows a lost one has no start-up, only recovery."""
+    used = {*added(sheet.settled), sheet.pending}
+    return Bucket.RECOVERY if Bucket.RECOVERY in used and Bucket.STARTUP not in used else Bucket.STARTUP
+
+
+def _guesses(attempt: Attempt, meter: Meter) -> tuple[tuple[Bucket, float], ...]:
+    """Return (bucket, seconds) for the time that the coordinator has not settled: what it left pending, then what it never reported."""
+    sheet = meter.sheet or Timesheet()
+    if attempt.outcome is Outcome.LOST and attempt.reason not in ON_PURPOSE and sheet.pending is not Bucket.UNMEASURED:
+        return ((Bucket.RECOVERY, sheet.pending_s + meter.unreported_s),)
+    return (sheet.pending, sheet.pending_s), (Bucket.UNMEASURED if meter.sheet else Bucket.STARTUP, meter.unreported_s)
+
+
+def _post(attempt: Attempt, meter: Meter, shares: tuple[Share, ...]) -> tuple[Attempt, tuple[Period, ...]]:
+    """Return the attempt with ``meter``, and its changed periods. Those to delete have no length. ``shares``: what it holds from now on."""
+    sheet = meter.sheet or Timesheet()
+    settled, steps = added(meter.lead_in, sheet.settled), max(meter.steps, sheet.steps)
+    settled_until = attempt.created_at + sum(settled.values())
+    periods = stretch(meter.open, settled_until + sheet.pending_s + meter.unreported_s, steps - meter.steps)
+    periods = fill(periods, without(settled, meter.closed), settled_until, _guesses(attempt, meter))
+    dropped = [Period(period.number, period.start, ()) for period in meter.open[len(periods) :]]
+    changed = (*(period for period in periods if period not in meter.open), *dropped)
+    if shares != periods[-1].shares:
+        periods.append(periods[-1].following(shares))
+    final_until = settled_until + max(0.0, sheet.pending_s - GUESS_S) + TINY_S
+    closing = [period.buckets for period in periods[:-1] if period.end <= final_until]
+    meter = replace(meter, open=tuple(periods[len(closing) :]), closed=added(meter.closed, *closing), steps=steps)
+    return replace(attempt, meter=meter), changed

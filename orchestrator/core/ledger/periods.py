@@ -1,0 +1,123 @@
+"""Cuts the time that an attempt held its nodes into periods, and spreads its buckets over them. PURE.
+
+Invariants
+- Periods follow each other without gaps, and the buckets of each add up to its length.
+- A period has one set of nodes and lies within one UTC hour. So it has one price and belongs to one day.
+- A closed period never changes. Later corrections go into the open ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from workers.contract.timesheet import Bucket, Timesheet
+
+HOUR = 3600.0
+TINY_S = 1e-5  # above the rounding error of Unix times
+Buckets = dict[Bucket, float]
+
+
+@dataclass(frozen=True)
+class Share:
+    """The GPUs and cores that an attempt holds on all nodes with the same ``labels``."""
+
+    gpus: int
+    cpus: float
+    labels: tuple[tuple[str, str], ...] = ()
+
+
+@dataclass(frozen=True)
+class Period:
+    """``start``: the attempt's creation time plus all earlier periods, in Unix seconds. ``steps``: new steps."""
+
+    number: int
+    start: float
+    shares: tuple[Share, ...]
+    seconds: float = 0.0
+    buckets: Buckets = field(default_factory=dict)
+    steps: float = 0.0
+
+    @property
+    def end(self) -> float:
+        return self.start + self.seconds
+
+    def following(self, shares: tuple[Share, ...]) -> Period:
+        return Period(self.number + 1, self.end, shares)
+
+
+@dataclass(frozen=True)
+class Meter:
+    """What is booked for an attempt. Its time consists of ``lead_in``, ``sheet`` and ``unreported_s``, in that order."""
+
+    read_at: float  # on the server's clock
+    open: tuple[Period, ...]  # never empty
+    closed: Buckets = field(default_factory=dict)  # the sum of all closed periods
+    lead_in: Buckets = field(default_factory=dict)
+    sheet: Timesheet | None = None
+    unreported_s: float = 0.0
+    steps: int = 0  # the highest count in the timesheet so far
+
+
+@dataclass(frozen=True)
+class Waits:
+    """Seconds in which a job held no nodes."""
+
+    queued_s: float = 0.0
+    suspended_s: float = 0.0
+
+
+def added(*parts: Mapping[Bucket, float]) -> Buckets:
+    total: Buckets = {}
+    for part in parts:
+        for bucket, amount in part.items():
+            if amount > 0:
+                total[bucket] = total.get(bucket, 0.0) + amount
+    return total
+
+
+def without(whole: Buckets, part: Buckets) -> Buckets:
+    """Subtract ``part``, but not below zero."""
+    return {bucket: left for bucket, amount in whole.items() if (left := amount - part.get(bucket, 0.0)) > 0}
+
+
+def scaled(buckets: Buckets, factor: float) -> Buckets:
+    return {bucket: amount * factor for bucket, amount in buckets.items()}
+
+
+def stretch(periods: Sequence[Period], end: float, new_steps: int) -> list[Period]:
+    """Lengthen or shorten ``periods`` so that they reach ``end`` (Unix seconds). ``new_steps`` are spread over the added time."""
+    result = [period for period in periods if period.start <= end + TINY_S] or [periods[0]]
+    steps = new_steps + sum(period.steps for period in periods[len(result) :])
+    last = result.pop()
+    while (hour := ((last.start + TINY_S) // HOUR + 1) * HOUR) < end - TINY_S:
+        part = steps * (hour - last.end) / (end - last.end)
+        result.append(replace(last, seconds=hour - last.start, steps=last.steps + part))
+        last, steps = Period(last.number + 1, hour, last.shares), steps - part
+    return [*result, replace(last, seconds=max(0.0, end - last.start), steps=last.steps + steps)]
+
+
+def fill(periods: Sequence[Period], settled: Buckets, settled_until: float, guesses: Sequence[tuple[Bucket, float]]) -> list[Period]:
+    """Spread ``settled`` over the time up to ``settled_until``. ``guesses``: the (bucket, seconds) that follow, in order.
+
+    Each period keeps the seconds that it already has, as far as they are settled. New seconds are spread evenly.
+    """
+    rooms = [overlap(period.start, period.end, period.start, settled_until) for period in periods]
+    kept = []
+    for period, room in zip(periods, rooms, strict=True):
+        own = {bucket: min(amount, settled.get(bucket, 0.0)) for bucket, amount in period.buckets.items()}
+        total = sum(own.values())
+        kept.append(scaled(own, room / total) if total > room else own)
+        settled = without(settled, kept[-1])
+    new_s, result = sum(settled.values()), []
+    for period, room, own in zip(periods, rooms, kept, strict=True):
+        parts, at = [own, scaled(settled, (room - sum(own.values())) / new_s) if new_s else {}], settled_until
+        for bucket, seconds in guesses:
+            parts.append({bucket: overlap(period.start, period.end, at, at + seconds)})
+            at += seconds
+        result.append(replace(period, buckets=added(*parts)))
+    return result
+
+
+def overlap(start: float, end: float, other_start: float, other_end: float) -> float:
+    return max(0.0, min(end, other_end) - max(start, other_start))

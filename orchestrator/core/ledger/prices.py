@@ -1,0 +1,81 @@
+"""The price table, and the hourly rate of what a job holds. PURE.
+
+Invariant: a missing price is named. It never counts as zero without notice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Annotated, Self
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
+
+from orchestrator.core.ledger.periods import HOUR, Share
+
+GPU_TYPE = "ray.io/accelerator-type"  # the node label in which Ray names the GPUs that it finds
+
+
+def full_hour(given: object) -> datetime:
+    """Parse a date or time in ISO 8601, by default in UTC. Raises ValueError unless it is a full hour, where periods are cut."""
+    with suppress(ValueError):
+        at = datetime.fromisoformat(str(given))
+        at = at if at.tzinfo else at.replace(tzinfo=UTC)
+        if at.timestamp() % HOUR == 0:
+            return at
+    raise ValueError("must be a date or a full hour in UTC, such as 2026-03-01 or 2026-03-01T14:00:00Z")
+
+
+FullHour = Annotated[datetime, BeforeValidator(full_hour)]
+Amount = Annotated[float, Field(ge=0, le=1e12)]
+
+
+class Price(BaseModel):
+    """One row of the table. It applies to nodes that have ``gpu_type`` and all ``labels``."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    gpu_hour: Amount | None = None
+    cpu_hour: Amount | None = None
+    gpu_type: str | None = None
+    labels: dict[str, str] = {}
+    valid_from: FullHour = datetime.fromtimestamp(0, UTC)
+
+    @model_validator(mode="after")
+    def _has_an_amount(self) -> Self:
+        if self.gpu_hour is None and self.cpu_hour is None:
+            raise ValueError("needs gpu_hour, cpu_hour or both")
+        return self
+
+    @property
+    def conditions(self) -> set[tuple[str, str]]:
+        return {*self.labels.items(), *([(GPU_TYPE, self.gpu_type)] if self.gpu_type else [])}
+
+
+@dataclass(frozen=True)
+class Rate:
+    """``hourly``: of all that has a price; None if nothing has. ``missing``: what has none."""
+
+    hourly: float | None
+    missing: frozenset[str] = frozenset()
+
+
+def rate(prices: Sequence[Price], shares: Sequence[Share], at: float) -> Rate:
+    """Return the rate at ``at`` (Unix seconds). The row with the most conditions wins, then the newest, then the last.
+
+    Cores that come with GPUs need no price, because GPU prices usually include them.
+    """
+    valid = sorted((p for p in prices if p.valid_from.timestamp() <= at), key=lambda p: (len(p.conditions), p.valid_from))
+    amounts, missing = [], set()
+    for share in shares:
+        rows = [price for price in reversed(valid) if price.conditions <= set(share.labels)]
+        gpu = next((price.gpu_hour for price in rows if price.gpu_hour is not None), None)
+        cpu = next((price.cpu_hour for price in rows if price.cpu_hour is not None), None)
+        amounts += [count * amount for count, amount in ((share.gpus, gpu), (share.cpus, cpu)) if count and amount is not None]
+        if share.gpus and gpu is None:
+            missing.add(f"gpu_hour for {dict(share.labels).get(GPU_TYPE, 'GPUs of unknown type')}")
+        elif not share.gpus and cpu is None:
+            missing.add("cpu_hour")
+    return Rate(sum(amounts) if amounts else None, frozenset(missing))

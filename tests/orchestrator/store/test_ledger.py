@@ -1,0 +1,136 @@
+"""From timesheets to money: through the plan, into both databases, and back."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.reasons import Reason
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.actions import JobStep
+from orchestrator.core.ledger.periods import HOUR
+from orchestrator.core.ledger.prices import GPU_TYPE, Price
+from orchestrator.core.ledger.totals import FAILURES, Totals
+from orchestrator.core.model import GroupView, World
+from orchestrator.core.plan import plan
+from orchestrator.jobs.costs import Costs
+from tests.orchestrator import make
+from tests.orchestrator.store.values import FENCE, submitted
+from tests.simulation.clock import SimClock
+from workers.contract.messages import NodeReport, Outcome, RunEnded
+from workers.contract.timesheet import Bucket, Timesheet
+
+START = make.NOW + 15.5 * HOUR  # 2027-01-15T23:30Z
+NODES = tuple(make.node(f"n{n}", cpus=8, gpus=8, labels={GPU_TYPE: "H100"}) for n in range(2))
+DONE = {"outcome": Outcome.SUCCEEDED, "reason": "Completed"}
+
+
+def sheet(pending: Bucket = Bucket.PRODUCTIVE, pending_s: float = 0.0, steps: int = 0, opened: float = 0.0, **settled: float) -> Timesheet:
+    buckets = {Bucket(name): seconds for name, seconds in settled.items()}
+    return Timesheet(buckets, pending, pending_s, sum(settled.values()) + pending_s, steps, START + opened)
+
+
+class Placed:
+    """A job that got two nodes with one GPU each at ``START``."""
+
+    def __init__(self, store: SqlStore, id: str = "job-aaaaaaaaaaaa", fence: int = FENCE, **spec: Any) -> None:
+        job = make.job(id=id, spec=make.spec(resources={"nodes": 2, "gpus_per_node": 1}, **spec), created_at=START - 600)
+        self.store, self.id, self.fence, self.version = store, id, fence, 0
+        store.add_job(job, submitted(job), None, "")
+        self.look(0, make.ABSENT)
+
+    def look(self, after_s: float, view: GroupView) -> JobStep:
+        job = self.store.job(self.id)
+        key, attempts = (self.id, job.attempt), {attempt.job_id: attempt for attempt in self.store.attempts(self.id)}
+        decided = plan(World((job,), attempts, {key: view}, NODES, removed=frozenset([key])), START + after_s, make.ROOTS)
+        assert not decided.broken
+        self.store.save_step(decided.steps[0], self.fence)
+        return decided.steps[0]
+
+    def report(self, timesheet: Timesheet, news: bool = True, **more: Any) -> JobStep:
+        self.version += news
+        view = make.seen(version=self.version, timesheet=timesheet, **more)
+        return self.look(timesheet.opened_at - START + timesheet.age_s, replace(view, watched_s=HOUR))
+
+    def costs(self, *prices: Price) -> Costs:
+        return Costs(self.store, SimClock(), prices)
+
+    def totals(self, *prices: Price) -> Totals:
+        return self.costs(*prices).of_jobs([self.id])[self.id]
+
+
+@pytest.fixture
+def job(store: SqlStore) -> Placed:
+    return Placed(store, labels={"team": "vision"})
+
+
+def test_a_job_of_less_than_a_second(job: Placed) -> None:
+    job.report(sheet(opened=0.1, startup=0.1, unmeasured=0.2), **DONE)
+    totals = job.totals(Price(gpu_hour=HOUR))
+    assert totals.seconds == pytest.approx({"startup": 0.2, "unmeasured": 0.2}, abs=1e-5)
+    assert (totals.cost(), totals.goodput(), totals.cost_per_1000_steps) == (pytest.approx(0.8), None, None)
+
+
+def test_a_price_changes_in_the_middle(job: Placed) -> None:
+    job.report(sheet(productive=1800, steps=100))
+    job.report(sheet(productive=5400, recovery=1800, steps=400), **DONE)
+    old, new = Price(gpu_hour=2), Price(gpu_hour=10, valid_from="2027-01-16")
+    totals = job.totals(old, new)
+    assert (totals.cost(), totals.cost(FAILURES), totals.cost_per_1000_steps, totals.goodput()) == pytest.approx((32, 10, 80, 0.75))
+    assert (job.totals(new).cost(), job.totals(new).missing_prices) == (pytest.approx(30), {"gpu_hour for H100"})
+    days, _ = job.costs(old, new).usage("day")
+    assert [(day.key, day.totals.held_s, day.totals.steps) for day in days] == [("2027-01-15", 1800, 100), ("2027-01-16", 5400, 300)]
+    assert job.costs().usage("job", START + 1800, START + 5400)[1].held_s == HOUR
+
+
+def test_a_silence_turns_out_to_be_a_hang_after_the_hour_and_the_nodes_have_changed(job: Placed) -> None:
+    job.report(sheet(productive=1700, pending_s=200), nodes=NodeReport(frozenset([0]), 2))
+    job.report(sheet(productive=1700, recovery=300))
+    assert job.totals(Price(gpu_hour=HOUR)).costs == pytest.approx({"productive": 2 * 1700, "recovery": 2 * 200 + 100})
+
+
+def test_time_after_an_unseen_end_is_refunded(job: Placed) -> None:
+    job.report(sheet(productive=1780))
+    job.look(1820, replace(make.SILENT, watched_s=HOUR))
+    assert job.totals().seconds == {"productive": 1780, "unmeasured": 40}
+    job.report(replace(sheet(productive=1790), age_s=1830), **DONE)
+    assert job.totals().seconds == {"productive": 1790}
+
+
+def test_an_outcome_from_storage_corrects_the_attempt_that_seemed_lost(job: Placed) -> None:
+    job.report(sheet(productive=100, pending_s=5, steps=10))
+    for _ in ("lost", "removed", "placed"):
+        job.look(9 * HOUR, make.absent(for_s=3))
+    assert job.totals().seconds == {"productive": 100, "recovery": 5}
+    ended = RunEnded(job.id, 1, 0, Outcome.SUCCEEDED, Reason.COMPLETED, "", None, sheet(productive=2 * HOUR, steps=720))
+    for more in ({}, DONE):
+        job.report(sheet(opened=9 * HOUR, recovery=3), attempt=2, run_ended=ended, **more)
+        assert (job.totals().seconds, job.totals().steps) == (pytest.approx({"productive": 2 * HOUR, "recovery": 3}), pytest.approx(720))
+
+
+def test_a_timesheet_that_starts_over_is_added(job: Placed) -> None:
+    job.report(sheet(productive=10, steps=10))
+    job.report(sheet(opened=15, productive=20, steps=20))
+    assert (job.totals().seconds, job.totals().steps) == ({"productive": 30, "recovery": 5}, 30)
+
+
+def test_a_job_without_news_is_saved_rarely_and_keeps_few_periods_open(job: Placed) -> None:
+    job.report(sheet(Bucket.UNMEASURED, 1))
+    assert not job.report(sheet(Bucket.UNMEASURED, 29), news=False).changed
+    job.report(sheet(Bucket.UNMEASURED, 100 * HOUR), news=False)
+    step = job.report(sheet(Bucket.UNMEASURED, 100 * HOUR + 30), news=False)
+    assert (len(step.periods), len(step.attempt.meter.open)) == (1, 7)
+    job.report(sheet(unmeasured=101 * HOUR, ending=2), **DONE)
+    assert job.totals().seconds == pytest.approx({"unmeasured": 101 * HOUR, "ending": 2})
+
+
+def test_usage_outlives_its_jobs(job: Placed, store: SqlStore) -> None:
+    job.report(sheet(productive=10), **DONE)
+    Placed(store, "job-b", labels={"team": "vision", "user": "b"}).report(sheet(productive=20))
+    Placed(store, "job-c").report(sheet(productive=40))
+    store.delete_job(job.id)
+    groups, whole = job.costs().usage("label:team")
+    assert [(group.key, group.totals.held_s) for group in groups] == [(None, 40), ("vision", 30)]
+    assert whole.held_s == job.costs().overall().held_s == 70

@@ -1,0 +1,68 @@
+"""Compares the ledger in the database with what really happened, on the simulation's own clock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from orchestrator.core.actions import JobStep
+from orchestrator.core.ledger.booking import HOLDING, UNWATCHED_START_S
+from orchestrator.core.ledger.periods import Buckets, added
+from orchestrator.core.ledger.totals import Selection
+from orchestrator.core.model import Attempt
+from orchestrator.ports import LedgerStore
+from tests.simulation.checks import Violation
+from tests.simulation.cluster import Key, SimCluster
+
+TOLERANCE_S = 0.1
+
+
+class Audit:
+    def __init__(self, ledger: LedgerStore, cluster: SimCluster, skewed: Callable[[], bool]) -> None:
+        self._ledger, self._cluster, self._skewed = ledger, cluster, skewed
+        self._placed_at: dict[Key, float] = {}
+        self._wrong_clock: set[Key] = set()  # a server had one before the first timesheet came
+        self._reported: dict[Key, float] = {}  # age of the group in the newest timesheet
+        self._final: dict[Key, Buckets] = {}
+        self.exact = 0  # attempts whose true time was known to TOLERANCE_S
+
+    def saved(self, step: JobStep) -> None:
+        if (attempt := step.attempt) is None or attempt.meter is None:
+            return
+        key = (attempt.job_id, attempt.number)
+        self._placed_at.setdefault(key, self._cluster.clock.now())
+        if key not in self._reported and self._skewed():
+            self._wrong_clock.add(key)
+        if attempt.meter.sheet is not None:
+            self._reported[key] = attempt.meter.sheet.age_s
+        for period in step.periods:
+            if min(period.buckets.values(), default=0) < 0 or abs(sum(period.buckets.values()) - period.seconds) > 1e-3:
+                raise Violation(f"buckets are never negative, and fill their period: {period}")
+        if attempt.state not in HOLDING and key not in self._final:
+            self._final[key] = self._booked(key)
+            held, (least, most) = sum(self._final[key].values()), self._truth(key, attempt)
+            self.exact += least == most > 0
+            if not least - TOLERANCE_S <= held <= most + TOLERANCE_S:
+                raise Violation(f"buckets add up to the held time: {key} has {held} s, not {least} to {most} s: {attempt.meter}")
+
+    def finish(self) -> None:
+        for key, buckets in self._final.items():
+            if self._booked(key) != buckets:
+                raise Violation(f"a ledger stops at the end: {key} had {buckets}, and has {self._booked(key)}")
+
+    def _truth(self, key: Key, attempt: Attempt) -> tuple[float, float]:
+        """Return the least and the most seconds that are right. They are equal if the group reported its end and no clock was wrong."""
+        placed_at, now = self._placed_at[key], self._cluster.clock.now()
+        groups = self._cluster.made.get(key, [])
+        slack = UNWATCHED_START_S if key in self._wrong_clock else 0.0
+        if len(groups) != 1 or key not in self._reported:
+            return 0.0, now - placed_at + slack
+        (group,) = groups
+        lead_in = group.made_at - placed_at
+        least = 0.0 if slack else min(lead_in, UNWATCHED_START_S)
+        if group.over_at is not None and attempt.ended_at == group.group.ended_at:
+            return least + (group.over_at - group.made_at), lead_in + slack + (group.over_at - group.made_at)
+        return least + min(self._reported[key], (group.over_at or now) - group.made_at), now - placed_at + slack
+
+    def _booked(self, key: Key) -> Buckets:
+        entries = self._ledger.entries(Selection("attempt", job_ids=[key[0]]), ())
+        return added(*(entry.buckets for entry in entries if entry.key == key[1]))

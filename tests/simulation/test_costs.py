@@ -1,0 +1,147 @@
+"""A job pays for the time that it held nodes, whatever happens to it, to the server and to the clocks."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from orchestrator.core.ledger import booking
+from orchestrator.core.ledger.periods import HOUR
+from orchestrator.core.ledger.prices import Price
+from orchestrator.core.ledger.totals import FAILURES
+from orchestrator.core.states import JobState
+from orchestrator.jobs.costs import Costs, Ledger
+from tests.simulation.checks import Violation
+from tests.simulation.driver import Run
+from tests.simulation.test_nodes import run as run  # a fixture
+from tests.simulation.test_nodes import submit, training, until
+from workers.contract.timesheet import Bucket
+
+
+def costs(run: Run) -> Costs:
+    """A node costs 1 per second."""
+    return Costs(run.store, run.clock, [Price(cpu_hour=HOUR / 4)])
+
+
+def ledger(run: Run) -> Ledger:
+    return costs(run).ledger(run.job(run.jobs[0]))
+
+
+def wait(run: Run, seconds: float) -> None:
+    end = run.clock.now() + seconds
+    until(run, lambda: run.clock.now() >= end)
+
+
+def cancel(run: Run) -> None:
+    run.service.cancel(run.jobs[0])
+    until(run, lambda: not run.unfinished())
+
+
+def short_job(run: Run, cpus: float = 4) -> None:
+    run.submit({"name": "short", "framework": "plain", "command": ["train", "15"], "resources": {"cpus_per_node": cpus}})
+
+
+def test_waiting_and_being_suspended_cost_nothing(run: Run) -> None:
+    submit(run, nodes=5)
+    run.clock.at += 600
+    assert ledger(run).waits.queued_s == 600
+    run.service.suspend(run.jobs[0])
+    until(run, lambda: run.job(run.jobs[0]).state is JobState.SUSPENDED)
+    run.clock.at += 99
+    cancel(run)
+    run.clock.at += HOUR
+    found = ledger(run)
+    assert (found.waits.queued_s, found.waits.suspended_s) == (601, 100)
+    assert (found.totals.held_s, found.totals.cost(), found.totals.goodput()) == (0, 0, None)
+
+
+def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
+    submitted_at = run.clock.now()
+    job_id, _ = training(run, nodes=2).key
+    for number in (1, 2):
+        run.cluster.vanish((job_id, number))
+        run.cluster.cordoned = set(run.cluster.node_ids)
+        wait(run, 20)
+        run.cluster.cordoned = set()
+        wait(run, 35)
+    cancel(run)
+    found = ledger(run)
+    ends = [found.attempts[0][0].ended_at, found.attempts[1][0].ended_at, run.cluster.made[job_id, 3][0].over_at]
+    lengths = [end - attempt.created_at for end, (attempt, _) in zip(ends, found.attempts, strict=True)]
+    assert [totals.held_s for _, totals in found.attempts] == pytest.approx(lengths)
+    assert found.totals.cost() == pytest.approx(2 * sum(lengths))
+    assert found.totals.held_s + found.waits.queued_s == pytest.approx(ends[-1] - submitted_at)
+    assert found.totals.steps == run.job(job_id).best_step
+    assert found.totals.seconds[Bucket.REPEATED_STEPS] > 0
+    assert Bucket.STARTUP not in found.attempts[1][1].seconds
+    for incident in costs(run).of_incidents(job_id, run.store.incidents(job_id, 10, None)[0]):
+        assert 0 < incident.cost() < found.totals.cost(FAILURES)
+
+
+def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
+    job_id, _ = training(run, nodes=1, spare_nodes=1).key
+    (granted,) = (event.at for event in run.store.events(job_id, 100, None)[0] if event.reason == "NodeGranted")
+    totals = ledger(run).totals
+    assert totals.cost() == pytest.approx(totals.held_s + run.clock.now() - granted)
+
+
+def test_a_cancel_while_unreachable_counts_until_the_group_is_removed(run: Run) -> None:
+    silent_at = training(run).trained_at
+    run.cluster.groups[run.jobs[0], 1].silent_until = silent_at + HOUR
+    cancel(run)
+    wait(run, 60)
+    ((attempt, totals),) = ledger(run).attempts
+    assert totals.held_s == pytest.approx(attempt.ended_at - attempt.created_at)
+    assert totals.seconds[Bucket.UNMEASURED] == pytest.approx(attempt.ended_at - silent_at)
+
+
+def test_a_job_that_ends_while_the_server_is_down_stops_counting(run: Run) -> None:
+    short_job(run)
+    wait(run, 3)
+    (group,) = run.cluster.groups.values()
+    run.clock.at += 1000
+    until(run, lambda: not run.unfinished())
+    assert 30 > ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at)
+
+
+@pytest.mark.parametrize("down", ["server", "ray"])
+def test_a_cluster_that_vanished_unseen_invents_no_time(run: Run, down: str) -> None:
+    run.cluster.vanish(training(run).key)
+    before = ledger(run).totals.held_s
+    if down == "server":
+        run.clock.at += 5 * HOUR
+    else:
+        run.cluster.silent_until = run.clock.now() + 200
+    until(run, lambda: run.job(run.jobs[0]).attempt == 2)
+    assert ledger(run).totals.held_s == pytest.approx(before, abs=1)
+
+
+@pytest.mark.parametrize("jump", [-HOUR, HOUR])
+@pytest.mark.parametrize("after_s", [1, 6])
+def test_a_clock_jump_changes_nothing(run: Run, jump: float, after_s: float) -> None:
+    short_job(run)
+    wait(run, after_s)
+    (group,) = run.cluster.groups.values()
+    for clock in run.clocks:
+        clock.skew = jump
+    until(run, lambda: not run.unfinished())
+    assert ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at)
+
+
+@pytest.mark.slow
+def test_a_hundred_jobs_add_up(run: Run) -> None:
+    for _ in range(100):
+        short_job(run, cpus=0.125)
+    until(run, lambda: not run.unfinished())
+    parts = costs(run).of_jobs(run.jobs).values()
+    assert run.audit.exact == 100
+    assert costs(run).usage("day")[1].cost() == pytest.approx(sum(part.held_s / 32 for part in parts))
+
+
+def test_the_audit_notices_a_fifth_of_a_second(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    adopt = booking._adopt
+    monkeypatch.setattr(booking, "_adopt", lambda *given: replace(adopt(*given), unreported_s=0.2))
+    short_job(run)
+    with pytest.raises(Violation, match="buckets add up to the held time"):
+        until(run, lambda: not run.unfinished())
