@@ -4,12 +4,12 @@
 SHELL := /bin/bash
 PYTHON ?= $(firstword $(foreach name,python3.11 python3.12 python3.13 python3,$(shell command -v $(name) 2>/dev/null)))
 VENV := .venv
-FOR_TESTS := torch,tensorflow,postgres,s3,dev
+FOR_TESTS := torch,tensorflow,postgres,s3,tensorboard,dev
 BIN := $(VENV)/bin
 # Two cores must do for tests; libraries that take all of them only slow each other down.
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup demo test slow test-hosts ci sim check audit bench bench-recovery bench-goodput bench-checkpoint bench-overhead bench-control-plane release clean
+.PHONY: setup demo test slow test-hosts ci sim check audit bench bench-recovery bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -53,7 +53,7 @@ audit: $(VENV)/.all  ## known vulnerabilities of the versions in constraints.txt
 	  $(BIN)/pip-audit -r constraints.txt --no-deps --disable-pip --vulnerability-service osv --osv-url $(OSV) --progress-spinner off; \
 	else echo "audit: SKIPPED, no answer from $(OSV). Run 'make audit' where it can be reached."; fi
 
-bench: bench-recovery bench-goodput bench-checkpoint bench-overhead bench-control-plane  ## all measurements of docs/benchmarks.md, one after the other
+bench: bench-recovery bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics  ## all measurements of docs/benchmarks.md, one after the other
 
 bench-recovery: $(VENV)/.bench  ## kill -9 to the next new step, beside torchrun and Ray Train; of a whole node: ARGS="--fault node --ranks 2"
 	$(BIN)/python benchmarks/recovery.py $(ARGS)
@@ -69,6 +69,9 @@ bench-overhead: $(VENV)/.all  ## steps of an undisturbed training with KeepStep 
 
 bench-control-plane: $(VENV)/.all  ## submits, lists and the reconciler's pass with up to 10,000 jobs; a quick look: ARGS="--jobs 100 --databases sqlite"
 	$(BIN)/python benchmarks/control_plane.py $(ARGS)
+
+bench-metrics: $(VENV)/.all  ## size and speed of the history of a million steps with ten metrics; a quick look: ARGS="--steps 50000"
+	$(BIN)/python benchmarks/metric_history.py $(ARGS)
 
 release: $(VENV)/.all  ## wheel, source archive and notes in dist/, after the demo ran from the wheel in a new environment
 	rm -rf dist

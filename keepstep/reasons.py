@@ -127,4 +127,5 @@ class EventReason(StrEnum):
     COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one
     REACHABLE = "Reachable"  # the group responds again
     EVENTS_MISSED = "EventsMissed"  # more events than a coordinator keeps occurred while the server was away
+    METRICS_NOT_RECORDED = "MetricsNotRecorded"
     LOG_PROBLEM = "LogProblem"  # output was dropped, or could not be stored

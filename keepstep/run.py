@@ -23,6 +23,7 @@ from keepstep.frameworks.registry import Adapter, Reapplies, StepListener, join_
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.claim import claim
 from keepstep.rank.environment import Environment, read_environment
+from keepstep.rank.metric_buffer import MetricBuffer
 from keepstep.rank.metrics import Metrics
 from keepstep.rank.notes import leave_note
 from keepstep.rank.report import RankPhase, Source
@@ -63,7 +64,9 @@ class Run:
         self._environment = environment
         self._framework = framework
         self._board = StatusPage.open(environment.shm / f"board-{place.rank}") if environment.shm else None
-        self._metrics = Metrics(self._board) if self._board else None
+        warn = partial(self.warn, EventReason.METRICS_NOT_RECORDED)
+        history = MetricBuffer(environment.shm, place.generation, warn) if environment.shm and place.rank == 0 else None
+        self._metrics = Metrics(self._board, history) if self._board else None
         key = f"{environment.store_secret}/{place.generation}"
         self._agreement = Agreement(framework.store, place.rank, place.world_size, key)
         self._interval = SnapshotInterval(environment.snapshot_every, agreed=self._agreement.common)
@@ -190,7 +193,7 @@ class Run:
         if self._board:
             if self._phase is not RankPhase.STEP:
                 self._set_phase(RankPhase.STEP)
-            if values and self._metrics:
+            if self._metrics and (values or not self._calls_noted):  # the first step marks where the history continues
                 self._metrics.publish(self.steps, values)
             self._board.times(self.steps, STOPWATCH.finish_step())
             self._board.finish_step(self.steps, unix_time(), self._phases_s)

@@ -24,6 +24,7 @@ from orchestrator.core.lease import Lease, foreign
 from orchestrator.core.model import Job
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.metric_history import MetricHistory
 from orchestrator.jobs.retention import Retention
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
@@ -69,6 +70,9 @@ class Control:
     def work(self) -> Work | None:
         """Return the statistics of this process's reconciler; None: it has no reconciler."""
         return None if self.reconciler is None else self.reconciler.work
+
+    def metrics_of(self, job: Job) -> MetricHistory:
+        return MetricHistory(storage_url(job.id, job.spec, self.roots))
 
     def logs_of(self, job: Job) -> LogStore:
         return LogStore(storage_url(job.id, job.spec, self.roots))

@@ -93,3 +93,9 @@ def test_a_control_plane_is_measured(monkeypatch: pytest.MonkeyPatch, tmp_path: 
         passes = [float(cell) for row in bench.PASSES for cell in row(new(), tmp_path, 20).split(" | ")]
     assert len(passes) == len(bench.PASS_HEAD)
     assert min(passes) > 0
+
+
+@pytest.mark.slow
+def test_a_step_with_ten_metrics_takes_less_than_50_bytes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.syspath_prepend(str(FOLDER))
+    assert 0.5 < __import__("metric_history").measure(tmp_path, 20_000)["storage, MB"] < 1

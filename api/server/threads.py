@@ -1,7 +1,7 @@
 """Thread pools that keep requests of one kind from delaying the others.
 
 Invariants: every caller gets an answer or an error in time; calls that hang block only their own pool; a call that cannot start in time
-never runs. Logs have one pool per storage, because jobs may choose their own storage.
+never runs. Logs and metrics have one pool per storage, because jobs may choose their own storage.
 """
 
 from __future__ import annotations
@@ -108,7 +108,13 @@ STREAMS = Threads("streams")  # for following logs and events
 UPLOADS = Threads("uploads", 2)  # few, because checking a bundle keeps a core busy for seconds
 DOWNLOADS = Threads("downloads")
 _LOGS = WeakValueDictionary[str | None, Threads]()
+_METRICS = WeakValueDictionary[str | None, Threads]()
 LOG_THREADS = 2  # formatting keeps a core busy: with 4 threads, other requests took twice as long, and logs arrived later too
+
+
+def metrics(storage: str | None) -> Threads:
+    """Return the pool for the metric history of jobs with this ``checkpoint.storage``."""
+    return _METRICS.setdefault(storage, Threads("metric-history", 2))
 
 
 def logs(storage: str | None) -> Threads:

@@ -192,6 +192,16 @@ class Event(TypedDict):
     rank: int | None
 
 
+MetricPoint = tuple[int, str, float | None, float | None, float | None]  # step, time, value, min, max; a list in JSON
+
+
+class Metric(TypedDict):
+    """The history of one metric."""
+
+    name: str
+    points: list[MetricPoint]
+
+
 class Checkpoint(TypedDict):
     """A committed checkpoint."""
 

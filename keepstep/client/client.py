@@ -31,6 +31,7 @@ if TYPE_CHECKING:
         Job,
         JobState,
         Ledger,
+        Metric,
         Node,
         Plan,
         Rank,
@@ -177,6 +178,18 @@ class Client:
 
     def _all(self, job: str, what: str) -> Sequence[Any]:
         return [*self._server.every(_path(job, what), limit=PAGE)]
+
+    # Metrics
+
+    def metrics(
+        self, job: str, names: Sequence[str] = (), from_step: int = 0, points: int | None = None, to_step: int | None = None
+    ) -> Sequence[Metric]:
+        """Return one curve per metric, over all restarts. Steps are merged into at most ``points`` (default 500) with mean, min and max."""
+        return [*self._server.every(_path(job, "metrics"), names=names, from_step=from_step, to_step=to_step, points=points)]
+
+    def metric_values(self, job: str, names: Sequence[str] = (), from_step: int = 0) -> Iterator[Metric]:
+        """Yield every stored value. A metric may come in several pieces, oldest first."""
+        return self._server.every(_path(self.get(job)["id"], "metrics", "values"), names=names, from_step=from_step)
 
     # Logs
 

@@ -6,7 +6,8 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.rank.status_page import StatusPage
+from keepstep.rank.metric_buffer import MetricBuffer
+from keepstep.rank.status_page import StatusPage, unix_time
 
 PERSISTENT = 3  # consecutive reports with a non-finite metric
 
@@ -14,15 +15,19 @@ PERSISTENT = 3  # consecutive reports with a non-finite metric
 class Metrics:
     """``nonfinite_since`` is the first step of the current series of non-finite reports, once there are PERSISTENT of them; else 0."""
 
-    def __init__(self, board: StatusPage) -> None:
-        self._board = board
+    def __init__(self, board: StatusPage, history: MetricBuffer | None) -> None:
+        self._board, self._history = board, history
         self._first_nonfinite: dict[str, int] = {}  # metric -> first non-finite step of this generation
         self._nonfinite_steps: tuple[int, ...] = ()  # steps of the first reports of the current non-finite series
         self.nonfinite_since = 0
 
     def publish(self, step: int, values: Mapping[str, Any]) -> None:
         """Publish the metrics of a step. Raises ValueError for a value that is not a number."""
-        metrics = {name: _number(name, value) for name, value in values.items()}
+        metrics = {name: value if type(value) is float else _number(name, value) for name, value in values.items()}
+        if self._history:
+            self._history.append(step, unix_time(), metrics)
+        if not metrics:
+            return
         bad = [name for name, value in metrics.items() if not math.isfinite(value)]
         for name in bad:
             self._first_nonfinite.setdefault(name, step)

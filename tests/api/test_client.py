@@ -27,6 +27,8 @@ def of_python(kind: Any) -> Any:
         return frozenset(map(of_python, inside))
     if origin is Literal:
         return frozenset(inside)
+    if origin is tuple:
+        return tuple(map(of_python, inside))
     if origin in (list, dict):
         return origin.__name__, of_python(inside[-1])
     return kind.__name__ if is_typeddict(kind) else JSON.get(kind, "anything")
@@ -41,6 +43,8 @@ def of_schema(schema: dict[str, Any], known: dict[str, Any]) -> Any:
         return frozenset(of_schema(one, known) for one in schema["anyOf"])
     if "enum" in schema:
         return frozenset(schema["enum"])
+    if "prefixItems" in schema:
+        return tuple(of_schema(one, known) for one in schema["prefixItems"])
     if schema.get("type") == "array":
         return "list", of_schema(schema["items"], known)
     if schema.get("type") == "object":

@@ -42,6 +42,7 @@ from workers.contract.agent_messages import AgentStatus, Fetch, LaunchOrder, Lin
 from workers.contract.messages import FailureClass, GroupSpec, NodePlace
 from workers.contract.secrets import Secrets
 from workers.logs.retention import remove_old
+from workers.metrics.recorder import MetricRecorder
 from workers.policy.group import SavedGroup
 from workers.system.background import in_thread
 from workers.system.processes import CLUSTER_MARK, SHM, adopt_orphans, end_group, make_folders, node_mark, remove_folders, temporary_folder
@@ -93,6 +94,8 @@ class Agent:
         )
         if adopts:
             self.ranks.own_children = adopt_orphans()
+        self.recorder = MetricRecorder(self.shm, spec.storage_url, spec.attempt, self.ranks.mask.text)
+        self.recorder.start()
         self.inbox = Inbox(address) if spec.resources.nodes > 1 else None
         self.links = Links(spec.timeouts.network_s)
         self._severed: Link | None = None  # the broken link for which we ended this generation
@@ -410,6 +413,7 @@ class Agent:
     async def write_share(self, term: int, step: int, generation: int) -> dict[str, Any]:
         """Write this node's share of the checkpoint of ``step`` from its pinned snapshots."""
         self.leader.accept(term)
+        self.recorder.flush_soon()  # so that a restart from this checkpoint leaves no gap in the curves
         return asdict(await self.shares.write(step, generation))
 
     async def abandon_share(self, term: int, step: int) -> None:
@@ -466,6 +470,8 @@ class Agent:
         self.links.connect(())
         await self.peer_transfer.end_fetch()
         left = self.ranks.close()
+        self.recorder.close()
         await asyncio.to_thread(remove_folders, f"{self.spec.key}.{self.index}")  # first, because this process may be killed at any moment
         await asyncio.to_thread(self.ranks.settle)
+        await asyncio.to_thread(self.recorder.settle)
         return left

@@ -48,7 +48,7 @@ with open("samples", "a", buffering=1) as notes:
         enough = torch.tensor(float(Path("enough").exists() or str(run.steps + 1) == os.environ.get("STEPS")))
         notes.write(json.dumps([run.steps + 1, int(os.environ["KEEPSTEP_GENERATION"]), run.rank, samples.tolist()]) + "\n")
         dist.all_reduce(enough)
-        run.step()
+        run.step(loss=2 * (run.steps + 1))
         if enough or run.should_stop:
             break
 if run.rank == 0:

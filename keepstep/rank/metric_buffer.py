@@ -1,0 +1,83 @@
+"""The metric buffer: a ring in shared memory that holds every value of rank 0 until its agent has stored it.
+
+Each generation has its own file, which outlives both rank and agent. The rank publishes a step by raising WRITTEN after the step's last
+value, so a kill never leaves half a step. It never overwrites values that the agent has not freed, and it never waits.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import struct
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+PREFIX = "metrics-"  # followed by the generation
+CAPACITY = 1 << 18  # values
+MAX_NAMES = 500
+MAX_NAME_BYTES = 255
+GROWTH = 1 << 12  # values for which we reserve memory at once
+NAME = struct.Struct(f"{MAX_NAME_BYTES + 1}p")
+VALUE = struct.Struct("=4d")  # step, Unix time, number of the name, value
+HEADER = struct.Struct("=4Q")
+FIRST_STEP, NAMES, WRITTEN, FREED = range(4)  # words of the header; only the agent writes FREED
+VALUES_AT = HEADER.size + MAX_NAMES * NAME.size
+
+WARNINGS = {
+    "names": f"The metric history holds {MAX_NAMES} names of up to {MAX_NAME_BYTES} bytes, so it leaves out some metrics. Pass fewer or"
+    " shorter names to run.step",
+    "full": "Storage does not accept metrics as fast as they arrive, so their history has a gap. Training continues. Check the storage",
+    "memory": "Shared memory has no room for metrics, so their history has a gap. Training continues. Enlarge shared memory",
+}
+
+
+class MetricBuffer:
+    """The rank's side. ``warn`` takes a key and a text from WARNINGS."""
+
+    def __init__(self, shm: Path, generation: int, warn: Callable[[str, str], None]) -> None:
+        self._path, self._warn = shm / f"{PREFIX}{generation}", warn
+        self._numbers: dict[str, int] = {}
+        self._reserved = self._step = 0
+
+    def append(self, step: int, at: float, values: Mapping[str, float]) -> None:
+        """Record the metrics of a step that ended at Unix time ``at``. Pass the first step even if it has none."""
+        if step <= self._step or not self._make_room(step, len(values)):
+            return
+        self._step = step
+        written, numbers, memory, pack, size = self._header[WRITTEN], self._numbers, self._memory, VALUE.pack_into, VALUE.size
+        for name, value in values.items():
+            if name in numbers or self._add_name(name):
+                pack(memory, VALUES_AT + written % CAPACITY * size, step, at, numbers[name], value)
+                written += 1
+        self._header[WRITTEN] = written
+
+    def _make_room(self, step: int, count: int) -> bool:
+        try:
+            while not self._reserved or self._reserved < min(CAPACITY, self._header[WRITTEN] + count):
+                self._grow(step)
+        except OSError:
+            return self._refuse("memory") if count else False
+        return self._header[WRITTEN] + count - self._header[FREED] <= CAPACITY or self._refuse("full")
+
+    def _grow(self, step: int) -> None:
+        """Reserve memory before using it, so that a full /dev/shm raises OSError instead of causing SIGBUS."""
+        with open(self._path, "r+b" if self._reserved else "w+b") as file:
+            os.posix_fallocate(file.fileno(), 0, VALUES_AT + (self._reserved + GROWTH) * VALUE.size)
+            if not self._reserved:
+                file.truncate(VALUES_AT + CAPACITY * VALUE.size)
+                self._memory = mmap.mmap(file.fileno(), 0)
+                self._header = memoryview(self._memory)[: HEADER.size].cast("Q")
+                self._header[FIRST_STEP] = step
+        self._reserved += GROWTH
+
+    def _add_name(self, name: str) -> bool:
+        number, text = len(self._numbers), name.encode("utf-8", "replace")
+        if number == MAX_NAMES or len(text) > MAX_NAME_BYTES:  # a shortened name could hold half a secret, which we could not mask
+            return self._refuse("names")
+        NAME.pack_into(self._memory, HEADER.size + number * NAME.size, text)
+        self._numbers[name], self._header[NAMES] = number, number + 1
+        return True
+
+    def _refuse(self, key: str) -> bool:
+        self._warn(key, WARNINGS[key])
+        return False

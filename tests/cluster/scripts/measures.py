@@ -1,0 +1,17 @@
+"""Reports metrics from which a test can tell who made each step, until step $STEPS or until the file ``enough`` exists."""
+
+import os
+import time
+
+import numpy as np
+
+import keepstep
+
+run = keepstep.start()
+total = run.restore(total=np.zeros(1)).total
+while str(run.steps) != os.environ.get("STEPS") and not os.path.exists("enough") and not run.should_stop:
+    time.sleep(0.02)
+    total = total + 2
+    if os.environ["FAULT"] == str(run.steps):
+        raise ValueError("a bug")
+    run.step(total=total, loss=total[0] + run.rank, generation=int(os.environ["KEEPSTEP_GENERATION"]))

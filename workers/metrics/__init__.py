@@ -1,0 +1,1 @@
+"""The history of the metrics that a script passes to ``run.step``."""

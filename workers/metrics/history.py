@@ -1,0 +1,149 @@
+"""A job's metric history in storage: ``<job folder>/metrics/a<attempt>-g<generation>-s<first step>.segment``.
+
+- Segments are ordered by these three numbers. Each replaces everything that earlier ones hold from its first step on. So repeated steps
+  appear once, a rollback removes the abandoned steps, and a stale writer cannot change what a newer one wrote.
+- Beyond MAX_SEGMENTS, the oldest are merged into buckets. The ``.merged`` file is named after the last of them, and hides all before it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import re
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import TypeVar
+
+import numpy as np
+
+from keepstep.rank.metric_buffer import MAX_NAMES
+from keepstep.rank.status_page import MAX_STEP
+from workers.checkpoint.storage import File, RemoteFolder, open_folder
+from workers.metrics.segment import MAX_POINTS, Contents, Damaged, decode, encode, summarize
+from workers.metrics.series import Downsampler, Series, between, level_for
+
+_log = logging.getLogger(__name__)
+T = TypeVar("T")
+MAX_SEGMENTS = 200
+MAX_ANSWER = 100_000  # points of all metrics together
+_NAME = re.compile(r"a(\d{1,9})-g(\d{1,9})-s(\d{1,16})\.(segment|merged)")
+
+
+@dataclass(frozen=True)
+class _Span:
+    """The steps to take from a segment. ``from_start``: the segment has no earlier ones. ``growing``: it may still be rewritten."""
+
+    file: File
+    first: int
+    last: int
+    from_start: bool
+    growing: bool
+
+
+class History:
+    """All methods raise the errors of storage, and may hang with it. Empty ``names`` select all metrics."""
+
+    def __init__(self, storage_url: str) -> None:
+        self._folder = open_folder(storage_url).child("metrics")
+
+    def write(self, attempt: int, generation: int, first_step: int, metrics: Mapping[str, Series]) -> None:
+        """Create or replace a segment. An empty one only removes steps of earlier generations, so it is not needed without them."""
+        if metrics or self._files():
+            self._folder.write(f"a{attempt}-g{generation}-s{first_step}.segment", [encode(metrics)])
+
+    def compact(self) -> None:
+        """Merge the oldest segments if there are too many. It is safe to interrupt this, and to run it on two nodes at once."""
+        files = self._files()
+        if len(files) <= MAX_SEGMENTS:
+            return
+        old = files[: -(MAX_SEGMENTS * 9 // 10)]
+        merged = self._downsample([span for span in _spans(files, 0, MAX_STEP) if span.file in old], (), MAX_POINTS, MAX_POINTS)
+        name = old[-1].name.replace(".segment", ".merged")
+        self._folder.write(name, [encode(merged)])
+        for file in old:
+            if file.name != name:
+                self._folder.remove(file.name)
+
+    def overview(self, names: Collection[str], first: int, last: int, points: int) -> dict[str, Series]:
+        """Return the steps ``first`` to ``last`` in at most ``points`` buckets per metric."""
+        return _retried(lambda: self._downsample(_spans(self._files(), first, last), names, points, MAX_ANSWER))
+
+    def page(self, names: Collection[str], first: int) -> tuple[dict[str, Series], int | None]:
+        """Return one segment's points from step ``first`` on, and the first step of the next page, if there is one."""
+
+        def read() -> tuple[dict[str, Series], int | None]:
+            spans = _spans(self._files(), first, MAX_STEP)
+            return self._downsample(spans[:1], names, MAX_POINTS, MAX_POINTS * MAX_NAMES), spans[1].first if spans[1:] else None
+
+        return _retried(read)
+
+    def _files(self) -> list[File]:
+        """Return the segments in order."""
+        found = {file: match for file in self._folder.files() if (match := _NAME.fullmatch(file.name))}
+        return sorted(found, key=lambda file: (*map(int, found[file].groups()[:3]), found[file][4] == "merged"))
+
+    def _downsample(self, spans: Sequence[_Span], names: Collection[str], points: int, total: int) -> dict[str, Series]:
+        """Use each segment's summary, unless its buckets are wider than those of the result."""
+        with ThreadPoolExecutor(8) as pool:
+            summaries = list(pool.map(self._summary, spans) if isinstance(self._folder, RemoteFolder) else map(self._summary, spans))
+        pieces = defaultdict[str, list[Series]](list)
+        for summary in summaries:
+            for name, series in summary.series.items():
+                if (not names or name in names) and (name in pieces or len(pieces) < MAX_NAMES):
+                    pieces[name].append(series)
+        points = min(points, total // max(1, len(pieces)))
+        samplers = {name: Downsampler(points, level_for(np.concatenate(pieces[name]), points)) for name in sorted(pieces)}
+        for span, summary in zip(spans, summaries, strict=True):
+            too_coarse = any(level > samplers[name].level for name, level in summary.levels.items() if name in samplers)
+            for name, series in (_points(self._folder.url, span) if too_coarse else summary.series).items():
+                if name in samplers:
+                    samplers[name].add(series)
+        return {name: series for name, sampler in samplers.items() if len(series := sampler.result())}
+
+    def _summary(self, span: _Span) -> Contents:
+        return (_summary if span.growing else _cached_summary)(self._folder.url, span)
+
+
+def _spans(files: Sequence[File], first: int, last: int) -> list[_Span]:
+    """Return which segment provides which of the steps ``first`` to ``last``, oldest first."""
+    spans = []
+    for file in reversed(files[-5 * MAX_SEGMENTS :]):  # only a job that fills the folder itself has more
+        step, kind = file.name.rpartition("-s")[2].split(".")
+        start = 0 if kind == "merged" else int(step)
+        if max(first, start) <= last:
+            spans.append(_Span(file, max(first, start), last, first <= start, file is files[-1]))
+            last = start - 1
+    return spans[::-1]
+
+
+def _summary(url: str, span: _Span) -> Contents:
+    stored = _read(url, span.file, summary=True)
+    return stored if span.from_start and stored.last_step <= span.last else summarize(_points(url, span))
+
+
+_cached_summary = lru_cache(maxsize=5 * MAX_SEGMENTS)(_summary)  # about 50 KB each; the key includes the file's size and inode
+
+
+def _points(url: str, span: _Span) -> dict[str, Series]:
+    stored = _read(url, span.file, summary=False).series
+    return {name: part for name, series in stored.items() if len(part := between(series, span.first, span.last))}
+
+
+def _read(url: str, file: File, *, summary: bool) -> Contents:
+    with open_folder(url).open(file.name) as opened:
+        try:
+            return decode(opened.read, summary=summary)
+        except Damaged as error:
+            _log.warning("%s/%s is damaged, so the metric history leaves out its steps: %s", url, file.name, error)
+            return summarize({})
+
+
+def _retried(read: Callable[[], T]) -> T:
+    """Try up to three times, because the agent may replace or merge a segment while we read it."""
+    for _ in range(2):
+        with contextlib.suppress(OSError):
+            return read()
+    return read()

@@ -1,0 +1,163 @@
+"""Copies the metric buffers of one node to the job's history in storage, in a thread that may hang with that storage.
+
+Values stay in the buffer until their segment is full. Until then, each flush rewrites that segment, because object stores cannot append.
+So the buffer holds all state, and a new agent continues where a killed one stopped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from keepstep.rank.metric_buffer import (
+    CAPACITY,
+    FIRST_STEP,
+    FREED,
+    HEADER,
+    MAX_NAME_BYTES,
+    MAX_NAMES,
+    NAME,
+    NAMES,
+    PREFIX,
+    VALUE,
+    VALUES_AT,
+)
+from workers.metrics.history import History
+from workers.metrics.segment import LATEST, MAX_POINTS
+from workers.metrics.series import Series, from_values
+
+_log = logging.getLogger(__name__)
+FLUSH_S = 1.0
+BUSY_FLUSH_S = 0.2  # at the start and after a full segment, so that a very fast loop does not fill the buffer
+CLOSE_S = 3.0  # for storage to accept the last values
+
+
+class _Buffer:
+    """The agent's side of a metric buffer. It does not map the file, because a script that truncates it would crash the agent."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.file = path, os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
+        self.stored = -1  # how many of its values are in storage; -1 before the first flush
+
+    def header(self) -> tuple[int, ...]:
+        return HEADER.unpack(self._read(0, HEADER.size))
+
+    def names(self, count: int) -> list[str]:
+        slots = self._read(HEADER.size, min(count, MAX_NAMES) * NAME.size)
+        return [name.decode(errors="replace") for (name,) in NAME.iter_unpack(slots)]
+
+    def values(self, start: int, count: int) -> NDArray[np.float64]:
+        """Return an array of shape (count, 4) with the fields of VALUE."""
+        data = self._read(VALUES_AT + start % CAPACITY * VALUE.size, min(count, CAPACITY - start % CAPACITY) * VALUE.size)
+        return np.frombuffer(data + self._read(VALUES_AT, count * VALUE.size - len(data))).reshape(-1, 4)
+
+    def free(self, count: int) -> None:
+        os.pwrite(self.file, count.to_bytes(8, sys.byteorder), FREED * 8)
+
+    def _read(self, at: int, size: int) -> bytes:
+        return os.pread(self.file, size, at).ljust(size, b"\0")
+
+
+class MetricRecorder:
+    """``mask`` hides secrets in a name."""
+
+    def __init__(self, shm: Path, storage_url: str, attempt: int, mask: Callable[[str], str]) -> None:
+        self._shm, self._url, self._attempt, self._mask = shm, storage_url, attempt, mask
+        self._buffers: dict[int, _Buffer] = {}  # by generation
+        self._lock = threading.Lock()  # for ``_buffers``; never held while we use storage
+        self._wake = threading.Event()
+        self._deadline = 0.0  # set by ``close``
+        self._failing = False
+        self._thread = threading.Thread(target=self._run, name="keepstep-metrics", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def flush_soon(self) -> None:
+        self._wake.set()
+
+    def close(self) -> None:
+        """Begin the last flush. Once this returns, the caller may remove the node's shared memory."""
+        self._open_buffers()
+        self._deadline = time.monotonic() + CLOSE_S
+        self.flush_soon()
+
+    def settle(self) -> None:
+        """Wait for the last flush, until at most CLOSE_S seconds after ``close``."""
+        self._thread.join(max(0.0, self._deadline - time.monotonic()))
+
+    def _run(self) -> None:
+        while not self._deadline:
+            self._wake.wait(BUSY_FLUSH_S if self._try_flush() or not self._buffers else FLUSH_S)
+            self._wake.clear()
+        self._try_flush()
+        while self._failing and time.monotonic() + FLUSH_S < self._deadline:
+            time.sleep(FLUSH_S)
+            self._try_flush()
+        with self._lock:
+            while self._buffers:
+                os.close(self._buffers.popitem()[1].file)
+
+    def _try_flush(self) -> bool:
+        try:
+            busy, self._failing = self.flush(), False
+        except Exception as error:  # storage libraries raise many types
+            if not self._failing:
+                _log.warning("storing metrics failed; KeepStep keeps trying: %s", error)
+            busy, self._failing = False, True
+        return busy
+
+    def flush(self) -> bool:
+        """Store all new values, and remove the buffers of earlier generations. Returns whether a segment began. Raises storage's errors."""
+        buffers, began = self._open_buffers(), False
+        for generation, buffer in buffers:
+            began |= buffer.stored < 0 < buffer.header()[FIRST_STEP]
+            while self._store_segment(generation, buffer):
+                began = True
+            if generation < buffers[-1][0]:
+                with self._lock:
+                    buffer.path.unlink(missing_ok=True)
+                    os.close(self._buffers.pop(generation).file)
+        if began:
+            History(self._url).compact()
+        return began
+
+    def _open_buffers(self) -> list[tuple[int, _Buffer]]:
+        with self._lock:
+            for name in glob.glob(f"{PREFIX}*", root_dir=self._shm):
+                with contextlib.suppress(OSError, ValueError):
+                    if (generation := int(name.removeprefix(PREFIX))) not in self._buffers:
+                        self._buffers[generation] = _Buffer(self._shm / name)
+            return sorted(self._buffers.items())
+
+    def _store_segment(self, generation: int, buffer: _Buffer) -> bool:
+        """Write the buffer's oldest segment if it has changed. Returns whether another one follows."""
+        first_step, _, written, freed = buffer.header()
+        if not first_step or written == buffer.stored or not 0 <= written - freed <= CAPACITY:
+            return False
+        values = buffer.values(freed, min(written - freed, MAX_POINTS + 1))
+        if full := len(values) > MAX_POINTS:
+            values = values[: values[:, 0].searchsorted(values[-1, 0]) or MAX_POINTS]  # a step stays in one segment
+        names = [self._mask(name).encode()[:MAX_NAME_BYTES].decode(errors="ignore") for name in buffer.names(buffer.header()[NAMES])]
+        History(self._url).write(self._attempt, generation, int(values[0, 0]) if freed else first_step, _by_name(names, values))
+        buffer.stored = freed + len(values)
+        if full:
+            buffer.free(buffer.stored)
+        return full
+
+
+def _by_name(names: list[str], values: NDArray[np.float64]) -> dict[str, Series]:
+    """Split a buffer's values into series. If masking made two names equal, the later one wins."""
+    steps, times, numbers, readings = values.take(values[:, 2].astype(np.uint16).argsort(kind="stable"), axis=0).T
+    parts = np.split(from_values(steps, times.clip(0, LATEST), readings), numbers.searchsorted(range(1, len(names))))
+    return {name: series for name, series in zip(names, parts, strict=False) if len(series)}

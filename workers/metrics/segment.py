@@ -1,0 +1,98 @@
+"""The format of a segment: a file with the metrics of consecutive steps. PURE.
+
+It has three zlib blocks, each preceded by its length: an index in JSON, a summary with few points, and all points. An overview needs only
+the first two. A job can write to its own folder, so readers trust nothing in the file.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from itertools import accumulate
+
+import numpy as np
+
+from keepstep.rank.metric_buffer import MAX_NAME_BYTES, MAX_NAMES
+from keepstep.rank.status_page import MAX_STEP
+from workers.metrics.series import COUNT, EMPTY, MEAN, STEP, TIME, Series, coarsen, from_values, level_for
+
+MAX_POINTS = 1 << 16  # of all metrics together
+SUMMARY_POINTS = 1024
+LATEST = 1e11  # Unix time; its year still has four digits
+_VALUE_BYTES, _BUCKET_BYTES = 20, 32  # per point, before compression
+_MAX_BLOCK = 2 * MAX_POINTS * _BUCKET_BYTES
+
+
+class Damaged(Exception):
+    """The file is not a segment."""
+
+
+@dataclass(frozen=True)
+class Contents:
+    """``levels``: how far each series was coarsened. ``last_step``: 0 if there are no points."""
+
+    series: dict[str, Series]
+    levels: dict[str, int]
+    last_step: int
+
+
+def summarize(metrics: Mapping[str, Series]) -> Contents:
+    levels = {name: level_for(series, SUMMARY_POINTS // len(metrics)) for name, series in metrics.items()}
+    summary = {name: coarsen(series, levels[name]).copy() for name, series in metrics.items()}
+    return Contents(summary, levels, max((int(series[-1, STEP]) for series in summary.values()), default=0))
+
+
+def encode(metrics: Mapping[str, Series]) -> bytes:
+    summary = summarize(metrics)
+    index = [[name, summary.levels[name], len(summary.series[name]), len(series)] for name, series in metrics.items()]
+    blocks = [zlib.compress(data, 1) for data in (json.dumps(index).encode(), _pack(summary.series.values()), _pack(metrics.values()))]
+    return b"".join(len(block).to_bytes(4) + block for block in blocks)
+
+
+def decode(read: Callable[[int], bytes], *, summary: bool) -> Contents:
+    """Return the summary or all points. ``read`` returns the next bytes of the file. Raises Damaged."""
+    try:
+        index, data = json.loads(_block(read)), _block(read)
+        counts = {name: int(few if summary else count) for name, _, few, count in index}
+        _require(len(counts) <= MAX_NAMES and sum(counts.values()) <= (SUMMARY_POINTS if summary else MAX_POINTS))
+        _require(all(len(name.encode()) <= MAX_NAME_BYTES and count > 0 for name, count in counts.items()))
+        points = _unpack(data if summary else _block(read), sum(counts.values()))
+        series = {name: points[end - counts[name] : end] for name, end in zip(counts, accumulate(counts.values()), strict=True)}
+        return Contents(series, {name: int(level) if summary else 0 for name, level, _, _ in index}, int(points[:, STEP].max(initial=0)))
+    except (ValueError, TypeError, AttributeError, OverflowError, RecursionError, zlib.error) as error:
+        raise Damaged(type(error).__name__) from error
+
+
+def _block(read: Callable[[int], bytes]) -> bytes:
+    stream = zlib.decompressobj()
+    data = stream.decompress(read(min(int.from_bytes(read(4)), _MAX_BLOCK)), _MAX_BLOCK)
+    _require(stream.eof)  # zlib verifies its checksum at the end
+    return data
+
+
+def _pack(series: Iterable[Series]) -> bytes:
+    """Store steps and milliseconds as differences, and bytes of the same significance together. Both help compression."""
+    points = np.concatenate([EMPTY, *series])
+    differences = np.diff(np.rint(points[:, :MEAN] * (1, 1000)).astype("<i8"), axis=0, prepend=0)
+    values = points[:, MEAN : MEAN + 1 if (points[:, COUNT] == 1).all() else None].astype("<f4")
+    return b"".join(np.ascontiguousarray(part).view(np.uint8).T.tobytes() for part in (differences, values))
+
+
+def _unpack(data: bytes, count: int) -> Series:
+    _require(len(data) in (count * _VALUE_BYTES, count * _BUCKET_BYTES))
+    if not count:
+        return EMPTY
+    rows = np.frombuffer(data, np.uint8).reshape(-1, count).T.copy()
+    points = np.hstack([rows[:, :16].view("<i8").cumsum(axis=0) / (1, 1000), rows[:, 16:].view("<f4")])
+    if len(data) == count * _VALUE_BYTES:
+        points = from_values(*points.T)
+    _require(points[:, STEP].min() > 0 and points[:, STEP].max() <= MAX_STEP)
+    _require(points[:, TIME].min() >= 0 and points[:, TIME].max() <= LATEST)
+    return points
+
+
+def _require(condition: object) -> None:
+    if not condition:
+        raise Damaged("a size or number is out of range")
