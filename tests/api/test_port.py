@@ -59,3 +59,23 @@ def test_a_client_is_answered_though_many_have_come_right_behind_it(settings: Se
         first.sendall(b"GET / HTTP/1.0\r\n\r\n")
         asyncio.run(answer_once(listener))
         assert first.recv(12) == b"HTTP/1.1 404"
+
+
+def test_small_answers_are_sent_without_delay(settings: Settings) -> None:
+    async def option_of_a_connection(listener: socket.socket) -> int:
+        ready = asyncio.Event()
+        server = Server(connections.config(FastAPI()), ready.set)
+        serving = asyncio.create_task(server.serve(sockets=[listener]))
+        await ready.wait()
+        reader, writer = await asyncio.open_connection(*listener.getsockname())
+        writer.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+        await reader.readline()
+        (connection,) = server.server_state.connections
+        option = connection.transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+        writer.close()
+        server.should_exit = True
+        await serving
+        return int(option)
+
+    with _listening(settings) as listener:
+        assert asyncio.run(option_of_a_connection(listener))
