@@ -53,9 +53,7 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> P
             steps[job_id] = without_group.place(job, attempt, answer, now, roots)
         else:
             steps[job_id] = without_group.wait(job, attempt, answer, now, starts.get(job_id))
-    if book_all:
-        steps = {job_id: replace(step, changed=True) for job_id, step in steps.items()}
-    broken |= _add_bookings(steps, observed, now)
+    broken |= _add_bookings(steps, observed, now, book_all)
     return Plan(
         steps=tuple(steps.values()),
         look_again_at=min((step.job.look_again_at for step in steps.values() if step.job.look_again_at is not None), default=None),
@@ -64,12 +62,13 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> P
     )
 
 
-def _add_bookings(steps: dict[str, JobStep], world: World, now: float) -> dict[str, str]:
+def _add_bookings(steps: dict[str, JobStep], world: World, now: float, at_once: bool) -> dict[str, str]:
     """Add the bookings to ``steps``, and return errors by job id. A step whose booking fails stays valid."""
     nodes, errors = {node.id: node for node in world.nodes or ()}, {}
     for job in (job for job in world.jobs if job.id in steps):
         try:
-            steps[job.id] = book(steps[job.id], job, world.attempts.get(job.id), world.groups.get((job.id, job.attempt)), nodes, now)
+            view = world.groups.get((job.id, job.attempt))
+            steps[job.id] = book(steps[job.id], job, world.attempts.get(job.id), view, nodes, now, at_once)
         except Exception as error:
             errors[job.id] = f"its time cannot be booked: {type(error).__name__}: {error}"
     return errors

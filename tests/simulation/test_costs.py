@@ -82,8 +82,8 @@ def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
 def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
     job_id, _ = training(run, nodes=1, spare_nodes=1).key
     (granted,) = (event.at for event in run.store.events(job_id, 100, None)[0] if event.reason == "NodeGranted")
-    totals = ledger(run).totals
-    assert totals.cost() == pytest.approx(totals.held_s + run.clock.now() - granted)
+    ((attempt, totals),) = ledger(run).attempts
+    assert totals.cost() == pytest.approx(2 * totals.held_s - (granted - attempt.created_at))
 
 
 def test_a_cancel_while_unreachable_counts_until_the_group_is_removed(run: Run) -> None:
@@ -108,7 +108,7 @@ def test_a_job_that_ends_while_the_server_is_down_stops_counting(run: Run) -> No
 @pytest.mark.parametrize("down", ["server", "ray"])
 def test_a_cluster_that_vanished_unseen_invents_no_time(run: Run, down: str) -> None:
     run.cluster.vanish(training(run).key)
-    before = ledger(run).totals.held_s
+    before = run.clock.now() - run.store.attempts(run.jobs[0])[0].created_at
     if down == "server":
         run.clock.at += 5 * HOUR
     else:

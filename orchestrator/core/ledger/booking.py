@@ -22,13 +22,18 @@ from workers.contract.messages import Outcome
 from workers.contract.timesheet import Bucket, Timesheet
 
 EVERY_S = 30.0  # between two bookings of a job that has no other news
+POST_S = 5.0  # while a job just trains, its periods may lag this far behind its meter, which saves a statement per pass
 UNWATCHED_START_S = 15.0  # the most that counts for starting a coordinator while no server watches
 GUESS_S = 6 * HOUR  # older guesses of a coordinator become final, so that few periods stay open
 HOLDING = (AttemptState.PLANNED, AttemptState.ACTIVE, AttemptState.ENDING)
 
 
-def book(step: JobStep, job: Job, before: Attempt | None, view: GroupView | None, nodes: Mapping[str, Node], now: float) -> JobStep:
-    """Return ``step`` with its bookings. ``job``, ``before``: job and attempt before the decision. ``nodes``: by id."""
+def book(
+    step: JobStep, job: Job, before: Attempt | None, view: GroupView | None, nodes: Mapping[str, Node], now: float, at_once: bool
+) -> JobStep:
+    """Return ``step`` with its bookings. ``job``, ``before``: job and attempt before the decision. ``nodes``: by id.
+
+    ``at_once``: postpone nothing."""
     if step.job.state is not job.state:
         step = replace(step, job=replace(step.job, waits=waits_until(job, before, now)))
     attempt = step.attempt
@@ -38,12 +43,15 @@ def book(step: JobStep, job: Job, before: Attempt | None, view: GroupView | None
         first = Period(0, attempt.created_at, _shares(attempt, nodes, ()))
         return replace(step, attempt=replace(attempt, meter=Meter(now, (first,))))
     meter = before.meter
-    if meter is None or view is None or before.state not in HOLDING or not (step.changed or abs(now - meter.read_at) >= EVERY_S):
+    if meter is None or view is None or before.state not in HOLDING or not (at_once or step.changed or abs(now - meter.read_at) >= EVERY_S):
         return step
-    shares = meter.open[-1].shares
+    meter, shares = _read(meter, before, view, now), meter.open[-1].shares
+    routine = not step.events and (attempt.state, attempt.nodes) == (before.state, before.nodes)
+    if routine and not at_once and abs(attempt.created_at + meter.held_s - meter.open[-1].end) < POST_S:
+        return replace(step, attempt=replace(attempt, meter=meter), changed=True)
     if attempt.nodes != before.nodes:
         shares = _shares(attempt, nodes, shares)
-    attempt, periods = _post(attempt, _read(meter, before, view, now), shares)
+    attempt, periods = _post(attempt, meter, shares)
     run_ended = view.report.run_ended if view.report is not None else None
     return replace(step, attempt=attempt, periods=periods, run_ended=run_ended, changed=True)
 
@@ -74,8 +82,9 @@ def _shares(attempt: Attempt, nodes: Mapping[str, Node], earlier: tuple[Share, .
 def _read(meter: Meter, attempt: Attempt, view: GroupView, now: float) -> Meter:
     """Advance the meter to ``now``."""
     gone_s = view.absence.for_s if view.absence is not None and attempt.state is not AttemptState.PLANNED else 0.0
-    unreported_s = meter.unreported_s + max(0.0, min(now - meter.read_at, view.watched_s, 2 * EVERY_S) - gone_s)
-    meter, report = replace(meter, read_at=now, unreported_s=unreported_s), view.report
+    watched_s = view.watched_s - meter.watched_s if view.watched_s >= meter.watched_s else view.watched_s  # else it began again
+    unreported_s = meter.unreported_s + max(0.0, min(now - meter.read_at, watched_s) - gone_s)
+    meter, report = replace(meter, read_at=now, unreported_s=unreported_s, watched_s=view.watched_s), view.report
     if report is None or report.timesheet is None or (report.version < attempt.report_version and report.outcome is None):
         return meter
     return _adopt(meter, report.timesheet, attempt.created_at)
@@ -91,7 +100,9 @@ def _adopt(meter: Meter, sheet: Timesheet, created_at: float) -> Meter:
         meter = replace(meter, lead_in=added({_first_bucket(sheet): min(seconds, watched_s + UNWATCHED_START_S)}))
     elif sheet.opened_at != old.opened_at:  # a new coordinator found no saved state
         gap = {Bucket.RECOVERY: meter.unreported_s - sheet.age_s}
-        meter = replace(meter, lead_in=added(meter.lead_in, old.settled, {old.pending: old.pending_s}, gap), steps=0)
+        meter = replace(
+            meter, lead_in=added(meter.lead_in, old.settled, {old.pending: old.pending_s}, gap), steps=min(0, meter.steps - old.steps)
+        )
     return replace(meter, sheet=sheet, unreported_s=0.0)
 
 
@@ -114,7 +125,7 @@ def _post(attempt: Attempt, meter: Meter, shares: tuple[Share, ...]) -> tuple[At
     sheet = meter.sheet or Timesheet()
     settled, steps = added(meter.lead_in, sheet.settled), max(meter.steps, sheet.steps)
     settled_until = attempt.created_at + sum(settled.values())
-    periods = stretch(meter.open, settled_until + sheet.pending_s + meter.unreported_s, steps - meter.steps)
+    periods = stretch(meter.open, attempt.created_at + meter.held_s, steps - meter.steps)
     periods = fill(periods, without(settled, meter.closed), settled_until, _guesses(attempt, meter))
     dropped = [Period(period.number, period.start, ()) for period in meter.open[len(periods) :]]
     changed = (*(period for period in periods if period not in meter.open), *dropped)

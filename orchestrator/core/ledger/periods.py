@@ -56,7 +56,13 @@ class Meter:
     lead_in: Buckets = field(default_factory=dict)
     sheet: Timesheet | None = None
     unreported_s: float = 0.0
-    steps: int = 0  # the highest count in the timesheet so far
+    steps: int = 0  # the timesheet's count up to which steps are in periods
+    watched_s: float = 0.0  # of the GroupView at ``read_at``
+
+    @property
+    def held_s(self) -> float:
+        sheet = self.sheet or Timesheet()
+        return sum(self.lead_in.values()) + sum(sheet.settled.values()) + sheet.pending_s + self.unreported_s
 
 
 @dataclass(frozen=True)

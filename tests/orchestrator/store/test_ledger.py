@@ -52,7 +52,8 @@ class Placed:
     def report(self, timesheet: Timesheet, news: bool = True, **more: Any) -> JobStep:
         self.version += news
         view = make.seen(version=self.version, timesheet=timesheet, **more)
-        return self.look(timesheet.opened_at - START + timesheet.age_s, replace(view, watched_s=HOUR))
+        after_s = timesheet.opened_at - START + timesheet.age_s
+        return self.look(after_s, replace(view, watched_s=after_s))
 
     def costs(self, *prices: Price) -> Costs:
         return Costs(self.store, SimClock(), prices)
@@ -93,7 +94,7 @@ def test_a_silence_turns_out_to_be_a_hang_after_the_hour_and_the_nodes_have_chan
 
 def test_time_after_an_unseen_end_is_refunded(job: Placed) -> None:
     job.report(sheet(productive=1780))
-    job.look(1820, replace(make.SILENT, watched_s=HOUR))
+    job.look(1820, replace(make.SILENT, watched_s=1820))
     assert job.totals().seconds == {"productive": 1780, "unmeasured": 40}
     job.report(replace(sheet(productive=1790), age_s=1830), **DONE)
     assert job.totals().seconds == {"productive": 1790}
@@ -111,7 +112,8 @@ def test_an_outcome_from_storage_corrects_the_attempt_that_seemed_lost(job: Plac
 
 
 def test_a_timesheet_that_starts_over_is_added(job: Placed) -> None:
-    job.report(sheet(productive=10, steps=10))
+    job.report(sheet(productive=8, steps=8))
+    assert not job.report(sheet(productive=10, steps=10)).periods, "these steps are only in the meter"
     job.report(sheet(opened=15, productive=20, steps=20))
     assert (job.totals().seconds, job.totals().steps) == ({"productive": 30, "recovery": 5}, 30)
 
