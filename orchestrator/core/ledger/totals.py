@@ -21,7 +21,7 @@ WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
     "checkpoint": ((Bucket.CHECKPOINT,), "Saving state", "Save less often: raise checkpoint.snapshot_every_steps."),
     "between_steps": ((Bucket.BETWEEN_STEPS,), "Work between steps", "Evaluate less often, or in a smaller job of its own."),
     "moving": ((Bucket.MOVING,), "Moving to other nodes", "Drain nodes less often, or several at once."),
-    "unmeasured": ((Bucket.UNMEASURED,), "Running without reported steps", "Call `run.step()` in the script to see where this time goes."),
+    "unmeasured": ((Bucket.UNMEASURED,), "Unknown. Unmeasured work", "Call `run.step()` in the script to see where this time goes."),
 }
 
 
