@@ -3,6 +3,8 @@
 ``python benchmarks/overhead.py [--steps-ms 20 200] [--pairs 5] [--seconds 20]``, or for a quick look ``--pairs 1 --seconds 5``. Each turn
 starts from scratch, so a bare turn runs without server and Ray. Snapshots are ``auto``, and there is a checkpoint about every ten seconds.
 We compare mean step times over a whole turn, because they include all costs of KeepStep. The order alternates, so that drift cancels out.
+
+``--measuring`` shows only what it costs to measure where the time of a step goes.
 """
 
 from __future__ import annotations
@@ -10,6 +12,8 @@ from __future__ import annotations
 import argparse
 import os
 import statistics
+import subprocess
+import sys
 import tempfile
 import time
 from dataclasses import dataclass
@@ -96,13 +100,26 @@ def row(step_ms: int, turns: list[tuple[Turn, Turn]]) -> str:
     return f"| {' | '.join(cells)} |"
 
 
+def cost_of_measuring(steps_ms: list[int], ranks: int, seconds: float) -> None:
+    print("| step | added time, µs (95 % interval) | added CPU time, µs |\n|---|---|---|", flush=True)
+    torchrun = [sys.executable, "-P", "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"]
+    for step_ms in steps_ms:
+        with tempfile.TemporaryDirectory(prefix="ks-bench-") as home:
+            env = os.environ | {"BENCH_STEP_MS": str(step_ms), "OMP_NUM_THREADS": "1", "TMPDIR": home}
+            subprocess.run([*torchrun, str(Path(__file__).parent / "scripts" / "measured.py"), home, str(seconds)], env=env, check=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps-ms", type=int, nargs="+", default=[20, 200])
     parser.add_argument("--pairs", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=20, help="measured time per turn")
     parser.add_argument("--ranks", type=int, default=2)
+    parser.add_argument("--measuring", action="store_true")
     args = parser.parse_args()
+    if args.measuring:
+        cost_of_measuring(args.steps_ms, args.ranks, args.seconds)
+        return
     end_in_order()
     rows = []
     for step_ms in args.steps_ms:

@@ -16,6 +16,7 @@ import keras
 
 from keepstep.data import Batches
 from keepstep.frameworks.callbacks import Callbacks, assign, values_of
+from keepstep.frameworks.keras_timing import fetch_timer
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 from keepstep.snapshot.tree import StateError
@@ -136,6 +137,9 @@ class KeepStep(keras.callbacks.Callback):  # type: ignore[misc]
 
     # -- steps
 
+    def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
+        fetch_timer().batch_begins(self.model)
+
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         self._batch += 1
         if self.model.stop_training or self._ends_epoch():
@@ -226,6 +230,9 @@ class _First(keras.callbacks.Callback):  # type: ignore[misc]
 
     def on_train_begin(self, logs: Any = None) -> None:
         self._owner.begin()
+
+    def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+        fetch_timer().batch_ends()
 
     def on_test_begin(self, logs: Any = None) -> None:
         self._owner.reset_stop()

@@ -31,6 +31,7 @@ from keepstep.rank.restoring import read_state
 from keepstep.rank.status_page import MAX_STEP, StatusPage, unix_time
 from keepstep.rank.step_calls import note_calls, repeated_loop
 from keepstep.rank.stopwatch import CHECKPOINT, COMMUNICATION, STOPWATCH
+from keepstep.rank.tracing import Tracer, trace_link
 from keepstep.reasons import EventReason
 from keepstep.snapshot.admission import shortage_warning
 from keepstep.snapshot.elastic import CONSENT
@@ -67,6 +68,7 @@ class Run:
         warn = partial(self.warn, EventReason.METRICS_NOT_RECORDED)
         history = MetricBuffer(environment.shm, place.generation, warn) if environment.shm and place.rank == 0 else None
         self._metrics = Metrics(self._board, history) if self._board else None
+        self._tracer = Tracer(framework, self._board, trace_link(environment.shm, self.rank)) if self._board and environment.shm else None
         key = f"{environment.store_secret}/{place.generation}"
         self._agreement = Agreement(framework.store, place.rank, place.world_size, key)
         self._interval = SnapshotInterval(environment.snapshot_every, agreed=self._agreement.common)
@@ -205,6 +207,8 @@ class Run:
             self._snapshot_if_due()
         if self._board and 0 < self._board.pause_request <= self.steps:
             self._pause(self._board.pause_request)
+        if self._tracer:
+            self._tracer.step_finished()
         self._step_ended = time.perf_counter()
 
     def _pause(self, requested_step: int) -> None:
@@ -322,6 +326,8 @@ class Run:
             self._set_phase(before)
 
     def _set_phase(self, phase: RankPhase) -> None:
+        if self._tracer:
+            self._tracer.stop()  # the trace of a long evaluation could fill the memory
         self._phase = phase
         STOPWATCH.phase(phase)
         if self._board:
@@ -329,6 +335,8 @@ class Run:
 
     def finish(self) -> None:
         """Save the last step for the final checkpoint. Runs at exit, and does nothing the second time."""
+        if self._tracer:
+            self._tracer.stop()
         if self._failed:
             return
         saved = True
@@ -377,7 +385,7 @@ class Run:
         global _started
         _started = None  # so that ``start`` in a child explains why it is refused
         atexit.unregister(self.finish)
-        self._board = self._writer = None
+        self._board = self._writer = self._tracer = None
 
     def _chain_sigterm(self) -> None:
         previous = signal.getsignal(signal.SIGTERM)

@@ -25,6 +25,7 @@ from orchestrator.core.model import Job
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.metric_history import MetricHistory
+from orchestrator.jobs.profiles import Profiles
 from orchestrator.jobs.retention import Retention
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
@@ -57,6 +58,7 @@ class Control:
     roots: Roots
     clock: Clock
     costs: Costs
+    profiles: Profiles
     cluster_problem: Callable[[], str | None] = lambda: None  # why this server is not connected to Ray; None: it is
     _leader_clock: RemoteClock = field(default_factory=RemoteClock)
 
@@ -122,9 +124,8 @@ def assemble(
         ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake),
     )  # fmt: skip
     costs = costs or Costs(store, clock)
-    return Control(
-        service, NodeService(store.nodes, nodes, clock, wake), reconciler, leadership, leases, store, bundles, places, clock, costs
-    )
+    profiles, node_service = Profiles(groups, clock, folder_of), NodeService(store.nodes, nodes, clock, wake)
+    return Control(service, node_service, reconciler, leadership, leases, store, bundles, places, clock, costs, profiles)
 
 
 @contextmanager

@@ -16,6 +16,7 @@ from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord
 from orchestrator.core.notices import Notice
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, GroupSpec, Incident
+from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 
 
@@ -67,6 +68,10 @@ class Groups(Protocol):
         """Remove the group's actors, placement group and shared memory. Return False if something is left; then call it again."""
         ...
 
+    def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
+        """Start a profile. Its outcome appears in storage. Raises ValueError if it is not possible now."""
+        ...
+
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         """Inject a real fault. Return a sentence that says what was done. Raises ValueError if it is not possible now."""
         ...
@@ -74,7 +79,7 @@ class Groups(Protocol):
 
 @dataclass(frozen=True)
 class Archive:
-    """A tar of ``size`` bytes. ``chunks`` verifies the data while it is read, and raises OSError if something is damaged."""
+    """A download of ``size`` bytes. ``chunks`` raises OSError if storage fails, or if a checkpoint turns out to be damaged."""
 
     size: int
     chunks: Generator[bytes]

@@ -9,11 +9,21 @@ from fastapi import Depends, FastAPI
 from api.server import docs, errors
 from api.server.auth import BearerToken
 from api.server.context import only_known
-from api.server.routes import bundles, checkpoints, costs, health, history, jobs, logs, metric_history, metrics, nodes
+from api.server.routes import bundles, checkpoints, costs, health, history, jobs, logs, metric_history, metrics, nodes, profiles
 from orchestrator.bootstrap import Control
 
 PREFIX = "/api/v1"
-ROUTERS = (jobs.router, history.router, checkpoints.router, logs.router, metric_history.router, costs.router, nodes.router, bundles.router)
+ROUTERS = (
+    jobs.router,
+    history.router,
+    checkpoints.router,
+    logs.router,
+    metric_history.router,
+    costs.router,
+    profiles.router,
+    nodes.router,
+    bundles.router,
+)
 ABOUT = """KeepStep runs training jobs on a cluster and keeps them going when processes, GPUs and nodes fail.
 
 - **Authentication:** send `Authorization: Bearer <token>` with every request except `/healthz` and `/readyz`. The token is in the

@@ -19,7 +19,7 @@ from fastapi.staticfiles import StaticFiles
 from pydantic.json_schema import models_json_schema
 
 from api.server import errors, threads
-from api.server.routes import jobs, nodes
+from api.server.routes import jobs, nodes, profiles
 
 SCRIPT = 'SwaggerUIBundle({url: "openapi.json", dom_id: "#page", deepLinking: true, validatorUrl: null});'
 POLICY = {
@@ -71,7 +71,7 @@ def _described(app: FastAPI) -> dict[str, Any]:
     """Return FastAPI's description, plus the token and the models of bodies that routes read themselves."""
     schema = get_openapi(title=app.title, version=app.version, description=app.description, routes=app.routes)
     components = schema.setdefault("components", {})
-    wanted = [(model, "validation") for model in (*jobs.component_models(), *nodes.BODIES, errors.Problem)]
+    wanted = [(model, "validation") for model in (*jobs.component_models(), *nodes.BODIES, profiles.ProfileRequest, errors.Problem)]
     _, definitions = models_json_schema(wanted, ref_template="#/components/schemas/{model}")  # type: ignore[arg-type]
     components.setdefault("schemas", {}).update(definitions["$defs"])
     components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer"}}

@@ -230,6 +230,20 @@ class Plan(TypedDict):
     origin: Origin | None
 
 
+class Profile(TypedDict):
+    """A trace of a few steps of one rank."""
+
+    id: str
+    rank: int
+    generation: int
+    requested_at: str
+    state: Literal["RUNNING", "READY", "FAILED"]
+    steps: int | None
+    file: str | None
+    bytes: int | None
+    problem: str | None
+
+
 class Drill(TypedDict):
     """What a drill did."""
 

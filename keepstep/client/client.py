@@ -34,6 +34,7 @@ if TYPE_CHECKING:
         Metric,
         Node,
         Plan,
+        Profile,
         Rank,
         UsageReport,
     )
@@ -332,13 +333,16 @@ class Client:
         and leaves no file, if one is damaged.
         """
         name = f"{job.replace('/', '_')}-step-{step}.tar"
+        return self._download(_path(job, "checkpoints", str(step), "download"), name, target)
+
+    def _download(self, path: str, name: str, target: Path | str | None) -> Path:
         file = Path(target or name)
         if file.is_dir():
             file /= name
         part = file.with_name(f".{file.name}.part")
         try:
             with part.open("wb") as into:
-                self.read_checkpoint(job, step, into)
+                self._server.download(path, into)
             os.replace(part, file)
         finally:
             part.unlink(missing_ok=True)
@@ -363,6 +367,27 @@ class Client:
             page = self._server.get("/usage", limit=min(left, PAGE), cursor=report["next_cursor"], **query)
             report = page | {"items": report["items"] + page["items"]}
         return cast("UsageReport", report)
+
+    # Profiles
+
+    def profile(self, job: str, rank: int = 0) -> Profile:
+        """Start a trace of the next five steps of one rank."""
+        return cast("Profile", self._server.post(_path(job, "profiles"), {"rank": rank}))
+
+    def profiles(self, job: str) -> Sequence[Profile]:
+        """Return the profiles of a job, newest first."""
+        return self._all(job, "profiles")
+
+    def wait_for_profile(self, job: str, profile_id: str) -> Profile:
+        """Return a profile once it is READY or FAILED."""
+        while (found := self._server.get(_path(job, "profiles", quote(profile_id, safe=""))))["state"] == "RUNNING":
+            time.sleep(POLL_S)
+        return cast("Profile", found)
+
+    def download_profile(self, job: str, profile_id: str, target: Path | str | None = None) -> Path:
+        """Wait for a trace, download it, and return the file. ``target``: a file or a folder; None: the current folder."""
+        found = self.wait_for_profile(job, profile_id)
+        return self._download(_path(job, "profiles", found["id"], "download"), Path(found["file"] or "trace").name, target)
 
     # Nodes. ``node`` is a name or an id. ``reason`` goes into the node's history, with your user and host name.
 

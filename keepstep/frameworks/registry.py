@@ -9,6 +9,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+    from pathlib import Path
+
     from keepstep.rank.agreement import Store
     from keepstep.rank.environment import Environment
 
@@ -167,6 +170,14 @@ class StepListener(Protocol):
 
     def changed_since_step(self) -> bool:
         """Called when the script ends. Return whether the state has changed since the last step: then it is not saved again."""
+
+
+@runtime_checkable
+class Traces(Protocol):
+    """Optional for an ``Adapter``."""
+
+    def trace(self, folder: Path) -> AbstractContextManager[object]:
+        """Called for ``keepstep profile``. Run the framework's profiler until the context ends, then write one trace below ``folder``."""
 
 
 @runtime_checkable

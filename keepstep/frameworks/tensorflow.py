@@ -7,6 +7,7 @@ replicas, so all state belongs to its rank. Metric variables are not saved, beca
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -94,6 +95,9 @@ class TensorFlow:
                 if (optimizer := getattr(part, "optimizer", None)) is not None:
                     found[name]["optimizer"] = (type(optimizer).__name__, len(part.trainable_variables))
         return found
+
+    def trace(self, folder: Path) -> Any:
+        return tf.profiler.experimental.Profile(str(folder))
 
     def close(self) -> None:
         """Do nothing, because nothing is open."""

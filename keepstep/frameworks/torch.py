@@ -7,8 +7,10 @@ outside DDP, schedulers, data and random generators. A script that runs alone ge
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -205,6 +207,15 @@ class Torch:
         """Return whether ranks may be several steps apart."""
         return not self._alone and ranks_may_drift(parts)
 
+    @contextlib.contextmanager
+    def trace(self, folder: Path) -> Iterator[None]:
+        # A second profiler would break the script's own, even one whose schedule has not started it yet.
+        if torch.autograd._profiler_enabled() or any(type(found) is torch.profiler.profile for found in gc.get_objects()):
+            raise RuntimeError("the script has its own profiler, and PyTorch allows only one. Use its trace, or remove it")
+        with _OurProfiler() as profiler:
+            yield
+        profiler.export_chrome_trace(str(folder / "rank.pt.trace.json"))
+
     def close(self) -> None:
         if self.timing:
             self.timing.close()
@@ -232,6 +243,10 @@ class Torch:
         torch.set_rng_state(state["torch"])
         if self.device.type == "cuda" and "cuda" in state:
             torch.cuda.set_rng_state(state["cuda"], self.device)
+
+
+class _OurProfiler(torch.profiler.profile):  # type: ignore[misc]
+    """Has its own type, so that we never mistake an earlier one for the script's."""
 
 
 def _fetched(loader: DataLoader[Any]) -> int:

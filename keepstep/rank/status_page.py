@@ -1,6 +1,6 @@
 """The status page: a small memory-mapped file on which a rank shows its step, phase and metrics without a system call.
 
-The rank is the only writer, except for the two requests, which the agent writes. Each field is one aligned 8-byte word, so readers
+The rank is the only writer, except for the requests, which the agent writes. Each field is one aligned 8-byte word, so readers
 never see half a value. Metrics carry a sequence number, and readers drop them if it changed. The file outlives the rank, so the agent can
 still read the last step of a killed one.
 """
@@ -36,8 +36,8 @@ _TIMES = struct.Struct("<QQ6d")  # step, then the fields of StepTimes with NaN f
 _AT_MAGIC, _AT_GENERATION, _AT_PID, _AT_PHASE, _AT_PHASE_AT = 0, 8, 16, 24, 32
 _AT_STEP, _AT_RESTORED, _AT_RESTORED_AT, _AT_STARTED_AT, _AT_ATTACHED = 40, 56, 64, 72, 80
 _AT_REQUEST, _AT_FIRST_STEP_AT, _AT_FAILED_AT, _AT_NONFINITE, _AT_LONGEST = 88, 96, 104, 112, 120
-_AT_PAUSE, _AT_ELASTIC = 128, 136
-_AT_RING = 144
+_AT_PAUSE, _AT_ELASTIC, _AT_TRACE = 128, 136, 144
+_AT_RING = 152
 _AT_TIMES = _AT_RING + RING * _STEP.size  # also a ring, so that a kill while writing leaves the last step's entry intact
 _AT_METRICS = _AT_TIMES + RING * _TIMES.size  # sequence, length, text
 _METRICS_ROOM = SIZE - _AT_METRICS - 16
@@ -166,6 +166,15 @@ class StatusPage:
     @pause_request.setter
     def pause_request(self, step: int) -> None:
         self._put(_AT_PAUSE, step)
+
+    @property
+    def trace_request(self) -> bool:
+        """Whether the agent waits for a trace. The rank clears it."""
+        return bool(self._memory[_AT_TRACE])
+
+    @trace_request.setter
+    def trace_request(self, wanted: bool) -> None:
+        self._memory[_AT_TRACE] = wanted
 
     def read(self) -> StatusView:
         """Return the current contents. Raises ValueError if a value is impossible."""

@@ -36,7 +36,10 @@ FASTER_DATA = {
     "tensorflow": "Pass num_parallel_calls to the dataset's map and end it with prefetch, or move the files to local disk.",
     None: "Load the next batch in the background, or move the files to local disk.",
 }
-MEASURE_DATA = {"tensorflow": PROFILE, None: "Wrap your data source: `for batch in keepstep.data.timed(source)`."}
+MEASURE_DATA = {
+    "tensorflow": "Run `keepstep profile`, and look at IteratorGetNext. In your own loop, wrap the dataset in keepstep.data.timed.",
+    None: "Wrap the data source of your loop: `for batch in keepstep.data.timed(source)`.",
+}
 MEASURE_COMMUNICATION = {
     "pytorch": "Pass the DistributedDataParallel module to run.restore. If you use none, run `keepstep profile`.",
     "tensorflow": PROFILE,

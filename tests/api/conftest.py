@@ -48,6 +48,9 @@ class NoCluster:
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         raise Unavailable("ray: no response")
 
+    def profile(self, job_id: str, attempt: int, profile: object) -> None:
+        raise ValueError("there is no cluster")
+
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         raise Unavailable("ray: no response")
 

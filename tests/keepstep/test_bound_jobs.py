@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
 
+from keepstep.rank.report import StepTimes
 from keepstep.rank.status_page import StatusPage
+from keepstep.rank.tracing import trace_link
 from orchestrator.core.bottleneck import Bottleneck
+from tests.keepstep.group import Group
 from tests.keepstep.warm import Warm
 from tests.orchestrator.test_bottleneck import judge
 
@@ -41,6 +45,21 @@ def test_pytorch(warm: Warm, shm: Path, arguments: str, ranks: int, kind: str, r
     warm.run(shm, ranks, f"train_bound.py {arguments}", [0] * ranks, KEEPSTEP_SNAPSHOT_EVERY="1" if kind == "checkpoint" else "1000")
     found = verdict(shm, ranks)
     assert (found.kind, found.rank) == (kind, rank), found
+
+
+@pytest.mark.parametrize(("devices", "otherwise"), [("1", "compute"), ("2", "unknown")])
+def test_keras(shm: Path, devices: str, otherwise: str) -> None:
+    group = Group(shm, 1, KEEPSTEP_DEVICES=devices)
+    group.start("fit_bound.py")
+    try:
+        printed = group.wait([0])[0]
+    finally:
+        group.end()
+    times = {bound.removeprefix("bound="): StepTimes(**json.loads(text)) for bound, text in printed.items()}
+    kinds = {bound: judge(found, framework="tensorflow").kind for bound, found in times.items()}
+    assert kinds == {"data": "data", "checkpoint": "checkpoint", "compute": otherwise}, times
+    assert times["compute"].between_steps > 5 * (times["compute"].data_wait or 0), "slow validation data counts as validation"
+    assert any(b"IteratorGetNext" in path.read_bytes() for path in trace_link(shm, 0).rglob("*.xplane.pb"))
 
 
 def test_times_of_a_killed_rank_match_its_steps(warm: Warm, shm: Path) -> None:

@@ -11,6 +11,7 @@ from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice, SimClock
 from tests.simulation.group import SimGroup
 from workers.contract.messages import Grant, GroupSpec, NodePlace
+from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 
 Key = tuple[str, int]
@@ -173,6 +174,9 @@ class SimCluster:
     def _remove(self, key: Key) -> None:
         self.groups.pop(key, None)
         self.on_call.discard(key)
+
+    def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
+        raise ValueError("simulated ranks have no profiler")
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         self._answer()

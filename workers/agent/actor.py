@@ -31,6 +31,7 @@ from workers.agent.links import PROBE_S, Links
 from workers.agent.network_interface import interface_of
 from workers.agent.peer_transfer import PeerTransfer
 from workers.agent.peers import PeerAgent
+from workers.agent.profiling import Profiling
 from workers.agent.ranks import Ranks
 from workers.agent.ray_settings import copy_parent_settings
 from workers.agent.share_writer import ShareWriter
@@ -40,6 +41,7 @@ from workers.agent.working_dir import CannotPrepare, UnusableBundle, home_of, mi
 from workers.checkpoint.catalog import clear_staged, staged_name
 from workers.contract.agent_messages import AgentStatus, Fetch, LaunchOrder, Link, Offer, RestoreTestResult
 from workers.contract.messages import FailureClass, GroupSpec, NodePlace
+from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.logs.retention import remove_old
 from workers.metrics.recorder import MetricRecorder
@@ -96,6 +98,7 @@ class Agent:
             self.ranks.own_children = adopt_orphans()
         self.recorder = MetricRecorder(self.shm, spec.storage_url, spec.attempt, self.ranks.mask.text)
         self.recorder.start()
+        self.profiling = Profiling(self.ranks)
         self.inbox = Inbox(address) if spec.resources.nodes > 1 else None
         self.links = Links(spec.timeouts.network_s)
         self._severed: Link | None = None  # the broken link for which we ended this generation
@@ -445,6 +448,11 @@ class Agent:
             asyncio.get_running_loop().call_later(0.05, os.kill, os.getpid(), signal.SIGKILL)
             return f"the agent of node {self.index} (process {os.getpid()}) kills itself with SIGKILL", self.status()
         return self.ranks.drill(fault, rank), self.status()
+
+    async def profile(self, term: int, profile: Profile) -> None:
+        self.leader.accept(term)
+        await self.profiling.accept(profile)
+        self._run_in_background(self.profiling.take(profile))
 
     # calls from other agents
 

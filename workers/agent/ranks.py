@@ -375,6 +375,11 @@ class Ranks:
         if new_notes or previous != [urgent(r.report) for r in self._ranks.values()]:
             self._changed()
 
+    def training_board(self, number: int) -> StatusPage | None:
+        """Return the status page of a rank that is running and has finished a step."""
+        rank = self._ranks.get(number)
+        return rank.board if rank and rank.report.step and rank.report.ended_at is None else None
+
     def request_checkpoint(self, step: int) -> None:
         for rank in self._ranks.values():
             if rank.board is not None:

@@ -12,6 +12,7 @@ import contextlib
 import logging
 import os
 from dataclasses import replace
+from typing import Any
 
 from ray.exceptions import RayTaskError
 
@@ -20,6 +21,7 @@ from keepstep.reasons import EventReason
 from workers.agent.ray_settings import copy_parent_settings
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.messages import TERM_NUMBERS, Grant, GroupPhase, GroupReport, GroupSpec, SaveProgress, StaleServer, check_schema
+from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.agents import Agents, newest_state
 from workers.coordinator.arguments import joined
@@ -318,16 +320,26 @@ class Coordinator:
         """Inject a fault and return what was done. Raises ValueError if that is not possible now."""
         if fault == "corrupt_checkpoint":
             return await self.checkpoints.corrupt_newest(self.group.damaged)
+        index, (message, status) = await self._ask_agent_of(rank, "drill", fault, rank)
+        self.agents.heard(index, status)
+        return str(message)
+
+    async def profile(self, profile: Profile) -> None:
+        """Start a profile. Raises ValueError if that is not possible now."""
+        await self._ask_agent_of(profile.rank, "profile", profile)
+
+    async def _ask_agent_of(self, rank: int, order: str, *args: Any) -> tuple[int, Any]:
+        """Return the index of the rank's node and its agent's answer. Raises ValueError."""
         spec = self.group.spec
         if rank >= spec.world_size:
             raise ValueError(f"the job has shrunk, and now has only ranks 0 to {spec.world_size - 1}")
         index = spec.lineup[rank // spec.resources.processes_per_node]
         try:
-            message, status = await self.agents.call_one(index, "drill", fault, rank)
+            return index, await self.agents.call_one(index, order, *args)
         except RayTaskError as error:
             raise ValueError(str(error.cause)) from None
-        self.agents.heard(index, status)
-        return str(message)
+        except TimeoutError:
+            raise ValueError(f"the node of rank {rank} did not respond; try again") from None
 
     async def close(self, fence: int) -> bool:
         """End all agents with their processes, and free their memory. Return whether all succeeded. The caller removes this actor."""

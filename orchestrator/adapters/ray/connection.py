@@ -19,6 +19,7 @@ from orchestrator.adapters.ray.driver_client import ClusterAddress, Driver
 from orchestrator.core.model import GroupView, Node
 from orchestrator.errors import ClusterGone, Unavailable
 from workers.contract.messages import Grant, GroupSpec
+from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 
 _log = logging.getLogger(__name__)
@@ -94,6 +95,9 @@ class RayCluster:
 
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         return self.call("remove", job_id, attempt, fence)  # type: ignore[no-any-return]
+
+    def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
+        self.call("profile", job_id, attempt, profile)
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         return self.call("drill", job_id, attempt, fault, rank)  # type: ignore[no-any-return]

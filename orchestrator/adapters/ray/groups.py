@@ -22,6 +22,7 @@ from orchestrator.core.model import GroupView, Presence
 from orchestrator.errors import LeaseLost, Unavailable
 from workers.contract.messages import Grant, GroupSpec, NodePlace, StaleServer
 from workers.contract.names import JOB, group_key
+from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.arguments import cut
 from workers.system.processes import clean_up_groups
@@ -171,6 +172,14 @@ class RayGroups:
         answer(ask, REPORT_S + 2.0)
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
+        return self._request(job_id, attempt, "drill", fault, rank)
+
+    def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
+        self._request(job_id, attempt, "profile", profile)
+
+    def _request(self, job_id: str, attempt: int, method: str, *args: object) -> str:
+        """Pass a user's request to the coordinator. Raises ValueError with its refusal."""
+
         def ask() -> str:
             import ray
 
@@ -178,7 +187,7 @@ class RayGroups:
             if coordinator is None:
                 raise ValueError("the job has no running processes at the moment; try again when it trains")
             try:
-                return str(ray.get(coordinator.drill.remote(fault, rank), timeout=DRILL_S))
+                return str(ray.get(getattr(coordinator, method).remote(*args), timeout=DRILL_S))
             except ray.exceptions.RayTaskError as error:
                 raise ValueError(str(error.cause)) from None
             except ray.exceptions.RayError as error:

@@ -1,0 +1,60 @@
+"""profile: take, list and download traces."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from api.cli.commands import show
+from api.cli.commands.options import AsJson, JobRef, StateDir, connect
+from keepstep.client.client import Client
+from keepstep.client.errors import BadInput
+
+
+def profile(
+    job: JobRef,
+    rank: Annotated[int, typer.Option(help="The rank to profile.")] = 0,
+    listing: Annotated[bool, typer.Option("--list", help="Only list the job's profiles.")] = False,
+    download: Annotated[str | None, typer.Option(metavar="ID", help="Only download this profile.")] = None,
+    output: Annotated[Path | None, typer.Option("-o", "--output", help="File or folder for the trace. Default: this folder.")] = None,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Trace five steps of a running job, and download the trace.
+
+    Uses the profiler of PyTorch or TensorFlow. The trace is also stored with the job. Exits with code 1 if the profile fails.
+    """
+    if listing and (download or output):
+        raise BadInput("--list downloads nothing. Leave out --list, or --download and --output")
+    client = connect(state_dir)
+    if listing:
+        _list(client, job, as_json)
+        return
+    job = client.get(job)["id"]
+    if download is None:
+        download = client.profile(job, rank)["id"]
+        show.remark(f"Profile {download}: waiting for five steps of rank {rank}")
+    found = client.wait_for_profile(job, download)
+    file = client.download_profile(job, download, output) if found["state"] == "READY" else None
+    if as_json:
+        show.as_json({**found, "saved_as": file and str(file)})
+    elif file:
+        viewer = "https://ui.perfetto.dev" if str(found["file"]).endswith(".json.gz") else "XProf"
+        show.line(f"Saved {file} ({show.size(file.stat().st_size)}). Open it in {viewer}")
+    else:
+        show.remark(f"No trace: {found['problem']}")
+    if file is None:
+        raise typer.Exit(1)
+
+
+def _list(client: Client, job: str, as_json: bool) -> None:
+    items = client.profiles(job)
+    if as_json:
+        show.items_as_json(items)
+        return
+    show.table(
+        ["ID", "RANK", "STATE", "STEPS", "SIZE", "PROBLEM"],
+        [[p["id"], p["rank"], p["state"], p["steps"], p["bytes"] and show.size(p["bytes"]), p["problem"]] for p in items],
+    )

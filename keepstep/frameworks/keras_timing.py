@@ -1,0 +1,79 @@
+"""Measures how long ``model.fit`` waits for its dataset.
+
+Keras fetches each batch inside its graph, where no callback can see it. So while Keras builds that graph, we put a timestamp on each side
+of the fetch, and sum the differences in a variable. The batch itself is not touched. With op determinism, TensorFlow refuses
+timestamps, so we measure nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from functools import cache
+from time import perf_counter
+from typing import Any
+from weakref import WeakSet
+
+import tensorflow as tf
+
+from keepstep.rank.stopwatch import DATA_WAIT, STOPWATCH
+
+GRAPH = "multi_step_on_iterator"  # Keras's outer function. XLA, which has no timestamps, compiles only the inner one
+READ_S = 0.25  # reading the variable costs too much for every short step
+
+
+class FetchTimer:
+    def __init__(self) -> None:
+        self._total: Any = None  # seconds; None if this TensorFlow cannot be measured
+        self._models: WeakSet[Any] = WeakSet()  # whose graphs have timestamps
+        self._armed = False  # the next fetch is that of a training step
+        self._begun = self._read_at = self._known = self._counted = 0.0
+        with contextlib.suppress(ImportError, AttributeError), tf.device("/cpu:0"):
+            from tensorflow.python.data.ops.iterator_ops import OwnedIterator
+            from tensorflow.python.distribute.input_lib import DistributedIterator
+            from tensorflow.python.framework.config import is_op_determinism_enabled
+            from tensorflow.python.ops.resource_variable_ops import ResourceVariable
+
+            self._deterministic = is_op_determinism_enabled
+            self._total = ResourceVariable(0.0, dtype=tf.float64, trainable=False)  # a strategy would mirror a tf.Variable
+            for kind in (OwnedIterator, DistributedIterator):
+                kind.get_next = self._timed(kind.get_next)
+
+    def _timed(self, get_next: Any) -> Any:
+        def fetch(*args: Any, **options: Any) -> Any:
+            if not self._armed or not tf.inside_function() or tf.compat.v1.get_default_graph().name != GRAPH:
+                return get_next(*args, **options)
+            self._armed = False  # a distributed iterator calls others
+            with tf.device("/cpu:0"):
+                begun = tf.timestamp()
+            with tf.control_dependencies([begun]):
+                batch = get_next(*args, **options)
+            tensors = [value for value in tf.nest.flatten(batch, expand_composites=True) if isinstance(value, tf.Tensor)]
+            with tf.device("/cpu:0"), tf.control_dependencies(tensors):
+                self._total.assign_add(tf.maximum(tf.timestamp() - begun, 0.0), read_value=False)
+            self._armed = True  # TensorFlow builds a graph twice if it creates variables
+            return batch
+
+        return tf.autograph.experimental.do_not_convert(fetch)
+
+    def batch_begins(self, model: Any) -> None:
+        self._armed, self._begun = self._total is not None and not self._deterministic(), perf_counter()
+        if self._armed:
+            self._models.add(model)
+        elif model in self._models:  # the script has enabled determinism since
+            self._models.remove(model)
+            model.make_train_function(force=True)
+
+    def batch_ends(self) -> None:
+        """Pass the waits on to the stopwatch. What does not fit into this step follows with the next ones."""
+        self._armed, now = False, perf_counter()
+        if self._total is not None and now - self._read_at >= READ_S:
+            self._known, self._read_at = float(self._total.numpy()), now
+        if (seconds := min(self._known - self._counted, now - self._begun)) > 0:
+            self._counted += seconds
+            STOPWATCH.add(DATA_WAIT, seconds)
+
+
+@cache
+def fetch_timer() -> FetchTimer:
+    """Return the process's timer. A graph outlives the ``fit`` that built it."""
+    return FetchTimer()

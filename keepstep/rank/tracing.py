@@ -1,0 +1,64 @@
+"""Runs the framework's profiler for a few steps when the agent asks for it. No error of the profiler reaches the script.
+
+The agent provides an empty folder and sets a flag on the status page. The rank writes the trace and its result there, and clears the flag.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from pathlib import Path
+
+from keepstep.frameworks.registry import Adapter, Traces
+from keepstep.rank.report import RankPhase
+from keepstep.rank.status_page import StatusPage
+from keepstep.rank.stopwatch import BETWEEN_STEPS, STOPWATCH
+
+STEPS = 5
+RESULT = "result"  # JSON: [traced steps, problem or null]
+
+
+def trace_link(shm: Path, rank: int) -> Path:
+    """Return the link to the folder. The folder is on disk, because snapshots need the shared memory."""
+    return shm / f"trace-{rank}"
+
+
+class Tracer:
+    def __init__(self, framework: Adapter, board: StatusPage, folder: Path) -> None:
+        self._framework, self._board, self._folder = framework, board, folder
+        self._profiler = contextlib.ExitStack()
+        self._steps: int | None = None  # traced so far; None: the profiler is off
+
+    def step_finished(self) -> None:
+        if self._steps is not None:
+            self._steps += 1
+            if self._steps == STEPS:
+                self.stop()
+        elif self._board.trace_request:
+            STOPWATCH.timed(BETWEEN_STEPS, self._toggle)()
+
+    def stop(self) -> None:
+        """End the trace, if there is one."""
+        if self._steps is not None:
+            STOPWATCH.timed(BETWEEN_STEPS, self._toggle)()
+
+    def _toggle(self) -> None:
+        self._board.phase(RankPhase.EVAL)  # either may take longer than timeouts.hang_s
+        try:
+            if self._steps is not None:
+                self._profiler.close()
+                self._answer(None)
+            elif isinstance(self._framework, Traces):
+                self._profiler.enter_context(self._framework.trace(self._folder))
+                self._steps = 0
+            else:
+                self._answer("the script uses no framework with a profiler. KeepStep can profile PyTorch and TensorFlow")
+        except Exception as error:
+            self._answer(f"the profiler failed with {type(error).__name__}: {error}")
+        finally:
+            self._board.phase(RankPhase.STEP)
+
+    def _answer(self, problem: str | None) -> None:
+        with contextlib.suppress(OSError):
+            (self._folder / RESULT).write_text(json.dumps([self._steps or 0, problem]))
+        self._steps, self._board.trace_request = None, False

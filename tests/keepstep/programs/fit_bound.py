@@ -1,0 +1,51 @@
+"""A Keras training whose epochs are bound by different things. Prints the times of each epoch, and traces the first one."""
+
+import json
+import os
+import time
+from pathlib import Path
+
+import keras
+import tensorflow as tf
+
+import keepstep
+from keepstep.keras import KeepStep
+from keepstep.rank.status_page import StatusPage
+from keepstep.rank.tracing import trace_link
+from workers.agent.rank_reports import Window
+
+run = keepstep.start()
+shm = Path(os.environ["KEEPSTEP_SHM"])
+board = StatusPage.open(shm / "board-0")
+trace_link(shm, 0).mkdir()
+board.trace_request = True
+bound = None
+
+
+def pause(cause, seconds=0.05):
+    time.sleep(seconds if cause == bound else 0)
+    return 0.0
+
+
+def slowed(x, *args):
+    return x + tf.ensure_shape(tf.py_function(lambda: pause(*args), [], tf.float32), [])
+
+
+def dataset(steps, *args):
+    return tf.data.Dataset.from_tensors(tf.ones((4, 2))).repeat(steps).map(lambda x: (slowed(x, *args), x))
+
+
+with run.strategy.scope():
+    slow = keras.layers.Lambda(lambda x: slowed(x, "compute", 0.2), output_shape=(2,))
+    model = keras.Sequential([keras.Input((2,)), slow, keras.layers.Dense(2)])
+    model.compile("sgd", "mse", jit_compile=False)
+run.attach("slow", lambda: pause("checkpoint"))
+model.fit(dataset(7, "data"), callbacks=[KeepStep(run)], verbose=0)
+for bound in ("compute", "checkpoint", "data"):
+    window = Window(start=board.read().times)
+    validation = dataset(1, "compute", 1) if bound == "compute" else None
+    model.fit(dataset(22, "data"), validation_data=validation, callbacks=[KeepStep(run)], verbose=0)
+    print(f"bound={bound}", json.dumps(vars(window.moved(board.read().times).recent)))
+tf.random.set_seed(0)
+tf.config.experimental.enable_op_determinism()  # forbids the timestamps that the graph has by now
+model.fit(dataset(2, "data"), callbacks=[KeepStep(run)], verbose=0)
