@@ -5,26 +5,24 @@ Reading and packing a job is imported where it is used: the command line, which 
 
 from __future__ import annotations
 
-import getpass
 import os
-import socket
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Self, cast
+from typing import IO, TYPE_CHECKING, Any, cast
 from urllib.parse import quote
 
+from keepstep.client.base import PAGE
 from keepstep.client.errors import ApiError, BadInput, ServerDown, StillRunning
-from keepstep.client.finding import find
-from keepstep.client.transport import StreamEvent, Transport
+from keepstep.client.nodes import NodeClient
+from keepstep.client.transport import StreamEvent
 
 if TYPE_CHECKING:
     from keepstep.client.answers import (
         Attempt,
         Checkpoint,
-        Cluster,
         Drill,
         Event,
         Incident,
@@ -32,7 +30,6 @@ if TYPE_CHECKING:
         JobState,
         Ledger,
         Metric,
-        Node,
         Plan,
         Profile,
         Rank,
@@ -42,12 +39,11 @@ if TYPE_CHECKING:
     from keepstep.client.upload_survey import Survey
 
 FINAL = frozenset({"SUCCEEDED", "FAILED", "CANCELLED"})
-PAGE = 200  # items of a list that are asked for at once
 POLL_S = 0.5
 RECONNECT_S = 1.0
 
 
-class Client:
+class Client(NodeClient):
     """Talks to a KeepStep server.
 
     ``Client()`` takes the server that KEEPSTEP_SERVER and KEEPSTEP_TOKEN name, else the one that runs on this machine.
@@ -58,37 +54,6 @@ class Client:
     refuses) and SettingsError (the address, a proxy or a certificate cannot be used). The client connects at the first call, and again if
     the server has moved.
     """
-
-    def __init__(self, address: str | None = None, token: str | None = None, *, state_dir: Path | str | None = None) -> None:
-        self._named = state_dir, address, token
-        self._found: tuple[str, str] | None = None
-        self._transport: Transport | None = None
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Close the connection. Another call opens a new one."""
-        if self._transport is not None:
-            self._transport.close()
-            self._transport = None
-
-    @property
-    def address(self) -> str:
-        """URL of the server."""
-        return self._server.address
-
-    @property
-    def _server(self) -> Transport:
-        """Looked up for each call: a server that was started again may listen at another port."""
-        found = find(*self._named)
-        if self._transport is None or found != self._found:
-            self.close()
-            self._found, self._transport = found, Transport(*found)
-        return self._transport
 
     # New jobs
 
@@ -388,62 +353,6 @@ class Client:
         """Wait for a trace, download it, and return the file. ``target``: a file or a folder; None: the current folder."""
         found = self.wait_for_profile(job, profile_id)
         return self._download(_path(job, "profiles", found["id"], "download"), Path(found["file"] or "trace").name, target)
-
-    # Nodes. ``node`` is a name or an id. ``reason`` goes into the node's history, with your user and host name.
-
-    def nodes(self) -> Sequence[Node]:
-        """Return the nodes of the cluster, without their history."""
-        return [*self._server.every("/nodes", limit=PAGE)]
-
-    def node(self, node: str) -> Node:
-        """Return a node with its history."""
-        return cast("Node", self._server.get(_node_path(node)))
-
-    def cordon(self, node: str, reason: str) -> Node:
-        """Keep new jobs off a node. Running jobs stay."""
-        return self._ask_node(node, "cordon", reason)
-
-    def drain(self, node: str, reason: str) -> Node:
-        """Cordon a node and request that its jobs move. When they have, its ``status`` is drained."""
-        return self._ask_node(node, "drain", reason)
-
-    def uncordon(self, node: str, reason: str, force: bool = False) -> Node:
-        """Let a node take jobs again. ``force``: even though it has a fault."""
-        return self._ask_node(node, "uncordon", reason, force=force)
-
-    def check_node(self, node: str, reason: str) -> Node:
-        """Request an active check. When the node's ``pending_check`` is None again, ``last_check`` has the result."""
-        return self._ask_node(node, "check", reason)
-
-    def clear_node(self, node: str, reason: str, condition: str | None = None) -> Node:
-        """End a node's conditions after a repair. ``condition``: only those of this type."""
-        return self._ask_node(node, "clear", reason, condition=condition)
-
-    def _ask_node(self, node: str, verb: str, reason: str, **more: Any) -> Node:
-        return cast("Node", self._server.post(f"{_node_path(node)}/{verb}", {"reason": reason, "actor": _actor(), **more}))
-
-    def cluster(self) -> Cluster:
-        """Return the alarms of the cluster."""
-        return cast("Cluster", self._server.get("/cluster"))
-
-    def reset_breaker(self, reason: str) -> Cluster:
-        """Let KeepStep cordon nodes again after its circuit breaker has tripped."""
-        return cast("Cluster", self._server.post("/cluster/reset-breaker", {"reason": reason, "actor": _actor()}))
-
-
-def _actor() -> str:
-    try:
-        user = getpass.getuser()
-    except (KeyError, OSError):  # a container's user may have no name
-        user = str(os.getuid())
-    return f"{user}@{socket.gethostname().partition('.')[0]}"
-
-
-def _node_path(node: str) -> str:
-    if node in ("", ".", "..") or "/" in node:
-        detail = f"no node has the id or name {node!r}; `keepstep node list` lists them"
-        raise ApiError({"title": "Not found", "status": 404, "code": "node_not_found", "detail": detail})
-    return f"/nodes/{quote(node, safe='')}"
 
 
 def _read(job: Mapping[str, Any] | Path | str | JobFile) -> JobFile:

@@ -1,0 +1,46 @@
+"""The connection that all methods of the client share."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Self
+
+from keepstep.client.finding import find
+from keepstep.client.transport import Transport
+
+PAGE = 200  # items of a list that are asked for at once
+
+
+class BaseClient:
+    """Finds the server, and connects at the first call."""
+
+    def __init__(self, address: str | None = None, token: str | None = None, *, state_dir: Path | str | None = None) -> None:
+        self._named = state_dir, address, token
+        self._found: tuple[str, str] | None = None
+        self._transport: Transport | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connection. Another call opens a new one."""
+        if self._transport is not None:
+            self._transport.close()
+            self._transport = None
+
+    @property
+    def address(self) -> str:
+        """URL of the server."""
+        return self._server.address
+
+    @property
+    def _server(self) -> Transport:
+        """Looked up for each call: a server that was started again may listen at another port."""
+        found = find(*self._named)
+        if self._transport is None or found != self._found:
+            self.close()
+            self._found, self._transport = found, Transport(*found)
+        return self._transport
