@@ -37,7 +37,10 @@ class TotalsOut(BaseModel):
     cost_of_failures: float | None = Field(description="Cost of the buckets `recovery` and `repeated_steps`.")
     cost_per_1000_steps: float | None = Field(description="null without a cost or without steps.")
     steps: int = Field(description="New steps. Repeated steps count once.")
-    goodput: float | None = Field(description="`productive` divided by all buckets except `unmeasured`, 0 to 1. null without steps.")
+    goodput: float | None = Field(
+        description="`productive` divided by all buckets except `unmeasured`, 0 to 1. Counted in GPU hours, or in CPU hours if nothing "
+        "trained on GPUs. null without steps."
+    )
     cost_by_bucket: dict[str, float] | None = Field(description="Adds up to `cost`.")
     gpu_hours_by_bucket: dict[str, float] = Field(description="Adds up to `gpu_hours`.")
     cpu_hours_by_bucket: dict[str, float] = Field(description="Adds up to `cpu_hours`.")

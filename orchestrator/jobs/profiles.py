@@ -58,6 +58,8 @@ class Profiles:
             return None
         if found.id != profile_id or found.file not in (None, *(profile_id + s for s in SUFFIXES)) or not 0 <= found.requested_at < _LATEST:
             return None
+        if not all(0 <= (number or 0) < 2**53 for number in (found.rank, found.generation, found.steps, found.bytes)):
+            return None
         if found.state is ProfileState.RUNNING and (job.state is not JobState.RUNNING or job.generation > found.generation):
             return replace(found, state=ProfileState.FAILED, problem=INTERRUPTED)  # its agent may have died too
         return found

@@ -25,7 +25,7 @@ def test_only_real_traces_are_served(server: Running) -> None:
     folder.mkdir(parents=True)
     assert download().json()["code"] == "profile_not_ready"
     assert server.http.get(f"{url}/{ID}").json()["state"] == "FAILED"
-    for forged in ({"file": "../private"}, {"requested_at": 1e30}, {"rank": "x"}, {"problem": "x" * 20_000}):
+    for forged in ({"file": "../private"}, {"requested_at": 1e30}, {"rank": "x"}, {"bytes": 10**400}, {"problem": "x" * 20_000}):
         assert (download(**forged).status_code, server.http.get(url).json()["items"]) == (404, [])
     (folder / TRACE).symlink_to(__file__)
     assert download(state="READY", file=TRACE).status_code == 404

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import math
 import os
 import random
@@ -22,6 +23,7 @@ from tests.keepstep.test_s3 import url as url  # a fixture
 from workers.metrics import history, recorder
 from workers.metrics.history import History
 from workers.metrics.recorder import MetricRecorder
+from workers.metrics.segment import Damaged, decode
 from workers.metrics.series import COUNT, MAX, MEAN, MIN, STEP, Series, coarsen, from_values, level_for
 
 NAN = math.nan
@@ -225,3 +227,9 @@ def test_hanging_storage_blocks_neither_rank_nor_agent(tmp_path: Path, monkeypat
     node.recorder.close()
     node.recorder.settle()
     released.set()
+
+
+def test_a_huge_index_is_not_parsed() -> None:
+    blocks = [zlib.compress(data) for data in (b"[" + b" " * 1_000_000 + b"]", b"")]
+    with pytest.raises(Damaged):
+        decode(io.BytesIO(b"".join(len(block).to_bytes(4) + block for block in blocks)).read, summary=True)

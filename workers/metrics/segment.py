@@ -23,6 +23,7 @@ SUMMARY_POINTS = 1024
 LATEST = 1e11  # Unix time; its year still has four digits
 _VALUE_BYTES, _BUCKET_BYTES = 20, 32  # per point, before compression
 _MAX_BLOCK = 2 * MAX_POINTS * _BUCKET_BYTES
+_MAX_INDEX = MAX_NAMES * (6 * MAX_NAME_BYTES + 32)  # JSON needs up to 6 characters per byte; parsing it blocks all other threads
 
 
 class Damaged(Exception):
@@ -54,7 +55,7 @@ def encode(metrics: Mapping[str, Series]) -> bytes:
 def decode(read: Callable[[int], bytes], *, summary: bool) -> Contents:
     """Return the summary or all points. ``read`` returns the next bytes of the file. Raises Damaged."""
     try:
-        index, data = json.loads(_block(read)), _block(read)
+        index, data = json.loads(_block(read, _MAX_INDEX)), _block(read)
         counts = {name: int(few if summary else count) for name, _, few, count in index}
         _require(len(counts) <= MAX_NAMES and sum(counts.values()) <= (SUMMARY_POINTS if summary else MAX_POINTS))
         _require(all(len(name.encode()) <= MAX_NAME_BYTES and count > 0 for name, count in counts.items()))
@@ -65,9 +66,9 @@ def decode(read: Callable[[int], bytes], *, summary: bool) -> Contents:
         raise Damaged(type(error).__name__) from error
 
 
-def _block(read: Callable[[int], bytes]) -> bytes:
+def _block(read: Callable[[int], bytes], limit: int = _MAX_BLOCK) -> bytes:
     stream = zlib.decompressobj()
-    data = stream.decompress(read(min(int.from_bytes(read(4)), _MAX_BLOCK)), _MAX_BLOCK)
+    data = stream.decompress(read(min(int.from_bytes(read(4)), limit)), limit)
     _require(stream.eof)  # zlib verifies its checksum at the end
     return data
 

@@ -64,10 +64,10 @@ def save_bookings(connection: Connection, step: JobStep) -> None:
         return
     _save(connection, step.job, step.attempt.number, step.periods)
     ended = step.run_ended
-    if ended is not None and ended.timesheet is not None and ended.attempt < step.attempt.number:
+    if ended is not None and ended.timesheet is not None and 0 < ended.attempt < step.attempt.number:
         found = connection.execute(select(ATTEMPTS).where(ATTEMPTS.c.job_id == step.job.id, ATTEMPTS.c.number == ended.attempt)).all()
         for earlier in readable(Attempt, ATTEMPTS, found):
-            corrected, periods = book_late(earlier, ended.timesheet)
+            corrected, periods = book_late(earlier, ended.timesheet, step.attempt.created_at)
             upsert(connection, ATTEMPTS, [row(ATTEMPTS, corrected)], ("job_id", "number"))
             _save(connection, step.job, ended.attempt, periods)
 

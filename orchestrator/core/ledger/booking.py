@@ -25,6 +25,8 @@ EVERY_S = 30.0  # between two bookings of a job that has no other news
 POST_S = 5.0  # while a job just trains, its periods may lag this far behind its meter, which saves a statement per pass
 UNWATCHED_START_S = 15.0  # the most that counts for starting a coordinator while no server watches
 GUESS_S = 6 * HOUR  # older guesses of a coordinator become final, so that few periods stay open
+DRIFT_S = 300.0  # how far an honest timesheet from storage may disagree with the server
+LARGEST = 2**53  # number in such a timesheet
 HOLDING = (AttemptState.PLANNED, AttemptState.ACTIVE, AttemptState.ENDING)
 
 
@@ -56,11 +58,18 @@ def book(
     return replace(step, attempt=attempt, periods=periods, run_ended=run_ended, changed=True)
 
 
-def book_late(attempt: Attempt, sheet: Timesheet) -> tuple[Attempt, tuple[Period, ...]]:
-    """Correct an attempt that seemed lost, but had ended and left ``sheet`` in storage. Return it and its changed periods."""
-    if (meter := attempt.meter) is None:
+def book_late(attempt: Attempt, sheet: Timesheet, ended_by: float) -> tuple[Attempt, tuple[Period, ...]]:
+    """Correct an attempt that seemed lost, but had ended and left ``sheet`` in storage. Return it and its changed periods.
+
+    The job can forge that file. So a sheet is ignored if it takes back settled time, or runs past ``ended_by`` (Unix seconds)."""
+    numbers = (*sheet.settled.values(), sheet.pending_s, sheet.age_s, sheet.steps, sheet.opened_at)
+    if (meter := attempt.meter) is None or not all(-TINY_S <= number <= LARGEST for number in numbers):
         return attempt, ()
-    return _post(attempt, _adopt(meter, sheet, attempt.created_at), meter.open[-1].shares)
+    corrected = _adopt(meter, sheet, attempt.created_at)
+    settled_s = meter.held_s - meter.unreported_s - (meter.sheet or Timesheet()).pending_s
+    if not settled_s - DRIFT_S <= corrected.held_s <= ended_by - attempt.created_at + DRIFT_S:
+        return attempt, ()
+    return _post(attempt, corrected, meter.open[-1].shares)
 
 
 def waits_until(job: Job, attempt: Attempt | None, now: float) -> Waits:

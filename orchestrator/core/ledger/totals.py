@@ -9,6 +9,7 @@ from orchestrator.core.ledger.periods import HOUR, Buckets, Share
 from orchestrator.core.ledger.prices import Rate
 from workers.contract.timesheet import Bucket
 
+MEASURED = tuple(bucket for bucket in Bucket if bucket is not Bucket.UNMEASURED)
 FAILURES = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
 NOTABLE = 0.05  # smaller shares get no advice
 # Kind of waste -> its buckets, what people call it, and the remedy.
@@ -79,10 +80,15 @@ class Totals:
         return 1000 * cost / self.steps if cost is not None and round(self.steps) else None
 
     def goodput(self, queued_s: float = 0.0) -> float | None:
-        """Return the productive share of the measured time; None without steps. With ``queued_s``, this is the ETTR."""
+        """Return the productive share of the measured time, weighted by size; None without steps. With ``queued_s``, this is the ETTR."""
         measured_s = self.held_s - self.seconds.get(Bucket.UNMEASURED, 0.0)
         stepped = self.steps > 0 or Bucket.REPEATED_STEPS in self.seconds
-        return min(1.0, self.seconds.get(Bucket.PRODUCTIVE, 0.0) / (measured_s + queued_s)) if stepped and measured_s > 0 else None
+        if not stepped or measured_s <= 0:
+            return None
+        for amounts in (self.gpu_hours, self.cpu_hours, self.seconds):
+            if productive := amounts.get(Bucket.PRODUCTIVE):
+                return productive / _part(amounts, MEASURED) * (measured_s / (measured_s + queued_s))
+        return 0.0
 
     @property
     def largest_waste(self) -> Waste | None:

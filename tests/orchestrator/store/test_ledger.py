@@ -36,7 +36,8 @@ class Placed:
     """A job that got two nodes with one GPU each at ``START``."""
 
     def __init__(self, store: SqlStore, id: str = "job-aaaaaaaaaaaa", fence: int = FENCE, **spec: Any) -> None:
-        job = make.job(id=id, spec=make.spec(resources={"nodes": 2, "gpus_per_node": 1}, **spec), created_at=START - 600)
+        spec.setdefault("resources", {"nodes": 2, "gpus_per_node": 1})
+        job = make.job(id=id, spec=make.spec(**spec), created_at=START - 600)
         self.store, self.id, self.fence, self.version = store, id, fence, 0
         store.add_job(job, submitted(job), None, "")
         self.look(0, make.ABSENT)
@@ -136,3 +137,30 @@ def test_usage_outlives_its_jobs(job: Placed, store: SqlStore) -> None:
     groups, whole = job.costs().usage("label:team")
     assert [(group.key, group.totals.held_s) for group in groups] == [(None, 40), ("vision", 30)]
     assert whole.held_s == job.costs().overall().held_s == 70
+
+
+def test_a_large_job_weighs_more_in_goodput(job: Placed, store: SqlStore) -> None:
+    job.report(sheet(productive=100, steps=1), **DONE)
+    Placed(store, "job-b", resources={"nodes": 1, "gpus_per_node": 8}).report(sheet(productive=10, data_wait=90, steps=1), **DONE)
+    assert job.costs().usage("job")[1].goodput() == pytest.approx((2 * 100 + 8 * 10) / 1000)
+
+
+FORGED = {
+    "too long": (1, sheet(productive=1000 * HOUR)),
+    "too short": (1, sheet()),
+    "not a number": (1, sheet(productive=float("nan"))),
+    "negative": (1, sheet(productive=1e6, recovery=1200 - 1e6)),
+    "steps": (1, sheet(productive=1000, steps=10**400)),
+    "attempt": (-(10**30), sheet(productive=1000)),
+}
+
+
+@pytest.mark.parametrize("forgery", FORGED)
+def test_a_forged_timesheet_from_storage_is_ignored(job: Placed, forgery: str) -> None:
+    job.report(sheet(productive=1000))
+    for _ in ("lost", "removed", "placed"):
+        job.look(HOUR, make.absent(for_s=3))
+    attempt, forged = FORGED[forgery]
+    ended = RunEnded(job.id, attempt, 0, Outcome.SUCCEEDED, Reason.COMPLETED, "", None, forged)
+    job.report(sheet(opened=HOUR, recovery=3), attempt=2, run_ended=ended, **DONE)
+    assert job.totals().seconds == pytest.approx({"productive": 1000, "recovery": 3})
