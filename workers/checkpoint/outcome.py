@@ -15,6 +15,7 @@ from workers.contract.messages import RunEnded
 
 NAME = "outcome.json"
 _RUN_ENDED = TypeAdapter(RunEnded)
+_LATEST = 1e11  # Unix seconds that still make a date
 
 
 def write_outcome(storage_url: str, ended: RunEnded) -> None:
@@ -32,4 +33,4 @@ def read_outcome(storage_url: str, job_id: str) -> RunEnded | None:
         ended = _RUN_ENDED.validate_json(read_small(folder, NAME))
     except (ValidationError, StateError):
         return None
-    return ended if ended.job_id == job_id else None
+    return ended if ended.job_id == job_id and 0 <= (ended.at or 0) < _LATEST else None

@@ -1,0 +1,18 @@
+"""A job can forge the outcome in its folder."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from keepstep.reasons import Reason
+from workers.checkpoint.outcome import read_outcome, write_outcome
+from workers.contract.messages import Outcome, RunEnded
+
+
+@pytest.mark.parametrize(("at", "valid"), [(1.8e9, True), (None, True), (1e30, False), (-1e30, False)])
+def test_its_time_must_be_a_date(tmp_path: Path, at: float | None, valid: bool) -> None:
+    ended = RunEnded("job-a", 1, 0, Outcome.SUCCEEDED, Reason.COMPLETED, "", at)
+    write_outcome(str(tmp_path), ended)
+    assert read_outcome(str(tmp_path), "job-a") == (ended if valid else None)
