@@ -45,7 +45,7 @@ def test_commands() -> None:
 
 
 def test_methods_of_the_client() -> None:
-    known = {name for name, method in vars(keepstep.Client).items() if callable(method) and not name.startswith("_")} - {"close"}
+    known = {name for name in dir(keepstep.Client) if callable(getattr(keepstep.Client, name)) and not name.startswith("_")} - {"close"}
     assert known == set(re.findall(r"`(\w+)`", section("user-guide.md", "| methods | |")))
 
 
