@@ -15,6 +15,7 @@ from weakref import WeakSet
 
 import tensorflow as tf
 
+from keepstep.frameworks.patching import preceded
 from keepstep.rank.stopwatch import DATA_WAIT, STOPWATCH
 
 GRAPH = "multi_step_on_iterator"  # Keras's outer function. XLA, which has no timestamps, compiles only the inner one
@@ -32,7 +33,9 @@ class FetchTimer:
             from tensorflow.python.distribute.input_lib import DistributedIterator
             from tensorflow.python.framework.config import is_op_determinism_enabled
             from tensorflow.python.ops.resource_variable_ops import ResourceVariable
+            from tensorflow.python.util import _pywrap_determinism as determinism
 
+            determinism.enable = preceded(self._drop_graphs, determinism.enable)
             self._deterministic = is_op_determinism_enabled
             self._total = ResourceVariable(0.0, dtype=tf.float64, trainable=False)  # a strategy would mirror a tf.Variable
             for kind in (OwnedIterator, DistributedIterator):
@@ -59,9 +62,12 @@ class FetchTimer:
         self._armed, self._begun = self._total is not None and not self._deterministic(), perf_counter()
         if self._armed:
             self._models.add(model)
-        elif model in self._models:  # the script has enabled determinism since
-            self._models.remove(model)
+
+    def _drop_graphs(self) -> None:
+        """Make Keras rebuild the graphs that have timestamps. The next ``fit`` may run without our callback."""
+        for model in self._models:
             model.make_train_function(force=True)
+        self._models.clear()
 
     def batch_ends(self) -> None:
         """Pass the waits on to the stopwatch. What does not fit into this step follows with the next ones."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
@@ -176,8 +176,10 @@ class StepListener(Protocol):
 class Traces(Protocol):
     """Optional for an ``Adapter``."""
 
-    def trace(self, folder: Path) -> AbstractContextManager[object]:
-        """Called for ``keepstep profile``. Run the framework's profiler until the context ends, then write one trace below ``folder``."""
+    def trace(self, folder: Path, stop: Callable[[], None]) -> AbstractContextManager[object]:
+        """Called for ``keepstep profile``. Run the framework's profiler until the context ends, then write one trace below ``folder``.
+
+        ``stop`` ends the context. Call it before the script starts a profiler, because two at once crash the process."""
 
 
 @runtime_checkable

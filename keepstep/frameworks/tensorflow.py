@@ -6,13 +6,16 @@ replicas, so all state belongs to its rank. Metric variables are not saved, beca
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
+from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import derive_generators, derive_random, load_into, random_state, refuse, set_random_state, state_of
 from keepstep.rank.agreement import Store
 from keepstep.rank.environment import Environment
@@ -96,8 +99,11 @@ class TensorFlow:
                     found[name]["optimizer"] = (type(optimizer).__name__, len(part.trainable_variables))
         return found
 
-    def trace(self, folder: Path) -> Any:
-        return tf.profiler.experimental.Profile(str(folder))
+    @contextmanager
+    def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
+        module, wrap = tf.profiler.experimental, partial(preceded, stop)
+        with module.Profile(str(folder)), patched(module, "start", wrap), patched(module.Profile, "__enter__", wrap):
+            yield
 
     def close(self) -> None:
         """Do nothing, because nothing is open."""

@@ -10,7 +10,8 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from keepstep.frameworks.accumulation import Windows, ranks_may_drift, reopen
 from keepstep.frameworks.buckets import BucketOrder, bucket_orders
 from keepstep.frameworks.changing import Form, Optimizers, Trainable, form_of_module, form_of_optimizer
 from keepstep.frameworks.collectives import BUFFER, BUFFER_SIZE, answer_questions
+from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import (
     derive_generators,
     derive_random,
@@ -208,11 +210,13 @@ class Torch:
         return not self._alone and ranks_may_drift(parts)
 
     @contextlib.contextmanager
-    def trace(self, folder: Path) -> Iterator[None]:
+    def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
         # A second profiler would break the script's own, even one whose schedule has not started it yet.
-        if torch.autograd._profiler_enabled() or any(type(found) is torch.profiler.profile for found in gc.get_objects()):
+        kinds = (kind for kind in map(type, gc.get_objects()) if kind is not _OurProfiler)
+        if torch.autograd._profiler_enabled() or any(issubclass(kind, torch.profiler.profile) for kind in kinds):
             raise RuntimeError("the script has its own profiler, and PyTorch allows only one. Use its trace, or remove it")
-        with _OurProfiler() as profiler:
+        module, wrap = torch.autograd.profiler, partial(preceded, stop)
+        with _OurProfiler() as profiler, patched(module, "_prepare_profiler", wrap), patched(module, "_run_on_profiler_start", wrap):
             yield
         profiler.export_chrome_trace(str(folder / "rank.pt.trace.json"))
 

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from keepstep.frameworks.patching import patched
 from keepstep.frameworks.wrapping import ddp_modules
 from keepstep.rank.stopwatch import COMMUNICATION, DATA_WAIT, STOPWATCH
 
@@ -96,9 +97,7 @@ class Timing:
         self._hooks.close()
 
     def _wrap(self, kind: Any, method: str, wrap: Any) -> None:
-        if (function := getattr(kind, method, None)) is not None:
-            setattr(kind, method, wrap(function))
-            self._hooks.callback(setattr, kind, method, function)
+        self._hooks.enter_context(patched(kind, method, wrap))
 
     def _timed_broadcast(self, function: Any) -> Any:
         """A model with buffers, such as batch norm, also waits for other ranks before its forward pass."""

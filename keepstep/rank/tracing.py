@@ -49,7 +49,7 @@ class Tracer:
                 self._profiler.close()
                 self._answer(None)
             elif isinstance(self._framework, Traces):
-                self._profiler.enter_context(self._framework.trace(self._folder))
+                self._profiler.enter_context(self._framework.trace(self._folder, self.stop))
                 self._steps = 0
             else:
                 self._answer("the script uses no framework with a profiler. KeepStep can profile PyTorch and TensorFlow")

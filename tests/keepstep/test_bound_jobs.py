@@ -9,7 +9,6 @@ import pytest
 
 from keepstep.rank.report import StepTimes
 from keepstep.rank.status_page import StatusPage
-from keepstep.rank.tracing import trace_link
 from orchestrator.core.bottleneck import Bottleneck
 from tests.keepstep.group import Group
 from tests.keepstep.warm import Warm
@@ -59,7 +58,7 @@ def test_keras(shm: Path, devices: str, otherwise: str) -> None:
     kinds = {bound: judge(found, framework="tensorflow").kind for bound, found in times.items()}
     assert kinds == {"data": "data", "checkpoint": "checkpoint", "compute": otherwise}, times
     assert times["compute"].between_steps > 5 * (times["compute"].data_wait or 0), "slow validation data counts as validation"
-    assert any(b"IteratorGetNext" in path.read_bytes() for path in trace_link(shm, 0).rglob("*.xplane.pb"))
+    assert any(b"IteratorGetNext" in path.read_bytes() for path in (shm / "first-trace").rglob("*.xplane.pb"))
 
 
 def test_times_of_a_killed_rank_match_its_steps(warm: Warm, shm: Path) -> None:
@@ -68,3 +67,8 @@ def test_times_of_a_killed_rank_match_its_steps(warm: Warm, shm: Path) -> None:
     assert board.times is not None
     assert board.times.steps == board.step - 1 == 21
     assert board.times.seconds == pytest.approx(board.steps[-1][1] - board.steps[0][1], rel=0.03)
+
+
+@pytest.mark.parametrize("tool", ["patch", "profiler", "longer-profiler", "scheduled-subclass"])
+def test_measuring_leaves_the_tools_of_a_script_alone(warm: Warm, shm: Path, tool: str) -> None:
+    warm.run(shm, 1, f"own_tools.py {tool}", [0])

@@ -48,4 +48,11 @@ for bound in ("compute", "checkpoint", "data"):
     print(f"bound={bound}", json.dumps(vars(window.moved(board.read().times).recent)))
 tf.random.set_seed(0)
 tf.config.experimental.enable_op_determinism()  # forbids the timestamps that the graph has by now
+model.fit(dataset(2, "data"), verbose=0)
 model.fit(dataset(2, "data"), callbacks=[KeepStep(run)], verbose=0)
+trace_link(shm, 0).rename(shm / "first-trace")
+trace_link(shm, 0).mkdir()
+board.trace_request = True
+run.step()
+tf.profiler.experimental.start(str(shm / "own"))  # raises if our profiler still runs
+tf.profiler.experimental.stop(save=False)
