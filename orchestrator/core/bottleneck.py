@@ -32,7 +32,7 @@ THRESHOLDS = {
 PROFILE = "Run `keepstep profile` while the job trains to see which operations take the time."
 # Advice by framework. None: any other.
 FASTER_DATA = {
-    "pytorch": "Raise the DataLoader's num_workers (try 4 per rank), or move the files to local disk.",
+    "pytorch": "Raise the DataLoader's num_workers (up to one per free core), or move the files to local disk.",
     "tensorflow": "Pass num_parallel_calls to the dataset's map and end it with prefetch, or move the files to local disk.",
     None: "Load the next batch in the background, or move the files to local disk.",
 }

@@ -40,7 +40,7 @@ def ledger(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> 
     elif not found["held_seconds"]:
         show.facts([("cost", "nothing: the job has not held any nodes"), _waits(found)])
     else:
-        show.facts([*_summary(found), *_job_facts(found)])
+        show.facts([*_summary(found, _next_step(found)), *_job_facts(found)])
         unit = _unit(found)
         _buckets(found, unit)
         if len(found["attempts"]) > 1:
@@ -77,7 +77,7 @@ def usage(
         _buckets(report["total"], unit)
 
 
-def _summary(totals: Totals) -> Iterator[tuple[str, str]]:
+def _summary(totals: Totals, next_step: str = "") -> Iterator[tuple[str, str]]:
     unit, waste = _unit(totals), totals["largest_waste"]
     amounts = _amounts(totals, unit)
     whole, failures = sum(amounts.values()), sum(amounts[name] for name in FAILURES)
@@ -86,22 +86,32 @@ def _summary(totals: Totals) -> Iterator[tuple[str, str]]:
     if totals["missing_prices"]:
         lacking = f"missing: {', '.join(totals['missing_prices'])}" if totals["currency"] else "none set, so costs are in hours"
         yield "prices", f"{lacking}. Add [[prices]] to the server's config.toml."
+    if totals["goodput"] is not None and whole:
+        other = whole - amounts["productive"] - amounts["unmeasured"]
+        yield "not training", f"{_number(other)} {unit} ({_percent(other / whole)})"
     yield "lost to failures", f"{_number(failures)} {unit} ({_percent(failures / whole)})" if failures else "nothing"
     goodput = _percent(totals["goodput"])
     yield "goodput", f"{goodput} of the measured time went into new steps" if goodput else "unknown, because no steps were reported"
     yield "largest waste", waste["message"] if waste else "nothing notable"
-    if waste:
-        yield "what to change", waste["next_step"]
+    if change := next_step or (waste and waste["next_step"]):
+        yield "what to change", change
+
+
+def _next_step(found: Ledger) -> str:
+    """Return the verdict's advice if it has found a bottleneck. It is more specific than the advice for a bucket, unless failures lead."""
+    waste, verdict = found["largest_waste"], found["verdict"]
+    return "" if verdict["kind"] in ("compute", "unknown") or (waste and waste["kind"] in FAILURES) else verdict["next_step"]
 
 
 def _job_facts(found: Ledger) -> Iterator[tuple[str, str]]:
-    yield "speed of steps", f"{found['verdict']['message']} {found['verdict']['next_step']}"
+    verdict = found["verdict"]
+    yield "speed of steps", verdict["message"] if _next_step(found) else f"{verdict['message']} {verdict['next_step']}"
     if steps := found["steps"]:
         unit = _unit(found)
         yield "steps", f"{steps:,}, at {_number(1000 * sum(_amounts(found, unit).values()) / steps)} {unit} per 1,000"
     yield _waits(found)
     if found["ettr"] is not None:
-        yield "ETTR", f"{_percent(found['ettr'])} (goodput if the queue counts too)"
+        yield "with the queue", f"{_percent(found['ettr'])} goodput (known as ETTR)"
 
 
 def _waits(found: Ledger) -> tuple[str, str]:

@@ -43,6 +43,9 @@ def metrics(
         raise BadInput("--csv: cannot be combined with --json or --tensorboard; choose one")
     client, names = connect(state_dir), name or ()
     job_id = client.get(job)["id"]
+    known = [metric["name"] for metric in client.metrics(job_id, points=1)] if names else []
+    if known and (unknown := sorted(set(names) - set(known))):
+        raise BadInput(f"--name: the job has no metric {unknown[0]!r}; it has {', '.join(map(repr, known[:20]))}")
     if as_csv or tensorboard:
         values = client.metric_values(job_id, names, from_step) if points is None else client.metrics(job_id, names, from_step, points)
         if tensorboard:

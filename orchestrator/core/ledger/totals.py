@@ -16,7 +16,11 @@ NOTABLE = 0.05  # smaller shares get no advice
 WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
     "recovery": ((Bucket.RECOVERY,), "Recovering from failures", "Fix the most frequent cause in `keepstep incidents JOB`."),
     "repeated_steps": ((Bucket.REPEATED_STEPS,), "Repeating lost steps", "Save more often: lower checkpoint.every_seconds."),
-    "startup": ((Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.ENDING), "Starting and ending", "Run fewer, longer jobs, or shorten the setup."),
+    "startup": (
+        (Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.ENDING),
+        "Starting, first steps and ending",
+        "Run fewer, longer jobs, or shorten the setup.",
+    ),
     "data_wait": ((Bucket.DATA_WAIT,), "Waiting for data", "Use more data loader workers, or move the data to local disks."),
     "communication": ((Bucket.COMMUNICATION,), "Waiting for other ranks", "Use larger batches, fewer nodes or a faster network."),
     "checkpoint": ((Bucket.CHECKPOINT,), "Saving state", "Save less often: raise checkpoint.snapshot_every_steps."),
