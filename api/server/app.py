@@ -6,8 +6,9 @@ from importlib.metadata import version
 
 from fastapi import Depends, FastAPI
 
+from api.pages import app as pages
 from api.server import docs, errors
-from api.server.auth import BearerToken
+from api.server.auth import Authentication, Credentials
 from api.server.context import only_known
 from api.server.routes import bundles, checkpoints, costs, health, history, jobs, logs, metric_history, metrics, nodes, profiles
 from orchestrator.bootstrap import Control
@@ -34,16 +35,19 @@ ABOUT = """KeepStep runs training jobs on a cluster and keeps them going when pr
 
 
 def create_app(control: Control, token: str, *, jobs: bool = True) -> FastAPI:
-    """Create the application. Every request needs ``token``, except health checks and the API documentation.
+    """Create the application. Every request needs ``token`` or a session, except health checks, the login and the API documentation.
 
     ``jobs``: False for a process that serves only health checks and metrics."""
     app = FastAPI(title="KeepStep", version=version("keepstep"), description=ABOUT, openapi_url=None)
     app.state.control = control
+    app.state.credentials = Credentials(token, control.clock)
     errors.install(app)
-    app.add_middleware(BearerToken, token=token)
     app.include_router(health.router)
     app.include_router(metrics.router)
     for router in ROUTERS if jobs else ():
         app.include_router(router, prefix=PREFIX, dependencies=[Depends(only_known)], responses=errors.documented(422))
     docs.install(app)
+    if jobs:
+        pages.install(app)
+    app.add_middleware(Authentication)  # added last, so it runs first
     return app

@@ -1,7 +1,8 @@
-"""Checks the bearer token before a request is processed.
+"""Checks the bearer token or the session cookie before a request is processed.
 
-Invariants: every path needs the token, even an unknown one, except OPEN paths and ASSETS; tokens are compared in constant time; only the
-Authorization header may carry the token, which keeps it out of access logs; a wrong token delays only its sender.
+Invariants: every path needs one of them, even an unknown path, except OPEN paths and ASSETS; tokens are compared in constant time; no URL
+may carry the token, which keeps it out of access logs; a wrong token delays only its sender; a cookie permits changes only from our own
+pages.
 """
 
 from __future__ import annotations
@@ -10,49 +11,98 @@ import asyncio
 import hashlib
 import hmac
 import logging
+import re
+from typing import cast
+from urllib.parse import urlencode
 
-from starlette.datastructures import Headers
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from api.server import connections, errors
+from api.server import connections, errors, sessions
 from api.server.flood_log import Repeated
+from orchestrator.ports import Clock
 
 log = logging.getLogger(__name__)
-OPEN = frozenset({"/healthz", "/readyz", "/openapi.json", "/docs"})
-ASSETS = "/docs/"  # contains only Swagger UI's files
+OPEN = frozenset({"/healthz", "/readyz", "/openapi.json", "/docs", connections.LOGIN})
+ASSETS = ("/docs/", "/static/")  # contain only stylesheets, scripts and icons
+PAGES = re.compile(r"/$|/(jobs|nodes|login|logout)(/|$)")
+READS = ("GET", "HEAD")
 REFUSE_S = 1.0  # delay of a refusal; limits 1000 connections to 1000 guesses a second
 
 
-class BearerToken:
-    """ASGI middleware that refuses requests without the right token."""
+class Credentials:
+    """The token, and the sessions that are signed with it."""
 
-    def __init__(self, app: ASGIApp, token: str) -> None:
-        self._app = app
+    def __init__(self, token: str, clock: Clock) -> None:
+        self.sessions = sessions.Sessions(token, clock)
         self._expected = _digest(token.encode())
         self._refused = Repeated(log, "refused a request without the right token")
 
+    def is_token(self, given: bytes) -> bool:
+        return hmac.compare_digest(_digest(given), self._expected)
+
+    async def delay(self, request: Request) -> None:
+        """Log a refused request and make its sender wait."""
+        self._refused.add(request.client.host if request.client else "an unknown address")
+        await asyncio.sleep(REFUSE_S)
+
+
+def of(request: Request) -> Credentials:
+    """Return the credentials of the server that answers ``request``."""
+    return cast(Credentials, request.app.state.credentials)
+
+
+def wants_page(request: Request) -> bool:
+    """Return whether a person expects HTML: at the path of a page, or with a browser at any path outside the REST API."""
+    path = request.scope["path"]
+    return bool(PAGES.match(path)) or ("text/html" in request.headers.get("accept", "") and not path.startswith("/api/"))
+
+
+class Authentication:
+    """ASGI middleware that refuses requests without the token or a session."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "lifespan" or (scope["type"] == "http" and (scope["path"] in OPEN or scope["path"].startswith(ASSETS))):
+        if scope["type"] == "lifespan" or scope["path"] in OPEN or scope["path"].startswith(ASSETS):
             await self._app(scope, receive, send)
-        elif self._authentic(scope):
+        elif refusal := await _refusal(Request(scope)):
+            await refusal(scope, receive, send)
+        else:
             with connections.trusted(scope):
                 await self._app(scope, receive, send)
-        else:
-            self._refused.add(scope["client"][0] if scope.get("client") else "an unknown address")
-            await asyncio.sleep(REFUSE_S)
-            await _refuse(scope, receive, send)
 
-    def _authentic(self, scope: Scope) -> bool:
-        scheme, _, given = Headers(scope=scope).get("authorization", "").partition(" ")
-        return hmac.compare_digest(_digest(given.strip(" \t").encode("latin-1")), self._expected) and scheme.lower() == "bearer"
+
+async def _refusal(request: Request) -> Response | None:
+    """Return the answer to a request that may not pass, else None."""
+    credentials = of(request)
+    scheme, _, given = request.headers.get("authorization", "").partition(" ")
+    if scheme.lower() == "bearer":
+        if credentials.is_token(given.strip(" \t").encode("latin-1")):
+            return None
+    elif session := credentials.sessions.read(request):
+        request.scope[sessions.CSRF] = session
+        if request.method in READS or sessions.same_origin(request.headers):
+            return None
+        return errors.answer(403, "cross_origin", "a session permits changes only from KeepStep's own pages; send the token instead")
+    elif wants_page(request):
+        if credentials.sessions.cookie in request.cookies:  # a forged cookie is a guess too
+            await credentials.delay(request)
+        return _to_login(request)
+    await credentials.delay(request)
+    what = "that is not this server's token" if scheme else "the request has no token"
+    detail = f"{what}: send `Authorization: Bearer <token>`; it is in the file `token` of the server's state folder"
+    return errors.answer(401, "not_authenticated", detail, headers={"WWW-Authenticate": "Bearer"})
+
+
+def _to_login(request: Request) -> Response:
+    wanted = (request.scope["raw_path"] + b"?" + request.scope["query_string"]).removesuffix(b"?")
+    returns = request.method in READS and wanted != b"/"
+    return RedirectResponse(f"{connections.LOGIN}?{urlencode({'next': wanted})}" if returns else connections.LOGIN, 303)
 
 
 def _digest(token: bytes) -> bytes:
     """Hash the token, because comparing in constant time needs equal lengths."""
     return hashlib.sha256(token).digest()
-
-
-async def _refuse(scope: Scope, receive: Receive, send: Send) -> None:
-    what = "that is not this server's token" if "authorization" in Headers(scope=scope) else "the request has no token"
-    detail = f"{what}: send `Authorization: Bearer <token>`; it is in the file `token` of the server's state folder"
-    await errors.answer(401, "not_authenticated", detail, headers={"WWW-Authenticate": "Bearer"})(scope, receive, send)

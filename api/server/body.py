@@ -36,7 +36,7 @@ def json_body(model: type[Model], required: bool = True) -> Callable[[Request], 
     """Return a dependency that reads ``model`` from the body. Unless ``required``, an empty body means all defaults."""
 
     async def read(request: Request) -> Model:
-        body = await _bounded(request) or (b"" if required else b"{}")
+        body = await bounded(request) or (b"" if required else b"{}")
         return _parsed(model, body) if len(body) < LARGE else await threads.BODIES.ask(_parsed, model, body)
 
     return read
@@ -90,12 +90,13 @@ async def chunks_of(request: Request) -> AsyncIterator[bytes]:
         yield chunk
 
 
-async def _bounded(request: Request) -> bytearray:
+async def bounded(request: Request) -> bytearray:
+    """Return the whole body. Raises ApiProblem if it is too large or stalls."""
     body = bytearray()
     async for chunk in chunks_of(request):
         body += chunk
         if len(body) > MAX_JSON:
-            raise ApiProblem(413, "body_too_large", f"a JSON body may have {MAX_JSON} bytes; put long text into a file of the bundle")
+            raise ApiProblem(413, "body_too_large", f"a body may have {MAX_JSON} bytes; put long text into a file of the bundle")
     return body
 
 

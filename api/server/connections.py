@@ -28,6 +28,7 @@ HEAD_BYTES = 64 * 1024  # of a request without its body
 HEAD_PARTS = 200  # header lines and query parameters; each costs time before the token is checked
 HEAD_END = re.compile(rb"\n\r?\n")
 READ_BYTES, BODY_BYTES = 1024, 64 * 1024  # per read, without and with the token: a body in tiny chunks is slow to parse
+LOGIN, LOGIN_BYTES = "/login", 4096  # the only body that is read without the token
 MOST = 1000
 AT_ONCE = 32  # new connections per event loop pass; with more, the first would be closed before their requests are read
 QUEUE = 2048  # connections that wait in the kernel
@@ -50,6 +51,12 @@ def trusted(scope: Scope) -> Iterator[None]:
     scope.setdefault("state", {})[TASK] = asyncio.current_task()
     with suppress(asyncio.CancelledError):  # uvicorn would log a failure
         yield
+
+
+def is_small_login(scope: Scope) -> bool:
+    """Return whether this is the login form, with an announced length of at most LOGIN_BYTES."""
+    headers = dict(scope["headers"])
+    return scope["path"] == LOGIN and b"transfer-encoding" not in headers and int(headers.get(b"content-length", 0)) <= LOGIN_BYTES
 
 
 @cache
@@ -85,11 +92,14 @@ class Connection(H11Protocol):
     def data_received(self, data: bytes) -> None:
         if self.conn.their_state is h11.IDLE and self._has_many_parts(data):
             self.send_400_response(f"More than {HEAD_PARTS} header lines and query parameters.")
-        elif self.conn.their_state is not h11.SEND_BODY or self._has_token():
+        elif self.conn.their_state is not h11.SEND_BODY or self._reads_body():
             super().data_received(data)
             self.transport.max_size = BODY_BYTES if self._has_token() else READ_BYTES  # type: ignore[attr-defined]
-            if self.conn.their_state is h11.SEND_BODY and not self._has_token():
-                self.flow.pause_reading()  # the app reads no body without the token
+            if self.conn.their_state is h11.SEND_BODY and not self._reads_body():
+                self.flow.pause_reading()
+
+    def _reads_body(self) -> bool:
+        return self._has_token() or is_small_login(self.scope)  # type: ignore[arg-type]
 
     def _has_many_parts(self, data: bytes) -> bool:
         head = HEAD_END.split(self._end + data, maxsplit=1)[0]

@@ -47,8 +47,8 @@ class Problem(BaseModel):
 
 
 TITLES = {
-    400: "Bad request", 401: "Not authenticated", 404: "Not found", 405: "Method not allowed", 408: "Request timeout", 409: "Conflict",
-    413: "Content too large", 422: "Invalid input", 500: "Internal error", 503: "Not available now",
+    400: "Bad request", 401: "Not authenticated", 403: "Forbidden", 404: "Not found", 405: "Method not allowed", 408: "Request timeout",
+    409: "Conflict", 413: "Content too large", 422: "Invalid input", 500: "Internal error", 503: "Not available now",
 }  # fmt: skip
 CODES = {401: "not_authenticated", 404: "no_such_route", 405: "method_not_allowed"}
 

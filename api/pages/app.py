@@ -1,0 +1,20 @@
+"""Adds the web pages to the HTTP application."""
+
+from __future__ import annotations
+
+from fastapi import APIRouter, Depends, FastAPI
+
+from api.pages import assets, forms
+from api.pages.routes import login
+
+ROUTERS: tuple[APIRouter, ...] = (
+    login.router,
+)  # fmt: skip
+
+
+def install(app: FastAPI) -> None:
+    """Add all pages. No route of ROUTERS can skip the CSRF check."""
+    for router in (assets.router, login.public):
+        app.include_router(router, include_in_schema=False)
+    for router in ROUTERS:
+        app.include_router(router, include_in_schema=False, dependencies=[Depends(forms.checked)])

@@ -1,0 +1,80 @@
+"""Formats numbers, times and money for people. PURE.
+
+Invariants: an unknown value (None) becomes empty text, never 0; times are UTC.
+"""
+
+from __future__ import annotations
+
+import math
+from datetime import UTC, datetime
+
+MINUTE, HOUR, DAY = 60, 3600, 86400
+LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()  # the estimate of a very slow job can be later than any date
+SIGNS = {"USD": "$", "EUR": "€", "GBP": "£"}
+
+
+def count(value: float | None) -> str:
+    """Return a whole number with commas: 69,803."""
+    return "" if value is None else f"{value:,.0f}"
+
+
+def plural(value: int, noun: str) -> str:
+    """Return a count with its noun: 1 node, 2 nodes."""
+    return f"{count(value)} {noun}{'s' * (value != 1)}"
+
+
+def number(value: float | None) -> str:
+    """Return a measured value with about four digits: 2.281, 12,346, NaN."""
+    if value is None:
+        return ""
+    if math.isnan(value):
+        return "NaN"
+    return count(value) if 1000 <= abs(value) < 1e12 else f"{value:.4g}"
+
+
+def percent(share: float | None, decimals: int = 0) -> str:
+    """Return a share from 0 to 1 in percent."""
+    return "" if share is None else f"{share:.{decimals}%}"
+
+
+def money(amount: float | None, currency: str = "USD", cents: bool = False) -> str:
+    """Return an amount with its currency. Amounts below 10 always have cents, so that they do not look like zero."""
+    if amount is None:
+        return ""
+    digits = f"{amount:,.2f}" if cents or 0 < amount < 10 else count(amount)
+    return f"{SIGNS[currency]}{digits}" if currency in SIGNS else f"{digits} {currency}"
+
+
+def duration(seconds: float | None) -> str:
+    """Return 24.1 s, 12 min, 5 h 3 min, 36 h or 9 d 4 h."""
+    if seconds is None or not math.isfinite(seconds):
+        return ""
+    if seconds < 100:
+        return f"{max(seconds, 0):.1f}".removesuffix(".0") + " s"
+    minutes, hours = round(seconds / MINUTE), round(seconds / HOUR)
+    if minutes < 60:
+        return f"{minutes} min"
+    if seconds < DAY:
+        return f"{minutes // 60} h {minutes % 60} min".removesuffix(" 0 min")
+    return f"{hours} h" if hours < 48 else f"{hours // 24:,} d {hours % 24} h".removesuffix(" 0 h")
+
+
+def when(at: float | None, now: float, seconds: bool = False) -> str:
+    """Return a Unix time as 02:14 today, Tue 15:35 in the coming days, else Dec 20 17:48. Distant times have a year and no clock."""
+    if at is None:
+        return ""
+    time, days = datetime.fromtimestamp(min(at, LAST_TIME), UTC), at // DAY - now // DAY
+    clock = f"{time:%H:%M:%S}" if seconds else f"{time:%H:%M}"
+    if days == 0:
+        return clock
+    if 0 < days < 7:
+        return f"{time:%a} {clock}"
+    return f"{time:%b} {time.day} {clock}" if abs(days) < 180 else f"{time:%b} {time.day}, {time.year}"
+
+
+def ago(at: float | None, now: float) -> str:
+    """Return the distance to a Unix time: 35 min ago, in 36 h."""
+    if at is None:
+        return ""
+    distance = round(now - at, 0)
+    return f"{duration(abs(distance))} ago" if distance >= 0 else f"in {duration(-distance)}"

@@ -1,0 +1,38 @@
+"""Renders templates. Every value is escaped, and an undefined name is an error."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from fastapi import Request
+from fastapi.responses import HTMLResponse, RedirectResponse
+from jinja2 import Environment, PackageLoader, StrictUndefined
+
+from api.pages import assets, formats
+from api.server import sessions
+
+POLL = "KeepStep-Poll"  # request header of the script's polls
+FILTERS = (formats.count, formats.plural, formats.number, formats.percent, formats.money, formats.duration, formats.when, formats.ago)
+TEMPLATES = Environment(
+    loader=PackageLoader("api.pages"), autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True, auto_reload=False
+)
+TEMPLATES.filters.update({each.__name__: each for each in FILTERS})
+TEMPLATES.globals["static"] = assets.url
+
+
+def is_poll(request: Request) -> bool:
+    """Return whether the script asks. It uses only the title and the elements with ``data-live``."""
+    return POLL in request.headers
+
+
+def page(request: Request, template: str, /, status: int = 200, **values: Any) -> HTMLResponse:
+    """Render ``template``. Besides ``values`` it sees ``request``, ``now``, ``polled`` and ``csrf``."""
+    polled = is_poll(request)
+    csrf = "" if polled else sessions.csrf_of(request.scope)  # all sessions share the answer to a poll
+    common = {"request": request, "now": request.app.state.control.clock.now(), "polled": polled, "csrf": csrf}
+    return HTMLResponse(TEMPLATES.get_template(template).render(common | values).encode(errors="replace"), status)
+
+
+def redirect(path: str) -> RedirectResponse:
+    """Send the browser to ``path`` with a GET, so that a reload does not repeat an action."""
+    return RedirectResponse(path, 303)
