@@ -316,6 +316,10 @@ class Store(Protocol):
         """Return figures over all jobs for ``/metrics``."""
         ...
 
+    def use_login_link(self, link_id: str, now: float) -> bool:
+        """Mark a login link as used. Return False if it was used before."""
+        ...
+
     def ping(self) -> None:
         """Check the database. Raises Unavailable."""
         ...

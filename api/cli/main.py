@@ -14,7 +14,7 @@ from typing import Annotated
 import typer
 
 from api.cli import terminal
-from api.cli.commands import checkpoints, costs, jobs, machine, metrics, nodes, profiles, server, show, top, watch
+from api.cli.commands import browser, checkpoints, costs, jobs, machine, metrics, nodes, profiles, server, show, top, watch
 from keepstep.client.errors import BadInput, ClientError, ServerDown, StillRunning
 from orchestrator.errors import Unavailable
 
@@ -33,6 +33,7 @@ COMMANDS: list[Callable[..., None]] = [
 ]  # fmt: skip
 for command in COMMANDS:
     app.command()(command)
+app.command("open")(browser.open_pages)
 app.add_typer(nodes.node, name="node")
 app.add_typer(server.db, name="db")
 

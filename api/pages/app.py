@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fastapi import APIRouter, Depends, FastAPI
 
-from api.pages import assets, forms
+from api.pages import assets, error_pages, forms, polling
 from api.pages.routes import login
 
 ROUTERS: tuple[APIRouter, ...] = (
@@ -14,6 +14,8 @@ ROUTERS: tuple[APIRouter, ...] = (
 
 def install(app: FastAPI) -> None:
     """Add all pages. No route of ROUTERS can skip the CSRF check."""
+    error_pages.install(app)
+    app.add_middleware(polling.PollCache, clock=app.state.control.clock)
     for router in (assets.router, login.public):
         app.include_router(router, include_in_schema=False)
     for router in ROUTERS:

@@ -10,7 +10,21 @@ from api.pages import app as pages
 from api.server import docs, errors
 from api.server.auth import Authentication, Credentials
 from api.server.context import only_known
-from api.server.routes import bundles, checkpoints, costs, health, history, jobs, logs, metric_history, metrics, nodes, profiles
+from api.server.routes import (
+    bundles,
+    checkpoints,
+    costs,
+    health,
+    history,
+    jobs,
+    login_links,
+    logs,
+    metric_history,
+    metrics,
+    nodes,
+    profiles,
+)
+from api.server.security_headers import SecurityHeaders
 from orchestrator.bootstrap import Control
 
 PREFIX = "/api/v1"
@@ -24,11 +38,12 @@ ROUTERS = (
     profiles.router,
     nodes.router,
     bundles.router,
+    login_links.router,
 )
 ABOUT = """KeepStep runs training jobs on a cluster and keeps them going when processes, GPUs and nodes fail.
 
 - **Authentication:** send `Authorization: Bearer <token>` with every request except `/healthz` and `/readyz`. The token is in the
-  file `token` in the server's state folder.
+  file `token` in the server's state folder. If you are [signed in](/login?next=/docs), calls from this page need no token.
 - **Errors** are `application/problem+json`. `code` is stable, so programs can rely on it.
 - **Lists** return `{"items": [...], "next_cursor": null}`. To get the next page, pass `next_cursor` as `cursor`.
 - **Times** are ISO 8601 in UTC."""
@@ -49,5 +64,6 @@ def create_app(control: Control, token: str, *, jobs: bool = True) -> FastAPI:
     docs.install(app)
     if jobs:
         pages.install(app)
-    app.add_middleware(Authentication)  # added last, so it runs first
+    app.add_middleware(Authentication)  # middleware that is added later runs earlier
+    app.add_middleware(SecurityHeaders)
     return app

@@ -26,16 +26,18 @@ from orchestrator.ports import Clock
 log = logging.getLogger(__name__)
 OPEN = frozenset({"/healthz", "/readyz", "/openapi.json", "/docs", connections.LOGIN})
 ASSETS = ("/docs/", "/static/")  # contain only stylesheets, scripts and icons
-PAGES = re.compile(r"/$|/(jobs|nodes|login|logout)(/|$)")
+PAGES = re.compile(r"/$|/(jobs|nodes|submit|login|logout)(/|$)")
 READS = ("GET", "HEAD")
+CLOSE = {"Connection": "close"}  # a browser's next request would wait behind the body that we do not read
 REFUSE_S = 1.0  # delay of a refusal; limits 1000 connections to 1000 guesses a second
 
 
 class Credentials:
-    """The token, and the sessions that are signed with it."""
+    """The token, and the sessions and login links that are signed with it."""
 
     def __init__(self, token: str, clock: Clock) -> None:
         self.sessions = sessions.Sessions(token, clock)
+        self.links = sessions.Tickets(token, "login link", sessions.LINK_S, clock)
         self._expected = _digest(token.encode())
         self._refused = Repeated(log, "refused a request without the right token")
 
@@ -86,7 +88,8 @@ async def _refusal(request: Request) -> Response | None:
         request.scope[sessions.CSRF] = session
         if request.method in READS or sessions.same_origin(request.headers):
             return None
-        return errors.answer(403, "cross_origin", "a session permits changes only from KeepStep's own pages; send the token instead")
+        detail = "a session permits changes only from KeepStep's own pages; send the token instead"
+        return errors.answer(403, "cross_origin", detail, headers=CLOSE)
     elif wants_page(request):
         if credentials.sessions.cookie in request.cookies:  # a forged cookie is a guess too
             await credentials.delay(request)
@@ -98,9 +101,10 @@ async def _refusal(request: Request) -> Response | None:
 
 
 def _to_login(request: Request) -> Response:
+    if request.method not in READS:
+        return RedirectResponse(connections.LOGIN, 303, CLOSE)
     wanted = (request.scope["raw_path"] + b"?" + request.scope["query_string"]).removesuffix(b"?")
-    returns = request.method in READS and wanted != b"/"
-    return RedirectResponse(f"{connections.LOGIN}?{urlencode({'next': wanted})}" if returns else connections.LOGIN, 303)
+    return RedirectResponse(f"{connections.LOGIN}?{urlencode({'next': wanted})}", 303)
 
 
 def _digest(token: bytes) -> bytes:

@@ -1,6 +1,7 @@
 """Serves the API description: /openapi.json for programs, /docs for browsers.
 
-Both work without a token, because they reveal nothing secret. API calls from the page need it. The page loads nothing from other hosts.
+Both work without a token, because they reveal nothing secret. API calls from the page need the token or a session.
+The page loads nothing from other hosts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Signs and verifies session cookies.
+"""Signs and verifies session cookies and login links.
 
 Invariants: the server stores no session, so every replica with the same token accepts it; a cookie does not reveal the token; changing
 the token ends all sessions.
@@ -18,6 +18,7 @@ from starlette.types import Scope
 from orchestrator.ports import Clock
 
 SESSION_S = 7 * 24 * 3600
+LINK_S = 5 * 60
 CSRF = "keepstep.csrf"  # key in the scope of a request with a session
 
 
@@ -28,9 +29,10 @@ class Tickets:
         self._signer = Signer(token, salt=purpose, key_derivation="hmac", digest_method=hashlib.sha256)
         self._lifetime_s, self._clock = lifetime_s, clock
 
-    def create(self) -> str:
+    def create(self, ticket_id: str | None = None) -> str:
+        """Return a new ticket, or renew the one with ``ticket_id``."""
         # itsdangerous has timestamps too, but refuses those of a replica whose clock is a second ahead.
-        return self._signer.sign(f"{secrets.token_hex(16)}.{self._clock.now() + self._lifetime_s:.0f}").decode()
+        return self._signer.sign(f"{ticket_id or secrets.token_hex(16)}.{self._clock.now() + self._lifetime_s:.0f}").decode()
 
     def id_of(self, ticket: str) -> str | None:
         """Return the id of ``ticket``, or None if it is forged or has expired."""

@@ -55,6 +55,11 @@ class Client(NodeClient):
     the server has moved.
     """
 
+    def login_link(self, path: str = "/jobs") -> str:
+        """Return a URL that signs a browser in and shows the web page at ``path``. It works once, within 5 minutes."""
+        link = self._server.post("/login-links", idempotent=True)
+        return f"{self.address.rstrip('/')}{link['path']}&next={quote(path)}"
+
     # New jobs
 
     def submit(self, job: Mapping[str, Any] | Path | str | JobFile) -> Job:

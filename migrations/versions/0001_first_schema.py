@@ -300,12 +300,18 @@ def upgrade() -> None:
         sa.Column("value", sa.Text(), nullable=False),
         sa.PrimaryKeyConstraint("job_id", "key", name="pk_past_labels"),
     )
+    op.create_table(
+        "used_login_links",
+        sa.Column("id", sa.Text(), nullable=False),
+        sa.Column("used_at", sa.Double(), nullable=False),
+        sa.PrimaryKeyConstraint("id", name="pk_used_login_links"),
+    )
     op.bulk_insert(leases, [{"name": "reconciler", "fence": 0, "holder": None, "cluster": None, "beats": 0, "passed_at": None}])
 
 
 def downgrade() -> None:
     for table in (
         "secrets", "labels", "incidents", "idempotency_keys", "events", "checkpoints", "attempts", "past_jobs", "past_failures", "meta",
-        "leases", "jobs", "nodes", "node_events", "notices", "periods", "past_labels",
+        "leases", "jobs", "nodes", "node_events", "notices", "periods", "past_labels", "used_login_links",
     ):  # fmt: skip
         op.drop_table(table)

@@ -26,7 +26,7 @@ def section(guide: str, begin: str) -> str:
 
 def refusals(path: Path) -> Iterator[str]:
     for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in REFUSE:
+        if isinstance(node, ast.Call) and ast.unparse(node.func).removeprefix("errors.") in REFUSE:
             texts = [argument.value for argument in node.args[:2] if isinstance(argument, ast.Constant) and isinstance(argument.value, str)]
             yield from texts[:1]
 

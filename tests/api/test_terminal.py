@@ -79,7 +79,7 @@ def commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]:
         "submit": ["-d", "-f", file], "plan": ["-f", file], "ls": [], "get": [runs], "logs": [ended], "events": [runs],
         "incidents": [runs, "--stacks"], "checkpoints": [runs], "attempts": [ended], "ranks": [runs], "suspend": [runs], "resume": [runs],
         "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "nodes": [], "cancel": [runs], "delete": [ended],
-        "top": ["--once"], "metrics": [runs], "ledger": [runs], "usage": [], "profile": [runs],
+        "top": ["--once"], "metrics": [runs], "ledger": [runs], "usage": [], "profile": [runs], "open": [runs, "--no-browser"],
     }  # fmt: skip
 
 

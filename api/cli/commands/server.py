@@ -97,7 +97,10 @@ def _serve(chosen: Settings, role: Role, as_json: bool, nodes: int | None = None
         if as_json:
             show.as_json({"address": address, "state_dir": str(chosen.state_dir), "pid": os.getpid()})
         else:
-            show.line(f"KeepStep{PARTS[role]} listens at {address}\nState folder: {chosen.state_dir}\nCtrl-C stops it; jobs keep running.")
+            show.line(f"KeepStep{PARTS[role]} listens at {address}")
+            if role is not Role.RECONCILER:
+                show.line("Open that address in a browser, or run `keepstep open`, which also signs you in.")
+            show.line(f"State folder: {chosen.state_dir}\nCtrl-C stops it; jobs keep running.")
         sys.stdout.flush()
 
     if not as_json:

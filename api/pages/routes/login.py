@@ -8,10 +8,13 @@ from fastapi import APIRouter, Request, Response
 
 from api.pages import forms
 from api.pages.rendering import page, redirect
-from api.server import auth, sessions
+from api.server import auth, connections, sessions, threads
+from api.server.context import ServerContext
+from api.server.errors import ApiProblem
 
 HOME = "/jobs"
 LOCAL = re.compile(r"/(?![/\\])[!-~]{0,999}")  # browsers read //host and /\host as another site, and drop tabs and line breaks first
+THREADS = threads.Threads("login", 1)
 public, router = APIRouter(), APIRouter()
 
 
@@ -26,26 +29,41 @@ async def home() -> Response:
 
 
 @public.get("/login")
-async def login_form(request: Request, next: str = HOME) -> Response:
-    if auth.of(request).sessions.read(request) is not None:
-        return redirect(destination(next))
-    return page(request, "login.html", next=destination(next), refused=None)
+async def login_form(request: Request, here: ServerContext, next: str = HOME, code: str = "") -> Response:
+    """Show the form, or exchange the ``code`` of a login link for a session."""
+    credentials, wanted = auth.of(request), destination(next)
+    link_id = credentials.links.id_of(code)
+    if link_id is not None and await THREADS.run(here.store.use_login_link, link_id, here.clock.now()):
+        return _signed_in(request, wanted)
+    if credentials.sessions.read(request):
+        return redirect(wanted)
+    if code or credentials.sessions.cookie in request.cookies:
+        await credentials.delay(request)
+    return page(request, "login.html", 403 if code else 200, next=wanted, refused="link" if code else None)
 
 
 @public.post("/login")
 async def sign_in(request: Request) -> Response:
     """Exchange the token for a session. The token is this form's CSRF value: another site does not know it."""
+    if not connections.is_small_login(request.scope):
+        raise ApiProblem(413, "body_too_large", f"the login form may have {connections.LOGIN_BYTES} bytes; paste only the token")
     fields, credentials = await forms.fields_of(request), auth.of(request)
     wanted = destination(fields.get("next", HOME))
     if not credentials.is_token(fields.get("token", "").strip().encode()):
         await credentials.delay(request)
         return page(request, "login.html", 403, next=wanted, refused="token")
-    return _with_cookie(request, wanted, credentials.sessions.create(), sessions.SESSION_S)
+    return _signed_in(request, wanted)
 
 
 @router.post("/logout")
 async def sign_out(request: Request) -> Response:
     return _with_cookie(request, "/login", "", 0)
+
+
+def _signed_in(request: Request, path: str) -> Response:
+    """Start a session, or renew the current one so that forms in other tabs stay valid."""
+    known = auth.of(request).sessions
+    return _with_cookie(request, path, known.create(known.read(request)), sessions.SESSION_S)
 
 
 def _with_cookie(request: Request, path: str, value: str, lifetime_s: int) -> Response:

@@ -1,1 +1,132 @@
-"use strict";
+// Live updates and dialogs. Every page also works without this script.
+
+const POLL_MS = 2000;
+const TIMEOUT_MS = 10000;
+const updated = document.getElementById("updated");
+const away = document.getElementById("away");
+const parse = (html) => new DOMParser().parseFromString(html, "text/html");
+const get = (url, headers) => fetch(url, { headers, cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
+
+// Patching: nodes change in place, so they keep focus, scroll position and hover.
+
+function patch(node, wanted) {
+  if (node.isEqualNode(wanted)) return;
+  if (node.nodeType !== Node.ELEMENT_NODE) {
+    node.nodeValue = wanted.nodeValue;
+    return;
+  }
+  for (const name of new Set([...node.getAttributeNames(), ...wanted.getAttributeNames()])) {
+    if (name === "open") continue; // the reader decides
+    const value = wanted.getAttribute(name);
+    if (value === null) node.removeAttribute(name);
+    else if (value !== node.getAttribute(name)) node.setAttribute(name, value);
+  }
+  patchChildren(node, wanted);
+}
+
+function patchChildren(parent, wanted) {
+  // A link's target is part of its identity: Enter on "Suspend" must never open what has taken its place.
+  const key = (node) => `${node.nodeName} ${node.id || (node.getAttribute?.("href") ?? "")}`;
+  const unused = Map.groupBy(parent.childNodes, key);
+  const children = [...wanted.childNodes].map((child) => {
+    const match = unused.get(key(child))?.shift();
+    if (match) patch(match, child);
+    return match ?? child;
+  });
+  for (const node of [...unused.values()].flat()) node.remove();
+  children.forEach((child, index) => {
+    if (parent.childNodes[index] !== child) parent.insertBefore(child, parent.childNodes[index] ?? null);
+  });
+}
+
+function inUse(part) {
+  const selection = getSelection();
+  return part.matches(":active") || (!selection.isCollapsed && selection.containsNode(part, true));
+}
+
+// Update the live elements from a newer copy of the page. Return false if one of them has to wait.
+function show(page) {
+  const focused = document.activeElement;
+  let complete = true;
+  document.title = page.title;
+  for (const part of document.querySelectorAll("[data-live]")) {
+    const wanted = page.getElementById(part.id);
+    if (inUse(part)) complete = false;
+    else if (wanted) patch(part, wanted);
+  }
+  if (document.activeElement !== focused) focused.focus({ preventScroll: true }); // moving a node drops its focus
+  return complete;
+}
+
+// Polling: one request at a time, for the page's own URL.
+
+let etag = "";
+let shownAt = Number(updated?.dataset.at);
+const clock = () => `${new Date(1000 * shownAt).toISOString().slice(11, 19)} UTC`;
+
+// Return what went wrong, or "".
+async function refresh() {
+  const answer = await get(location.href, { "KeepStep-Poll": "1", "If-None-Match": etag });
+  if (answer.redirected) {
+    location.reload(); // the session has ended; the login leads back here
+    return "";
+  }
+  if (answer.status === 404) return "This page no longer exists.";
+  if (!answer.ok && answer.status !== 304) return `The server can’t answer right now (error ${answer.status}). Trying again.`;
+  const renderedAt = Number(answer.headers.get("KeepStep-Rendered"));
+  if (renderedAt < shownAt) return ""; // another replica may share an older copy
+  if (answer.ok) etag = show(parse(await answer.text())) ? answer.headers.get("ETag") : "";
+  shownAt = renderedAt;
+  return "";
+}
+
+const visibilityChange = () => new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+
+async function poll() {
+  while (document.querySelector("[data-live]")) {
+    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+    while (document.hidden) await visibilityChange();
+    const problem = await refresh().catch(() => "No answer from the server. Trying again.");
+    const banner = problem && `${problem} You see data from ${clock()}.`;
+    if (away.textContent !== banner) away.textContent = banner; // screen readers announce every assignment
+    updated.textContent = `Updated ${clock()}`;
+  }
+}
+
+poll();
+
+// Dialogs: <a data-dialog> shows the form of its confirmation page without leaving this page.
+
+async function openDialog(link) {
+  const html = await get(link.href).then((answer) => answer.text()).catch(() => "");
+  const form = parse(html).querySelector("form.confirm");
+  if (!form) return location.assign(link.href); // that page says what is wrong
+  if (document.querySelector("dialog[open]")) return; // a double click
+  const dialog = document.createElement("dialog");
+  dialog.ariaLabel = (form.querySelector("h1, h2") ?? link).textContent;
+  dialog.append(form);
+  dialog.addEventListener("close", () => dialog.remove());
+  document.body.append(dialog);
+  dialog.showModal();
+}
+
+document.addEventListener("click", (event) => {
+  const link = event.target.closest("a[data-dialog], dialog a[data-close]");
+  if (!link || event.ctrlKey || event.metaKey || event.shiftKey) return;
+  event.preventDefault();
+  link.closest("dialog")?.close();
+  if (link.matches("[data-dialog]")) openDialog(link);
+});
+
+// A double click sends a form only once.
+document.addEventListener("submit", (event) => {
+  const form = event.target;
+  if (form.method !== "post") return;
+  if (form.ariaBusy) return event.preventDefault();
+  form.ariaBusy = "true";
+  setTimeout(() => (form.ariaBusy = null), TIMEOUT_MS); // the reader may have stopped the request
+});
+
+addEventListener("pageshow", () => {
+  for (const form of document.forms) form.ariaBusy = null; // after the Back button
+});

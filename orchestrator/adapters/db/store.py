@@ -34,7 +34,7 @@ from sqlalchemy import (
     update,
 )
 
-from orchestrator.adapters.db import cursors
+from orchestrator.adapters.db import cursors, login_links
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.leases import guard
 from orchestrator.adapters.db.ledger import SqlLedger, keep_labels, save_bookings
@@ -375,6 +375,9 @@ class SqlStore:
                 old, new = (f'"url":{to_json(f"{place}/").decode()[:-1]}' for place in (before, url))  # the JSON that ``rows`` writes
                 started = JOBS.c.origin.contains(old, autoescape=True)
                 connection.execute(update(JOBS).where(started).values(origin=func.replace(JOBS.c.origin, old, new)))
+
+    def use_login_link(self, link_id: str, now: float) -> bool:
+        return login_links.use(self._engine, link_id, now)
 
     def ping(self) -> None:
         """Check the database. Raises Unavailable if it does not respond or has no tables."""

@@ -1,0 +1,49 @@
+"""open: show the web pages in a browser."""
+
+from __future__ import annotations
+
+import html
+import os
+import sys
+import webbrowser
+from contextlib import suppress
+from typing import Annotated
+
+import typer
+from platformdirs import user_cache_path
+
+from api.cli.commands import show
+from api.cli.commands.options import AsJson, StateDir, connect
+from workers.system.private_files import private_file
+
+DESKTOP = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")  # without any of them, Python would start a text browser
+
+
+def open_pages(
+    job: Annotated[str | None, typer.Argument(metavar="[JOB]", help="Job id or name. Default: the list of jobs.")] = None,
+    browser: Annotated[bool, typer.Option(help="Start a browser, or only print the link.")] = True,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Open the web pages in your browser, and sign in.
+
+    Also prints the link, which works once within 5 minutes. With --json, no browser starts.
+    """
+    client = connect(state_dir)
+    link = client.login_link("/jobs" if job is None else f"/jobs/{client.get(job)['id']}")
+    if as_json:
+        show.as_json({"url": link})
+        return
+    show.remark("This link signs you in. It works once, within 5 minutes:")
+    print(link, flush=True)
+    if browser and (sys.platform != "linux" or any(os.environ.get(name) for name in DESKTOP)):
+        with suppress(OSError):  # the printed link still works
+            _start_browser(link)
+
+
+def _start_browser(link: str) -> None:
+    """Pass the link in a private file. Other users could read it in the browser's command line and use it first."""
+    path = user_cache_path("keepstep", ensure_exists=True) / "open.html"
+    with open(path, "w", encoding="utf-8", opener=private_file) as file:
+        file.write(f'<!doctype html><title>KeepStep</title><meta http-equiv="refresh" content="0; url={html.escape(link)}">')
+    webbrowser.open(path.as_uri())

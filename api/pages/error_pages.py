@@ -1,0 +1,36 @@
+"""Shows the REST API's errors as pages, with the same status and message."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from fastapi import FastAPI, Request, Response
+
+from api.pages.rendering import page
+from api.server import auth, errors, security_headers
+
+DETAILS = {
+    "no_such_route": "there is no page at this address",
+    "method_not_allowed": "you can't open this address directly",
+}
+RELOAD_S = 5
+
+
+def install(app: FastAPI) -> None:
+    """Wrap every error handler of the REST API."""
+    for kind, handler in errors.HANDLERS.items():
+        app.add_exception_handler(kind, partial(_answer, handler))
+
+
+async def _answer(handler: Callable[[Request, Exception], Awaitable[Response]], request: Request, error: Exception) -> Response:
+    answer = await handler(request, error)
+    if not auth.wants_page(request):
+        return answer
+    problem = errors.Problem.model_validate_json(bytes(answer.body))
+    reload_s = RELOAD_S if problem.status == 503 and request.method == "GET" else None
+    detail = DETAILS.get(problem.code, problem.detail)
+    shown = page(request, "error.html", problem.status, problem=problem, detail=detail, reload_s=reload_s)
+    shown.headers.update({name: value for name, value in answer.headers.items() if not name.startswith("content-")})
+    shown.headers.update(security_headers.HEADERS)  # the answer to an unexpected error bypasses all middleware
+    return shown

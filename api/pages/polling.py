@@ -1,0 +1,104 @@
+"""Answers polls from a short-lived cache, so that open tabs cost little.
+
+Invariants: only polls read the cache, and only after authentication; losing it loses nothing; errors are never cached; a slow page delays
+only its own polls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from fastapi import Request
+from starlette.datastructures import Headers
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from api.pages.compression import Compressed
+from api.pages.rendering import is_poll
+from api.server import auth
+from orchestrator.ports import Clock
+
+RENDERED = "KeepStep-Rendered"  # response header: Unix time of the data
+MIN_AGE_S, MAX_AGE_S = 1.9, 30.0  # the script polls every 2 s, so a single tab always gets new data
+CPU_SHARE = 0.02  # of one core, for rendering all watched pages
+WATCHED_S = 5.0  # a page without a poll for this long is no longer open
+MAX_PAGES = 500
+
+
+def max_age_s(costs_s: Iterable[float]) -> float:
+    """Return how long to reuse answers, given the CPU time that it takes to render each watched page."""
+    return min(max(sum(costs_s) / CPU_SHARE, MIN_AGE_S), MAX_AGE_S)
+
+
+@dataclass
+class WatchedPage:
+    """The newest answer for one URL. ``cost_s``: the CPU time that it took."""
+
+    content: Compressed | None = None
+    rendered_at: float = 0.0
+    polled_at: float = 0.0
+    cost_s: float = 0.0
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class PollCache:
+    """ASGI middleware that renders a page once for all tabs that poll it."""
+
+    def __init__(self, app: ASGIApp, clock: Clock) -> None:
+        self._app, self._clock = app, clock
+        self._pages: dict[tuple[str, bytes], WatchedPage] = {}  # least recently polled first
+        self._rendering = 0
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope.get("method") != "GET" or scope["path"] in auth.OPEN or not auth.PAGES.match(scope["path"]):
+            await self._app(scope, receive, send)
+            return
+        request, url = Request(scope), (scope["path"], scope["query_string"])
+        if not is_poll(request):
+            self._pages.pop(url, None)  # this tab's first poll must not get older data
+            await self._app(scope, receive, send)
+            return
+        page = self._watch(url)
+        async with page.lock:
+            if page.content is None or page.polled_at - page.rendered_at > max_age_s(each.cost_s for each in self._pages.values()):
+                await self._refresh(page, scope, receive, send)
+        if page.content is not None:
+            await page.content.response(request, {RENDERED: str(page.rendered_at)})(scope, receive, send)
+
+    def _watch(self, url: tuple[str, bytes]) -> WatchedPage:
+        """Return the entry for ``url``, and forget pages that are no longer open."""
+        page = self._pages[url] = self._pages.pop(url, WatchedPage())
+        page.polled_at = self._clock.now()
+        while self._pages[oldest := next(iter(self._pages))].polled_at < page.polled_at - WATCHED_S or len(self._pages) > MAX_PAGES:
+            del self._pages[oldest]
+        return page
+
+    async def _refresh(self, page: WatchedPage, scope: Scope, receive: Receive, send: Send) -> None:
+        began_at, began_cpu_s = self._clock.now(), time.process_time()
+        self._rendering += 1
+        concurrent = self._rendering
+        try:
+            page.content = await self._render(scope, receive, send)
+            # The clock counts all threads. So split its time among concurrent pages, and let no single measurement raise the cost much.
+            cost_s = (time.process_time() - began_cpu_s) / max(concurrent, self._rendering)
+            page.rendered_at, page.cost_s = began_at, min(cost_s, 1.5 * page.cost_s or MIN_AGE_S * CPU_SHARE)
+        finally:
+            self._rendering -= 1
+
+    async def _render(self, scope: Scope, receive: Receive, send: Send) -> Compressed | None:
+        """Return the page. Send any other answer, such as an error or a download, straight to the client and return None."""
+        html, is_page = bytearray(), False
+
+        async def collect(message: Message) -> None:
+            nonlocal is_page
+            if message["type"] == "http.response.start":
+                is_page = message["status"] == 200 and Headers(scope=message).get("content-type", "").startswith("text/html")
+            if is_page:
+                html.extend(message.get("body", b""))
+            else:
+                await send(message)
+
+        await self._app(scope, receive, collect)
+        return Compressed(bytes(html), "text/html") if is_page else None
