@@ -37,12 +37,12 @@ def json_body(model: type[Model], required: bool = True) -> Callable[[Request], 
 
     async def read(request: Request) -> Model:
         body = await bounded(request) or (b"" if required else b"{}")
-        return _parsed(model, body) if len(body) < LARGE else await threads.BODIES.ask(_parsed, model, body)
+        return parsed(model, body) if len(body) < LARGE else await threads.BODIES.ask(parsed, model, body)
 
     return read
 
 
-def _parsed(model: type[Model], body: bytes | bytearray) -> Model:
+def parsed(model: type[Model], body: bytes | bytearray) -> Model:
     if next(islice(ENTRY.finditer(body), MAX_ENTRIES, None), None) is not None:  # before validation, which is slowest for invalid input
         message = f"has too many entries; a body may have {MAX_ENTRIES} in all its lists and mappings together"
         raise invalid([FieldProblem(field="", message=message)])

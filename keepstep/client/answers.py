@@ -428,3 +428,15 @@ class UsageReport(TypedDict):
     items: list[UsageGroup]
     next_cursor: str | None
     total: Totals
+
+
+class LogLine(TypedDict):
+    attempt: int
+    generation: int
+    rank: int
+    text: str
+
+
+class LogSearch(TypedDict):
+    lines: list[LogLine]
+    complete: bool

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
         Job,
         JobState,
         Ledger,
+        LogSearch,
         Metric,
         Plan,
         Profile,
@@ -176,6 +177,10 @@ class Client(NodeClient):
         """Yield the text of ``logs`` piece by piece, for logs that do not fit into memory."""
         with self._server.stream_text(_path(job, "logs"), rank=rank, generation=generation, tail=tail) as chunks:
             yield from chunks
+
+    def search_logs(self, job: str, text: str, rank: int | None = None, generation: int | None = None, limit: int = 100) -> LogSearch:
+        """Return the newest log lines that contain ``text``, ignoring case. ``limit``: at most 1,000."""
+        return cast("LogSearch", self._server.get(_path(job, "logs", "search"), text=text, rank=rank, generation=generation, limit=limit))
 
     def follow_logs(
         self,

@@ -85,13 +85,21 @@ def _is_name(name: object) -> bool:
 
 def _parsed(path: Path) -> dict[str, Any]:
     try:
-        spec, twice = _loaded(_text(path))
+        return parse(_text(path), str(path))
     except OSError as error:
         raise BadInput(f"{path}: cannot be read ({error.strerror})") from error
-    except (yaml.YAMLError, UnicodeDecodeError) as error:
+    except UnicodeDecodeError as error:
         raise BadInput(f"{path}: not valid YAML: {explain(error)}") from None
+
+
+def parse(text: str, source: str) -> dict[str, Any]:
+    """Parse YAML or JSON without reading any file or variable. ``source``: what errors call the text. Raises BadInput."""
+    try:
+        spec, twice = _loaded(text)
+    except yaml.YAMLError as error:
+        raise BadInput(f"{source}: not valid YAML: {explain(error)}") from None
     if not isinstance(spec, dict):
-        raise BadInput(f"{path}: must be a mapping of fields such as name, framework, command")
+        raise BadInput(f"{source}: must be a mapping of fields such as name, framework, command")
     if twice:
         raise BadInput(*dict.fromkeys(f"{_without_secrets(field)}: {TWICE}" for field in twice))
     return spec

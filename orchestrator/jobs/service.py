@@ -183,6 +183,11 @@ class Service:
             raise Refused("secrets_locked", f"the secrets of job {parent.id} cannot be decrypted: {error}; submit a new job") from error
         return self._add(job, event, idempotency_key, asked, sealed)
 
+    def retry_starts_from(self, parent: Job, step: int | None) -> Origin | None:
+        """Return the checkpoint from which ``retry`` would start; None: from zero. Raises like ``retry``."""
+        check(Verb.RETRY, parent)
+        return self._origins.of_retry(parent, step)
+
     def _intend(self, ref: str, verb: Verb, reason: Reason | EventReason, wanted: Callable[[Job], tuple[Job, str]]) -> Job:
         """Save what a user wants. ``wanted`` returns the changed job and the text of its event."""
         for _ in range(_TRIES):

@@ -5,11 +5,14 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Header, Query
+from pydantic import BaseModel, Field
 
 from api.server import logstream, streaming, threads
 from api.server.context import Ref, ServerContext
 from api.server.errors import ApiProblem, FieldProblem, documented, invalid
 from api.server.streaming import EVENTS, Stream
+from orchestrator.adapters.storage import log_search
+from orchestrator.bootstrap import Control
 from orchestrator.core.model import Job
 
 router = APIRouter(prefix="/jobs/{ref}", tags=["logs"], route_class=threads.Route)
@@ -54,6 +57,45 @@ async def logs(
     form = logstream.Events() if EVENTS in accept else logstream.Text(prefixed=rank is None, marked=tail is not None)
     source = await logstream.begun(logstream.stream(store, wanted, job, ask, _since(last_event_id), form))
     return streaming.events(source) if EVENTS in accept else Stream(source, media_type="text/plain; charset=utf-8")
+
+
+class LogLineOut(BaseModel):
+    """One line of a rank's log."""
+
+    attempt: int
+    generation: int
+    rank: int
+    text: str = Field(description=f"Without the newline. A long line is cut to {log_search.MAX_CHARACTERS} characters around the match.")
+
+
+class LogSearchOut(BaseModel):
+    """The lines that a search found."""
+
+    lines: list[LogLineOut] = Field(description="Newest first. Within a generation, the ranks take turns.")
+    complete: bool = Field(description="false if the search stopped at a limit, so older lines may match too.")
+
+
+@router.get(
+    "/logs/search", summary="Search a job's logs", responses=documented(404, 422),
+    description=f"Searches the logs of all attempts from the end. Stops after `limit` lines, {log_search.MAX_BYTES // 1024**2} MiB or "
+    f"{log_search.MAX_S:g} s. To reach older lines, choose a rank or a generation.",
+)  # fmt: skip
+async def search_logs(
+    here: ServerContext,
+    ref: Ref,
+    text: Annotated[str, Query(max_length=200, description="Plain text to find, at most 200 characters. Case is ignored.")] = "",
+    rank: Annotated[int | None, Query(ge=0, lt=4096, description="Only this rank, 0 to 4095.")] = None,
+    generation: Annotated[int | None, Query(ge=0, lt=10**9, description="Only this generation, 0 to 10^9 - 1.")] = None,
+    limit: Annotated[int, Query(ge=1, le=log_search.MAX_LINES, description="Maximum number of lines, 1 to 1000.")] = 100,
+) -> LogSearchOut:
+    job = await threads.STREAMS.run(here.service.job, ref)
+    return LogSearchOut.model_validate(await find_lines(here, job, text, rank, generation, limit), from_attributes=True)
+
+
+async def find_lines(here: Control, job: Job, text: str, rank: int | None, generation: int | None, limit: int) -> log_search.Found:
+    """Search in the threads of the job's storage. Raises ApiProblem 404, Unavailable."""
+    _check_exists(job, rank, generation)
+    return await threads.logs(job.spec.checkpoint.storage).ask(lambda: log_search.search(here.logs_of(job), text, rank, generation, limit))
 
 
 def _check_exists(job: Job, rank: int | None, generation: int | None) -> None:

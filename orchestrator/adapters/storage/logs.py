@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import re
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -158,6 +158,12 @@ class LogStore:
                     return self._behind(*oldest), found + 1
                 end = start
         return (None, 0) if oldest is None else (self._behind(*oldest), found + 1)
+
+    def backward(self, parts: Sequence[Part], block: int) -> Iterator[bytes]:
+        """Yield a rank's log in blocks of up to ``block`` bytes, the last one first."""
+        for part in reversed(parts):
+            for end in range(part.size, 0, -block):
+                yield self._slice(part, max(0, end - block), min(end, block))
 
     def _behind(self, part: Part, offset: int) -> Position:
         return _position(part, offset, self._slice(part, 0, min(HEAD, offset)))
