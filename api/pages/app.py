@@ -5,10 +5,13 @@ from __future__ import annotations
 from fastapi import APIRouter, Depends, FastAPI
 
 from api.pages import assets, error_pages, forms, polling
-from api.pages.routes import login
+from api.pages.routes import job_actions, log, login, submit
 
 ROUTERS: tuple[APIRouter, ...] = (
     login.router,
+    job_actions.router,
+    log.router,
+    submit.router,
 )  # fmt: skip
 
 

@@ -1,0 +1,56 @@
+"""Actions on a job. A GET asks for confirmation, and the POST to the same path acts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from fastapi import APIRouter, Request, Response
+
+from api.pages.forms import Form, validated
+from api.pages.rendering import TEMPLATES, page, redirect
+from api.pages.views.job_actions import FAULTS, offered
+from api.server import threads
+from api.server.context import Ref, ServerContext
+from api.server.routes.jobs import DrillRequest
+
+router = APIRouter(prefix="/jobs/{ref}", route_class=threads.Route)
+TEMPLATES.globals["actions_of"] = offered
+
+
+def _confirmation(action: str) -> Callable[..., Response]:
+    def confirm(here: ServerContext, request: Request, ref: Ref) -> Response:
+        return page(request, "job/confirm.html", job=here.service.job(ref), action=action, faults=FAULTS)
+
+    return confirm
+
+
+for _action in ("cancel", "suspend", "resume", "drill", "delete"):
+    router.add_api_route(f"/{_action}", _confirmation(_action))
+
+
+@router.post("/cancel")
+def cancel(here: ServerContext, ref: Ref) -> Response:
+    return redirect(f"/jobs/{here.service.cancel(ref).id}")
+
+
+@router.post("/suspend")
+def suspend(here: ServerContext, ref: Ref) -> Response:
+    return redirect(f"/jobs/{here.service.suspend(ref).id}")
+
+
+@router.post("/resume")
+def resume(here: ServerContext, ref: Ref) -> Response:
+    return redirect(f"/jobs/{here.service.resume(ref).id}")
+
+
+@router.post("/drill")
+def drill(here: ServerContext, ref: Ref, form: Form) -> Response:
+    asked = validated(DrillRequest, form)
+    here.service.drill(ref, asked.fault, asked.rank)
+    return redirect(f"/jobs/{here.service.job(ref).id}")
+
+
+@router.post("/delete")
+def delete(here: ServerContext, ref: Ref) -> Response:
+    here.service.delete(ref)
+    return redirect("/jobs")

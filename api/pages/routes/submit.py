@@ -1,0 +1,149 @@
+"""Submits and retries jobs in three stages: edit the spec, review it with its plan, start.
+
+Invariants: the form carries all state; only "start" creates a job; each review has its own idempotency key, so it starts at most one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import tempfile
+import uuid
+from functools import partial
+from pathlib import Path
+from typing import IO, Literal
+
+from fastapi import APIRouter, Request, Response
+from pydantic import BaseModel, Field
+
+from api.pages import forms
+from api.pages.rendering import page, redirect
+from api.pages.views import spec_form
+from api.server import threads
+from api.server.context import Ref, ServerContext
+from api.server.errors import ApiProblem
+from api.server.routes.bundles import LIMITS, STORE_S
+from api.server.routes.jobs import RetryRequest, fingerprint
+from api.server.schemas import PlanOut
+from keepstep.client.errors import BadInput
+from orchestrator.adapters.storage.zip_check import BadBundle
+from orchestrator.bootstrap import Control
+from orchestrator.core.model import Job
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_changes import with_changes
+from orchestrator.core.spec_errors import FieldError, InvalidSpec
+from orchestrator.core.verbs import Verb
+from orchestrator.errors import NotFound, Refused, Unavailable
+from orchestrator.jobs.service import check
+
+router = APIRouter(route_class=threads.Route)
+THREADS = threads.Threads("submit-form")
+
+
+class Draft(BaseModel):
+    """The fields of the form. ``bundle``: code that was chosen at an earlier stage. ``step``: where a retry starts."""
+
+    stage: Literal["edit", "review", "start"] = "review"
+    spec: str = ""
+    bundle: str = ""
+    code_of: str = Field(default="", max_length=200, description="A job's id or name, at most 200 characters.")
+    step: str = ""
+    key: uuid.UUID = Field(default_factory=uuid.uuid4)
+
+    def start_step(self) -> int | None:
+        return forms.validated(RetryRequest, {"step": self.step}).step
+
+
+@router.get("/submit")
+def submit_form(request: Request) -> Response:
+    return _editor(request, None, Draft(spec=spec_form.EXAMPLE))
+
+
+@router.get("/jobs/{ref}/retry")
+def retry_form(here: ServerContext, request: Request, ref: Ref) -> Response:
+    parent = here.service.job(ref)
+    check(Verb.RETRY, parent)
+    return _editor(request, parent, Draft(spec=spec_form.as_yaml(parent.spec)))
+
+
+@router.post("/submit")
+async def submit(here: ServerContext, request: Request, form: forms.Form) -> Response:
+    return await _advance(here, request, None, forms.validated(Draft, form))
+
+
+@router.post("/jobs/{ref}/retry")
+async def retry(here: ServerContext, request: Request, ref: Ref, form: forms.Form) -> Response:
+    return await _advance(here, request, await THREADS.run(here.service.job, ref), forms.validated(Draft, form))
+
+
+async def _advance(here: Control, request: Request, parent: Job | None, draft: Draft) -> Response:
+    """Go to the stage that the form asks for, or back to the editor with what was typed and what is wrong."""
+    if draft.stage == "edit":
+        return _editor(request, parent, draft)
+    try:
+        draft.bundle, draft.code_of = await _chosen_code(here, draft, forms.file_of(request)), ""
+        spec = await THREADS.run(spec_form.read, draft.spec, draft.bundle, parent.spec if parent else None)
+        if spec.bundle is not None and not await threads.BUNDLES.ask(here.bundles.renew, spec.bundle):
+            raise InvalidSpec(FieldError("bundle", "the server does not have this code; choose a zip"))
+        if draft.stage == "review":
+            return await THREADS.ask(_review, here, request, parent, draft, spec)
+        return redirect(f"/jobs/{(await THREADS.run(_start, here, parent, draft, spec)).id}")
+    except (ApiProblem, BadBundle, BadInput, InvalidSpec, NotFound, Refused) as error:
+        return _editor(request, parent, draft, 422, *_problems(error))
+    except Unavailable as error:
+        advice = "check the list of jobs before you try again" if draft.stage == "start" else "try again"
+        return _editor(request, parent, draft, 503, FieldError("", f"{error}; {advice}"))
+
+
+async def _chosen_code(here: Control, draft: Draft, upload: IO[bytes] | None) -> str:
+    """Return the bundle that the form chooses; empty if it leaves that to the spec."""
+    if upload is not None and draft.code_of:
+        raise InvalidSpec(FieldError("code", "choose either a zip or another job, not both"))
+    if upload is not None:
+        return await threads.UPLOADS.within(STORE_S, partial(_store, here, upload))
+    if not draft.code_of:
+        return draft.bundle
+    source = await THREADS.run(here.service.job, draft.code_of.strip())
+    if source.spec.bundle is None:
+        raise InvalidSpec(FieldError("code", f"job {source.id} has no code; choose another job or a zip"))
+    return source.spec.bundle
+
+
+def _store(here: Control, upload: IO[bytes]) -> str:
+    with upload, tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
+        shutil.copyfileobj(upload, file)
+        file.seek(0)
+        sha256 = hashlib.file_digest(file, "sha256").hexdigest()
+        here.bundles.put(sha256, Path(file.name))
+    return sha256
+
+
+def _review(here: Control, request: Request, parent: Job | None, draft: Draft, spec: JobSpec) -> Response:
+    changes = spec_form.changes(parent.spec, spec) if parent else {}
+    if parent is None:
+        origin = here.service.starts_from(spec)
+    else:
+        spec, origin = with_changes(parent.spec, changes), here.service.retry_starts_from(parent, draft.start_step())
+    shown = {"spec": spec, "yaml": spec_form.as_yaml(spec), "changed": sorted(changes), "plan": PlanOut.of(here.service.plan(spec), origin)}
+    return page(request, "submit/review.html", 200, parent=parent, draft=draft, **shown)
+
+
+def _start(here: Control, parent: Job | None, draft: Draft, spec: JobSpec) -> Job:
+    if parent is None:
+        return here.service.submit(spec, str(draft.key), fingerprint(spec))[0]
+    return here.service.retry(parent.id, draft.start_step(), str(draft.key), spec_form.changes(parent.spec, spec))[0]
+
+
+def _editor(request: Request, parent: Job | None, draft: Draft, status: int = 200, *problems: FieldError) -> Response:
+    return page(request, "submit/edit.html", status, parent=parent, draft=draft, problems=problems, limits=LIMITS)
+
+
+def _problems(error: Exception) -> list[FieldError]:
+    match error:
+        case InvalidSpec():
+            return list(error.problems)
+        case ApiProblem():
+            return [FieldError(each.field, each.message) for each in error.errors]
+        case BadInput():
+            return [FieldError("", line) for line in error.lines]
+    return [FieldError("code" if isinstance(error, BadBundle) else "", str(error))]

@@ -1,0 +1,42 @@
+"""Arranges log lines for a page. PURE."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from markupsafe import escape
+
+from orchestrator.adapters.storage.log_search import Found
+
+MAX_BYTES = 90_000  # of HTML, so that the page stays below 100 kB
+LINE_BYTES, MATCH_BYTES, HEADING_BYTES = 14, 13, 60  # of the markup around the text
+UNPRINTABLE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f\u202a-\u202e\u2066-\u2069]")
+
+
+@dataclass(frozen=True)
+class Row:
+    """A line, split at the first match."""
+
+    generation: int
+    rank: int
+    before: str
+    match: str
+    after: str
+
+
+def rows(found: Found, search: str) -> list[Row]:
+    """Return the newest lines that fit on a page, oldest first.
+
+    Logs have no common clock, so each rank's lines stay together. Rank 0 comes last, because most scripts print their progress there."""
+    pattern, kept, size = re.compile(re.escape(search), re.IGNORECASE), list[Row](), 0
+    for line in found.lines:
+        text = UNPRINTABLE.sub("", line.text)
+        size += len(escape(text).encode()) + LINE_BYTES + MATCH_BYTES * bool(search)
+        size += HEADING_BYTES * (not kept or kept[-1].generation != line.generation)
+        if size > MAX_BYTES:
+            break
+        start, end = match.span() if (match := pattern.search(text)) else (0, 0)
+        kept.append(Row(line.generation, line.rank, text[:start], text[start:end], text[end:]))
+    kept.reverse()
+    return sorted(kept, key=lambda row: (row.generation, -row.rank))

@@ -1,0 +1,82 @@
+"""Turns a job spec into the YAML of a form, and back. PURE: a spec never makes the server read its own files or environment."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import yaml
+
+from api.server import body
+from keepstep.client import job_file
+from orchestrator.core.spec import JobSpec, dump, without_values
+from orchestrator.core.spec_errors import FieldError, InvalidSpec
+from workers.contract.exposed_secrets import exposed
+
+EXAMPLE = """\
+name: my-training
+framework: pytorch
+command: [python, train.py]
+working_dir: .
+resources: {nodes: 1, processes_per_node: 1, gpus_per_node: 0}
+checkpoint: {every_steps: 100}
+"""
+NO_CODE = "a web page cannot read your folder; choose a zip of it or another job’s code, or remove this line to run without code"
+TOO_LARGE = f"has more than {body.MAX_JSON} bytes; put long text into a file of the zip"
+STAND_IN = "?"  # lets a secret that a retry keeps pass validation
+
+
+def as_yaml(spec: JobSpec) -> str:
+    """Return the fields that differ from their defaults, with null for secrets and for variables that look like secrets."""
+    fields = without_values(spec)[0].model_dump(mode="json", exclude_defaults=True, exclude={"left_out"})
+    if spec.env:
+        fields["env"] |= dict.fromkeys(exposed(spec.env))
+    return yaml.safe_dump(fields, sort_keys=False, allow_unicode=True, width=120)
+
+
+def read(text: str, bundle: str, parent: JobSpec | None) -> JobSpec:
+    """Validate a spec as the REST API does. ``bundle``, unless empty, replaces its code. Raises BadInput, InvalidSpec, ApiProblem.
+
+    In a retry of ``parent``, a null variable gets its old value. A null secret stays null, which keeps its old value too."""
+    fields = job_file.parse(text, "job spec") | ({"bundle": bundle} if bundle else {})
+    if fields.pop("working_dir", None) is not None and fields.get("bundle") is None:
+        raise InvalidSpec(FieldError("working_dir", NO_CODE))
+    _fill(fields.get("env"), parent.env if parent else {})
+    kept = _fill(fields.get("secrets"), dict.fromkeys(parent.secrets if parent else (), STAND_IN))
+    spec = body.parsed(JobSpec, _json(fields))
+    return spec.model_copy(update={"secrets": spec.secrets | dict.fromkeys(kept)})
+
+
+def _fill(section: object, old: dict[str, str]) -> list[str]:
+    """Replace nulls with ``old`` values. Return their names."""
+    if not isinstance(section, dict):
+        return []
+    names = [name for name in old if section.get(name, "") is None]
+    section.update({name: old[name] for name in names})
+    return names
+
+
+def _json(fields: dict[str, Any]) -> bytearray:
+    data = bytearray()
+    for piece in json.JSONEncoder().iterencode(fields):  # piece by piece, because YAML aliases can repeat a long text very often
+        data += piece.encode()
+        if len(data) > body.MAX_JSON:
+            raise InvalidSpec(FieldError("", TOO_LARGE))
+    return data
+
+
+def changes(parent: JobSpec, edited: JobSpec) -> dict[str, Any]:
+    """Return the changes for a retry by dotted field name. None removes an entry."""
+    spec, secrets = without_values(edited)
+    old, new = _flat(parent), _flat(spec)
+    removed = dict.fromkeys(old.keys() - new.keys())
+    changed = {name: value for name, value in new.items() if value != old.get(name)}
+    return removed | changed | {f"secrets.{name}": value for name, value in secrets.items()}
+
+
+def _flat(spec: JobSpec) -> dict[str, Any]:
+    flat: dict[str, Any] = {}
+    for name, value in dump(spec).items():
+        if name != "left_out":  # not in the form
+            flat |= {f"{name}.{inner}": item for inner, item in value.items()} if isinstance(value, dict) else {name: value}
+    return flat

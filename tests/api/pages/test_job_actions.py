@@ -1,0 +1,76 @@
+"""Confirmations say what is lost, and only their POST acts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from api.pages.views import job_actions
+from orchestrator.core.actions import JobStep
+from orchestrator.core.drills import FAULTS
+from orchestrator.core.model import Job
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.states import Desired, JobState
+from tests.api.conftest import Running
+from tests.api.pages.conftest import Visitor
+
+HOSTILE = '"><img src=x onerror=alert(1)>'
+
+
+def change(server: Running, job_id: str, **facts: Any) -> None:
+    control = server.control
+    control.store.save_step(JobStep(replace(control.service.job(job_id), **facts), None), control.leadership.require())
+
+
+@pytest.mark.parametrize(
+    ("state", "desired", "actions"),
+    [
+        (JobState.PENDING, Desired.RUN, "suspend cancel"),
+        (JobState.RUNNING, Desired.RUN, "drill suspend cancel"),
+        (JobState.RUNNING, Desired.SUSPEND, "resume cancel"),
+        (JobState.RUNNING, Desired.CANCEL, ""),
+        (JobState.FAILED, Desired.RUN, "retry delete"),
+    ],
+)
+def test_a_job_offers_what_its_state_permits(state: JobState, desired: Desired, actions: str) -> None:
+    spec = JobSpec(name="a", framework="plain", command=("true",))
+    assert job_actions.offered(Job("job-a", "a", spec, state, "", "", 0.0, desired=desired)) == actions.split()
+
+
+def test_every_fault_has_words() -> None:
+    assert tuple(job_actions.FAULTS) == FAULTS
+
+
+def test_confirmations_say_what_is_lost(server: Running, visitor: Visitor) -> None:
+    job = server.submit(name=HOSTILE)["id"]
+    for facts, action, words in [
+        ({}, "cancel", "only its place in the queue"),
+        ({}, "delete", "You cannot delete"),
+        ({"state": JobState.STARTING}, "cancel", "that your script has not saved"),
+        ({"state": JobState.RUNNING, "step": 1803}, "cancel", "all its work: 1,803 steps"),
+        ({"checkpoint_step": 1000}, "cancel", "803 steps since the checkpoint of step 1,000"),
+        ({}, "suspend", "the steps after that snapshot"),
+        ({}, "drill", "a real fault"),
+        ({"state": JobState.FAILED}, "delete", "all its checkpoints, up to step 1,000"),
+    ]:
+        change(server, job, **facts)
+        text = visitor.get(f"/jobs/{job}/{action}").text
+        assert words in text
+        assert "<img" not in text
+    assert server.control.service.job(job).desired is Desired.RUN
+
+
+def test_actions_act_only_with_the_csrf_value(server: Running, visitor: Visitor) -> None:
+    job = server.submit()["id"]
+    assert visitor.submit(f"/jobs/{job}/delete").status_code == 409
+    assert visitor.submit(f"/jobs/{job}/drill", fault="kill", rank="0").status_code == 409
+    assert visitor.submit(f"/jobs/{job}/drill", fault="kill", rank="first").status_code == 422
+    for action, state in [("suspend", "SUSPENDED"), ("resume", "PENDING"), ("cancel", "CANCELLED")]:
+        assert visitor.post(f"/jobs/{job}/{action}").status_code == 403
+        assert visitor.submit(f"/jobs/{job}/{action}").headers["location"] == f"/jobs/{job}"
+        server.control.reconciler.once()
+        assert server.control.service.job(job).state == state
+    assert visitor.submit(f"/jobs/{job}/delete").status_code == 303
+    assert server.control.store.job(job) is None
