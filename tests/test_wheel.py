@@ -46,3 +46,8 @@ def test_it_can_create_the_database(installed: Path, tmp_path: Path) -> None:
     arguments = ["keepstep", "db", "upgrade", "--state-dir", str(tmp_path / "state")]
     code = f"import sys; sys.argv = {arguments}; from api.cli.main import main; main()"
     assert "upgraded the database" in python(installed, code)
+
+
+def test_the_pages_have_their_templates_and_static_files(installed: Path) -> None:
+    for folder in ("api/pages/templates", "api/pages/static"):
+        assert {path.name for path in (installed / folder).rglob("*")} == {path.name for path in (ROOT / folder).rglob("*")}
