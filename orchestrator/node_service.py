@@ -15,10 +15,11 @@ from orchestrator.core.nodes import verbs
 from orchestrator.core.nodes.advice import Advice, advise
 from orchestrator.core.nodes.observation import forgotten, observe
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import NodeChange, NodeEvent, NodeReason, NodeRecord
+from orchestrator.core.nodes.records import Alarms, NodeChange, NodeEvent, NodeReason, NodeRecord
 from orchestrator.errors import Conflict, NotFound, Unavailable
 from orchestrator.jobs.event_log import log_node_events
 from orchestrator.ports import Clock, Nodes, NodeStore
+from workers.contract.health import Usage
 
 _TRIES = 20  # if the reconciler changes the same node at the same time
 
@@ -52,6 +53,21 @@ class NodeService:
         """Return all nodes as the reconciler saw them last, without asking Ray."""
         now = self._clock.now()
         return [view for view in self._views(None) if not forgotten(view.record, now)]
+
+    def stored_node(self, ref: str) -> NodeView:
+        """Like ``node``, without asking Ray."""
+        return _find(self._views(None), ref)
+
+    def usage(self, views: Sequence[NodeView]) -> dict[str, Usage]:
+        """Return the newest sample of each reachable node that has one, by name."""
+        return self._store.usage([view.record.name for view in views if view.record.reachable])
+
+    def history(self, name: str | None, limit: int) -> list[NodeEvent]:
+        """Return the newest events of a node, or (None) of the cluster, oldest first."""
+        return self._store.history(name, limit)
+
+    def alarms(self) -> Alarms:
+        return self._store.alarms()
 
     def cordon(self, ref: str, actor: str, reason: str, wish: Wish = Wish.CORDONED) -> NodeView:
         return self._change(ref, actor, lambda change, _: verbs.cordon(change, reason, wish))

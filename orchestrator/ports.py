@@ -14,6 +14,7 @@ from orchestrator.core.model import Attempt, Checkpoint, Event, GroupView, Job, 
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord
 from orchestrator.core.notices import Notice
+from orchestrator.core.states import JobState
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, GroupSpec, Incident
 from workers.contract.profiles import Profile
@@ -266,8 +267,24 @@ class Store(Protocol):
         """Return active jobs with this name, newest first, at most 20."""
         ...
 
-    def jobs(self, state: str | None, labels: dict[str, str], limit: int, after: str | None) -> tuple[list[Job], str | None]:
-        """Return a page of jobs after the cursor ``after``, newest first, and the next cursor."""
+    def jobs(
+        self, state: str | None, labels: dict[str, str], limit: int, after: str | None, text: str = "", active_first: bool = False
+    ) -> tuple[list[Job], str | None]:
+        """Return a page of jobs after the cursor ``after``, and the next cursor. ``text``: a part of the name or id.
+
+        The newest job comes first. With ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last."""
+        ...
+
+    def job_counts(self, labels: dict[str, str], text: str) -> dict[JobState, int]:
+        """Return how many jobs match in each state that has any."""
+        ...
+
+    def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
+        """Return the names of these jobs by id."""
+        ...
+
+    def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
+        """Return the steps at which each job had incidents."""
         ...
 
     def attempts(self, job_id: str) -> list[Attempt]: ...

@@ -54,7 +54,8 @@ def upgrade() -> None:
     op.create_index("ix_jobs_created_at_id", "jobs", ["created_at", "id"], unique=False)
     op.create_index("ix_jobs_name", "jobs", ["name"], unique=False)
     op.create_index("ix_jobs_parent", "jobs", ["parent"], unique=False)
-    op.create_index("ix_jobs_state", "jobs", ["state"], unique=False)
+    op.create_index("ix_jobs_state_created_at_id_name", "jobs", ["state", "created_at", "id", "name"], unique=False)
+    op.create_index("ix_jobs_ended_at_id", "jobs", ["ended_at", "id"], unique=False)
     leases = op.create_table(
         "leases",
         sa.Column("name", sa.Text(), nullable=False),

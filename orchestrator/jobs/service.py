@@ -9,7 +9,7 @@ import hashlib
 import json
 import threading
 from base64 import b32encode
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from secrets import token_bytes
 from typing import Any, TypeVar
@@ -122,9 +122,23 @@ class Service:
             raise NotFound("job_not_found", f"no job has the id or name {ref!r}; `keepstep ls` lists them")
         return job
 
-    def jobs(self, state: str | None, labels: dict[str, str], limit: int, cursor: str | None) -> tuple[list[Job], str | None]:
-        """Return a page of jobs, newest first, and the next cursor. Raises BadCursor."""
-        return self._store.jobs(state, labels, limit, cursor)
+    def jobs(
+        self, state: str | None, labels: dict[str, str], limit: int, cursor: str | None, text: str = "", active_first: bool = False
+    ) -> tuple[list[Job], str | None]:
+        """Return a page of jobs and the next cursor, as ``Store.jobs`` does. Raises BadCursor."""
+        return self._store.jobs(state, labels, limit, cursor, text, active_first)
+
+    def job_counts(self, labels: dict[str, str], text: str) -> dict[JobState, int]:
+        """Return how many jobs match in each state that has any."""
+        return self._store.job_counts(labels, text)
+
+    def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
+        """Return the names of these jobs by id."""
+        return self._store.job_names(job_ids)
+
+    def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
+        """Return the steps at which each job had incidents."""
+        return self._store.incident_steps(job_ids)
 
     def cancel(self, ref: str, grace_s: float | None = None) -> Job:
         """Cancel a job. If it is already being cancelled, this can only shorten the grace period.

@@ -164,13 +164,15 @@ def jobs(
         list[Annotated[str, StringConstraints(max_length=264)]] | None,
         Query(max_length=16, description="Only jobs with this label: `name=value`, up to 264 characters. Up to 16 labels; all must match."),
     ] = None,
+    q: Annotated[str, Query(max_length=200, description="Only jobs with this text in their name or id, up to 200 characters.")] = "",
+    active_first: Annotated[bool, Query(description="true or false. true lists active jobs by state, then those that ended last.")] = False,
 ) -> Page[JobOut]:
-    """Newest first."""
-    page, following = here.service.jobs(state, _labels(label or []), limit, cursor)
+    """Newest first, unless you set `active_first`."""
+    page, following = here.service.jobs(state, parse_labels(label or []), limit, cursor, q, active_first)
     return Page[JobOut](items=[JobOut.of(job, here.clock.now()) for job in page], next_cursor=following)
 
 
-def _labels(given: list[str]) -> dict[str, str]:
+def parse_labels(given: list[str]) -> dict[str, str]:
     pairs = [text.partition("=") for text in given]
     bad = [text for text, (name, equals, value) in zip(given, pairs, strict=True) if not (equals and _possible(name, value))]
     if bad:

@@ -66,7 +66,7 @@ Asked = Annotated[NodeRequest, Depends(json_body(NodeRequest))]
 def nodes(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[NodeOut]:
     """The head comes first, then all others by name. A lost node stays listed for a day, or as long as it is cordoned."""
     views, following = page_of(here.nodes.nodes(), limit, cursor)
-    usage = here.store.nodes.usage([view.record.name for view in views])
+    usage = here.nodes.usage(views)
     return Page[NodeOut](items=[NodeOut.of(view, usage.get(view.record.name)) for view in views], next_cursor=following)
 
 
@@ -134,7 +134,7 @@ def clear(
 @router.get("/cluster", summary="Get the cluster's alarms", responses=documented())
 def cluster(here: ServerContext) -> ClusterOut:
     """An alarm needs a person: the circuit breaker has stopped automatic cordons, or cordons leave no node for jobs."""
-    return ClusterOut.of(here.store.nodes.alarms(), here.store.nodes.history(None, HISTORY))
+    return ClusterOut.of(here.nodes.alarms(), here.nodes.history(None, HISTORY))
 
 
 @router.post("/cluster/reset-breaker", summary="Reset the circuit breaker", responses=documented(413, 422), openapi_extra=body(NodeRequest))
@@ -145,5 +145,5 @@ def reset_breaker(here: ServerContext, asked: Asked, request: Request) -> Cluste
 
 
 def _whole(here: Control, view: NodeView) -> NodeOut:
-    name, store = view.record.name, here.store.nodes
-    return NodeOut.of(view, store.usage([name]).get(name), store.history(name, HISTORY))
+    name = view.record.name
+    return NodeOut.of(view, here.nodes.usage([view]).get(name), here.nodes.history(name, HISTORY))

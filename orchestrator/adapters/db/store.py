@@ -23,19 +23,17 @@ from sqlalchemy import (
     case,
     delete,
     exists,
-    false,
     func,
     insert,
-    literal,
     or_,
     select,
     text,
-    tuple_,
     update,
 )
 
 from orchestrator.adapters.db import cursors, login_links
 from orchestrator.adapters.db.engine import reading, writing
+from orchestrator.adapters.db.job_lists import matching, page_of_jobs
 from orchestrator.adapters.db.leases import guard
 from orchestrator.adapters.db.ledger import SqlLedger, keep_labels, save_bookings
 from orchestrator.adapters.db.metrics import archive, figures
@@ -217,21 +215,33 @@ class SqlStore:
             found = connection.execute(query).all()
         return [value(Job, JOBS, named(JOBS, columns)) for columns in found]
 
-    def jobs(self, state: str | None, labels: dict[str, str], limit: int, after: str | None) -> tuple[list[Job], str | None]:
-        """Return a page of jobs, newest first, and the next cursor. Raises BadCursor."""
-        query = select(JOBS)
-        if state is not None:
-            query = query.where(JOBS.c.state == clean(state))
-        for key, label in labels.items():
-            given = and_(LABELS.c.key == key, LABELS.c.value == label) if clean(key + label) == key + label else false()
-            query = query.where(JOBS.c.id.in_(select(LABELS.c.job_id).where(given)))
-        if after is not None:
-            at, job_id = cursors.decode("jobs", after, (float, str))
-            query = query.where(tuple_(JOBS.c.created_at, JOBS.c.id) < tuple_(literal(at), literal(job_id)))
-        query = query.order_by(JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(limit + 1)
+    def jobs(
+        self, state: str | None, labels: dict[str, str], limit: int, after: str | None, text: str = "", active_first: bool = False
+    ) -> tuple[list[Job], str | None]:
+        """Return a page of jobs and the next cursor. Raises BadCursor."""
         with reading(self._engine) as connection:
-            found = connection.execute(query).all()
-        return page("jobs", Job, JOBS, found, limit, lambda columns: (columns["created_at"], columns["id"]))
+            return page_of_jobs(connection, matching(state, labels, text), limit, after, active_first)
+
+    def job_counts(self, labels: dict[str, str], text: str) -> dict[JobState, int]:
+        """Return how many jobs match in each state that has any."""
+        query = select(JOBS.c.state, func.count()).where(*matching(None, labels, text)).group_by(JOBS.c.state)
+        with reading(self._engine) as connection:
+            counts = {state: int(count) for state, count in connection.execute(query)}
+        return {state: counts[state] for state in JobState if state in counts}
+
+    def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
+        """Return the names of these jobs by id."""
+        with reading(self._engine) as connection:
+            return {job.id: job.name for job in connection.execute(select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids))).all()}
+
+    def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
+        """Return the steps at which each job had incidents."""
+        query = select(INCIDENTS.c.job_id, INCIDENTS.c.last_step).where(INCIDENTS.c.job_id.in_(job_ids), INCIDENTS.c.last_step.is_not(None))
+        steps: dict[str, list[int]] = {job_id: [] for job_id in job_ids}
+        with reading(self._engine) as connection:
+            for job_id, step in connection.execute(query).all():
+                steps[job_id].append(step)
+        return steps
 
     def ended_before(self, moment: float, limit: int) -> list[str]:
         """Return ids of jobs that ended before ``moment`` (Unix seconds), oldest first, without those that have pinned checkpoints.

@@ -93,7 +93,8 @@ JOBS = Table(
     _double("longest_pause"),
     _json("waits"),
     Index(None, "parent"),
-    Index(None, "state"),
+    Index(None, "state", "created_at", "id", "name"),  # with the name, a search reads only the index
+    Index(None, "ended_at", "id"),
     Index(None, "name"),
     Index(None, "created_at", "id"),
 )

@@ -32,6 +32,23 @@ def _all(page: Callable[[str | None], tuple[list[Any], str | None]], between: Ca
     return items
 
 
+def test_active_jobs_come_first_at_every_page_size(store: SqlStore) -> None:
+    states = ["FAILED", "PENDING", "RUNNING", "SUCCEEDED", "PENDING", "RECOVERING", "RUNNING", "SUSPENDED", "STARTING", "CANCELLING"]
+    jobs = [
+        _add(store, n, state=s, created_at=T0 + n, ended_at=T0 + 99 - n if s.final else None) for n, s in enumerate(map(JobState, states))
+    ]
+    for limit in (1, 2, 3, 10):
+        found = _all(lambda cursor, limit=limit: store.jobs(None, {}, limit, cursor, active_first=True))
+        assert [jobs.index(job) for job in found] == [5, 6, 2, 8, 9, 1, 4, 7, 0, 3]
+
+
+def test_a_search_ignores_case_and_has_no_wildcards(store: SqlStore) -> None:
+    jobs = [_add(store, number, name=name) for number, name in enumerate(["Llama_8b", "llama-8b", "100%"])]
+    for text, expected in {"LLAMA": {0, 1}, "a_8": {0}, "%": {2}, jobs[1].id: {1}, "\0\ud800": set()}.items():
+        assert {jobs.index(job) for job in store.jobs(None, {}, 9, None, text)[0]} == expected
+        assert sum(store.job_counts({}, text).values()) == len(expected)
+
+
 def test_jobs_come_newest_first_and_once_while_others_are_added(store: SqlStore) -> None:
     # Three share an instant, so the page border falls between equals.
     old = [_add(store, number, created_at=T0 + number // 3) for number in range(10)]

@@ -1,0 +1,82 @@
+"""What the pages show about nodes: who needs a person, the heat map, and the cluster's capacity. PURE."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+
+from orchestrator.core.nodes.advice import NodeStatus
+from orchestrator.core.nodes.records import NodeRecord
+from orchestrator.node_service import NodeView
+from workers.contract.health import HealthAction, Usage
+
+SHADES = (5, 40, 70, 88)  # percent at which the next darker shade begins
+USES = {"used": "in use", "free": "free", "sick": "out of service", "none": "lost"}  # class in the stylesheet: words
+
+
+class Urgency(IntEnum):
+    NEEDS_YOU = 0
+    NOTABLE = 1
+    FINE = 2
+
+
+@dataclass(frozen=True)
+class Cell:
+    """One square of the heat map. ``style``: its class in the stylesheet."""
+
+    style: str
+    text: str
+
+
+@dataclass(frozen=True)
+class Capacity:
+    """How GPUs are used, or CPUs if the cluster has no GPU. Amounts are keyed like ``USES``. ``nodes``: by name."""
+
+    unit: str
+    nodes: dict[str, dict[str, int]]
+    total: Counter[str]
+
+
+def urgency(view: NodeView) -> Urgency:
+    if view.advice.status is NodeStatus.HEALTHY:
+        return Urgency.FINE
+    record = view.record
+    return Urgency.NEEDS_YOU if not record.reachable or record.automatic or record.faults else Urgency.NOTABLE
+
+
+def capacity(records: Sequence[NodeRecord]) -> Capacity:
+    """Count what jobs hold and what is left. A part of a CPU counts as a whole one."""
+    on_gpus, nodes, total = any(record.seen.gpus for record in records), {}, Counter[str]()
+    for record in records:
+        node = record.seen
+        size, idle = (node.gpus, int(node.free_gpus)) if on_gpus else (int(node.cpus), int(node.free_cpus))
+        if size:
+            nodes[record.name] = (
+                {"used": size - idle, "free" if record.takes_jobs else "sick": idle} if record.reachable else {"none": size}
+            )
+            for use, count in nodes[record.name].items():
+                total[use] += count
+    return Capacity("GPU" if on_gpus else "CPU", nodes, total)
+
+
+def shaded(percent: float | None) -> Cell:
+    if percent is None or not math.isfinite(percent):
+        return Cell("blank", "\N{EN DASH}")
+    return Cell(f"u{bisect_right(SHADES, percent)}", f"{percent:.0f}")
+
+
+def gpu_cells(record: NodeRecord, usage: Usage) -> dict[int, Cell]:
+    """Return a cell for each GPU that Ray or the monitor knows, by index."""
+    busy = dict.fromkeys(range(record.seen.gpus)) | {gpu.index: gpu.busy_percent for gpu in usage.gpus}
+    worst = {condition.subject: condition.action for condition in reversed(record.conditions)}
+    return {index: _marked(shaded(busy[index]), worst.get(f"GPU {index}")) for index in sorted(busy)}
+
+
+def _marked(cell: Cell, action: HealthAction | None) -> Cell:
+    if action is None or action is HealthAction.RECORD:
+        return cell
+    return Cell("u4 hot", f"{cell.text}!") if action is HealthAction.WARN else Cell("gone", "fault")

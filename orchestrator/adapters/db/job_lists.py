@@ -1,0 +1,63 @@
+"""Queries for lists of jobs: filters, and pages in two orders."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from sqlalchemy import Column, ColumnElement, Connection, Row, and_, false, literal, or_, select, true, tuple_
+
+from orchestrator.adapters.db import cursors
+from orchestrator.adapters.db.pages import readable
+from orchestrator.adapters.db.rows import clean
+from orchestrator.adapters.db.tables import JOBS, LABELS
+from orchestrator.core.model import Job
+from orchestrator.core.states import ACTIVE, JobState
+
+
+class _Section(NamedTuple):
+    """A part of a list. Each has its own query, so that an index provides the order."""
+
+    jobs: ColumnElement[bool]
+    time: Column[Any]
+    oldest_first: bool = False
+
+
+_NEWEST_FIRST = (_Section(true(), JOBS.c.created_at),)
+_ACTIVE_FIRST = (
+    *(_Section(JOBS.c.state == state.value, JOBS.c.created_at, oldest_first=state is JobState.PENDING) for state in ACTIVE),
+    _Section(JOBS.c.state.not_in([state.value for state in ACTIVE]), JOBS.c.ended_at),
+)
+
+
+def matching(state: str | None, labels: Mapping[str, str], text: str) -> list[ColumnElement[bool]]:
+    """Return the conditions for jobs in ``state``, with all ``labels``, and with ``text`` in their name or id."""
+    conditions = [] if state is None else [JOBS.c.state == clean(state)]
+    for key, label in labels.items():
+        given = and_(LABELS.c.key == key, LABELS.c.value == label) if clean(key + label) == key + label else false()
+        conditions.append(JOBS.c.id.in_(select(LABELS.c.job_id).where(given)))
+    if text:
+        conditions.append(or_(*(column.icontains(clean(text), autoescape=True) for column in (JOBS.c.name, JOBS.c.id))))
+    return conditions
+
+
+def page_of_jobs(
+    connection: Connection, conditions: Sequence[ColumnElement[bool]], limit: int, after: str | None, active_first: bool
+) -> tuple[list[Job], str | None]:
+    """Return a page and the next cursor. Raises BadCursor."""
+    kind, sections = ("jobs with active ones first", _ACTIVE_FIRST) if active_first else ("jobs", _NEWEST_FIRST)
+    first, *last = (0,) if after is None else cursors.decode(kind, after, (int, float, str))
+    found: list[tuple[int, Row[Any]]] = []
+    for number, (jobs, time, oldest_first) in enumerate(sections):
+        if number < int(first) or len(found) > limit:
+            continue
+        query = select(JOBS).where(jobs, *conditions).order_by(*(c if oldest_first else c.desc() for c in (time, JOBS.c.id)))
+        if last and number == first:
+            key, border = tuple_(time, JOBS.c.id), tuple_(*map(literal, last))
+            query = query.where(key > border if oldest_first else key < border)
+        found += [(number, columns) for columns in connection.execute(query.limit(limit + 1 - len(found))).all()]
+    following = None
+    if len(found) > limit:
+        number, columns = found[limit - 1]
+        following = cursors.encode(kind, (number, getattr(columns, sections[number].time.name), columns.id))
+    return readable(Job, JOBS, [columns for _, columns in found[:limit]]), following
