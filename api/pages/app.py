@@ -5,10 +5,12 @@ from __future__ import annotations
 from fastapi import APIRouter, Depends, FastAPI
 
 from api.pages import assets, error_pages, forms, polling
-from api.pages.routes import job_actions, log, login, submit
+from api.pages.routes import job_actions, job_list, log, login, nodes, submit
 
 ROUTERS: tuple[APIRouter, ...] = (
     login.router,
+    job_list.router,
+    nodes.router,
     job_actions.router,
     log.router,
     submit.router,

@@ -9,8 +9,8 @@ from pydantic import BaseModel, Field
 
 from api.server.schemas import Time, utc
 from orchestrator.core.model import NodeState, Wish
-from orchestrator.core.nodes.advice import BREAKER_TRIPPED, NO_NODE_LEFT, NodeStatus
-from orchestrator.core.nodes.records import Alarms, Check, NodeEvent, NodeReason
+from orchestrator.core.nodes.advice import NodeStatus, raised_alarms
+from orchestrator.core.nodes.records import Alarms, Check, NodeEvent
 from orchestrator.node_service import NodeView
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, ConditionStatus, HealthAction, Severity, Usage
 
@@ -131,9 +131,5 @@ class ClusterOut(BaseModel):
 
     @classmethod
     def of(cls, alarms: Alarms, history: Sequence[NodeEvent]) -> ClusterOut:
-        known = (
-            (NodeReason.BREAKER_TRIPPED, BREAKER_TRIPPED, alarms.breaker_since),
-            (NodeReason.NO_NODE_LEFT, NO_NODE_LEFT, alarms.no_node_since),
-        )
-        raised = [AlarmOut(reason=reason, message=message, since=utc(since)) for reason, message, since in known if since is not None]
+        raised = [AlarmOut(reason=reason, message=message, since=utc(since)) for reason, message, since in raised_alarms(alarms)]
         return cls(alarms=raised, history=[NodeEventOut.of(event) for event in history])

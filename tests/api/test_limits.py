@@ -171,7 +171,10 @@ def test_parameters(strict: Running, path: str, field: str, message: str) -> Non
 def test_parameters_that_no_route_takes_are_refused(server: Running) -> None:
     job = server.submit(name="a")["id"]
     both = server.http.get("/api/v1/jobs?stat=FAILED&limit=5&labels=a=b&stat=x").json()["errors"]
-    assert both == [{"field": name, "message": "unknown parameter; known here: limit, cursor, state, label"} for name in ("stat", "labels")]
+    assert both == [
+        {"field": name, "message": "unknown parameter; known here: limit, cursor, state, label, q, active_first"}
+        for name in ("stat", "labels")
+    ]
     for method, path, known in [
         ("GET", f"jobs/{job}?limit=5", "none"), ("GET", f"jobs/{job}/logs?ranks=0", "rank, generation, tail, follow"),
         ("GET", f"jobs/{job}/events?follow=true", "limit, cursor"), ("POST", f"jobs/{job}/cancel?grace_s=0", "none"),

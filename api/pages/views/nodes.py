@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
+from urllib.parse import quote
 
 from orchestrator.core.nodes.advice import NodeStatus
 from orchestrator.core.nodes.records import NodeRecord
@@ -16,6 +17,14 @@ from workers.contract.health import HealthAction, Usage
 
 SHADES = (5, 40, 70, 88)  # percent at which the next darker shade begins
 USES = {"used": "in use", "free": "free", "sick": "out of service", "none": "lost"}  # class in the stylesheet: words
+SHAPES = {
+    NodeStatus.HEALTHY: "ready",
+    NodeStatus.WARNING: "warning",
+    NodeStatus.CORDONED: "cordoned",
+    NodeStatus.DRAINING: "draining",
+    NodeStatus.DRAINED: "cordoned",
+    NodeStatus.LOST: "unreachable",
+}
 
 
 class Urgency(IntEnum):
@@ -39,6 +48,19 @@ class Capacity:
     unit: str
     nodes: dict[str, dict[str, int]]
     total: Counter[str]
+
+
+@dataclass(frozen=True)
+class Row:
+    """A node on a page. ``shape``: the symbol of its status. ``host``: cells for its CPU and memory."""
+
+    view: NodeView
+    path: str
+    urgency: Urgency
+    shape: str
+    usage: Usage
+    gpus: dict[int, Cell]
+    host: dict[str, Cell]
 
 
 def urgency(view: NodeView) -> Urgency:
@@ -80,3 +102,21 @@ def _marked(cell: Cell, action: HealthAction | None) -> Cell:
     if action is None or action is HealthAction.RECORD:
         return cell
     return Cell("u4 hot", f"{cell.text}!") if action is HealthAction.WARN else Cell("gone", "fault")
+
+
+def path(record: NodeRecord) -> str:
+    """Return the address of a node's page. It has the Ray id if the name cannot be part of a path."""
+    return f"/nodes/{record.seen.id if '/' in record.name or not record.name.strip('.') else quote(record.name)}"
+
+
+def actions(record: NodeRecord) -> list[str]:
+    """Return the actions that make sense now. Cordon is the mildest and comes first, because Enter picks the first."""
+    possible = {"cordon": True, "drain": True, "uncordon": record.cordon, "check": record.is_worker, "clear": record.conditions}
+    return [action for action, applies in possible.items() if applies]
+
+
+def row(view: NodeView, usage: Usage | None) -> Row:
+    record, usage = view.record, usage or Usage()
+    shape = "quarantined" if record.reachable and urgency(view) is Urgency.NEEDS_YOU else SHAPES[view.advice.status]
+    host = {"CPU": shaded(usage.cpu_percent), "Memory": shaded(usage.memory_percent)}
+    return Row(view, path(record), urgency(view), shape, usage, gpu_cells(record, usage), host)

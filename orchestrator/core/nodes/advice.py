@@ -9,7 +9,7 @@ from enum import StrEnum
 
 from orchestrator.core.model import Wish
 from orchestrator.core.nodes.checks import MAX_RETURNS, return_check_at
-from orchestrator.core.nodes.records import Alarms, NodeRecord, ServerCondition
+from orchestrator.core.nodes.records import Alarms, NodeReason, NodeRecord, ServerCondition
 from workers.contract.health import CheckLevel, Condition, HealthAction
 
 BREAKER_TRIPPED = (
@@ -39,6 +39,15 @@ class Advice:
     why: str | None = None
     next_step: str | None = None
     remedy: str | None = None
+
+
+def raised_alarms(alarms: Alarms) -> list[tuple[NodeReason, str, float]]:
+    """Return the reason, message and start of each alarm that holds."""
+    known = (
+        (NodeReason.BREAKER_TRIPPED, BREAKER_TRIPPED, alarms.breaker_since),
+        (NodeReason.NO_NODE_LEFT, NO_NODE_LEFT, alarms.no_node_since),
+    )
+    return [(reason, message, since) for reason, message, since in known if since is not None]
 
 
 def command(verb: str, name: str) -> str:

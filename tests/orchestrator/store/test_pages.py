@@ -18,7 +18,8 @@ from .values import FENCE, T0, checkpoint, incident, new_job, spec, submitted
 
 
 def _add(store: SqlStore, number: int, **fields: Any) -> Job:
-    job = new_job(number, **fields)
+    state = fields.pop("state", JobState.PENDING)
+    job = replace(new_job(number, **fields), state=state)
     store.add_job(job, submitted(job), None, "h")
     return job
 

@@ -1,0 +1,70 @@
+"""The list of jobs, below a strip that shows the cluster."""
+
+from __future__ import annotations
+
+from typing import Annotated
+from urllib.parse import urlencode
+
+from fastapi import APIRouter, Query, Request, Response
+
+from api.pages.charts.strips import barcode
+from api.pages.rendering import page
+from api.pages.views import job_list, nodes
+from api.server import threads
+from api.server.context import Cursor, ServerContext
+from api.server.errors import ApiProblem
+from api.server.routes.jobs import parse_labels
+from orchestrator.bootstrap import Control
+from orchestrator.core.nodes.advice import raised_alarms
+from orchestrator.core.states import ACTIVE, JobState
+
+router = APIRouter(route_class=threads.Route)
+STATES = (*ACTIVE, JobState.FAILED, JobState.SUCCEEDED, JobState.CANCELLED)
+Search = Annotated[str, Query(max_length=264, description="Up to 264 characters.")]
+
+
+@router.get("/jobs")
+def jobs_page(
+    request: Request, here: ServerContext, state: JobState | None = None, q: Search = "", label: Search = "", cursor: Cursor = None
+) -> Response:
+    q, label, problem = q.strip(), label.strip(), None
+    try:
+        labels = parse_labels([label] if label else [])
+    except ApiProblem as error:
+        labels, problem = {}, error.errors[0].message
+
+    def link(**changes: str | None) -> str:
+        query = {"state": state, "q": q, "label": label} | changes
+        return f"/jobs?{urlencode({name: value for name, value in query.items() if value})}".removesuffix("?")
+
+    jobs, following = here.service.jobs(state, labels, threads.PAGE, cursor, q, active_first=True)
+    totals = here.costs.of_jobs([job.id for job in jobs])
+    incidents = here.service.incident_steps([job.id for job in jobs if not job.state.final])
+    all_counts = here.service.job_counts({}, "")
+    return page(
+        request,
+        "jobs/list.html",
+        rows=[job_list.row(job, totals[job.id], incidents.get(job.id, ()), here.clock.now()) for job in jobs],
+        currency=here.costs.currency,
+        states=STATES,
+        all_counts=all_counts,
+        counts=here.service.job_counts(labels, q) if labels or q else all_counts,
+        chosen={"state": state, "q": q, "label": label, "cursor": cursor},
+        problem=problem,
+        following=following,
+        link=link,
+        cluster=_cluster(here),
+    )
+
+
+def _cluster(here: Control) -> dict[str, object]:
+    views = here.nodes.stored()
+    capacity = nodes.capacity([view.record for view in views])
+    return {
+        "capacity": capacity,
+        "barcode": barcode(capacity),
+        "uses": nodes.USES,
+        "urgent": sum(nodes.urgency(view) is nodes.Urgency.NEEDS_YOU for view in views),
+        "alarms": raised_alarms(here.nodes.alarms()),
+        "problem": here.cluster_problem(),
+    }

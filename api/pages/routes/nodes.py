@@ -1,0 +1,118 @@
+"""The pages of all nodes and of one node, and their actions."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Literal
+
+from fastapi import APIRouter, Request, Response
+from pydantic import ValidationError
+
+from api.pages.forms import Form
+from api.pages.rendering import page, redirect
+from api.pages.routes.job_list import Search
+from api.pages.views import nodes
+from api.server import threads
+from api.server.context import Cursor, ServerContext
+from api.server.node_schemas import HISTORY
+from api.server.pagination import page_of
+from api.server.routes.nodes import Name, NodeRequest
+from orchestrator.core import spec_errors
+from orchestrator.core.model import Wish
+from orchestrator.core.nodes.advice import raised_alarms
+from orchestrator.core.nodes.records import NodeRecord
+from orchestrator.errors import Refused
+
+router = APIRouter(route_class=threads.Route)
+Action = Literal["cordon", "drain", "uncordon", "check", "clear"]
+BREAKER = "/nodes/-/breaker/reset"  # too deep to collide with the page of a node
+
+
+@router.get("/nodes")
+def nodes_page(request: Request, here: ServerContext, q: Search = "", cursor: Cursor = None) -> Response:
+    views, text = here.nodes.stored(), q.strip().lower()
+    found = [view for view in views if text in view.record.name.lower() or text in (view.advice.why or "").lower()]
+    shown, following = page_of(sorted(found, key=nodes.urgency), threads.PAGE, cursor)
+    usage = here.nodes.usage(shown)
+    return page(
+        request,
+        "nodes/list.html",
+        rows=[nodes.row(view, usage.get(view.record.name)) for view in shown],
+        job_names=here.service.job_names({job for view in shown for job in view.jobs}),
+        total=len(views),
+        urgent=sum(nodes.urgency(view) is nodes.Urgency.NEEDS_YOU for view in views),
+        counts=Counter(map(nodes.urgency, found)),
+        capacity=nodes.capacity([view.record for view in views]),
+        raised=raised_alarms(here.nodes.alarms()),
+        cluster_problem=here.cluster_problem(),
+        q=q,
+        cursor=cursor,
+        following=following,
+    )
+
+
+@router.get("/nodes/{name}")
+def node_page(request: Request, here: ServerContext, name: Name) -> Response:
+    view = here.nodes.stored_node(name)
+    return page(
+        request,
+        "nodes/node.html",
+        row=nodes.row(view, here.nodes.usage([view]).get(view.record.name)),
+        job_names=here.service.job_names(view.jobs),
+        actions=nodes.actions(view.record),
+        history=here.nodes.history(view.record.name, HISTORY),
+        cluster_problem=here.cluster_problem(),
+    )
+
+
+@router.get("/nodes/{name}/{action}")
+def confirm_node_action(request: Request, here: ServerContext, name: Name, action: Literal[Action, "act"]) -> Response:
+    record = here.nodes.stored_node(name).record
+    return _confirmation(request, record, nodes.actions(record) if action == "act" else [action], {})
+
+
+@router.post("/nodes/{name}/{action}")
+def act_on_node(request: Request, here: ServerContext, name: Name, action: Action, form: Form) -> Response:
+    try:
+        actor, reason = _who_and_why(request, form)
+        match action:
+            case "cordon" | "drain":
+                view = here.nodes.cordon(name, actor, reason, Wish.DRAINING if action == "drain" else Wish.CORDONED)
+            case "uncordon":
+                view = here.nodes.uncordon(name, actor, reason, force="force" in form)
+            case "check":
+                view = here.nodes.check(name, actor, reason)
+            case "clear":
+                view = here.nodes.clear(name, actor, reason, form.get("condition") or None)
+    except Refused as refused:
+        return _confirmation(request, here.nodes.stored_node(name).record, [action], form, refused)
+    return redirect(nodes.path(view.record))
+
+
+@router.get(BREAKER)
+def confirm_breaker_reset(request: Request) -> Response:
+    return page(request, "nodes/breaker.html", form={}, refused=None)
+
+
+@router.post(BREAKER)
+def reset_breaker(request: Request, here: ServerContext, form: Form) -> Response:
+    try:
+        here.nodes.reset_breaker(*_who_and_why(request, form))
+    except Refused as refused:
+        return page(request, "nodes/breaker.html", 422, form=form, refused=refused)
+    return redirect("/nodes")
+
+
+def _who_and_why(request: Request, form: Form) -> tuple[str, str]:
+    """Return actor and reason. Raises Refused if they break the limits of the REST API."""
+    try:
+        asked = NodeRequest(reason=form.get("reason", ""), actor=form.get("actor", "").strip() or None)
+    except ValidationError as error:
+        first = spec_errors.problems(error, NodeRequest)[0]
+        raise Refused("invalid_input", first.message, first.field) from error
+    return asked.by(request), asked.reason
+
+
+def _confirmation(request: Request, record: NodeRecord, actions: list[str], form: Form, refused: Refused | None = None) -> Response:
+    status = 200 if refused is None else 422 if refused.field else 409
+    return page(request, "nodes/confirm.html", status, record=record, path=nodes.path(record), actions=actions, form=form, refused=refused)

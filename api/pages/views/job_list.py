@@ -1,0 +1,61 @@
+"""What the job list says about each job. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from api.pages.charts.strips import rail
+from api.pages.formats import ago, count, plural
+from orchestrator.core.estimates import estimated_end, estimated_start
+from orchestrator.core.ledger.totals import Totals
+from orchestrator.core.model import Job
+from orchestrator.core.spec import Resources
+from orchestrator.core.states import Desired, JobState
+
+
+@dataclass(frozen=True)
+class Row:
+    """Texts are empty if there is nothing to say. ``ends_at``: an estimate in Unix seconds."""
+
+    job: Job
+    totals: Totals
+    size: str
+    rail: str
+    progress: str
+    why: str
+    ends_at: float | None
+
+
+def row(job: Job, totals: Totals, incident_steps: Sequence[int], now: float) -> Row:
+    goal = job.spec.success.steps
+    picture = rail(job.step, goal, incident_steps) if goal and job.step is not None and not job.state.final else ""
+    return Row(job, totals, size(job.spec.resources), picture, progress(job), why(job, now), estimated_end(job, now))
+
+
+def size(resources: Resources) -> str:
+    if not resources.gpus_per_node:
+        return f"{plural(resources.nodes, 'node')}, no GPU"
+    gpus = plural(resources.gpus_per_node, "GPU")
+    return gpus if resources.nodes == 1 else f"{resources.nodes} \N{MULTIPLICATION SIGN} {gpus}"
+
+
+def progress(job: Job) -> str:
+    goal = job.spec.success.steps
+    if job.step is None:
+        return ""
+    if not goal or job.state is JobState.SUCCEEDED:
+        return f"Step {count(job.step)}"
+    return f"{min(100 * job.step // goal, 100)}% · step {count(job.step)} of {count(goal)}"
+
+
+def why(job: Job, now: float) -> str:
+    """Explain the job's state, unless state and progress say it all."""
+    if job.state in (JobState.SUCCEEDED, JobState.CANCELLED):
+        return ""
+    if job.state is JobState.RUNNING and job.desired is Desired.RUN and job.unreachable_since is None:
+        return "It has reported no steps." if job.step is None else ""
+    parts = job.message.split("; ")
+    if (start := estimated_start(job, now)) is not None:
+        parts.append(f"likely to start {ago(start, now) if start > now + 1 else 'now'}")
+    return " ".join(f"{part[0].upper()}{part[1:].removesuffix('.')}." for part in parts if part)

@@ -1,0 +1,164 @@
+"""The job list and the node pages, over a simulated cluster."""
+
+from __future__ import annotations
+
+import html
+import re
+from dataclasses import replace
+from typing import Any
+
+import httpx
+import pytest
+from markupsafe import Markup
+
+from api.pages.charts.strips import barcode, rail
+from api.pages.views import job_list, nodes
+from api.server import threads
+from orchestrator.core.model import NodeState, Wish
+from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
+from orchestrator.core.nodes.records import Cordon, NodeRecord
+from orchestrator.core.states import JobState
+from tests.api.conftest import Running
+from tests.api.pages.conftest import Visitor
+from tests.orchestrator import make
+from tests.orchestrator.nodes.fleet import fault
+from tests.simulation.clock import Dice, SimClock
+from tests.simulation.cluster import SimCluster
+from workers.contract.health import GpuUsage, HealthReport, Usage
+
+HOSTILE = '"><img src=x onerror=alert(1)>'
+
+
+@pytest.fixture
+def cluster() -> SimCluster:
+    return SimCluster(SimClock(), Dice(1, faults=False), nodes=3)
+
+
+def text(answer: httpx.Response, status: int = 200) -> str:
+    assert answer.status_code == status, answer.text
+    return Markup(answer.text.replace("<", " <")).striptags()
+
+
+def link(answer: httpx.Response, words: str) -> str:
+    return html.unescape(re.findall(rf'href="([^"]*)"[^>]*>{words}', answer.text)[0])
+
+
+def sicken(server: Running, listed: Any, name: str, **texts: str) -> None:
+    store, reports = server.control.store.nodes, {name: HealthReport((replace(fault(), **texts),), "", 0)}
+    store.save(plan_nodes(NodeWorld(store.records(), listed, reports=reports), server.control.clock.now()), None)
+
+
+def test_an_empty_cluster_says_so(visitor: Visitor) -> None:
+    assert "No jobs yet" in text(visitor.get("/jobs"))
+    assert "No node has joined" in text(visitor.get("/nodes"))
+    assert visitor.get("/nodes/nowhere").status_code == 404
+
+
+def test_filters_hold_across_pages(server: Running, visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threads, "PAGE", 2)
+    for name, team in [("r&d-0", "a"), ("r&d-1", "a"), ("r&d-2", "a"), ("r&d-3", "b"), ("other-4", "a"), ("r&d-5", "a")]:
+        server.submit(name=name, labels={"team": team}, resources={"nodes": 9})
+    server.control.service.cancel("r&d-0")
+    server.control.reconciler.once()
+    first = visitor.get("/jobs", params={"q": "R&D", "label": "team=a"})
+    pages = [first, visitor.get(link(first, "Next page")), visitor.get("/jobs?state=CANCELLED")]
+    assert [re.findall(r"(?:r&d|other)-(\d)", text(page)) for page in pages] == [["1", "2"], ["5", "0"], ["0"]]
+    assert all(words in text(first) for words in ("2 of 4 jobs", "Needs 9 nodes", "Position 2 in the queue"))
+    assert "hides 6 jobs" in text(visitor.get("/jobs?q=nothing"))
+    assert "must be name=value" in text(visitor.get("/jobs?label=team"))
+    listed = server.http.get("/api/v1/jobs", params={"q": "R&D", "active_first": True}).json()["items"]
+    assert [job["name"][-1] for job in listed] == [*"12350"]
+
+
+def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threads, "PAGE", 2)
+    sicken(server, cluster.nodes(), "node2")
+    server.control.nodes.cordon("node1", "ann", "new fan")
+    first = visitor.get("/nodes")
+    assert re.search("1 of 3 nodes needs you.*node2.*fell off the bus.*by KeepStep.*Reboot.*node1.*new fan.*by ann", text(first))
+    assert "node0" not in text(first)
+    assert "node0" in text(visitor.get(link(first, "Next page")))
+    assert set(re.findall(r"node\d", text(visitor.get("/nodes?q=FAN")))) == {"node1"}
+    assert "node needs you" in text(visitor.get("/jobs"))
+
+
+def test_each_action_needs_a_reason_and_is_recorded(server: Running, visitor: Visitor) -> None:
+    server.control.reconciler.once()
+    events = {
+        "cordon": "NodeCordoned",
+        "drain": "NodeDraining",
+        "check": "CheckRequested",
+        "clear": "Cleared",
+        "uncordon": "NodeUncordoned",
+    }
+    for action in events:
+        assert "1 to 500 characters" in text(visitor.submit(f"/nodes/node0/{action}", reason=" "), 422)
+        done = visitor.submit(f"/nodes/node0/{action}", reason=f"time to {action}", actor="ann")
+        assert f"time to {action}" in text(visitor.get(done.headers["location"]))
+    assert [event.reason for event in server.control.nodes.history("node0", 99) if event.actor == "ann"] == [*events.values()]
+
+
+def test_a_sick_node_is_uncordoned_only_by_force(server: Running, visitor: Visitor, cluster: SimCluster) -> None:
+    sicken(server, cluster.nodes(), "node0")
+    assert "still has a fault" in text(visitor.submit("/nodes/node0/uncordon", reason="urgent"), 409)
+    visitor.submit("/nodes/node0/uncordon", reason="urgent", force="on")
+    assert server.control.nodes.node("node0").record.takes_jobs
+
+
+def test_the_breaker_is_reset_from_its_alarm(server: Running, visitor: Visitor) -> None:
+    server.control.store.nodes.save(NodePlan(alarms={"breaker_since": 1.0}), None)
+    (form,) = {link(visitor.get(path), "Reset the breaker") for path in ("/jobs", "/nodes")}
+    assert [visitor.submit(form, reason=reason).status_code for reason in ("", "rule fixed")] == [422, 303]
+    assert server.control.nodes.alarms().breaker_since is None
+
+
+def test_hostile_text_stays_text(server: Running, visitor: Visitor, cluster: SimCluster) -> None:
+    server.submit(name=HOSTILE, labels={"team": HOSTILE}, command=["train", "1000"])
+    server.control.reconciler.once()
+    evil = replace(make.node("evil"), name=f"/{HOSTILE}", labels={HOSTILE: HOSTILE})
+    sicken(server, [*cluster.nodes(), evil], evil.name, **dict.fromkeys(("type", "reason", "message", "remedy", "evidence"), HOSTILE))
+    answers = [visitor.get(path, params={"q": q, "label": q}) for path in ("/jobs", "/nodes") for q in ("", HOSTILE)]
+    answers += [visitor.get(path) for path in ("/nodes/evil", "/nodes/evil/clear", link(answers[2], "Act"))]
+    answers.append(visitor.submit("/nodes/evil/uncordon", reason=HOSTILE, actor=HOSTILE))
+    answers.append(visitor.get(visitor.submit("/nodes/node0/cordon", reason=HOSTILE, actor=HOSTILE).headers["location"]))
+    for answer in answers:
+        assert ("<img" in answer.text, HOSTILE in html.unescape(answer.text)) == (False, True), answer.url
+
+
+@pytest.mark.parametrize(
+    ("state", "facts", "progress", "why"),
+    [
+        ("RUNNING", {"step": 999}, "99% · step 999 of 1,000", ""),
+        ("RUNNING", {}, "", "It has reported no steps."),
+        ("RUNNING", {"step": 0, "unreachable_since": 1.0}, "0% · step 0 of 1,000", "One. Two."),
+        ("PENDING", {"reason": "WaitingForRoom", "estimated_start_at": make.NOW + 600}, "", "One. Two. Likely to start in 10 min."),
+        ("FAILED", {"step": 2000}, "100% · step 2,000 of 1,000", "One. Two."),
+        ("SUCCEEDED", {"step": 1000}, "Step 1,000", ""),
+    ],
+)
+def test_what_a_row_says(state: str, facts: dict[str, Any], progress: str, why: str) -> None:
+    job = make.job(JobState(state), message="one; two", spec=make.spec(success={"steps": 1000}), **facts)
+    assert (job_list.progress(job), job_list.why(job, make.NOW)) == (progress, why)
+
+
+def test_capacity_counts_gpus_if_there_are_any() -> None:
+    records = [
+        NodeRecord("a", make.node("a", cpus=4, free_cpus=2.5), 0),
+        NodeRecord("b", make.node("b", gpus=8, free_gpus=3), 0),
+        NodeRecord("c", make.node("c", gpus=8, free_gpus=6), 0, manual=Cordon(Wish.CORDONED, "ann", "fan", 0)),
+        NodeRecord("d", make.node("d", gpus=4, state=NodeState.UNREACHABLE), 0),
+    ]
+    assert nodes.capacity(records).total == {"used": 7, "free": 3, "sick": 6, "none": 4}
+    assert nodes.capacity(records[:1]).total == {"used": 2, "free": 2}
+
+
+def test_a_cell_shows_the_worst_condition_of_its_gpu() -> None:
+    conditions = (fault("warn"), fault(), replace(fault("warn"), subject="GPU 1"), replace(fault("record"), subject="GPU 2"))
+    usage = Usage(gpus=(GpuUsage(1, busy_percent=90), GpuUsage(2, busy_percent=0)))
+    cells = nodes.gpu_cells(NodeRecord("a", make.node("a", gpus=4), 0, reported=conditions), usage)
+    assert [cell.text for cell in cells.values()] == ["fault", "90!", "0", "\N{EN DASH}"]
+
+
+def test_charts_stay_small() -> None:
+    assert len(barcode(nodes.capacity([NodeRecord(str(n), make.node("a", gpus=8), 0) for n in range(1000)]))) < 1000
+    assert len(rail(9000, 10_000, range(9000))) < 1000
