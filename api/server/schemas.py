@@ -238,6 +238,7 @@ class IncidentOut(BaseModel):
     action: str = Field(description="What KeepStep did: restart_in_place, replace_node, resize, relaunch or stop.")
     blamed_rank: int | None = Field(description="The rank that caused the failure, if known.")
     blamed_node: str | None = Field(description="Id of the node that caused the failure, if known.")
+    blamed_node_name: str | None = Field(description="Name of that node.")
     exit_code: int | None
     signal: int | None
     excerpt: str = Field(description="The blamed rank's last log lines or traceback. For a hang, its Python stack.")
@@ -260,6 +261,13 @@ class IncidentOut(BaseModel):
     def of(cls, incident: messages.Incident) -> IncidentOut:
         times = {"at": utc(incident.at), "recovered_at": utc_or_none(incident.recovered_at)}
         return cls.model_validate(messages.to_json(incident) | times | {"class": incident.kind, "message": incident.message})
+
+
+class IncidentCostOut(IncidentOut):
+    """An incident and its cost."""
+
+    cost: float | None = Field(description="Of the nodes that the job held until its next new step or failure. null without prices.")
+    currency: str | None
 
 
 class EventOut(BaseModel):

@@ -165,6 +165,7 @@ class Incident(_Blame):
     action: str
     blamed_rank: int | None
     blamed_node: str | None
+    blamed_node_name: str | None
     exit_code: int | None
     signal: int | None
     excerpt: str

@@ -186,6 +186,7 @@ def upgrade() -> None:
         sa.Column("hint", sa.Text(), nullable=False),
         sa.Column("blamed_rank", sa.BigInteger(), nullable=True),
         sa.Column("blamed_node", sa.Text(), nullable=True),
+        sa.Column("blamed_node_name", sa.Text(), nullable=True),
         sa.Column("exit_code", sa.BigInteger(), nullable=True),
         sa.Column("signal", sa.BigInteger(), nullable=True),
         sa.Column("excerpt", sa.Text(), nullable=False),

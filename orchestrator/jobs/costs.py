@@ -11,7 +11,7 @@ from functools import lru_cache, partial
 
 from orchestrator.core.bottleneck import Bottleneck, find_bottleneck
 from orchestrator.core.ledger.booking import waits_until
-from orchestrator.core.ledger.periods import Waits, overlap
+from orchestrator.core.ledger.periods import HOUR, Waits, overlap
 from orchestrator.core.ledger.prices import Price, Rate, rate
 from orchestrator.core.ledger.totals import Entry, Selection, Totals, total
 from orchestrator.core.model import Attempt, Job
@@ -27,9 +27,10 @@ Priced = list[tuple[Entry, Rate]]
 @dataclass(frozen=True)
 class Ledger:
     totals: Totals
-    attempts: list[tuple[Attempt, Totals]]
+    attempts: list[tuple[Attempt, Totals]]  # without their nodes and ranks
     waits: Waits
     verdict: Bottleneck
+    newest: Attempt | None
 
 
 @dataclass(frozen=True)
@@ -53,11 +54,13 @@ class Costs:
 
     def ledger(self, job: Job) -> Ledger:
         priced = self._priced(Selection("attempt", job_ids=[job.id]))
-        attempts, groups = self._store.attempts(job.id), _grouped(priced)
-        newest = attempts[-1] if attempts else None
+        attempts, groups = self._store.attempts(job.id, brief=True), _grouped(priced)
+        newest = self._store.attempt(job.id, attempts[-1].number) if attempts else None
         waits = waits_until(job, newest, self._clock.now())
-        trained = next((attempt for attempt in reversed(attempts) if any(rank.recent_times for rank in attempt.ranks)), newest)
-        return Ledger(total(priced), [(a, total(groups[a.number])) for a in attempts], waits, find_bottleneck(trained, job.spec))
+        trained = newest
+        if newest is not None and not any(rank.recent_times for rank in newest.ranks):
+            trained = self._store.last_timed_attempt(job.id) or newest
+        return Ledger(total(priced), [(a, total(groups[a.number])) for a in attempts], waits, find_bottleneck(trained, job.spec), newest)
 
     def of_jobs(self, job_ids: Collection[str]) -> dict[str, Totals]:
         """Return the totals of several jobs with one query."""
@@ -66,13 +69,19 @@ class Costs:
 
     def of_incidents(self, job_id: str, incidents: Iterable[Incident]) -> list[Totals]:
         """Return what the job held from each failure until its next new step, or until the next failure. ``incidents``: oldest first."""
-        periods = self._priced(Selection("period", job_ids=[job_id]))
+        periods = sorted(self._priced(Selection("period", job_ids=[job_id])), key=lambda pair: pair[0].start)
+        starts = [entry.start for entry, _ in periods]
         found, following = [], float("inf")
         for incident in reversed([*incidents]):
             end, following = min(incident.recovered_at or following, following), incident.at
-            parts = ((e, r, overlap(e.start, e.start + sum(e.buckets.values()), incident.at, end)) for e, r in periods)
+            near = periods[bisect_right(starts, incident.at - HOUR) : bisect_right(starts, end)]  # no period is longer than an hour
+            parts = ((e, r, overlap(e.start, e.start + sum(e.buckets.values()), incident.at, end)) for e, r in near)
             found.append(total((replace(e, buckets={Bucket.RECOVERY: seconds}, steps=0), r) for e, r, seconds in parts if seconds))
         return found[::-1]
+
+    def of_incident(self, incident: Incident) -> Totals:
+        following = [other for other in self._store.brief_incidents(incident.job_id) if other.at > incident.at]
+        return self.of_incidents(incident.job_id, [incident, *following[:1]])[0]
 
     def usage(self, group_by: str, since: float | None = None, until: float | None = None) -> tuple[list[UsageGroup], Totals]:
         """Return the groups and their sum, including deleted jobs. Days come in order, other groups with the most expensive first."""

@@ -265,8 +265,20 @@ class Service:
     def incidents(self, ref: str, limit: int, cursor: str | None) -> tuple[list[Incident], str | None]:
         return self._store.incidents(self.job(ref).id, limit, cursor)
 
-    def events(self, ref: str, limit: int, cursor: str | None) -> tuple[list[Event], str | None]:
-        return self._store.events(self.job(ref).id, limit, cursor)
+    def brief_incidents(self, job_id: str) -> list[Incident]:
+        """Return all incidents of a job, oldest first, without excerpts and stacks."""
+        return self._store.brief_incidents(job_id)
+
+    def incident(self, job_id: str, attempt: int, generation: int) -> Incident:
+        """Return the incident in which this generation failed. Raises NotFound ``incident_not_found``."""
+        found = self._store.incident(job_id, attempt, generation)
+        if found is None:
+            text = f"job {job_id} has no incident in attempt {attempt}, generation {generation}; `keepstep incidents` lists them"
+            raise NotFound("incident_not_found", text)
+        return found
+
+    def events(self, ref: str, limit: int, cursor: str | None, *, newest_first: bool = False) -> tuple[list[Event], str | None]:
+        return self._store.events(self.job(ref).id, limit, cursor, newest_first=newest_first)
 
     def events_after(self, job_id: str, event_id: int, limit: int) -> list[Event]:
         """Return up to ``limit`` events with an id above ``event_id``, oldest first."""

@@ -313,6 +313,7 @@ class Incident:
     hint: str = ""  # more facts, and the setting to change
     blamed_rank: int | None = None
     blamed_node: str | None = None
+    blamed_node_name: str | None = None
     exit_code: int | None = None
     signal: int | None = None
     excerpt: str = ""  # last log lines or traceback of the blamed rank, at most 8 KiB

@@ -21,8 +21,14 @@ def put(group: Group, incident: Incident) -> Group:
 def amend(group: Group, **facts: Any) -> Group:
     """Change the open incident."""
     assert group.recovery is not None
+    if "blamed_node" in facts:
+        facts["blamed_node_name"] = _node_name(group, facts["blamed_node"])
     incident = replace(group.recovery.incident, **facts)
     return put(replace(group, recovery=replace(group.recovery, incident=incident)), incident)
+
+
+def _node_name(group: Group, node_id: str | None) -> str | None:
+    return next((place.label for place in group.spec.nodes if place.node_id == node_id), None)
 
 
 def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -> Incident:
@@ -43,6 +49,7 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
         action=FollowUp.REPLACE if verdict.cause == "node_lost" else FollowUp.RESTART,
         blamed_rank=verdict.rank,
         blamed_node=node,
+        blamed_node_name=_node_name(group, node),
         exit_code=verdict.exit_code,
         signal=verdict.signal,
         excerpt=verdict.excerpt[-8192:],

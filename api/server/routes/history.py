@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Header
+from fastapi import APIRouter, Header, Query
 
 from api.server import eventstream, streaming, threads
-from api.server.context import Cursor, Limit, Ref, ServerContext
+from api.server.context import Cursor, Limit, Number, Ref, ServerContext
 from api.server.errors import documented
 from api.server.pagination import page_of
-from api.server.schemas import AttemptOut, EventOut, IncidentOut, Page, RankOut
+from api.server.schemas import AttemptOut, EventOut, IncidentCostOut, IncidentOut, Page, RankOut
 from api.server.streaming import EVENTS, Stream
 
 MAX_ID = 2**63 - 1
@@ -38,6 +38,14 @@ def incidents(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor =
     return Page[IncidentOut](items=[IncidentOut.of(incident) for incident in items], next_cursor=following)
 
 
+@router.get("/incidents/{attempt}/{generation}", summary="Get one incident")
+def incident(here: ServerContext, ref: Ref, attempt: Number, generation: Number) -> IncidentCostOut:
+    """The incident in which this generation of this attempt failed, and what it cost."""
+    found = here.service.incident(here.service.job(ref).id, attempt, generation)
+    fields = IncidentOut.of(found).model_dump(by_alias=True)
+    return IncidentCostOut(**fields, cost=here.costs.of_incident(found).cost(), currency=here.costs.currency)
+
+
 @router.get(
     "/events", summary="List or follow a job's events", response_model=Page[EventOut],
     responses={200: {"description": "A page. With `Accept: text/event-stream`, the events `event` and `end`", "content": {EVENTS: {}}}},
@@ -47,6 +55,7 @@ async def events(
     ref: Ref,
     limit: Limit = 50,
     cursor: Cursor = None,
+    newest_first: Annotated[bool, Query(description="Reverse the order of the pages. Event streams ignore this.")] = False,
     accept: Annotated[str, Header(include_in_schema=False)] = "",
     last_event_id: Annotated[
         int | None, Header(alias="Last-Event-ID", ge=0, le=MAX_ID, description="Continue an event stream after this id, 0 to 2^63 - 1.")
@@ -56,5 +65,5 @@ async def events(
     if EVENTS in accept:
         job = await threads.STREAMS.run(here.service.job, ref)
         return streaming.events(eventstream.as_events(here.service, job.id, last_event_id or 0))
-    items, following = await threads.STREAMS.run(here.service.events, ref, limit, cursor)
+    items, following = await threads.STREAMS.run(here.service.events, ref, limit, cursor, newest_first=newest_first)
     return Page[EventOut](items=[EventOut.of(event) for event in items], next_cursor=following)

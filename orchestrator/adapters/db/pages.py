@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
-from sqlalchemy import Table
+from sqlalchemy import Select, Table, literal, select
 
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.rows import value
@@ -14,6 +14,11 @@ from orchestrator.errors import Unreadable
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
+
+
+def select_without(table: Table, **empty: str) -> Select[Any]:
+    """Select whole rows, but with ``empty`` values in place of these large columns."""
+    return select(*(literal(empty[column.name]).label(column.name) if column.name in empty else column for column in table.columns))
 
 
 def named(table: Table, columns: Sequence[Any]) -> dict[str, Any]:

@@ -40,7 +40,7 @@ from orchestrator.adapters.db.metrics import archive, figures
 from orchestrator.adapters.db.nodes import SqlNodes, SqlOutbox, add_notices
 from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.origins import active_retry, lock_sources, waiting_for_checkpoint_of
-from orchestrator.adapters.db.pages import named, page, readable
+from orchestrator.adapters.db.pages import named, page, readable, select_without
 from orchestrator.adapters.db.rows import clean, row, value
 from orchestrator.adapters.db.statements import guarded, guarded_update, guarded_values, insert_new, record_check, upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, IDEMPOTENCY_KEYS, INCIDENTS, JOBS, LABELS, META, SECRETS
@@ -68,6 +68,8 @@ _BY_ID = select(JOBS).where(JOBS.c.id == bindparam("ref"))
 _FINAL_LAST = case((JOBS.c.state.in_(_FINAL), 1), else_=0)
 _BY_NAME = select(JOBS).where(JOBS.c.name == bindparam("ref")).order_by(_FINAL_LAST, JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(1)
 _RUNS = JOBS.c.id.in_(select(ATTEMPTS.c.job_id).where(ATTEMPTS.c.state.in_(_ATTEMPT_OPEN)))
+_BRIEF_ATTEMPTS = select_without(ATTEMPTS, nodes="[]", ranks="[]", meter="null")
+_BRIEF_INCIDENTS = select_without(INCIDENTS, excerpt="", stacks="{}")
 _UNFINISHED = (
     select(JOBS, ATTEMPTS)
     .join(ATTEMPTS, and_(ATTEMPTS.c.job_id == JOBS.c.id, ATTEMPTS.c.number == JOBS.c.attempt), isouter=True)
@@ -265,10 +267,11 @@ class SqlStore:
             specs = connection.execute(select(JOBS.c.spec).where(JOBS.c.spec.contains('"bundle":"'))).scalars()
             return {match[1] for spec in specs if (match := _BUNDLE.search(spec))}
 
-    def attempts(self, job_id: str) -> list[Attempt]:
+    def attempts(self, job_id: str, *, brief: bool = False) -> list[Attempt]:
         """Return all attempts of a job, oldest first."""
+        query = _BRIEF_ATTEMPTS if brief else select(ATTEMPTS)
         with reading(self._engine) as connection:
-            found = connection.execute(select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id)).order_by(ATTEMPTS.c.number)).all()
+            found = connection.execute(query.where(ATTEMPTS.c.job_id == clean(job_id)).order_by(ATTEMPTS.c.number)).all()
         return readable(Attempt, ATTEMPTS, found)
 
     def attempt(self, job_id: str, number: int) -> Attempt | None:
@@ -276,13 +279,30 @@ class SqlStore:
             found = connection.execute(select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.number == number)).first()
         return None if found is None else value(Attempt, ATTEMPTS, named(ATTEMPTS, found))
 
+    def last_timed_attempt(self, job_id: str) -> Attempt | None:
+        query = select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.ranks.contains('"recent_times":{'))
+        with reading(self._engine) as connection:
+            found = connection.execute(query.order_by(ATTEMPTS.c.number.desc()).limit(1)).all()
+        return next(iter(readable(Attempt, ATTEMPTS, found)), None)
+
+    def incident(self, job_id: str, attempt: int, generation: int) -> Incident | None:
+        query = select(INCIDENTS).filter_by(job_id=clean(job_id), attempt=attempt, generation=generation)
+        with reading(self._engine) as connection:
+            found = connection.execute(query).first()
+        return None if found is None else value(Incident, INCIDENTS, named(INCIDENTS, found))
+
+    def brief_incidents(self, job_id: str) -> list[Incident]:
+        with reading(self._engine) as connection:
+            found = connection.execute(_BRIEF_INCIDENTS.where(INCIDENTS.c.job_id == clean(job_id)).order_by(INCIDENTS.c.id)).all()
+        return readable(Incident, INCIDENTS, found)
+
     def incidents(self, job_id: str, limit: int, after: str | None) -> tuple[list[Incident], str | None]:
         """Return a page of incidents, oldest first, and the next cursor. Raises BadCursor."""
         return self._history("incidents", Incident, INCIDENTS, job_id, limit, after)
 
-    def events(self, job_id: str, limit: int, after: str | None) -> tuple[list[Event], str | None]:
-        """Return a page of events, oldest first, and the next cursor. Raises BadCursor."""
-        return self._history("events", Event, EVENTS, job_id, limit, after)
+    def events(self, job_id: str, limit: int, after: str | None, *, newest_first: bool = False) -> tuple[list[Event], str | None]:
+        """Return a page of events and the next cursor. Raises BadCursor."""
+        return self._history("events", Event, EVENTS, job_id, limit, after, newest_first=newest_first)
 
     def events_after(self, job_id: str, event_id: int, limit: int) -> list[Event]:
         """Return up to ``limit`` events with an id above ``event_id``, oldest first."""

@@ -174,6 +174,7 @@ INCIDENTS = Table(
     _text("hint"),
     _number("blamed_rank", null=True),
     _text("blamed_node", null=True),
+    _text("blamed_node_name", null=True),
     _number("exit_code", null=True),
     _number("signal", null=True),
     _text("excerpt"),

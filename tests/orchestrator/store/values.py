@@ -71,6 +71,7 @@ def incident(job: Job, generation: int = 3, **fields: Any) -> Incident:
         hint="phase step",
         blamed_rank=1,
         blamed_node="ab12",
+        blamed_node_name="gpu-07",
         exit_code=-9,
         signal=9,
         excerpt="Traceback …\n  训练🚀",
