@@ -180,6 +180,13 @@ class Incident(_Blame):
     recovered_at: str | None
 
 
+class IncidentCost(Incident):
+    """An incident and its cost."""
+
+    cost: float | None
+    currency: str | None
+
+
 class Event(TypedDict):
     """One line of a job's history."""
 

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
         Drill,
         Event,
         Incident,
+        IncidentCost,
         Job,
         JobState,
         Ledger,
@@ -143,6 +144,10 @@ class Client(NodeClient):
     def incidents(self, job: str) -> Sequence[Incident]:
         """Return the failures of a job and how each was recovered, oldest first."""
         return self._all(job, "incidents")
+
+    def incident(self, job: str, attempt: int, generation: int) -> IncidentCost:
+        """Return the incident in which this generation failed, with its cost."""
+        return cast("IncidentCost", self._server.get(f"{_path(job, 'incidents')}/{attempt:d}/{generation:d}"))
 
     def events(self, job: str) -> Sequence[Event]:
         """Return the history of a job, oldest first."""

@@ -256,10 +256,12 @@ class Service:
         """Return all attempts of a job, oldest first."""
         return self._store.attempts(self.job(ref).id)
 
+    def newest_attempt(self, job: Job) -> Attempt | None:
+        return self._store.attempt(job.id, job.attempt)
+
     def ranks(self, ref: str) -> list[RankReport]:
         """Return the ranks of the newest attempt, in order."""
-        job = self.job(ref)
-        newest = self._store.attempt(job.id, job.attempt)
+        newest = self.newest_attempt(self.job(ref))
         return [] if newest is None else sorted(newest.ranks, key=lambda report: report.rank)
 
     def incidents(self, ref: str, limit: int, cursor: str | None) -> tuple[list[Incident], str | None]:

@@ -52,6 +52,7 @@ def test_who_is_to_blame(nodes: Any, waited: float, outcome: Outcome | None, rea
         (incident,) = after.incidents
         assert incident.action == ("relaunch" if outcome is Outcome.LOST else "stop")
         assert incident.blamed_node == (blamed or ("n9" if began_with else None))
+        assert incident.blamed_node_name == blamed
 
 
 def test_what_is_lost_at_the_first_start_is_paid_by_the_budget_of_infrastructure() -> None:

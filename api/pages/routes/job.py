@@ -1,0 +1,156 @@
+"""The page of one job, its long lists, and the page of one incident."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from functools import partial
+from typing import Annotated, Any
+
+from fastapi import APIRouter, Query, Request, Response
+
+from api.pages import rendering
+from api.pages.charts import bars, strips
+from api.pages.charts.axes import Scale
+from api.pages.charts.timeline import SHAPES, Point, draw
+from api.pages.views import performance
+from api.pages.views.headline import headline
+from api.pages.views.incidents import IncidentView, frequent_node, longest
+from api.pages.views.timeline import Curve, main_metric, ranges, timeline
+from api.server import threads
+from api.server.context import Cursor, Number, Ref, ServerContext
+from api.server.pagination import page_of
+from orchestrator.bootstrap import Control
+from orchestrator.core.model import Job
+from orchestrator.errors import Unavailable
+from orchestrator.jobs.costs import Ledger
+from orchestrator.jobs.metric_history import MetricHistory
+from workers.contract.messages import Incident
+
+FEW, PAGE = 5, 50  # rows on the job's page, and on the page of a list
+POINTS, CHECKPOINTS = 400, 200  # on the timeline
+FIRST_WAIT_S, POLL_WAIT_S = 0.5, 3.0  # for storage; a poll adds the curve that was too slow for the first paint
+router = APIRouter(prefix="/jobs/{ref}", route_class=threads.Route)
+_THREADS = threads.Threads("job-page", 2)
+_page = partial(rendering.page, few=FEW, bars=bars, shapes=SHAPES, performance=performance)
+
+
+@router.get("")
+async def job_page(
+    request: Request, here: ServerContext, ref: Ref, metric: str = "", span: Annotated[str, Query(alias="range")] = "all"
+) -> Response:
+    """An unknown metric or range shows the default, because both come and go while a job runs."""
+    job, ledger, incidents = await _THREADS.run(_records, here, ref)
+    attempts = [attempt for attempt, _ in ledger.attempts]
+    offered = ranges(job, attempts, incidents, here.clock.now()) if attempts else {}
+    span, curve = span if span in offered else "all", Curve()
+    if attempts:
+        read = partial(_curve, here.metrics_of(job), metric, None if span == "all" else offered[span][1].low)
+        wait_s = POLL_WAIT_S if rendering.is_poll(request) else FIRST_WAIT_S
+        try:
+            curve = await threads.metrics(job.spec.checkpoint.storage).within(wait_s, read)
+        except Unavailable as error:
+            curve = Curve(problem=str(error))
+    return await _THREADS.run(_overview, request, here, job, ledger, incidents, curve, offered, span)
+
+
+@router.get("/incidents")
+def incidents_page(request: Request, here: ServerContext, ref: Ref, cursor: Cursor = None) -> Response:
+    job = here.service.job(ref)
+    return _list(request, here, job, "incidents", *_priced(here, job, here.service.brief_incidents(job.id), PAGE, cursor))
+
+
+@router.get("/attempts")
+def attempts_page(request: Request, here: ServerContext, ref: Ref, cursor: Cursor = None) -> Response:
+    job = here.service.job(ref)
+    return _list(request, here, job, "attempts", *page_of(here.costs.ledger(job).attempts[::-1], PAGE, cursor))
+
+
+@router.get("/ranks")
+def ranks_page(request: Request, here: ServerContext, ref: Ref, cursor: Cursor = None) -> Response:
+    job = here.service.job(ref)
+    newest = here.service.newest_attempt(job)
+    rows = performance.rank_rows(newest.ranks if newest else ())
+    return _list(request, here, job, "ranks", *page_of(rows, 2 * PAGE, cursor), newest=newest)
+
+
+@router.get("/checkpoints")
+def checkpoints_page(request: Request, here: ServerContext, ref: Ref, cursor: Cursor = None) -> Response:
+    job = here.service.job(ref)
+    return _list(request, here, job, "checkpoints", *here.service.checkpoints(job.id, PAGE, cursor))
+
+
+@router.get("/events")
+def events_page(request: Request, here: ServerContext, ref: Ref, cursor: Cursor = None) -> Response:
+    job = here.service.job(ref)
+    return _list(request, here, job, "events", *here.service.events(job.id, PAGE, cursor, newest_first=True))
+
+
+@router.get("/incidents/{attempt}/{generation}")
+def incident_page(request: Request, here: ServerContext, ref: Ref, attempt: Number, generation: Number) -> Response:
+    job = here.service.job(ref)
+    incident = here.service.incident(job.id, attempt, generation)
+    view = IncidentView(incident, here.costs.of_incident(incident).cost())
+    return _page(request, "job/incident.html", job=job, incident=incident, view=view, currency=here.costs.currency)
+
+
+def _records(here: Control, ref: str) -> tuple[Job, Ledger, list[Incident]]:
+    job = here.service.job(ref)
+    return job, here.costs.ledger(job), here.service.brief_incidents(job.id)
+
+
+def _curve(history: MetricHistory, wanted: str, since: float | None) -> Curve:
+    """Read one metric from the Unix time ``since`` on. The history is ordered by step, so a first, coarse read finds that step."""
+    names = list(history.curves(points=1))
+    if (name := wanted if wanted in names else main_metric(names)) is None:
+        return Curve()
+
+    def read(from_step: int) -> list[Point]:
+        found = history.curves([name], from_step, points=POINTS).get(name, [])
+        return [Point(step, datetime.fromisoformat(at).timestamp(), mean, low, high) for step, at, mean, low, high in found]
+
+    points = read(0)
+    if since is not None:
+        before = max((point.step for point in points if point.at < since), default=0)
+        points = [point for point in read(before) if point.at >= since]
+    return Curve(name, names, points)
+
+
+def _overview(
+    request: Request,
+    here: Control,
+    job: Job,
+    ledger: Ledger,
+    incidents: list[Incident],
+    curve: Curve,
+    offered: dict[str, tuple[str, Scale]],
+    span: str,
+) -> Response:
+    now, attempts = here.clock.now(), [attempt for attempt, _ in ledger.attempts]
+    reports = ledger.newest.ranks if ledger.newest else ()
+    ranks = performance.rank_rows(reports)
+    checkpoints, _ = here.service.checkpoints(job.id, CHECKPOINTS, None)
+    events, _ = here.service.events(job.id, FEW + 1, None, newest_first=True)
+    return _page(
+        request, "job/page.html", job=job, ledger=ledger, newest=ledger.newest, currency=here.costs.currency,
+        headline=headline(job, ledger.totals, reports, now), rail=strips.rail, main_metric=main_metric(job.metrics),
+        run=timeline(offered[span][1], attempts, incidents, checkpoints, curve, now) if attempts else None,
+        draw=draw, curve=curve, ranges=offered, span=span,
+        incidents=incidents, latest=_priced(here, job, incidents, FEW, None)[0],
+        frequent_node=frequent_node(incidents), longest=longest(incidents),
+        ranks=ranks, deviations={row.report.rank: row.deviation for row in ranks if row.deviation is not None},
+        checkpoints=checkpoints, events=events,
+    )  # fmt: skip
+
+
+def _priced(here: Control, job: Job, incidents: list[Incident], limit: int, cursor: str | None) -> tuple[list[IncidentView], str | None]:
+    """Return a page of incidents with their costs, newest first, and the next cursor."""
+    indexes, following = page_of(range(len(incidents))[::-1], limit, cursor)
+    if not indexes or here.costs.currency is None:
+        return [IncidentView(incidents[index]) for index in indexes], following
+    costs = here.costs.of_incidents(job.id, incidents[indexes[-1] : indexes[0] + 2])  # the next failure ends the cost of the one before
+    return [IncidentView(incidents[index], costs[index - indexes[-1]].cost()) for index in indexes], following
+
+
+def _list(request: Request, here: Control, job: Job, kind: str, rows: Sequence[object], following: str | None, **more: Any) -> Response:
+    return _page(request, "job/list.html", job=job, kind=kind, rows=rows, following=following, currency=here.costs.currency, **more)

@@ -1,0 +1,139 @@
+"""Puts incidents into words. PURE."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from keepstep.rank.report import Source
+from workers.contract.messages import FailureClass, FollowUp, Incident
+
+TITLES = {
+    "exception": "{who} raised an exception",
+    "exit_code": "{who} exited with an error",
+    "early_exit": "{who} exited too early",
+    "signal": "{who} was killed",
+    "oom_killed": "{who} ran out of memory",
+    "disk_full": "A disk was full",
+    "hang": "{who} hung",
+    "non_finite": "Metrics stayed NaN or infinite",
+    "incomplete": "The script ended before its goal",
+    "files_unseen": "The result files could not be checked",
+    "agent_lost": "KeepStep's agent died",
+    "launcher_lost": "KeepStep's launcher died",
+    "node_lost": "A node was lost",
+    "network": "Nodes could not reach each other",
+    "hardware": "Hardware failed",
+    "cannot_resize": "The script failed at its new size",
+    "cannot_start": "The script could not start",
+    "launch_timeout": "Ranks did not start in time",
+    "stale_state": "The state to restore disappeared",
+    "group_lost": "The whole attempt was lost",
+    "start_timeout": "Nodes were not ready in time",
+    "placing_timeout": "Nodes did not respond in time",
+    "processes_stuck": "Ranks could not be killed",
+    "storage_unavailable": "Storage did not respond",
+    "no_room_for_checkpoint": "The checkpoint did not fit into memory",
+}
+# The shape on the timeline, and the words.
+ACTIONS = {
+    FollowUp.RESTART: ("restart", "Restart in place"),
+    FollowUp.REPLACE: ("move", "Node replacement"),
+    FollowUp.RESIZE: ("move", "Resize"),
+    FollowUp.RELAUNCH: ("move", "New attempt"),
+    FollowUp.STOP: ("stop", "No restart"),
+}
+SOURCES = {Source.MEMORY: "memory", Source.PEER: "other nodes' memory", Source.STORAGE: "storage", Source.NONE: ""}
+# The name, and the next step.
+CLASSES = {
+    FailureClass.USER: ("Script", "Look for the cause in the script and its input."),
+    FailureClass.OUT_OF_MEMORY: ("Memory", "Use a smaller batch, or give the job more memory."),
+    FailureClass.DISK_FULL: ("Disk", "Free some space on that disk."),
+    FailureClass.INFRASTRUCTURE: ("Infrastructure", "If this happens again, check the nodes, the network and the storage."),
+    FailureClass.UNKNOWN: ("Unknown", "Read the log from just before the failure."),
+}
+# The name, the color, and what is true at the end of the phase.
+PHASES = {
+    "detect": ("Notice", "detect", "KeepStep notices the failure."),
+    "stop": ("Stop all ranks", "work", "All ranks have stopped."),
+    "launch": ("Start new ranks", "work", "New ranks have started."),
+    "restore": ("Set up and restore", "work", "The ranks are ready to train."),
+    "first_step": ("Reach a new step", "step", "The first new step is done. Training continues."),
+}
+
+
+class Phase(NamedTuple):
+    name: str
+    color: str
+    result: str
+    start_ms: float
+    ms: float
+
+
+@dataclass(frozen=True)
+class IncidentView:
+    record: Incident
+    cost: float | None = None
+
+    @property
+    def href(self) -> str:
+        return f"/jobs/{self.record.job_id}/incidents/{self.record.attempt}/{self.record.generation}"
+
+    @property
+    def title(self) -> str:
+        cause, rank = self.record.cause, self.record.blamed_rank
+        title = TITLES.get(cause, cause).replace("{who}", "Training" if rank is None else f"Rank {rank}")
+        return f"Drill: {title}" if self.record.drill else title
+
+    @property
+    def shape(self) -> str:
+        return "drill" if self.record.drill else ACTIONS[self.record.action][0]
+
+    @property
+    def response(self) -> str:
+        return ACTIONS[self.record.action][1]
+
+    @property
+    def source(self) -> str:
+        return SOURCES[self.record.restored_from]
+
+    @property
+    def kind(self) -> str:
+        return CLASSES[self.record.kind][0]
+
+    @property
+    def next_step(self) -> str:
+        return "" if self.record.drill else CLASSES[self.record.kind][1]
+
+    @property
+    def phases(self) -> list[Phase]:
+        phases: list[Phase] = []
+        for name, words in PHASES.items():
+            if name in self.record.phases_ms:
+                phases.append(Phase(*words, sum(phase.ms for phase in phases), self.record.phases_ms[name]))
+        return phases
+
+    @property
+    def stacks(self) -> list[tuple[list[int], str]]:
+        """Return each distinct stack with its ranks: first the blamed rank's, then the rarest."""
+        alike = defaultdict[str, list[int]](list)
+        for rank, text in sorted(self.record.stacks.items(), key=lambda item: (item[0] != self.record.blamed_rank, item[0])):
+            alike[re.sub(r"process \d+", "", text)].append(rank)
+        groups = sorted(alike.values(), key=lambda ranks: (ranks[0] != self.record.blamed_rank, len(ranks)))
+        return [(ranks, self.record.stacks[ranks[0]]) for ranks in groups]
+
+
+def frequent_node(incidents: Sequence[Incident]) -> tuple[str, int] | None:
+    """Return the node with the most infrastructure failures and their number, if it has several, and at least half of them."""
+    names = [each.blamed_node_name for each in incidents if each.kind is FailureClass.INFRASTRUCTURE and not each.drill]
+    most = Counter(filter(None, names)).most_common(1)
+    return most[0] if most and most[0][1] >= max(2, len(names) / 2) else None
+
+
+def longest(incidents: Sequence[Incident]) -> IncidentView | None:
+    """Return the longest recovery, if there are several."""
+    recovered = [each for each in incidents if each.recovery_seconds is not None]
+    return IncidentView(max(recovered, key=lambda each: each.recovery_seconds or 0)) if recovered[1:] else None

@@ -1,0 +1,94 @@
+"""Where the time of a job went, and how its ranks compare. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import median_low
+from typing import NamedTuple
+
+from keepstep.rank.report import RankPhase
+from orchestrator.core.bottleneck import BottleneckKind, mean_step
+from orchestrator.core.ledger.totals import FAILURES, Totals
+from workers.contract.messages import RankReport, RankState
+from workers.contract.timesheet import Bucket
+from workers.policy.verdict import failed
+
+# By color: the name, the explanation and the buckets.
+USES = {
+    "compute": ("Compute", "training new steps", (Bucket.PRODUCTIVE,)),
+    "comm": ("Communication", "waiting for other ranks", (Bucket.COMMUNICATION,)),
+    "data": ("Data wait", "waiting for the next batch", (Bucket.DATA_WAIT,)),
+    "save": ("Checkpoint stall", "saving the state", (Bucket.CHECKPOINT,)),
+    "between": ("Between steps", "such as evaluation", (Bucket.BETWEEN_STEPS,)),
+    "lost": ("Recovery", "restarts, repeated steps", FAILURES),
+    "setup": ("Setup", "starting, moving, ending", (Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.MOVING, Bucket.ENDING)),
+    "unmeasured": ("Not measured", "no steps reported", (Bucket.UNMEASURED,)),
+}
+FINDINGS = {
+    BottleneckKind.DATA: "Data loading holds it back",
+    BottleneckKind.COMMUNICATION: "Communication holds it back",
+    BottleneckKind.CHECKPOINT: "Saving holds it back",
+}
+# The shape and the word.
+PHASES = {
+    RankPhase.START: ("starting", "Starting"),
+    RankPhase.RESTORE: ("starting", "Restoring"),
+    RankPhase.COMPILE: ("starting", "Compiling"),
+    RankPhase.STEP: ("running", "Training"),
+    RankPhase.EVAL: ("running", "Evaluating"),
+    RankPhase.SAVE: ("running", "Saving"),
+    RankPhase.DONE: ("running", "Finishing"),
+    RankPhase.PAUSED: ("suspended", "Paused"),
+}
+
+
+class Use(NamedTuple):
+    color: str
+    name: str
+    explanation: str
+    seconds: float
+    share: float
+
+
+class RankRow(NamedTuple):
+    """``own_work``: seconds per step. ``deviation``: its distance from the median, as a share of the median."""
+
+    report: RankReport
+    own_work: float | None
+    deviation: float | None
+
+
+def uses(totals: Totals) -> list[Use]:
+    """Return what the job did while it held nodes. The shares add up to 1."""
+    return [
+        Use(color, name, explanation, seconds, seconds / totals.held_s)
+        for color, (name, explanation, buckets) in USES.items()
+        if (seconds := sum(totals.seconds.get(bucket, 0.0) for bucket in buckets)) > 0
+    ]
+
+
+def rank_rows(ranks: Sequence[RankReport]) -> list[RankRow]:
+    work = {rank.rank: step.own_work for rank in ranks if (step := mean_step(rank.recent_times))}
+    usual = median_low(work.values()) if len(work) > 1 else 0
+    rows = [RankRow(rank, work.get(rank.rank), work[rank.rank] / usual - 1 if usual and rank.rank in work else None) for rank in ranks]
+    return sorted(rows, key=lambda row: row.report.rank)
+
+
+def notable(rows: Sequence[RankRow], limit: int) -> Sequence[RankRow]:
+    """Return all rows if they fit. Else prefer failed ranks, then slow ones."""
+    return rows if len(rows) <= limit else sorted(rows, key=lambda row: (not failed(row.report), -(row.own_work or 0)))[:limit]
+
+
+def rank_state(rank: RankReport, attempt_ended: bool, unreachable: bool) -> tuple[str, str]:
+    """Return the shape and the word. The last report of a lost rank still says that it trains."""
+    if failed(rank):
+        return "failed", f"Exit code {rank.exit_code}" if rank.signal is None else f"Signal {rank.signal}"
+    if rank.exit_code == 0 and not rank.signaled_by_us:
+        return "succeeded", "Done"
+    if attempt_ended or rank.state is RankState.EXITED:
+        return "cancelled", "Stopped"
+    if unreachable:
+        return "unreachable", "Unreachable"
+    if rank.phase is not None and rank.reports_steps:
+        return PHASES[rank.phase]
+    return ("running", "Running") if rank.state is RankState.RUNNING else PHASES[RankPhase.START]

@@ -1,0 +1,72 @@
+"""Chooses what the timeline of a job shows: the range, the metric, and everything that happened within that range. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from api.pages import formats
+from api.pages.charts.axes import Scale
+from api.pages.charts.timeline import Mark, Point, Timeline
+from api.pages.views.incidents import IncidentView
+from orchestrator.core.model import Attempt, Checkpoint, Job
+from orchestrator.core.states import JobState
+from workers.contract.messages import Incident
+
+RECENT = {"24h": ("24 h", 86400), "6h": ("6 h", 21600), "1h": ("1 h", 3600), "10min": ("10 min", 600)}
+MARGIN = 0.05  # of the range, before the last incident
+
+
+@dataclass(frozen=True)
+class Curve:
+    """One of the job's metrics, which are ``names``. ``problem``: why they could not be read."""
+
+    name: str | None = None
+    names: Sequence[str] = ()
+    points: Sequence[Point] = ()
+    problem: str = ""
+
+
+def main_metric(names: Collection[str]) -> str | None:
+    """Return the name that looks most like the training loss."""
+    return min(names, key=lambda name: (name != "loss", "loss" not in name.lower(), "train" not in name.lower(), name), default=None)
+
+
+def ranges(job: Job, attempts: Sequence[Attempt], incidents: Sequence[Incident], now: float) -> dict[str, tuple[str, Scale]]:
+    """Return the label and the time axis of each range that differs from the whole run."""
+    start = attempts[0].created_at
+    end = max(start + 0.001, job.ended_at or (job.suspended_at if job.state is JobState.SUSPENDED else None) or now)
+    found = {"all": ("Whole run", Scale(start, end))}
+    found |= {key: (label, Scale(end - seconds, end)) for key, (label, seconds) in RECENT.items() if seconds < end - start}
+    if incidents and (at := incidents[-1].at) < end and (incidents[-1].recovered_at or not job.state.final):
+        found["incident"] = ("Since the last incident", Scale(at - MARGIN * (end - at), end))
+    return found
+
+
+def timeline(
+    axis: Scale, attempts: Sequence[Attempt], incidents: Sequence[Incident], checkpoints: Sequence[Checkpoint], curve: Curve, now: float
+) -> Timeline:
+    spans = {attempt.number: (attempt.created_at, attempt.ended_at or axis.high) for attempt in attempts}
+    gaps = zip([end for _, end in spans.values()], [*(attempt.created_at for attempt in attempts[1:]), axis.high], strict=True)
+    recoveries = [(each.at, each.recovered_at or axis.high) for each in incidents]
+    saves = [each for each in checkpoints if each.committed_at >= axis.low]
+    return Timeline(
+        axis,
+        attempts={number: span for number, span in spans.items() if span[1] > axis.low},
+        waits=[gap for gap in gaps if _visible(axis, *gap)],
+        recoveries=[span for span in recoveries if _visible(axis, *span)],
+        saves=[each.committed_at for each in saves if each.problem is None],
+        damaged=[each.committed_at for each in saves if each.problem is not None],
+        marks=[_mark(each, now) for each in incidents if each.at >= axis.low],
+        points=curve.points,
+    )
+
+
+def _visible(axis: Scale, start: float, end: float) -> bool:
+    return axis.share(end) - axis.share(start) > 0.002
+
+
+def _mark(incident: Incident, now: float) -> Mark:
+    view, seconds = IncidentView(incident), incident.recovery_seconds
+    text = f"{formats.when(incident.at, now)}: {view.title}." + ("" if seconds is None else f" Back after {formats.duration(seconds)}.")
+    return Mark(incident.at, view.shape, view.href, text, float("inf") if seconds is None else seconds)

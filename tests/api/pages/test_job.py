@@ -1,0 +1,103 @@
+"""The pages of one job and one incident, from a real server."""
+
+from __future__ import annotations
+
+import html
+import re
+import threading
+
+import pytest
+
+from api.pages.routes import job as routes
+from api.server import threads
+from keepstep.client import Client
+from orchestrator.core.ledger.prices import Price
+from orchestrator.core.states import JobState
+from tests.api.conftest import Running
+from tests.api.pages.histories import trained
+from tests.api.test_costs import set_prices
+
+LISTS = ("/incidents", "/attempts", "/ranks", "/checkpoints", "/events")
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(routes, "FIRST_WAIT_S", 20)
+
+
+def words(server: Running, path: str) -> str:
+    markup = server.http.get(f"/jobs/{path}").raise_for_status().text
+    return " ".join(html.unescape(re.sub(r"<[^>]*>", "", markup)).split())
+
+
+def missing(text: str, *parts: str) -> list[str]:
+    return [part for part in parts if part not in text]
+
+
+def test_a_running_job_and_its_incident(server: Running) -> None:
+    job = trained(server)
+    assert "no price set" in words(server, job.id)
+    set_prices(server, Price(gpu_hour=3))
+    expected = ("Running at step 2,000 of 4,000", "in 2 h", "$600 of about $1,200", "72.0%", "Rank 22 slows", "Rank 1 hung", "$3.00")
+    assert not missing(words(server, job.id), *expected)
+    expected = ("back after 36 s and lost 3 steps", "$3.00", "26,471 ms", "36,000 ms", "Rank 1, blamed", "Rank 0, like 2 others")
+    assert not missing(words(server, f"{job.id}/incidents/1/1"), *expected)
+    assert server.http.get(f"/jobs/{job.id}/incidents/1/2").status_code == 404
+
+
+def test_rest_has_the_same_facts(server: Running) -> None:
+    set_prices(server, Price(gpu_hour=3))
+    path = f"/api/v1/jobs/{trained(server).id}"
+    found = Client().incident("gpu", 1, 1)
+    assert (found["cost"], found["blamed_node_name"]) == (pytest.approx(3), "gpu")
+    assert server.http.get(f"{path}/events?newest_first=true").json()["items"] == server.http.get(f"{path}/events").json()["items"][::-1]
+
+
+def test_every_state_gives_its_reason(server: Running) -> None:
+    for state in JobState:
+        job = trained(server, 1, 1, state=state, reason="Other", message="the reason", metrics={"loss": float("nan")})
+        assert not missing(words(server, job.id), f"{state.capitalize()} at step 1,000", "The reason.", "NaN")
+
+
+def test_a_job_that_never_started(server: Running) -> None:
+    job_id = server.submit()["id"]
+    assert not missing(words(server, job_id), "Pending for", "Waiting for the scheduler", "Nothing has run")
+    assert all(f"No {path[1:]}" in words(server, job_id + path) for path in LISTS[:-1])
+
+
+def test_metric_and_range(server: Running) -> None:
+    job = trained(server)
+    assert "first near step 1,808" in words(server, f"{job.id}?metric=gpu")
+    assert "first near step 1,802" in words(server, f"{job.id}?metric=gpu&range=incident")  # a shorter range has finer points
+    assert "loss, last 2.281" in words(server, f"{job.id}?metric=gone&range=gone")
+
+
+def test_hostile_text_stays_text(server: Running) -> None:
+    hostile = "\"'><img src=x>{0}"
+    job = trained(server, text=hostile, reason="Other", message=f"`{hostile}`", metrics={hostile: 1.0})
+    for path in ("", f"?metric={hostile}", "/incidents/1/1", *LISTS):
+        assert "<img" not in server.http.get(f"/jobs/{job.id}{path}").text
+        assert hostile in words(server, job.id + path)
+
+
+def test_a_huge_job_has_small_pages_that_lead_to_every_incident(server: Running) -> None:
+    set_prices(server, Price(gpu_hour=3))
+    path = f"/jobs/{trained(server, 300, 4096).id}"
+    assert all(len(server.http.get(path + more).raise_for_status().content) < 100_000 for more in ("", *LISTS))
+    seen, queries = [], [""]
+    while queries:
+        markup = server.http.get(f"{path}/incidents{queries[0]}").text
+        seen += map(int, re.findall(r"/incidents/(\d+)/", markup))
+        queries = re.findall(r"\?cursor=\d+", markup)
+    assert seen == list(range(300, 0, -1))
+
+
+def test_hanging_storage_costs_only_the_curve(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(routes, "FIRST_WAIT_S", 0.05)
+    job, back, pool = trained(server), threading.Event(), threads.metrics(None)
+    try:
+        for _ in range(2):
+            pool._pool.submit(back.wait)
+        assert not missing(words(server, job.id), "Running at step 2,000", "The curve is not available")
+    finally:
+        back.set()

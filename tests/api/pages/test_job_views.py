@@ -1,0 +1,110 @@
+"""The rules behind the words and charts of a job's page."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from api.pages.charts.axes import DAY, Scale, time_ticks, value_scale, value_ticks
+from api.pages.charts.timeline import Mark, Point, Timeline, draw
+from api.pages.views import incidents, performance
+from api.pages.views.headline import headline
+from api.pages.views.timeline import main_metric
+from keepstep.rank.report import RankPhase, Source
+from orchestrator.core.ledger.totals import Totals
+from orchestrator.core.pace import Pace, Progress
+from orchestrator.core.states import JobState
+from tests.api.pages.histories import incident, rank
+from tests.orchestrator import make
+from workers.contract.messages import FailureClass, FollowUp
+from workers.contract.timesheet import Bucket
+
+
+def test_everything_has_words() -> None:
+    tables = {FollowUp: incidents.ACTIONS, Source: incidents.SOURCES, FailureClass: incidents.CLASSES, RankPhase: performance.PHASES}
+    assert all({*kind} == {*table} for kind, table in tables.items())
+    assert sorted(bucket for *_, buckets in performance.USES.values() for bucket in buckets) == sorted(Bucket)
+    causes = (Path(__file__).parents[3] / "docs" / "user-guide.md").read_text().split("| cause | meaning |\n")[1].split("\n\n")[0]
+    assert {name for row in causes.splitlines() for name in re.findall(r"`(\w+)`", row.split("|")[1])} == {*incidents.TITLES}
+
+
+@pytest.mark.parametrize(
+    ("values", "ticks"),
+    [
+        ([2.25, 3.1], [2.4, 2.6, 2.8, 3]),
+        ([0], [0]),
+        ([1, 50, 99], [20, 40, 60, 80]),
+        ([-7, 7], [-5, 0, 5]),
+        ([0.005, 20], [0.01, 0.1, 1, 10]),
+        ([2, 70], [3, 10, 30]),
+    ],
+)
+def test_value_ticks(values: list[float], ticks: list[float]) -> None:
+    assert value_ticks(value_scale(values)) == pytest.approx(ticks)
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "labels"), [(5.1, 5.5, ["00:00:05"]), (DAY - 60, DAY + 400, ["23:59", "Jan 2"]), (0, 80 * DAY, ["Jan 1", "Jan 11"])]
+)
+def test_time_ticks(start: float, end: float, labels: list[str]) -> None:
+    assert [label for _, label in time_ticks(Scale(start, end))][:2] == labels
+
+
+@pytest.mark.parametrize("values", [[None], [0.0], [1.0, None, 1.0], [1e-45, 3e38], [-3e38, 3e38], [1.0, 1.0000001]])
+def test_any_values_can_be_drawn(values: list[float | None]) -> None:
+    points = [Point(step, step, value, value, value) for step, value in enumerate(values)]
+    assert not re.search(r"nan|inf|None", draw(Timeline(Scale(0, 3), {1: (0, 3)}, points=points)))
+
+
+def test_the_longest_of_crowded_incidents_is_drawn() -> None:
+    marks = [Mark(at, "restart", f"/incident-{at}", "", at == 57) for at in range(100)]
+    assert re.findall(r"/incident-\d+", draw(Timeline(Scale(0, 1e6), {}, marks=marks))) == ["/incident-57"]
+
+
+@pytest.mark.parametrize(("names", "main"), [("acc loss a_loss", "loss"), ("eval_loss train/Loss", "train/Loss"), ("b a", "a"), ("", None)])
+def test_main_metric(names: str, main: str | None) -> None:
+    assert main_metric(names.split()) == main
+
+
+@pytest.mark.parametrize(
+    ("nodes", "changes", "found"),
+    [
+        ("aab", {}, ("a", 2)),
+        ("a", {}, None),
+        ("aabcd", {}, None),
+        ("aa", {"drill": "kill"}, None),
+        ("aa", {"kind": FailureClass.USER}, None),
+    ],
+)
+def test_frequent_node(nodes: str, changes: dict[str, Any], found: object) -> None:
+    assert incidents.frequent_node([incident(blamed_node_name=name, **changes) for name in nodes]) == found
+
+
+@pytest.mark.parametrize(
+    ("changes", "ended", "unreachable", "word"),
+    [
+        ({}, False, False, "Training"),
+        ({}, True, False, "Stopped"),
+        ({}, False, True, "Unreachable"),
+        ({"reports_steps": False}, False, False, "Running"),
+        ({"signal": 9}, True, False, "Signal 9"),
+        ({"signal": 9, "signaled_by_us": True}, True, False, "Stopped"),
+        ({"exit_code": 0}, True, False, "Done"),
+    ],
+)
+def test_rank_state(changes: dict[str, Any], ended: bool, unreachable: bool, word: str) -> None:
+    assert performance.rank_state(rank(0, **changes), ended, unreachable)[1] == word
+
+
+def test_failed_and_slow_ranks_come_first() -> None:
+    rows = performance.rank_rows([*map(rank, range(30)), rank(30, exit_code=1, recent_times=None)])
+    assert [row.report.rank for row in performance.notable(rows, 2)] == [30, 22]
+
+
+@pytest.mark.parametrize(("step_s", "silent_s", "quiet_s"), [(1, 30, None), (1, 90, 90), (60, 90, None)])
+def test_only_an_unusual_pause_is_mentioned(step_s: float, silent_s: float, quiet_s: float | None) -> None:
+    job = make.job(JobState.RUNNING, pace=Pace(recent=Progress(1, step_s)))
+    assert headline(job, Totals(), [rank(0, step_at=make.NOW - silent_s)], make.NOW).quiet_s == quiet_s
