@@ -90,7 +90,7 @@ async def _refusal(request: Request) -> Response | None:
             return None
         detail = "a session permits changes only from KeepStep's own pages; send the token instead"
         return errors.answer(403, "cross_origin", detail, headers=CLOSE)
-    elif wants_page(request):
+    elif wants_page(request) and (request.method in READS or "origin" in request.headers):  # browsers send Origin with every form
         if credentials.sessions.cookie in request.cookies:  # a forged cookie is a guess too
             await credentials.delay(request)
         return _to_login(request)
