@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import lru_cache, partial
@@ -67,14 +67,15 @@ class Costs:
         groups = _grouped(self._priced(Selection("job", job_ids=job_ids)))
         return {job_id: total(groups[job_id]) for job_id in job_ids}
 
-    def of_incidents(self, job_id: str, incidents: Iterable[Incident]) -> list[Totals]:
+    def of_incidents(self, job_id: str, incidents: Sequence[Incident]) -> list[Totals]:
         """Return what the job held from each failure until its next new step, or until the next failure. ``incidents``: oldest first."""
-        periods = sorted(self._priced(Selection("period", job_ids=[job_id])), key=lambda pair: pair[0].start)
+        since = min((incident.at for incident in incidents), default=0.0) - HOUR  # no period is longer than an hour
+        periods = sorted(self._priced(Selection("period", since, job_ids=[job_id])), key=lambda pair: pair[0].start)
         starts = [entry.start for entry, _ in periods]
         found, following = [], float("inf")
-        for incident in reversed([*incidents]):
+        for incident in reversed(incidents):
             end, following = min(incident.recovered_at or following, following), incident.at
-            near = periods[bisect_right(starts, incident.at - HOUR) : bisect_right(starts, end)]  # no period is longer than an hour
+            near = periods[bisect_right(starts, incident.at - HOUR) : bisect_right(starts, end)]
             parts = ((e, r, overlap(e.start, e.start + sum(e.buckets.values()), incident.at, end)) for e, r in near)
             found.append(total((replace(e, buckets={Bucket.RECOVERY: seconds}, steps=0), r) for e, r, seconds in parts if seconds))
         return found[::-1]

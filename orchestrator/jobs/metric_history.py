@@ -23,6 +23,10 @@ class MetricHistory:
     def __init__(self, storage_url: str) -> None:
         self._url = storage_url
 
+    def names(self) -> list[str]:
+        with self._opened() as history:
+            return history.names()
+
     def curves(self, names: Collection[str] = (), from_step: int = 0, to_step: int = MAX_STEP, points: int = POINTS) -> Curves:
         """Return at most ``points`` per metric, ordered by name."""
         with self._opened() as history:

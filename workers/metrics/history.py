@@ -67,6 +67,11 @@ class History:
             if file.name != name:
                 self._folder.remove(file.name)
 
+    def names(self) -> list[str]:
+        """Return the names of all metrics, in order."""
+        summaries = _retried(lambda: self._summaries(_spans(self._files(), 0, MAX_STEP)))
+        return sorted({name for summary in summaries for name in summary.series})[:MAX_NAMES]
+
     def overview(self, names: Collection[str], first: int, last: int, points: int) -> dict[str, Series]:
         """Return the steps ``first`` to ``last`` in at most ``points`` buckets per metric."""
         return _retried(lambda: self._downsample(_spans(self._files(), first, last), names, points, MAX_ANSWER))
@@ -87,8 +92,7 @@ class History:
 
     def _downsample(self, spans: Sequence[_Span], names: Collection[str], points: int, total: int) -> dict[str, Series]:
         """Use each segment's summary, unless its buckets are wider than those of the result."""
-        with ThreadPoolExecutor(8) as pool:
-            summaries = list(pool.map(self._summary, spans) if isinstance(self._folder, RemoteFolder) else map(self._summary, spans))
+        summaries = self._summaries(spans)
         pieces = defaultdict[str, list[Series]](list)
         for summary in summaries:
             for name, series in summary.series.items():
@@ -102,6 +106,10 @@ class History:
                 if name in samplers:
                     samplers[name].add(series)
         return {name: series for name, sampler in samplers.items() if len(series := sampler.result())}
+
+    def _summaries(self, spans: Sequence[_Span]) -> list[Contents]:
+        with ThreadPoolExecutor(8) as pool:
+            return list(pool.map(self._summary, spans) if isinstance(self._folder, RemoteFolder) else map(self._summary, spans))
 
     def _summary(self, span: _Span) -> Contents:
         return (_summary if span.growing else _cached_summary)(self._folder.url, span)

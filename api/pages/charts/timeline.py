@@ -54,6 +54,7 @@ class Timeline:
     axis: Scale
     attempts: dict[int, Span]
     waits: Sequence[Span] = ()
+    starts: Sequence[Span] = ()
     recoveries: Sequence[Span] = ()
     saves: Sequence[float] = ()
     damaged: Sequence[float] = ()
@@ -64,6 +65,7 @@ class Timeline:
 def draw(run: Timeline) -> Markup:
     axis, height = run.axis, CURVE_Y + CURVE_HEIGHT + 8 if run.points else SAVES_Y + 10
     layers = {
+        "start": _boxes(axis, run.starts, BAR_Y, height - BAR_Y),
         "again": _boxes(axis, run.recoveries, BAR_Y, height - BAR_Y),
         "queue": _boxes(axis, run.waits, BAR_Y, BAR_HEIGHT),
         "bar": _boxes(axis, run.attempts.values(), BAR_Y, BAR_HEIGHT),

@@ -101,7 +101,7 @@ def _records(here: Control, ref: str) -> tuple[Job, Ledger, list[Incident]]:
 
 def _curve(history: MetricHistory, wanted: str, since: float | None) -> Curve:
     """Read one metric from the Unix time ``since`` on. The history is ordered by step, so a first, coarse read finds that step."""
-    names = list(history.curves(points=1))
+    names = history.names()
     if (name := wanted if wanted in names else main_metric(names)) is None:
         return Curve()
 

@@ -48,12 +48,14 @@ def timeline(
 ) -> Timeline:
     spans = {attempt.number: (attempt.created_at, attempt.ended_at or axis.high) for attempt in attempts}
     gaps = zip([end for _, end in spans.values()], [*(attempt.created_at for attempt in attempts[1:]), axis.high], strict=True)
+    starts = [(each.created_at, each.started_at or each.ended_at or axis.high) for each in attempts]
     recoveries = [(each.at, each.recovered_at or axis.high) for each in incidents]
     saves = [each for each in checkpoints if each.committed_at >= axis.low]
     return Timeline(
         axis,
         attempts={number: span for number, span in spans.items() if span[1] > axis.low},
         waits=[gap for gap in gaps if _visible(axis, *gap)],
+        starts=[span for span in starts if _visible(axis, *span)],
         recoveries=[span for span in recoveries if _visible(axis, *span)],
         saves=[each.committed_at for each in saves if each.problem is None],
         damaged=[each.committed_at for each in saves if each.problem is not None],

@@ -62,7 +62,7 @@ def trained(server: Running, attempts: int = 2, ranks: int = 32, text: str = "gp
 
 def _attempt(job: Job, number: int, ranks: tuple[RankReport, ...], text: str) -> JobStep:
     start, step = job.created_at + (number - 1) * LENGTH_S, number * STEPS
-    attempt = make.attempt(number=number, job_id=job.id, created_at=start, ranks=ranks, message=text)
+    attempt = make.attempt(number=number, job_id=job.id, created_at=start, started_at=start + 36, ranks=ranks, message=text)
     if number < job.attempt:
         attempt = replace(attempt, state=AttemptState.ENDED, outcome=Outcome.LOST, ended_at=start + LENGTH_S - 60)
     texts = dict.fromkeys(("evidence", "hint", "excerpt", "action_reason", "blamed_node_name"), text)

@@ -13,9 +13,10 @@ from api.server import threads
 from keepstep.client import Client
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.states import JobState
-from tests.api.conftest import Running
+from tests.api.conftest import TOKEN, Running
 from tests.api.pages.histories import trained
 from tests.api.test_costs import set_prices
+from tests.browser import NARROW, browser
 
 LISTS = ("/incidents", "/attempts", "/ranks", "/checkpoints", "/events")
 
@@ -59,6 +60,11 @@ def test_every_state_gives_its_reason(server: Running) -> None:
         assert not missing(words(server, job.id), f"{state.capitalize()} at step 1,000", "The reason.", "NaN")
 
 
+def test_a_job_that_fits_nowhere_gets_a_next_step(server: Running) -> None:
+    job = trained(server, 1, 1, state=JobState.PENDING, reason="WaitingForNodes", message="resources.nodes is 4")
+    assert not missing(words(server, job.id), "too few suitable nodes", "resources.nodes is 4.", "Add or repair nodes")
+
+
 def test_a_job_that_never_started(server: Running) -> None:
     job_id = server.submit()["id"]
     assert not missing(words(server, job_id), "Pending for", "Waiting for the scheduler", "Nothing has run")
@@ -90,6 +96,16 @@ def test_a_huge_job_has_small_pages_that_lead_to_every_incident(server: Running)
         seen += map(int, re.findall(r"/incidents/(\d+)/", markup))
         queries = re.findall(r"\?cursor=\d+", markup)
     assert seen == list(range(300, 0, -1))
+
+
+@pytest.mark.slow
+def test_long_names_fit_on_a_phone(server: Running) -> None:
+    job = trained(server, text="W" * 60)
+    with browser(server.address, TOKEN) as page:
+        page.set_viewport_size({"width": NARROW, "height": 900})
+        for path in ("", "/incidents/1/1", *LISTS):
+            page.goto(f"/jobs/{job.id}{path}")
+            assert page.evaluate("document.documentElement.scrollWidth") == NARROW, path
 
 
 def test_hanging_storage_costs_only_the_curve(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:

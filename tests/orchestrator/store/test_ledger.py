@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from keepstep.rank.report import StepTimes
 from keepstep.reasons import Reason
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
@@ -19,7 +20,7 @@ from orchestrator.jobs.costs import Costs
 from tests.orchestrator import make
 from tests.orchestrator.store.values import FENCE, submitted
 from tests.simulation.clock import SimClock
-from workers.contract.messages import NodeReport, Outcome, RunEnded
+from workers.contract.messages import FailureClass, FollowUp, Incident, NodeReport, Outcome, RankReport, RankState, RunEnded
 from workers.contract.timesheet import Bucket, Timesheet
 
 START = make.NOW + 15.5 * HOUR  # 2027-01-15T23:30Z
@@ -66,6 +67,21 @@ class Placed:
 @pytest.fixture
 def job(store: SqlStore) -> Placed:
     return Placed(store, labels={"team": "vision"})
+
+
+def test_the_verdict_comes_from_the_last_attempt_that_trained(job: Placed) -> None:
+    for number, times in enumerate([StepTimes(100, 100, checkpoint=50), StepTimes(100, 100, data_wait=50), None], 1):
+        ranks = (RankReport(0, 0, "n0", 0, 0, 1, RankState.RUNNING, recent_times=times),)
+        job.store.save_step(JobStep(job.store.job(job.id), make.attempt(number=number, ranks=ranks)), FENCE)
+    assert job.costs().ledger(job.store.job(job.id)).verdict.kind == "data"
+
+
+def test_the_next_failure_ends_the_cost_of_an_incident(job: Placed) -> None:
+    job.report(sheet(productive=3 * HOUR))
+    first = Incident(job.id, 1, 0, START + 2 * HOUR, "hang", FailureClass.USER, "", FollowUp.RESTART, stacks={0: "main"})
+    job.store.save_step(JobStep(job.store.job(job.id), None, incidents=(first, replace(first, generation=1, at=first.at + 9))), FENCE)
+    assert (job.store.incident(job.id, 1, 0), job.store.brief_incidents(job.id)[0]) == (first, replace(first, stacks={}))
+    assert job.costs().of_incident(first).held_s == pytest.approx(9)
 
 
 def test_a_job_of_less_than_a_second(job: Placed) -> None:
