@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 # Two cores must do for tests; libraries that take all of them only slow each other down.
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup demo test slow test-hosts ci sim check audit bench bench-recovery bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics release clean
+.PHONY: setup demo test slow test-hosts ci sim check audit bench bench-recovery bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -53,7 +53,7 @@ audit: $(VENV)/.all  ## known vulnerabilities of the versions in constraints.txt
 	  $(BIN)/pip-audit -r constraints.txt --no-deps --disable-pip --vulnerability-service osv --osv-url $(OSV) --progress-spinner off; \
 	else echo "audit: SKIPPED, no answer from $(OSV). Run 'make audit' where it can be reached."; fi
 
-bench: bench-recovery bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics  ## all measurements of docs/benchmarks.md, one after the other
+bench: bench-recovery bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
 
 bench-recovery: $(VENV)/.bench  ## kill -9 to the next new step, beside torchrun and Ray Train; of a whole node: ARGS="--fault node --ranks 2"
 	$(BIN)/python benchmarks/recovery.py $(ARGS)
@@ -72,6 +72,9 @@ bench-control-plane: $(VENV)/.all  ## submits, lists and the reconciler's pass w
 
 bench-metrics: $(VENV)/.all  ## size and speed of the history of a million steps with ten metrics; a quick look: ARGS="--steps 50000"
 	$(BIN)/python benchmarks/metric_history.py $(ARGS)
+
+bench-pages: $(VENV)/.all  ## web pages with 10,000 jobs and 1,000 nodes, and 50 open tabs; a quick look: ARGS="--calls 10 --seconds 4"
+	$(BIN)/python benchmarks/pages.py $(ARGS)
 
 release: $(VENV)/.all  ## wheel, source archive and notes in dist/, after the demo ran from the wheel in a new environment
 	rm -rf dist

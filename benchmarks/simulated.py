@@ -32,9 +32,11 @@ from orchestrator.adapters.db.schema import upgrade
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, LABELS
 from orchestrator.bootstrap import assemble
+from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model import Attempt, Event, GroupView, Job, Node, NodeState, Presence
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, JobState
+from orchestrator.jobs.costs import Costs
 from workers.contract.messages import GroupEvent, GroupPhase, GroupReport, GroupSpec, NodePlace, Outcome, RankReport, RankState
 from workers.contract.secrets import Secrets
 from workers.system.clock import SteadyClock
@@ -185,6 +187,10 @@ class Server:
     def rss_mb(self) -> float:
         return float(self._process.memory_info().rss / 1e6)
 
+    @property
+    def cpu_s(self) -> float:
+        return float(sum(self._process.cpu_times()[:2]))
+
     def _ask(self, order: tuple[Any, ...]) -> Any:
         self._orders.send(order)
         return self._orders.recv()
@@ -210,8 +216,9 @@ def _serve(url: str, storage: str, full: bool, orders: Connection) -> None:
     store = SqlStore(engine)
     _, attempts = store.open_jobs()
     cluster = Cluster({(a.job_id, a.number): a.nodes for a in attempts.values()}, full=full)
+    costs = Costs(store, clock, [Price(gpu_hour=2.5, cpu_hour=0.04)])
     control = assemble(
-        store, cluster, cluster, clock, storage, threading.Event(), SqlLeases(engine), "simulated", lambda make: (), sole=True
+        store, cluster, cluster, clock, storage, threading.Event(), SqlLeases(engine), "simulated", lambda make: (), sole=True, costs=costs
     )
     control.leadership.beat()
     listener, up = socket.create_server(("127.0.0.1", 0)), threading.Event()

@@ -81,6 +81,18 @@ def test_a_turn_of_undisturbed_training_is_measured(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.slow
+def test_pages_are_measured_and_small(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.syspath_prepend(str(FOLDER))
+    bench = __import__("pages")
+    monkeypatch.setattr(bench, "POLL_S", 0.2)
+    monkeypatch.setattr("page_data.STEPS", 3000)
+    lines = bench.measure(f"sqlite:///{tmp_path}/pages.db", tmp_path, jobs=100, calls=2, seconds=0.2)
+    sizes_kb = {line.split("`")[1]: int(line.split("|")[-2]) for line in lines if "`" in line}
+    assert sizes_kb.keys() == set(bench.PAGES)
+    assert max(sizes_kb.values()) < 100, sizes_kb
+
+
+@pytest.mark.slow
 def test_a_control_plane_is_measured(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
     bench = __import__("control_plane")
