@@ -15,7 +15,7 @@ MIN_SHARE = 0.005  # keeps one sick node among a thousand visible
 
 def rail(step: int, goal: int, incidents: Iterable[int]) -> Markup:
     """Draw a job's progress, with a cut at the step of each incident."""
-    cuts = "".join(f"M{x} 0v12" for x in sorted({2 * round(50 * min(at / goal, 1)) for at in incidents}))
+    cuts = "".join(f"M{x} 0v12" for x in sorted({min(50 * at // goal, 50) * 2 for at in incidents}))
     return Markup(
         '<svg class="rail" height="12" viewBox="0 0 100 12" preserveAspectRatio="none" aria-hidden="true">'
         '<path class="todo" d="M0 3h100v6H0"/><path class="done" d="M0 3h{:.1f}v6H0"/><path class="cut" d="{}"/></svg>'

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -12,6 +13,8 @@ from orchestrator.core.ledger.totals import Totals
 from orchestrator.core.model import Job
 from orchestrator.core.spec import Resources
 from orchestrator.core.states import Desired, JobState
+
+FIRST_WORD = re.compile(r"^[a-z]+(?=[ :,]|$)")  # not a field or a file, whose case matters
 
 
 @dataclass(frozen=True)
@@ -58,4 +61,4 @@ def why(job: Job, now: float) -> str:
     parts = job.message.split("; ")
     if (start := estimated_start(job, now)) is not None:
         parts.append(f"likely to start {ago(start, now) if start > now + 1 else 'now'}")
-    return " ".join(f"{part[0].upper()}{part[1:].removesuffix('.')}." for part in parts if part)
+    return " ".join(FIRST_WORD.sub(lambda word: word[0].capitalize(), part).removesuffix(".") + "." for part in parts if part)

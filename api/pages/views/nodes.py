@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import re
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
+from itertools import zip_longest
 from urllib.parse import quote
 
 from orchestrator.core.nodes.advice import NodeStatus
@@ -17,6 +19,7 @@ from workers.contract.health import HealthAction, Usage
 
 SHADES = (5, 40, 70, 88)  # percent at which the next darker shade begins
 USES = {"used": "in use", "free": "free", "sick": "out of service", "none": "lost"}  # class in the stylesheet: words
+COMMAND = re.compile(r"run `keepstep node (drain|uncordon|check|clear) [^`]*`")
 SHAPES = {
     NodeStatus.HEALTHY: "ready",
     NodeStatus.WARNING: "warning",
@@ -61,6 +64,7 @@ class Row:
     usage: Usage
     gpus: dict[int, Cell]
     host: dict[str, Cell]
+    remedy: list[tuple[str, str]]
 
 
 def urgency(view: NodeView) -> Urgency:
@@ -115,8 +119,14 @@ def actions(record: NodeRecord) -> list[str]:
     return [action for action, applies in possible.items() if applies]
 
 
+def remedy(view: NodeView) -> list[tuple[str, str]]:
+    """Split what to do into pairs of a text and the action that follows it, so that links can replace commands. The last has no action."""
+    pieces = COMMAND.split(view.advice.remedy) if view.advice.remedy else []
+    return list(zip_longest(pieces[::2], pieces[1::2], fillvalue=""))
+
+
 def row(view: NodeView, usage: Usage | None) -> Row:
     record, usage = view.record, usage or Usage()
     shape = "quarantined" if record.reachable and urgency(view) is Urgency.NEEDS_YOU else SHAPES[view.advice.status]
     host = {"CPU": shaded(usage.cpu_percent), "Memory": shaded(usage.memory_percent)}
-    return Row(view, path(record), urgency(view), shape, usage, gpu_cells(record, usage), host)
+    return Row(view, path(record), urgency(view), shape, usage, gpu_cells(record, usage), host, remedy(view))

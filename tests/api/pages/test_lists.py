@@ -76,6 +76,7 @@ def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCl
     server.control.nodes.cordon("node1", "ann", "new fan")
     first = visitor.get("/nodes")
     assert re.search("1 of 3 nodes needs you.*node2.*fell off the bus.*by KeepStep.*Reboot.*node1.*new fan.*by ann", text(first))
+    assert link(first, "uncordon it") == "/nodes/node1/uncordon"
     assert "node0" not in text(first)
     assert "node0" in text(visitor.get(link(first, "Next page")))
     assert set(re.findall(r"node\d", text(visitor.get("/nodes?q=FAN")))) == {"node1"}
