@@ -42,21 +42,33 @@ class NodeService:
 
     def nodes(self) -> list[NodeView]:
         """Return all nodes, the head first, then by name. Raises Unavailable if Ray does not respond and no node is stored."""
-        now = self._clock.now()
-        return [view for view in self._views(self._listed()) if not forgotten(view.record, now)]
+        listed, now = self._listed(), self._clock.now()
+        return self.explain([record for record in self._records(listed) if not forgotten(record, now)], stale=listed is None)
 
     def node(self, ref: str) -> NodeView:
         """Raises NotFound ``node_not_found``."""
-        return _find(self._views(self._listed()), ref)
+        return self._view(self._listed(), ref)
 
     def stored(self) -> list[NodeView]:
         """Return all nodes as the reconciler saw them last, without asking Ray."""
+        return self.explain(self.stored_records())
+
+    def stored_records(self) -> list[NodeRecord]:
+        """Like ``stored``, without jobs and advice, which take most of the time."""
         now = self._clock.now()
-        return [view for view in self._views(None) if not forgotten(view.record, now)]
+        return [record for record in self._records(None) if not forgotten(record, now)]
 
     def stored_node(self, ref: str) -> NodeView:
         """Like ``node``, without asking Ray."""
-        return _find(self._views(None), ref)
+        return self._view(None, ref)
+
+    def explain(self, records: Sequence[NodeRecord], stale: bool = True) -> list[NodeView]:
+        """Add each node's jobs and advice."""
+        alarms, by_id, now, views = self._store.alarms(), self._store.jobs(), self._clock.now(), []
+        for record in records:
+            jobs = sorted({job for node_id in record.ids for job in by_id.get(node_id, ())})
+            views.append(NodeView(record, jobs, advise(record, bool(jobs), alarms, now), stale))
+        return views
 
     def usage(self, views: Sequence[NodeView]) -> dict[str, Usage]:
         """Return the newest sample of each reachable node that has one, by name."""
@@ -93,14 +105,14 @@ class NodeService:
         """Apply a verb, which also learns whether jobs hold the node. Raises NotFound, Refused."""
         listed = self._listed()
         for _ in range(_TRIES):
-            view = _find(self._views(listed), ref)
+            view = self._view(listed, ref)
             # Start from the stored record: only the reconciler saves observations, with their events.
             change = NodeChange(self._store.records().get(view.record.name, view.record), self._clock.now(), actor)
             verb(change, bool(view.jobs))
             with suppress(Conflict):
                 if change.changed:
                     self._save(NodePlan([change]))
-                view = _find(self._views(listed), ref)
+                view = self._view(listed, ref)
                 self._wake.set()
                 return view
         raise Unavailable(f"node {ref!r} keeps changing, so the request was not saved")
@@ -117,23 +129,22 @@ class NodeService:
                 raise
             return None
 
-    def _views(self, listed: Sequence[Node] | None) -> list[NodeView]:
+    def _view(self, listed: Sequence[Node] | None, ref: str) -> NodeView:
+        return self.explain([_find(self._records(listed), ref)], stale=listed is None)[0]
+
+    def _records(self, listed: Sequence[Node] | None) -> list[NodeRecord]:
         records, now = self._store.records(), self._clock.now()
         if listed is not None:
             records = {name: change.record for name, change in observe(records, listed, now).items()}
         namesakes = [
             replace(records[n.name], seen=n) for n in listed or () if n.state is NodeState.READY and n.id != records[n.name].seen.id
         ]
-        alarms, by_id, views = self._store.alarms(), self._store.jobs(), []
-        for record in sorted([*records.values(), *namesakes], key=lambda r: (not r.seen.head, r.name, r.seen.id)):
-            jobs = sorted({job for node_id in record.ids for job in by_id.get(node_id, ())})
-            views.append(NodeView(record, jobs, advise(record, bool(jobs), alarms, now), stale=listed is None))
-        return views
+        return sorted([*records.values(), *namesakes], key=lambda r: (not r.seen.head, r.name, r.seen.id))
 
 
-def _find(views: Sequence[NodeView], ref: str) -> NodeView:
-    found = [view for view in views if ref in (view.record.name, view.record.seen.id)]
-    found = found or [view for view in views if len(ref) >= 12 and any(node_id.startswith(ref) for node_id in view.record.ids)]
+def _find(records: Sequence[NodeRecord], ref: str) -> NodeRecord:
+    found = [record for record in records if ref in (record.name, record.seen.id)]
+    found = found or [record for record in records if len(ref) >= 12 and any(node_id.startswith(ref) for node_id in record.ids)]
     if not found:
         raise NotFound("node_not_found", f"no node has the id or name {ref!r}; `keepstep node list` lists them")
     return found[-1]  # a worker before the head of the same name

@@ -58,13 +58,13 @@ def jobs_page(
 
 
 def _cluster(here: Control) -> dict[str, object]:
-    views = here.nodes.stored()
-    capacity = nodes.capacity([view.record for view in views])
+    records = here.nodes.stored_records()
+    capacity = nodes.capacity(records)
     return {
         "capacity": capacity,
         "barcode": barcode(capacity),
         "uses": nodes.USES,
-        "urgent": sum(nodes.urgency(view) is nodes.Urgency.NEEDS_YOU for view in views),
+        "urgent": sum(nodes.urgency(record) is nodes.Urgency.NEEDS_YOU for record in records),
         "alarms": raised_alarms(here.nodes.alarms()),
         "problem": here.cluster_problem(),
     }

@@ -30,19 +30,21 @@ BREAKER = "/nodes/-/breaker/reset"  # too deep to collide with the page of a nod
 
 @router.get("/nodes")
 def nodes_page(request: Request, here: ServerContext, q: Search = "", cursor: Cursor = None) -> Response:
-    views, text = here.nodes.stored(), q.strip().lower()
-    found = [view for view in views if text in view.record.name.lower() or text in (view.advice.why or "").lower()]
-    shown, following = page_of(sorted(found, key=nodes.urgency), threads.PAGE, cursor)
+    records, q = here.nodes.stored_records(), q.strip()
+    urgency = {record.name: nodes.urgency(record) for record in records}
+    found = [record for record in records if not q or nodes.matches(record, q)]
+    on_page, following = page_of(sorted(found, key=lambda record: urgency[record.name]), threads.PAGE, cursor)
+    shown = here.nodes.explain(on_page)
     usage = here.nodes.usage(shown)
     return page(
         request,
         "nodes/list.html",
         rows=[nodes.row(view, usage.get(view.record.name)) for view in shown],
         job_names=here.service.job_names({job for view in shown for job in view.jobs}),
-        total=len(views),
-        urgent=sum(nodes.urgency(view) is nodes.Urgency.NEEDS_YOU for view in views),
-        counts=Counter(map(nodes.urgency, found)),
-        capacity=nodes.capacity([view.record for view in views]),
+        total=len(records),
+        urgent=[*urgency.values()].count(nodes.Urgency.NEEDS_YOU),
+        counts=Counter(urgency[record.name] for record in found),
+        capacity=nodes.capacity(records),
         raised=raised_alarms(here.nodes.alarms()),
         cluster_problem=here.cluster_problem(),
         q=q,

@@ -67,11 +67,18 @@ class Row:
     remedy: list[tuple[str, str]]
 
 
-def urgency(view: NodeView) -> Urgency:
-    if view.advice.status is NodeStatus.HEALTHY:
-        return Urgency.FINE
-    record = view.record
-    return Urgency.NEEDS_YOU if not record.reachable or record.automatic or record.faults else Urgency.NOTABLE
+def urgency(record: NodeRecord) -> Urgency:
+    has_problem = any(condition.action is not HealthAction.RECORD for condition in record.reported + record.found)
+    if not record.reachable or record.automatic or (has_problem and record.faults):
+        return Urgency.NEEDS_YOU
+    return Urgency.NOTABLE if has_problem or record.manual else Urgency.FINE
+
+
+def matches(record: NodeRecord, text: str) -> bool:
+    """Return whether the node's name, a condition or a cordon contains ``text``, in any case."""
+    conditions = [f"{c.type} {c.reason} {c.message}" for c in record.reported + record.found]
+    cordons = [f"{cordon.owner} {cordon.reason}" for cordon in (record.manual, record.automatic) if cordon]
+    return text.lower() in " ".join([record.name, *conditions, *cordons]).lower()
 
 
 def capacity(records: Sequence[NodeRecord]) -> Capacity:
@@ -127,6 +134,6 @@ def remedy(view: NodeView) -> list[tuple[str, str]]:
 
 def row(view: NodeView, usage: Usage | None) -> Row:
     record, usage = view.record, usage or Usage()
-    shape = "quarantined" if record.reachable and urgency(view) is Urgency.NEEDS_YOU else SHAPES[view.advice.status]
+    shape = "quarantined" if record.reachable and urgency(record) is Urgency.NEEDS_YOU else SHAPES[view.advice.status]
     host = {"CPU": shaded(usage.cpu_percent), "Memory": shaded(usage.memory_percent)}
-    return Row(view, path(record), urgency(view), shape, usage, gpu_cells(record, usage), host, remedy(view))
+    return Row(view, path(record), urgency(record), shape, usage, gpu_cells(record, usage), host, remedy(view))
