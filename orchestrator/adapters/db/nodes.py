@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from pydantic import TypeAdapter
-from sqlalchemy import Connection, Engine, bindparam, delete, insert, select, update
+from sqlalchemy import Connection, Engine, Text, bindparam, delete, func, insert, select, update
 
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.leases import guard
@@ -33,6 +33,11 @@ _RECORD, _USAGE = TypeAdapter(NodeRecord), TypeAdapter(Usage)
 
 # These run in every reconciler pass, and building a statement takes longer than running it.
 _VERSIONS = select(NODES.c.name, NODES.c.version, NODES.c.seen_since)
+# These two return one text. SQLite gives up the interpreter lock for each row, so many rows are slow while the reconciler computes.
+_ALL_VERSIONS = select(func.aggregate_strings(NODES.c.name + " " + NODES.c.version.cast(Text) + " " + NODES.c.seen_since.cast(Text), ","))
+_PLACES = select(func.aggregate_strings('["' + ATTEMPTS.c.job_id + '",' + ATTEMPTS.c.nodes + "]", ",")).where(
+    ATTEMPTS.c.state.in_([state.value for state in AttemptState if state is not AttemptState.ENDED])
+)
 _ALARMS = select(META).where(META.c.key.in_(list(vars(Alarms()))))
 _BLAMING = (
     select(INCIDENTS)
@@ -48,17 +53,21 @@ class SqlNodes:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._parsed: dict[tuple[object, ...], NodeRecord] = {}  # by row of _VERSIONS; records change rarely and are read often
+        self._last: tuple[str | None, dict[str, NodeRecord]] = (None, {})  # _ALL_VERSIONS, and the records that were read after it
 
     def records(self) -> dict[str, NodeRecord]:
-        known = self._parsed
+        known, (last_versions, records) = self._parsed, self._last
         with reading(self._engine) as connection:
+            if (versions := connection.execute(_ALL_VERSIONS).scalar()) == last_versions:
+                return dict(records)
             keys = [tuple(columns) for columns in connection.execute(_VERSIONS)]
             parsed = {key: known[key] for key in keys if key in known}
             if changed := [key[0] for key in keys if key not in known]:
                 for columns in connection.execute(select(NODES).where(NODES.c.name.in_(changed))):
                     parsed[columns.name, columns.version, columns.seen_since] = _record(columns._asdict())
-        self._parsed = parsed
-        return {record.name: record for record in parsed.values()}
+        records = {record.name: record for record in parsed.values()}
+        self._parsed, self._last = parsed, (versions, records)
+        return dict(records)
 
     def alarms(self) -> Alarms:
         with reading(self._engine) as connection:
@@ -70,12 +79,12 @@ class SqlNodes:
         return [(columns.id, incident) for columns in found for incident in readable(Incident, INCIDENTS, [columns])]
 
     def jobs(self) -> dict[str, list[str]]:
-        live = ATTEMPTS.c.state.in_([state.value for state in AttemptState if state is not AttemptState.ENDED])
-        jobs: dict[str, list[str]] = {}
         with reading(self._engine) as connection:
-            for job_id, places in connection.execute(select(ATTEMPTS.c.job_id, ATTEMPTS.c.nodes).where(live).order_by(ATTEMPTS.c.job_id)):
-                for place in json.loads(places):
-                    jobs.setdefault(place["node_id"], []).append(job_id)
+            pairs = connection.execute(_PLACES).scalar() or ""
+        jobs: dict[str, list[str]] = {}
+        for job_id, places in sorted(json.loads(f"[{pairs}]"), key=lambda pair: pair[0]):
+            for place in places:
+                jobs.setdefault(place["node_id"], []).append(job_id)
         return jobs
 
     def history(self, name: str | None, limit: int) -> list[NodeEvent]:

@@ -5,14 +5,13 @@ Characters that a database rejects (NUL, lone surrogates) are stored as escapes,
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, is_dataclass
 from functools import cache, lru_cache
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter
-from pydantic_core import PydanticSerializationError, to_json
+from pydantic_core import PydanticSerializationError, from_json, to_json
 from sqlalchemy import Table
 
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
@@ -82,7 +81,7 @@ def _scrubbed(item: Any) -> Any:
 
 def _decoded(name: str, text: str) -> Any:
     # The spec's strict types accept a list as a tuple only when they parse JSON themselves.
-    return _spec(text) if name == "spec" else json.loads(text)
+    return _spec(text) if name == "spec" else from_json(text)
 
 
 @lru_cache(maxsize=5000)  # every reconciler pass reads all active jobs, and a spec never changes

@@ -18,6 +18,7 @@ from sqlalchemy import (
     Connection,
     Engine,
     Table,
+    Text,
     and_,
     bindparam,
     case,
@@ -238,12 +239,10 @@ class SqlStore:
 
     def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
         """Return the steps at which each job had incidents."""
-        query = select(INCIDENTS.c.job_id, INCIDENTS.c.last_step).where(INCIDENTS.c.job_id.in_(job_ids), INCIDENTS.c.last_step.is_not(None))
-        steps: dict[str, list[int]] = {job_id: [] for job_id in job_ids}
+        steps = func.aggregate_strings(INCIDENTS.c.last_step.cast(Text), " ")  # much faster than a row for each
+        query = select(INCIDENTS.c.job_id, steps).where(INCIDENTS.c.job_id.in_(job_ids)).group_by(INCIDENTS.c.job_id)
         with reading(self._engine) as connection:
-            for job_id, step in connection.execute(query).all():
-                steps[job_id].append(step)
-        return steps
+            return {job_id: [*map(int, found.split())] for job_id, found in connection.execute(query) if found}
 
     def ended_before(self, moment: float, limit: int) -> list[str]:
         """Return ids of jobs that ended before ``moment`` (Unix seconds), oldest first, without those that have pinned checkpoints.

@@ -11,8 +11,9 @@ import pytest
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Event, Job
-from orchestrator.core.states import JobState
+from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import BadCursor
+from tests.orchestrator import make
 
 from .values import FENCE, T0, checkpoint, incident, new_job, spec, submitted
 
@@ -41,6 +42,24 @@ def test_active_jobs_come_first_at_every_page_size(store: SqlStore) -> None:
     for limit in (1, 2, 3, 10):
         found = _all(lambda cursor, limit=limit: store.jobs(None, {}, limit, cursor, active_first=True))
         assert [jobs.index(job) for job in found] == [5, 6, 2, 8, 9, 1, 4, 7, 0, 3]
+
+
+def test_names_and_incident_steps_of_several_jobs(store: SqlStore) -> None:
+    jobs = [_add(store, number) for number in range(3)]
+    for job, steps in zip(jobs, [(0, None, 70), (None,), (5,)], strict=True):
+        incidents = tuple(replace(incident(job), generation=n, last_step=step) for n, step in enumerate(steps))
+        store.save_step(JobStep(job, None, incidents=incidents), FENCE)
+    ids = [job.id for job in jobs[:2]]
+    assert {job_id: sorted(steps) for job_id, steps in store.incident_steps(ids).items()} == {ids[0]: [0, 70]}
+    assert store.job_names(ids) == {ids[0]: "job 0", ids[1]: "job 1"}
+
+
+def test_nodes_list_the_jobs_that_hold_them(store: SqlStore) -> None:
+    assert store.nodes.jobs() == {}
+    jobs = [_add(store, number) for number in range(3)]
+    for job, state in zip(jobs, (AttemptState.ACTIVE, AttemptState.PLANNED, AttemptState.ENDED), strict=True):
+        store.save_step(JobStep(job, make.attempt(state, job_id=job.id)), FENCE)
+    assert store.nodes.jobs() == {"n1": sorted(job.id for job in jobs[:2])}
 
 
 def test_a_search_ignores_case_and_has_no_wildcards(store: SqlStore) -> None:
