@@ -41,18 +41,18 @@ def read(text: str, bundle: str, parent: JobSpec | None) -> JobSpec:
     fields = job_file.parse(text, "job spec") | ({"bundle": bundle} if bundle else {})
     if fields.pop("working_dir", None) is not None and fields.get("bundle") is None:
         raise InvalidSpec(FieldError("working_dir", NO_CODE))
-    _fill(fields.get("env"), parent.env if parent else {})
-    kept = _fill(fields.get("secrets"), dict.fromkeys(parent.secrets if parent else (), STAND_IN))
+    _fill(fields, "env", parent.env if parent else {})
+    kept = _fill(fields, "secrets", dict.fromkeys(parent.secrets if parent else (), STAND_IN))
     spec = body.parsed(JobSpec, _json(fields))
     return spec.model_copy(update={"secrets": spec.secrets | dict.fromkeys(kept)})
 
 
-def _fill(section: object, old: dict[str, str]) -> list[str]:
-    """Replace nulls with ``old`` values. Return their names."""
-    if not isinstance(section, dict):
+def _fill(fields: dict[str, Any], key: str, old: dict[str, str]) -> list[str]:
+    """Replace nulls in the section ``key`` with ``old`` values. Return their names."""
+    if not isinstance(section := fields.get(key), dict):
         return []
     names = [name for name in old if section.get(name, "") is None]
-    section.update({name: old[name] for name in names})
+    fields[key] = section | {name: old[name] for name in names}  # a copy, or a YAML alias would show the values in another field
     return names
 
 

@@ -18,7 +18,8 @@ MAX_LINES = 1000
 MAX_BYTES = 128 * 1024**2
 MAX_S = 5.0  # for slow storage and for very many files
 MAX_CHARACTERS = 1000  # of one line
-ROUND_BYTES, SMALLEST_BLOCK = 256 * 1024, 4096  # the ranks share the first; each reads at least the second
+ROUND_BYTES = 4 * 1024**2  # what all ranks together read in one turn, within the next limits per rank
+SMALLEST_BLOCK, LARGEST_BLOCK = 4096, 256 * 1024
 
 
 @dataclass(frozen=True)
@@ -58,7 +59,8 @@ def _scan(logs: LogStore, text: str, rank: int | None, generation: int | None) -
             continue
         ranks = {number: parts for number, parts in logs.ranks(*pair).items() if rank in (None, number)}
         yield 0
-        block = max(SMALLEST_BLOCK, ROUND_BYTES // max(1, len(ranks)))
+        share = (ROUND_BYTES if text else LARGEST_BLOCK) // max(1, len(ranks))  # without a text, the first few bytes fill the answer
+        block = min(max(SMALLEST_BLOCK, share), LARGEST_BLOCK)
         turns = deque((number, _matches(logs, parts, text, block)) for number, parts in ranks.items())
         while turns:
             number, matches = turns.popleft()

@@ -94,6 +94,7 @@ def test_a_retry_keeps_secrets_without_showing_them(server: Running, visitor: Vi
     form = visitor.get(f"/jobs/{parent}/retry")
     assert "You changed nothing" in send(visitor, form).text
     assert "no checkpoint of step 5" in send(visitor, form, step="5").text
+    assert "hidden-" not in send(visitor, form, spec=SPEC + "env: &same {HF_TOKEN: null}\nlabels: *same").text
     text = re.sub("GONE: null|priority: 7", "", fields_of(form)["spec"]).replace("NEW: null", "NEW: typed").replace("fast", "slow")
     review = send(visitor, form, spec=text)
     again = send(visitor, review, stage="edit")
