@@ -15,7 +15,7 @@ export OMP_NUM_THREADS ?= 1
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
 
 demo: $(VENV)/.demo  ## a training job, a real kill -9, the recovery, and the same job unbroken for comparison; under two minutes
-	$(BIN)/keepstep demo
+	$(BIN)/keepstep demo $(ARGS)
 
 test: $(VENV)/.all  ## all tests but the slow ones; those with a real cluster one at a time
 	$(BIN)/python -m pytest --ignore tests/cluster -m "not slow" -n 2 $(ARGS)
@@ -84,7 +84,7 @@ release: $(VENV)/.all  ## wheel, source archive and notes in dist/, after the de
 	  echo "Installing the wheel into a new environment, which takes a few minutes ..."; \
 	  $(PYTHON) -m venv --without-pip "$$folder/env"; \
 	  $(PYTHON) -m pip --python "$$folder/env/bin/python" install -q -c constraints.txt "$$(echo dist/*.whl)[torch]"; \
-	  cd "$$folder"; env/bin/keepstep demo
+	  cd "$$folder"; env/bin/keepstep demo --no-wait
 	@ls -l dist
 
 clean:

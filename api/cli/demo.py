@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import select
 import shutil
 import signal
 import subprocess
@@ -18,7 +19,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -38,10 +39,12 @@ EXAMPLE = next(path for up in (0, 2) if (path := Path(__file__).parents[up] / "e
 STEPS = 300
 KILL_AT = 100
 LIMIT_S = 300
+WAIT_S = 30 * 60  # for a person who looks at the web page
 SHOW_EVERY = 50
 UNWRAPPED = 10_000  # columns, so that Rich breaks no lines in a file or pipe
 STEP_LINE = re.compile(r"step=(\d+) loss=([\d.]+)")
 WEIGHTS_LINE = re.compile(r"weights=([0-9a-f]{64})")
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 SERVER_VARIABLES = ("KEEPSTEP_SERVER", "KEEPSTEP_TOKEN", "KEEPSTEP_DATABASE_URL", "KEEPSTEP_RAY_ADDRESS", "KEEPSTEP_STORAGE")
 
 
@@ -53,8 +56,10 @@ class NotStopped(Exception):
     """`keepstep down` failed; the text is its error output."""
 
 
-def run() -> int:
-    """Return the exit code: 0 if the recovery was exact, 1 if not, 130 after Ctrl-C."""
+def run(wait: bool | None) -> int:
+    """Return the exit code: 0 if the recovery was exact, 1 if not, 130 after Ctrl-C before the result.
+
+    ``wait``: keep the server running at the end, to show the web page; None: only for a person at a terminal."""
     console = Console(file=own(sys.stdout), highlight=False, width=None if sys.stdout.isatty() else UNWRAPPED)
     for name in SERVER_VARIABLES:  # they may name a real server, which the demo must not touch
         os.environ.pop(name, None)
@@ -62,6 +67,10 @@ def run() -> int:
     try:
         with _signals(), _server(folder, console) as client:
             _play(client, console)
+            if _attended() if wait is None else wait:
+                _show_page(client, console, folder)
+            else:
+                console.print("To see such a run in your browser, use `keepstep demo --wait`.")
         return 0
     except NotStopped as error:
         if isinstance(error.__context__, DemoFailed | TimeoutError):
@@ -76,9 +85,32 @@ def run() -> int:
         return 130
 
 
+def _attended() -> bool:
+    """Return whether a person can press Enter. Some CI systems have a terminal too."""
+    try:
+        return sys.stdout.isatty() and not os.environ.get("CI") and os.tcgetpgrp(0) == os.getpgrp()
+    except OSError:  # the input is not a terminal
+        return False
+
+
+def _show_page(client: Client, console: Console, folder: Path) -> None:
+    """Print the address of the run, and wait for Enter, a signal or ``WAIT_S``."""
+    signal.alarm(0)
+    link = client.login_link(f"/jobs/{client.get('interrupted')['id']}")
+    with suppress(KeyboardInterrupt):
+        console.print(
+            f"\n[bold]7.[/] See the run, its loss curve and the kill in your browser:\n\n   {link}\n\n"
+            f"   The link signs you in once, within 5 minutes. After that, use the token in {escape(str(folder / 'token'))}.\n"
+            f"   Press Enter to stop the server and delete the run. Otherwise that happens in {WAIT_S // 60} minutes.",
+            soft_wrap=True,
+        )
+        if select.select([0], [], [], WAIT_S)[0] and not os.read(0, 1024) and not os.isatty(0):
+            time.sleep(WAIT_S)  # there is no input, as in a script
+
+
 @contextmanager
 def _signals() -> Iterator[None]:
-    """Treat SIGTERM like Ctrl-C, and raise TimeoutError after ``LIMIT_S``."""
+    """Treat SIGTERM and a closed terminal like Ctrl-C, and raise TimeoutError after ``LIMIT_S``."""
 
     def terminate(*_: object) -> None:
         raise KeyboardInterrupt
@@ -86,14 +118,15 @@ def _signals() -> Iterator[None]:
     def too_late(*_: object) -> None:
         raise TimeoutError(f"it did not finish within {LIMIT_S} s")
 
-    before = signal.signal(signal.SIGTERM, terminate), signal.signal(signal.SIGALRM, too_late)
+    handlers = {signal.SIGTERM: terminate, signal.SIGHUP: terminate, signal.SIGALRM: too_late}
+    before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
     signal.alarm(LIMIT_S)
     try:
         yield
     finally:
         signal.alarm(0)
-        signal.signal(signal.SIGTERM, before[0])
-        signal.signal(signal.SIGALRM, before[1])
+        for number, handler in before.items():
+            signal.signal(number, handler)
 
 
 @contextmanager
@@ -125,11 +158,11 @@ def _server(folder: Path, console: Console) -> Iterator[Client]:
             client.close()
     finally:
         signal.alarm(0)
-        before = [signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)]  # finish the shutdown
+        before = [signal.signal(number, signal.SIG_IGN) for number in STOP_SIGNALS]  # finish the shutdown
         down = subprocess.run([*keepstep, "down", *state], capture_output=True, text=True, check=False)
         up.kill()
         up.wait()
-        for number, handler in zip((signal.SIGINT, signal.SIGTERM), before, strict=True):
+        for number, handler in zip(STOP_SIGNALS, before, strict=True):
             signal.signal(number, handler)
         log.close()
         if down.returncode != 0:

@@ -51,12 +51,15 @@ class Server:
         self.process: subprocess.Popen[bytes] | None = None
         self.http = httpx.Client()
 
-    def up(self, program: tuple[str, ...] = (KEEPSTEP,)) -> None:
+    def up(self, program: tuple[str, ...] = (KEEPSTEP,), port: int = 0) -> None:
         env = {k: v for k, v in os.environ.items() if not k.startswith(("KEEPSTEP_", "RAY_"))} | self.settings
         (self.state_dir / "server.json").unlink(missing_ok=True)
         log = (self.state_dir / "up.log").open("ab")
         self.process = subprocess.Popen(
-            [*program, "up", "--nodes", str(self.nodes), "--port", "0", "--state-dir", str(self.state_dir)], stdout=log, stderr=log, env=env
+            [*program, "up", "--nodes", str(self.nodes), "--port", str(port), "--state-dir", str(self.state_dir)],
+            stdout=log,
+            stderr=log,
+            env=env,
         )
         wait_for("the server answers", self._answers, self.start_s)
 

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
+import sys
 from dataclasses import replace
+from itertools import takewhile
 from pathlib import Path
 
+import httpx
 import pytest
 
 from api.cli.demo import DemoFailed, Trained, require_equal
@@ -42,9 +46,26 @@ def test_what_proves_nothing_fails(interrupted: Trained, uninterrupted: Trained,
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_the_demo_itself(tmp_path: Path) -> None:
-    shown = subprocess.run([KEEPSTEP, "demo"], cwd=lay_traps(tmp_path), capture_output=True, text=True, check=False)
-    assert shown.returncode == 0, shown.stdout + shown.stderr
-    hashes = re.findall(r"(?:interrupted|uninterrupted) +([0-9a-f]{64})", shown.stdout)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with subprocess.Popen([KEEPSTEP, "demo", "--wait"], cwd=lay_traps(tmp_path), text=True, **pipes) as demo:
+        try:
+            shown = "".join(takewhile(lambda line: "Press Enter" not in line, demo.stdout))
+            assert "recovered in" in shown, shown
+            token = Path(re.findall(r"\S+/token", shown)[0])
+            assert token.exists()
+            assert "interrupted" in httpx.get(re.findall(r"http://\S+", shown)[-1], follow_redirects=True, trust_env=False, timeout=30).text
+        finally:
+            rest, _ = demo.communicate("\n")
+    assert demo.returncode == 0, shown + rest
+    assert not token.parent.exists()
+    hashes = re.findall(r"(?:interrupted|uninterrupted) +([0-9a-f]{64})", shown)
     assert len(hashes) == 2
     assert hashes[0] == hashes[1]
-    assert "recovered in" in shown.stdout
+
+
+@pytest.mark.parametrize(("shell", "waits"), [("{}", True), ("CI=1 {}", False), ("{} < /dev/null", False), ("{} | cat", False)])
+def test_the_demo_waits_only_for_a_person(shell: str, waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("CI", raising=False)
+    command = shell.format(shlex.join([sys.executable, "-c", "from api.cli.demo import _attended; print(_attended())"]))
+    in_terminal = [sys.executable, "-c", "import pty, sys; pty.spawn(sys.argv[1:])", "sh", "-c", command]
+    assert subprocess.check_output(in_terminal, stdin=subprocess.DEVNULL, text=True).strip() == str(waits)

@@ -232,8 +232,12 @@ def doctor(as_json: AsJson = False, state_dir: StateDir = None) -> None:
         raise typer.Exit(1)
 
 
-def demo() -> None:
+def demo(
+    wait: Annotated[
+        bool | None, typer.Option(help="Serve the run's web page at the end, until you press Enter. Default: in a terminal.")
+    ] = None,
+) -> None:
     """Watch a training job recover from a killed process. The demo takes a few minutes at most and leaves nothing behind."""
     from api.cli.demo import run
 
-    raise typer.Exit(run())
+    raise typer.Exit(run(wait))
