@@ -1,0 +1,155 @@
+"""A person runs a real job in chromium. The tests find things by their words and roles, as that person does."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from tests.api.pages.test_submit import zipped
+from tests.browser import browser, log_in
+from tests.cluster.conftest import SCRIPTS, Job, Server, running, wait_for
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+SPEC = """\
+name: <b>climbs
+framework: plain
+command: [python, train.py]
+working_dir: .
+resources: {memory_gb: 1}
+checkpoint: {every_steps: 10}
+"""
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """A server that the tests may kill."""
+    with running(tmp_path_factory.mktemp("pages")) as server:
+        yield server
+
+
+def act(page: Page, link: str, button: str) -> None:
+    page.get_by_role("link", name=f"{link}…").click()
+    press(page, button)
+
+
+def press(page: Page, button: str) -> None:
+    with page.expect_navigation():
+        page.get_by_role("button", name=button).click()
+
+
+def start(page: Page, server: Server) -> Job:
+    press(page, "the job")  # start or queue
+    return Job(server, page.url.rpartition("/")[2])
+
+
+def log_in_and_submit(page: Page, server: Server) -> Job:
+    page.goto("/")
+    log_in(page, (server.state_dir / "token").read_text().strip())
+    page.get_by_role("link", name="Submit a job").click()
+    page.get_by_label("Job spec").fill(SPEC)
+    code = zipped("train.py", (SCRIPTS / "climbs.py").read_text())
+    page.get_by_label("Zip file").set_input_files({"name": "code.zip", "mimeType": "application/zip", "buffer": code})
+    press(page, "Show the plan")
+    return start(page, server)
+
+
+def numbers(pattern: str, text: str) -> list[float]:
+    return [float(found.replace(",", "")) for found in re.findall(pattern, text, re.M)]
+
+
+def loss(page: Page) -> float:
+    return max(numbers(r"^Loss\s+([\d,.]+)", page.get_by_role("main").inner_text()), default=0)
+
+
+def axis(page: Page) -> list[float]:
+    """Return the values on the axis of the curve."""
+    return numbers(r"^[\d,.]+$", "\n".join(page.get_by_label("The run over time").get_by_text(re.compile(r"\d")).all_text_contents()))
+
+
+def logged(page: Page) -> list[float]:
+    return numbers(r"step=(\d+) generation=1", page.get_by_role("log", include_hidden=True).inner_text())
+
+
+def watch_new_steps(page: Page, job: Job) -> None:
+    """Wait until the loss, the curve and the log show a step that has not been made yet."""
+    step = job.steps(0)[-1]
+    wait_for("the loss moves", lambda: loss(page) > step)
+    wait_for("the curve goes on", lambda: max(axis(page), default=0) > step)
+    wait_for("the log follows", lambda: max(logged(page), default=0) > step)
+
+
+def act_on_node(page: Page, node: str, action: str) -> None:
+    page.get_by_role("navigation").get_by_role("link", name="Nodes").click()
+    page.get_by_role("link", name=node, exact=True).first.click()
+    page.get_by_role("link", name=f"{action}…", exact=True).click()
+    page.get_by_label("Reason").fill("the fan rattles")
+    press(page, action)
+
+
+def test_a_night_with_a_kill_and_a_server_restart(site: Server) -> None:
+    with browser(str(site.http.base_url)) as page:
+        job, main = log_in_and_submit(page, site), page.get_by_role("main")
+        first = wait_for("a loss", lambda: loss(page))
+        wait_for("the loss moves", lambda: loss(page) > first + 30)
+
+        act(page, "Drill", "Inject the fault")
+        expect(page.get_by_role("table", name="Incidents")).to_contain_text("state from memory")
+        page.get_by_role("button", name="Follow").click()
+        watch_new_steps(page, job)
+        lowest, second, *_ = sorted(axis(page))
+        assert lowest <= second - lowest, "the curve still begins within one tick of step 0"
+
+        site.kill()
+        expect(page.get_by_role("alert")).to_contain_text("No answer from the server")
+        site.up(port=site.http.base_url.port)
+        watch_new_steps(page, job)
+        expect(page.get_by_text("No answer from the server")).to_be_hidden()
+        steps = logged(page)
+        assert steps == list(range(int(steps[0]), int(steps[-1]) + 1)), "the log neither lost nor repeated a line"
+
+        page.get_by_role("link", name="Cancel…").click()
+        expect(page.get_by_role("dialog")).to_contain_text("writes no checkpoint")
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("dialog")).to_be_hidden()
+        assert "CancelRequested" not in job.reasons(), "Enter picks the safe choice"
+        act(page, "Cancel", "Cancel the job")
+        expect(main).to_contain_text("Cancelled at step")
+        job.assert_nothing_left()
+
+        node = job.recovered(1)["blamed_node_name"]
+        act_on_node(page, node, "Cordon")
+        expect(main).to_contain_text("the fan rattles")
+        assert site.get(f"/nodes/{node}")["wish"] == "cordoned"
+        act_on_node(page, node, "Uncordon")
+
+
+def test_the_main_path_without_javascript(site: Server) -> None:
+    with browser(str(site.http.base_url), script=False) as page:
+        job, main = log_in_and_submit(page, site), page.get_by_role("main")
+        wait_for("a checkpoint", lambda: job.items("checkpoints"))
+        wait_for("a loss and a curve", lambda: page.reload() and loss(page) and axis(page))
+        act(page, "Drill", "Inject the fault")
+        job.recovered(1)
+        page.reload()
+        page.get_by_role("table", name="Incidents").get_by_role("link").first.click()
+        expect(main).to_contain_text("was back after")
+
+        page.go_back()
+        page.get_by_role("link", name="Show the log").click()
+        page.get_by_role("searchbox").fill("step=3 ")
+        press(page, "Search")
+        assert set(numbers(r"step=(\d+)", page.get_by_role("log").inner_text())) == {3}
+
+        page.get_by_role("link", name=job.id).click()
+        act(page, "Cancel", "Cancel the job")
+        assert job.wait()["state"] == "CANCELLED"
+        page.reload()
+        act(page, "Retry", "Show the plan")
+        (promised,) = numbers(r"Starts from\s+Step ([\d,]+)", main.inner_text())
+        retry = start(page, site)
+        assert wait_for("a step", lambda: retry.steps(0))[0] == promised + 1
+        act(page, "Cancel", "Cancel the job")
+        assert retry.wait()["state"] == "CANCELLED"
