@@ -97,14 +97,15 @@ def _show_page(client: Client, console: Console, folder: Path) -> None:
     """Print the address of the run, and wait for Enter, a signal or ``WAIT_S``."""
     signal.alarm(0)
     link = client.login_link(f"/jobs/{client.get('interrupted')['id']}")
-    with suppress(KeyboardInterrupt):
+    terminal = os.isatty(0)  # ask now, because a closed terminal says no
+    with suppress(KeyboardInterrupt, OSError):
         console.print(
             f"\n[bold]7.[/] See the run, its loss curve and the kill in your browser:\n\n   {link}\n\n"
             f"   The link signs you in once, within 5 minutes. After that, use the token in {escape(str(folder / 'token'))}.\n"
             f"   Press Enter to stop the server and delete the run. Otherwise that happens in {WAIT_S // 60} minutes.",
             soft_wrap=True,
         )
-        if select.select([0], [], [], WAIT_S)[0] and not os.read(0, 1024) and not os.isatty(0):
+        if select.select([0], [], [], WAIT_S)[0] and not os.read(0, 1024) and not terminal:
             time.sleep(WAIT_S)  # there is no input, as in a script
 
 
