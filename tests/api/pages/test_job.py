@@ -11,12 +11,14 @@ import pytest
 from api.pages.routes import job as routes
 from api.server import threads
 from keepstep.client import Client
+from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.states import JobState
 from tests.api.conftest import TOKEN, Running
-from tests.api.pages.histories import trained
+from tests.api.pages.histories import incident, trained
 from tests.api.test_costs import set_prices
 from tests.browser import NARROW, browser
+from workers.contract.messages import FollowUp
 
 LISTS = ("/incidents", "/attempts", "/ranks", "/checkpoints", "/events")
 
@@ -58,6 +60,15 @@ def test_every_state_gives_its_reason(server: Running) -> None:
     for state in JobState:
         job = trained(server, 1, 1, state=state, reason="Other", message="the reason", metrics={"loss": float("nan")})
         assert not missing(words(server, job.id), f"{state.capitalize()} at step 1,000", "The reason.", "NaN")
+
+
+def test_a_failed_job_leads_to_its_last_incident(server: Running) -> None:
+    now = server.control.clock.now()
+    job = trained(server, state=JobState.FAILED, reason="UserError", message="the reason", ended_at=now)
+    last = incident(now, job_id=job.id, cause="exception", action=FollowUp.STOP, recovered_at=None, recovery_seconds=None, phases_ms={})
+    server.control.store.save_step(JobStep(job, None, incidents=(last,)), server.control.leadership.require())
+    assert not missing(words(server, job.id), "Rank 1 raised an exception. The job ended", "after 2 h", "See what failed")
+    assert "This failure ended the job" in words(server, f"{job.id}/incidents/1/0")
 
 
 def test_a_job_that_fits_nowhere_gets_a_next_step(server: Running) -> None:
