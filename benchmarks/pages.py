@@ -30,7 +30,7 @@ PAGES = (
     "/nodes", "/nodes/node-0", "/nodes/node-0/act",
     "/jobs/{usual}", "/jobs/{long}", "/jobs/{long}/incidents/1/0",
     *(f"/jobs/{{long}}/{part}" for part in ("incidents", "attempts", "ranks", "checkpoints", "events", "logs", "cancel")),
-    "/submit",
+    "/jobs/{ended}/retry", "/submit",
 )  # fmt: skip
 
 
@@ -88,7 +88,8 @@ def measure(url: str, folder: Path, jobs: int, calls: int, seconds: float) -> It
     with serving(url, folder) as server, signed_in(server) as client:
         server.passes(1, grows=False)
         usual = [job["id"] for job in client.get("/api/v1/jobs?state=RUNNING").json()["items"]]
-        names = {"long": long, "usual": usual[0], "last": last_cursor(client)}
+        ended = client.get("/api/v1/jobs?state=SUCCEEDED").json()["items"][0]["id"]
+        names = {"long": long, "ended": ended, "usual": usual[0], "last": last_cursor(client)}
         head = "first, ms | median, ms | p99, ms | kB |\n|---|---|---|---|---|"
         yield f"| page | {head}"
         yield from (f"| `{page}` | {load(client, page.format(**names), calls)} |" for page in PAGES)

@@ -36,6 +36,7 @@ from workers.system.private_files import private_file
 
 log = logging.getLogger(__name__)
 SWITCH_S = 0.001
+YOUNG_OBJECTS = 20_000
 DRAIN_S = 2  # to finish responses at shutdown; then followed logs are cut off
 LOG_BYTES = 10 * 1024**2
 
@@ -93,6 +94,8 @@ def stay_responsive() -> None:
     # These objects live forever. Scanning them again would delay responses by 70 ms per garbage collection.
     gc.collect()
     gc.freeze()
+    # With the default of 700, the objects of one large page survive long enough to cause full collections, 50 ms each.
+    gc.set_threshold(YOUNG_OBJECTS)
     # A response needs the interpreter lock a dozen times, and may wait this long for the reconciler each time.
     sys.setswitchinterval(SWITCH_S)
 
