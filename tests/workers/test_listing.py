@@ -17,6 +17,7 @@ from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, 
 from workers.contract.messages import CheckpointRecord, Origin, Outcome, RunEnded
 from workers.coordinator import checkpoint_listing as listings
 from workers.coordinator.checkpoint_listing import Listing, read_catalog
+from workers.policy.accounting import timesheet
 from workers.policy.group import Group, Stage
 
 FOUND = (CheckpointFound("/c/30", 30),)
@@ -114,7 +115,7 @@ def test_the_next_attempt_learns_how_the_run_ended_where_none_shall_follow(tmp_p
     asyncio.run(Listing(first, lambda: over).leave_outcome())
     listing = Listing(second, lambda: ASKED)
     asyncio.run(listing.read(ASKED.since))
-    left = RunEnded(first.job_id, 1, GENERATION, outcome, Reason.INCOMPLETE, "so it was", NOW)
+    left = RunEnded(first.job_id, 1, GENERATION, outcome, Reason.INCOMPLETE, "so it was", NOW, timesheet(over, over.books.until))
     assert listing.run_ended == (left if outcome in (Outcome.SUCCEEDED, Outcome.FAILED) else None)
     other = Listing(spec(storage_url=str(tmp_path), job_id="job-y"), lambda: ASKED)
     asyncio.run(other.read(ASKED.since))
