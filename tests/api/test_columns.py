@@ -95,6 +95,7 @@ def in_terminal(*arguments: str) -> str:
 def test_every_command_fits_and_breaks_nothing_that_is_copied(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
     calls = commands(tmp_path, *jobs)
     del calls["delete"], calls["retry"], calls["submit"]  # twice they do not say the same
+    del calls["open"]  # its link is new each time, and must stay on one line
     for name, arguments in calls.items():
         plain = keepstep(name, *arguments)
         shown = in_terminal(name, *arguments)
