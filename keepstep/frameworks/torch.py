@@ -8,10 +8,8 @@ outside DDP, schedulers, data and random generators. A script that runs alone ge
 from __future__ import annotations
 
 import contextlib
-import gc
 import os
-from collections.abc import Callable, Collection, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +23,6 @@ from keepstep.frameworks.accumulation import Windows, ranks_may_drift, reopen
 from keepstep.frameworks.buckets import BucketOrder, bucket_orders
 from keepstep.frameworks.changing import Form, Optimizers, Trainable, form_of_module, form_of_optimizer
 from keepstep.frameworks.collectives import BUFFER, BUFFER_SIZE, answer_questions
-from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import (
     derive_generators,
     derive_random,
@@ -48,6 +45,7 @@ from keepstep.frameworks.sharded import (
     refuse_unsharded,
     zero_state,
 )
+from keepstep.frameworks.torch_profiling import profiled
 from keepstep.frameworks.torch_timing import Timing
 from keepstep.frameworks.wrapping import uncompiled, unwrap
 from keepstep.rank.agreement import Store
@@ -209,16 +207,8 @@ class Torch:
         """Return whether ranks may be several steps apart."""
         return not self._alone and ranks_may_drift(parts)
 
-    @contextlib.contextmanager
-    def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
-        # A second profiler would break the script's own, even one whose schedule has not started it yet.
-        kinds = (kind for kind in map(type, gc.get_objects()) if kind is not _OurProfiler)
-        if torch.autograd._profiler_enabled() or any(issubclass(kind, torch.profiler.profile) for kind in kinds):
-            raise RuntimeError("the script has its own profiler, and PyTorch allows only one. Use its trace, or remove it")
-        module, wrap = torch.autograd.profiler, partial(preceded, stop)
-        with _OurProfiler() as profiler, patched(module, "_prepare_profiler", wrap), patched(module, "_run_on_profiler_start", wrap):
-            yield
-        profiler.export_chrome_trace(str(folder / "rank.pt.trace.json"))
+    def trace(self, folder: Path, stop: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
+        return profiled(folder, stop)
 
     def close(self) -> None:
         if self.timing:
@@ -247,10 +237,6 @@ class Torch:
         torch.set_rng_state(state["torch"])
         if self.device.type == "cuda" and "cuda" in state:
             torch.cuda.set_rng_state(state["cuda"], self.device)
-
-
-class _OurProfiler(torch.profiler.profile):  # type: ignore[misc]
-    """Has its own type, so that we never mistake an earlier one for the script's."""
 
 
 def _fetched(loader: DataLoader[Any]) -> int:

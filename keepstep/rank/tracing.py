@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 from pathlib import Path
+from threading import get_ident
 
 from keepstep.frameworks.registry import Adapter, Traces
 from keepstep.rank.report import RankPhase
@@ -28,17 +29,22 @@ class Tracer:
         self._framework, self._board, self._folder = framework, board, folder
         self._profiler = contextlib.ExitStack()
         self._steps: int | None = None  # traced so far; None: the profiler is off
+        self._thread: int | None = None  # the one that started the profiler
 
     def step_finished(self) -> None:
         if self._steps is not None:
             self._steps += 1
-            if self._steps == STEPS:
+            if self._steps >= STEPS:
                 self.stop()
         elif self._board.trace_request:
             STOPWATCH.timed(BETWEEN_STEPS, self._toggle)()
 
     def stop(self) -> None:
-        """End the trace, if there is one."""
+        """End the trace, if this thread started one. PyTorch crashes if another thread ends it."""
+        if get_ident() == self._thread:
+            self._end()
+
+    def _end(self) -> None:
         if self._steps is not None:
             STOPWATCH.timed(BETWEEN_STEPS, self._toggle)()
 
@@ -49,8 +55,8 @@ class Tracer:
                 self._profiler.close()
                 self._answer(None)
             elif isinstance(self._framework, Traces):
-                self._profiler.enter_context(self._framework.trace(self._folder, self.stop))
-                self._steps = 0
+                self._profiler.enter_context(self._framework.trace(self._folder, self._end))
+                self._steps, self._thread = 0, get_ident()
             else:
                 self._answer("the script uses no framework with a profiler. KeepStep can profile PyTorch and TensorFlow")
         except Exception as error:

@@ -1,0 +1,54 @@
+"""Runs PyTorch's profiler, and keeps it apart from the script's own.
+
+The process crashes if two profilers run at once, or if one thread stops the profiler of another.
+"""
+
+from __future__ import annotations
+
+import gc
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import torch
+
+from keepstep.frameworks.patching import patched, preceded
+
+WAIT_S = 30.0  # for our trace to end; limited, because training may depend on the thread that waits
+
+
+class _OurProfiler(torch.profiler.profile):  # type: ignore[misc]
+    """Has its own type, so that we never mistake an earlier one for the script's."""
+
+
+@contextmanager
+def profiled(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
+    """Write a trace of the context to ``folder``. ``stop`` ends the context. Raises RuntimeError if the script has a profiler."""
+    owner, ended = threading.get_ident(), threading.Event()
+
+    def make_way() -> None:
+        if threading.get_ident() == owner:
+            stop()
+        elif not ended.wait(WAIT_S):
+            raise RuntimeError("`keepstep profile` is tracing this rank, and PyTorch allows only one profiler. Start yours after the trace")
+
+    module, wrap = torch.autograd.profiler, partial(preceded, make_way)
+    try:
+        # Patch first, so that no thread starts a profiler between the check and ours.
+        with patched(module, "_prepare_profiler", wrap), patched(module, "_run_on_profiler_start", wrap):
+            if _script_has_profiler():
+                raise RuntimeError("the script has its own profiler, and PyTorch allows only one. Use its trace, or remove it")
+            with _OurProfiler() as profiler:
+                yield
+            profiler.export_chrome_trace(str(folder / "rank.pt.trace.json"))
+    finally:
+        ended.set()
+
+
+def _script_has_profiler() -> bool:
+    """Return whether one runs in this thread or in another, or exists and may be waiting for its schedule."""
+    if torch.autograd._profiler_enabled() or torch.autograd.profiler._is_profiler_enabled:
+        return True
+    return any(kind is not _OurProfiler and issubclass(kind, torch.profiler.profile) for kind in map(type, gc.get_objects()))
