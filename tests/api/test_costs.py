@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 from pathlib import Path
 
 import pytest
@@ -65,6 +66,20 @@ def test_pages_and_times(used: Running, monkeypatch: pytest.MonkeyPatch) -> None
     first = client.Client().usage(since="2027-01-16", until="2027-01-16T01:00Z", limit=1)
     assert (len(first["items"]), first["total"]["held_seconds"]) == (1, pytest.approx(5400))
     assert "No job held" in keepstep("usage", "--to", "2020-01-01").stdout
+
+
+def test_csv_has_every_row_and_names_missing_prices(used: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    def rows(*options: str) -> list[dict[str, str]]:
+        return list(csv.DictReader(keepstep("usage", "--csv", *options).stdout.splitlines()))
+
+    monkeypatch.setattr(client, "PAGE", 1)
+    monkeypatch.setattr(costs, "ROWS", 1)
+    assert [(row["cost"], row["missing_prices"]) for row in rows()] == [("", "gpu_hour for H100")] * 2
+    set_prices(used, Price(gpu_hour=3))
+    (row,) = rows("--group-by", "label:team", "--limit", "1")
+    assert [row["key"], float(row["cost"]), float(row["data_wait_seconds"])] == pytest.approx(["vision", 60, 8640])
+    assert keepstep("usage", "--csv", "--to", "2020-01-01").stdout.splitlines() == [",".join(row)]
+    assert "choose one" in keepstep("usage", "--csv", "--json").stderr
 
 
 def test_bad_queries_name_their_field(server: Running) -> None:

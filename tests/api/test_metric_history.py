@@ -79,3 +79,10 @@ def test_errors_name_the_remedy(job: str, tmp_path: Path, monkeypatch: pytest.Mo
     assert "install keepstep[tensorboard]" in keepstep("metrics", job, "--tensorboard", str(tmp_path)).stderr
     assert "1 to 10000" in keepstep("metrics", job, "--points", "0").stderr
     assert "choose one" in keepstep("metrics", job, "--csv", "--json").stderr
+
+
+def test_a_mistyped_name_lists_the_real_ones(job: str) -> None:
+    done = keepstep("metrics", job, "--name", "loss", "--name", "los", "--csv")
+    assert (done.returncode, done.stdout) == (2, "")
+    assert f"--name: the job has no metric 'los'; it has {HOSTILE!r}, 'loss'" in done.stderr
+    assert keepstep("metrics", job, "--name", "loss", "--from-step", "500").returncode == 0

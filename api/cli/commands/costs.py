@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated
+import sys
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from api.cli.commands import show
 from api.cli.commands.options import AsJson, JobRef, StateDir, connect
+from keepstep.client.errors import BadInput
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Ledger, Totals
@@ -29,6 +31,8 @@ BUCKETS = {
     "unmeasured": "no steps reported",
 }
 FAILURES = ("recovery", "repeated_steps")
+ROWS = 50
+CSV_FIELDS = ("key", "name", "cost", "cost_of_failures", "currency", "gpu_hours", "cpu_hours", "steps", "goodput", "held_seconds")
 
 
 def ledger(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
@@ -53,15 +57,21 @@ def usage(
     group_by: Annotated[str, typer.Option(help="`job`, `day` or `label:NAME`, such as `label:team`.")] = "job",
     since: Annotated[str | None, typer.Option("--from", help="First day or full hour in UTC, such as 2026-03-01.")] = None,
     until: Annotated[str | None, typer.Option("--to", help="First day or full hour that no longer counts.")] = None,
-    limit: Annotated[int, typer.Option(min=1, help="Show at most this many rows. The totals always cover all.")] = 50,
+    limit: Annotated[int | None, typer.Option(min=1, help=f"Rows to show: {ROWS} by default, all with --csv. Totals cover all.")] = None,
+    as_csv: Annotated[bool, typer.Option("--csv", help="Print the rows as CSV.")] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Show what all jobs cost, by job, day or label. Includes deleted jobs."""
+    if as_csv and as_json:
+        raise BadInput("--csv: cannot be combined with --json; choose one")
+    limit = limit or (sys.maxsize if as_csv else ROWS)
     with connect(state_dir) as client:
         report = client.usage(group_by, since, until, limit)
     if as_json:
         show.as_json(report)
+    elif as_csv:
+        show.as_csv([*CSV_FIELDS, *(f"{name}_seconds" for name in BUCKETS), "missing_prices"], map(_csv_row, report["items"]))
     elif not report["items"]:
         show.line("No job held any nodes in this time.")
     else:
@@ -75,6 +85,10 @@ def usage(
         if report["next_cursor"] is not None:
             show.remark(f"only the first {limit} rows are shown; raise --limit to see more")
         _buckets(report["total"], unit)
+
+
+def _csv_row(group: Mapping[str, Any]) -> list[Any]:
+    return [*(group[name] for name in CSV_FIELDS), *(group["buckets"][name] for name in BUCKETS), "; ".join(group["missing_prices"])]
 
 
 def _summary(totals: Totals, next_step: str = "") -> Iterator[tuple[str, str]]:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import csv
 import math
-import sys
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from datetime import datetime
@@ -15,7 +13,6 @@ import typer
 
 from api.cli.commands import show
 from api.cli.commands.options import AsJson, JobRef, StateDir, connect
-from api.cli.terminal import visible
 from keepstep.client.answers import Metric
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
@@ -72,7 +69,7 @@ def _print_table(client: Client, job_id: str, found: Sequence[Metric]) -> None:
         steps, _, means, lows, highs = zip(*metric["points"], strict=True)
         finite = [value for value in lows + highs if value is not None]
         figures = last.get((metric["name"], steps[-1]), means[-1]), min(finite, default=None), max(finite, default=None)
-        rows.append([_one_line(metric["name"]), steps[-1], *(f"{_number(value):.6g}" for value in figures), _trend(means)])
+        rows.append([show.one_line(metric["name"]), steps[-1], *(f"{_number(value):.6g}" for value in figures), _trend(means)])
     show.table(["METRIC", "STEP", "LAST", "MIN", "MAX", "TREND"], rows, cut=["METRIC"])
 
 
@@ -83,13 +80,8 @@ def _trend(values: Sequence[float | None]) -> str:
 
 
 def _print_csv(found: Iterable[Metric]) -> None:
-    writer = csv.writer(sys.stdout, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
-    print("name,step,time,value,min,max")
-    for metric in found:
-        name = _one_line(metric["name"])
-        if name.lstrip().startswith(("=", "+", "-", "@")):  # a spreadsheet would run it as a formula
-            name = f"'{name}"
-        writer.writerows([name, step, at, *map(_number, values)] for step, at, *values in metric["points"])
+    rows = ([metric["name"], step, at, *map(_number, values)] for metric in found for step, at, *values in metric["points"])
+    show.as_csv(["name", "step", "time", "value", "min", "max"], rows)
 
 
 def _export(found: Iterable[Metric], folder: Path, as_json: bool) -> None:
@@ -128,7 +120,3 @@ def _write_events(found: Iterable[Metric], folder: Path) -> int:
 
 def _number(value: float | None) -> float:
     return math.nan if value is None else value
-
-
-def _one_line(name: str) -> str:
-    return visible(name).replace("\n", "\\n").replace("\t", "\\t")

@@ -5,6 +5,7 @@ Invariants: text from users is never interpreted as markup or control characters
 
 from __future__ import annotations
 
+import csv
 import json
 import os
 import sys
@@ -37,6 +38,22 @@ def as_json(value: Any, file: TextIO | None = None) -> None:
 
 def items_as_json(items: Iterable[Any]) -> None:
     as_json({"items": list(items), "next_cursor": None})
+
+
+def as_csv(columns: Sequence[str], rows: Iterable[Iterable[Any]]) -> None:
+    """Print one line per row. None becomes an empty cell."""
+    print(",".join(columns))
+    writer = csv.writer(sys.stdout, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
+    writer.writerows([_csv_text(value) if isinstance(value, str) else value for value in row] for row in rows)
+
+
+def _csv_text(text: str) -> str:
+    text = one_line(text)
+    return f"'{text}" if text.lstrip().startswith(("=", "+", "-", "@")) else text  # a spreadsheet would run it as a formula
+
+
+def one_line(text: str) -> str:
+    return visible(text).replace("\n", "\\n").replace("\t", "\\t")
 
 
 def remark(text: str) -> None:
