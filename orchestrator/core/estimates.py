@@ -72,9 +72,15 @@ def _play(queue: list[Job], pool: Pool, vacancies: list[_Vacancy], now: float) -
             at = max(at, vacancy.at)
         saved = job.estimated_start_at
         starts[job.id] = saved if saved is not None and abs(saved - at) < max(DRIFT_S, DRIFT * (at - now)) else at
-        if (seconds := remaining_s(job)) is not None:
-            heapq.heappush(vacancies, _Vacancy(at + seconds, need, nodes))
+        if (end := _end_if_started(job, at)) is not None:
+            heapq.heappush(vacancies, _Vacancy(end, need, nodes))
     return starts
+
+
+def _end_if_started(job: Job, at: float) -> float | None:
+    """Return when a waiting job reaches its steps or its time limit, if it starts at ``at``."""
+    ends = [at + seconds for seconds in (remaining_s(job), job.spec.timeouts.run_s) if seconds is not None]
+    return min(filter(None, (*ends, run_limit(job))), default=None)
 
 
 def _vacancies(world: World, now: float) -> list[_Vacancy]:

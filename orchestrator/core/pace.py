@@ -35,6 +35,7 @@ class Pace:
     counted: Progress = Progress()
     attempt: int = 0
     ranks: int = 0
+    opened_at: float = 0.0  # of the counted timesheet; a coordinator that finds no saved state opens a new one
 
     def seconds_for(self, steps: int) -> float | None:
         """Return how long more steps will take; None until enough were measured.
@@ -50,9 +51,9 @@ class Pace:
         """Return the pace with what is new in ``sheet``."""
         seconds = (sum(sheet.settled.get(bucket, 0.0) for bucket in buckets) for buckets in (STEPPING, PAUSING, INTERRUPTED))
         counted = Progress(max(0, sheet.steps - 1), *seconds)  # the first step has its own bucket
-        new = counted.plus(self.counted, -1.0) if attempt == self.attempt else counted
+        new = counted.plus(self.counted, -1.0) if (attempt, sheet.opened_at) == (self.attempt, self.opened_at) else counted
         if new.steps < 0 or new.stepping_s < 0:  # a new coordinator has not caught up yet
             return self
         ranks = ranks if new.steps else self.ranks  # reports are incomplete during a recovery
         weight = 0.5 ** (new.stepping_s / HALF_LIFE_S) if ranks == self.ranks else RESIZED
-        return Pace(self.total.plus(new), new.plus(self.recent, weight), counted, attempt, ranks)
+        return Pace(self.total.plus(new), new.plus(self.recent, weight), counted, attempt, ranks, sheet.opened_at)

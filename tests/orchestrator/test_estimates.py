@@ -63,8 +63,15 @@ def test_an_older_timesheet_changes_nothing() -> None:
     assert ONE_PER_SECOND.after(1, 2, sheet(10, productive=10)) == ONE_PER_SECOND
 
 
-def waiting(name: str, nodes: int, **changes: Any) -> Job:
-    return job(id=name, spec=spec(resources={"nodes": nodes}, success={"steps": 150}), **changes)
+def test_a_timesheet_that_starts_over_counts_at_once() -> None:
+    pace = ONE_PER_SECOND
+    for steps in (25, 50):
+        pace = pace.after(1, 2, replace(sheet(steps, productive=4 * steps), opened_at=NOW))
+    assert (pace.total.steps, pace.seconds_for(1)) == (150, pytest.approx(2, rel=0.02))
+
+
+def waiting(name: str, nodes: int, hours: float | None = None, **changes: Any) -> Job:
+    return job(id=name, spec=spec(resources={"nodes": nodes}, success={"steps": 150}, timeouts={"run_hours": hours}), **changes)
 
 
 def starts(goals: list[int | None], queue: list[Job], cordoned: str = "") -> list[int | None]:
@@ -85,6 +92,9 @@ def starts(goals: list[int | None], queue: list[Job], cordoned: str = "") -> lis
         ([None, 200], [waiting("x", 2), waiting("y", 1)], [None, None]),
         ([200], [waiting("x", 3), waiting("y", 1)], [None, 100]),
         ([200], [waiting("x", 1, step=100, pace=ONE_PER_SECOND), waiting("y", 1)], [100, 150]),
+        ([200], [waiting("x", 1, 0.01, step=100, pace=ONE_PER_SECOND), waiting("y", 1)], [100, 136]),
+        ([200], [waiting("x", 1, 1), waiting("y", 1)], [100, 3700]),
+        ([200], [waiting("x", 1, 1, started_at=NOW - 600), waiting("y", 1)], [100, 3000]),
         ([200], [waiting("x", 1, estimated_start_at=NOW + 95)], [95]),
         ([200], [waiting("x", 1, estimated_start_at=NOW + 50)], [100]),
     ],
