@@ -77,4 +77,4 @@ class Plan:
     steps: tuple[JobStep, ...]
     look_again_at: float | None  # Unix seconds; None: only when something changes
     sweep: tuple[RemoveGroup, ...] = ()  # stray groups to remove
-    broken: dict[str, str] = field(default_factory=dict)  # job id -> error that prevented a decision about this job
+    broken: dict[str, str] = field(default_factory=dict)  # job id -> log message about a decision or booking that failed

@@ -39,7 +39,7 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> P
             view, removed, problem = world.groups.get(key), key in world.removed, world.removal_problems.get(key)
             steps[job.id] = lifecycle.decide_job(job, world.attempts.get(job.id), view, removed, now, roots, problem)
         except Exception as error:
-            broken[job.id] = f"{type(error).__name__}: {error}"
+            broken[job.id] = f"KeepStep cannot decide what to do with this job and leaves it alone: {type(error).__name__}: {error}"
     granted = grant_nodes(steps, world, now, roots)
     steps |= granted
     observed = world
@@ -70,7 +70,7 @@ def _add_bookings(steps: dict[str, JobStep], world: World, now: float, at_once: 
             view = world.groups.get((job.id, job.attempt))
             steps[job.id] = book(steps[job.id], job, world.attempts.get(job.id), view, nodes, now, at_once)
         except Exception as error:
-            errors[job.id] = f"its time cannot be booked: {type(error).__name__}: {error}"
+            errors[job.id] = f"KeepStep still manages this job, but cannot update its ledger: {type(error).__name__}: {error}"
     return errors
 
 

@@ -139,7 +139,7 @@ class Reconciler:
         decided = plan(world, now, self._roots)
         for job_id, error in decided.broken.items():
             self._errors += 1
-            _log.error("KeepStep cannot decide what to do with this job and leaves it alone: %s", error, extra={"job": job_id})
+            _log.error("%s", error, extra={"job": job_id})
         done, conflicts = self._save(decided, fence)
         self.last_pass_at = self._clock.now()
         self._executor.start([*(action for step in done for action in step.actions), *decided.sweep])

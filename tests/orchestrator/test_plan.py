@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from orchestrator.core.actions import CreateGroup, RemoveGroup
+from orchestrator.core.ledger.periods import Meter
 from orchestrator.core.model import Job, World
 from orchestrator.core.plan import plan
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -18,7 +19,15 @@ def test_one_bad_job_stops_nobody_else() -> None:
     world = World((bad, job(id=B)), {A: attempt()}, {(A, 1): seen()}, (node("n1"),))
     decided = plan(world, NOW, ROOTS)
     assert list(decided.broken) == [A]
+    assert "leaves it alone" in decided.broken[A]
     assert [(s.job.id, s.job.state) for s in decided.steps] == [(B, JobState.STARTING)]
+
+
+def test_a_job_with_a_broken_ledger_is_still_managed() -> None:
+    cancelled = job(JobState.RUNNING, A, attempt=1, desired=Desired.CANCEL)
+    decided = plan(World((cancelled,), {A: attempt(meter=Meter(0.0, ()))}, {(A, 1): seen()}, (node("n1"),)), NOW, ROOTS)
+    assert decided.broken[A].startswith("KeepStep still manages this job, but cannot update its ledger")
+    assert [step.job.state for step in decided.steps] == [JobState.CANCELLING]
 
 
 def test_a_job_gets_one_step_and_room_in_order() -> None:
