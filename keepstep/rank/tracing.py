@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 from pathlib import Path
-from threading import get_ident
+from threading import get_ident, main_thread
 
 from keepstep.frameworks.registry import Adapter, Traces
 from keepstep.rank.report import RankPhase
@@ -40,8 +40,8 @@ class Tracer:
             STOPWATCH.timed(BETWEEN_STEPS, self._toggle)()
 
     def stop(self) -> None:
-        """End the trace, if this thread started one. PyTorch crashes if another thread ends it."""
-        if get_ident() == self._thread:
+        """End the trace, if there is one. Calls from background threads do nothing, because they would crash PyTorch."""
+        if get_ident() in (self._thread, main_thread().ident):
             self._end()
 
     def _end(self) -> None:

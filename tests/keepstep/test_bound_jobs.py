@@ -70,7 +70,18 @@ def test_times_of_a_killed_rank_match_its_steps(warm: Warm, shm: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "tool", ["patch", "profiler", "longer-profiler", "scheduled-subclass", "thread-first", "thread-later", "thread-joined", "thread-phase"]
+    "tool",
+    [
+        "patch",
+        "profiler",
+        "longer-profiler",
+        "scheduled-subclass",
+        "thread-first",
+        "thread-later",
+        "thread-joined",
+        "thread-phase",
+        "thread-trains",
+    ],
 )
 def test_measuring_leaves_the_tools_of_a_script_alone(warm: Warm, shm: Path, tool: str) -> None:
     warm.run(shm, 1, f"own_tools.py {tool}", [0])

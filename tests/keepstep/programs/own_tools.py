@@ -51,6 +51,9 @@ elif tool == "scheduled-subclass":
     with Scheduled(schedule=torch.profiler.schedule(wait=0, warmup=1, active=1)):
         request_trace()
         assert "its own profiler" in (trace_link(shm, 0) / RESULT).read_text()
+elif tool == "thread-trains":
+    thread.submit(request_trace).result()
+    assert "main thread" in (trace_link(shm, 0) / RESULT).read_text()
 elif tool == "thread-first":
     own = thread.submit(torch.autograd.profiler.profile().__enter__).result()
     request_trace()
