@@ -345,8 +345,12 @@ class Store(Protocol):
         """Return figures over all jobs for ``/metrics``."""
         ...
 
-    def use_login_link(self, link_id: str, now: float) -> bool:
-        """Mark a login link as used. Return False if it was used before."""
+    def use_ticket(self, ticket_id: str, now: float) -> bool:
+        """Mark a login link, a form or a session as used up. Return False if it already was."""
+        ...
+
+    def is_ticket_used(self, ticket_id: str) -> bool:
+        """Return whether ``use_ticket`` was called with this id."""
         ...
 
     def ping(self) -> None:

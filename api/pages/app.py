@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fastapi import APIRouter, Depends, FastAPI
 
-from api.pages import assets, error_pages, forms, polling
+from api.pages import assets, error_pages, forms, polling, rendering
 from api.pages.routes import job, job_actions, job_list, log, login, nodes, submit
 
 ROUTERS: tuple[APIRouter, ...] = (
@@ -20,6 +20,7 @@ ROUTERS: tuple[APIRouter, ...] = (
 
 def install(app: FastAPI) -> None:
     """Add all pages. No route of ROUTERS can skip the CSRF check."""
+    rendering.compile_templates()
     error_pages.install(app)
     app.add_middleware(polling.PollCache, clock=app.state.control.clock)
     for router in (assets.router, login.public):

@@ -37,6 +37,8 @@ async def _parts_of(request: Request) -> dict[str, str]:
     except MultiPartException as error:
         detail = f"a form may have one file, and {MAX_PARTS} fields of {body.MAX_JSON} bytes each. {error.message}"
         raise ApiProblem(400, "refused", detail) from error
+    except UnicodeError as error:
+        raise ApiProblem(400, "refused", "a form must be encoded in UTF-8") from error
     request.scope[FILE] = next((part.file for part in parts.values() if not isinstance(part, str) and part.filename), None)
     return {name: part for name, part in parts.items() if isinstance(part, str)}
 
@@ -70,7 +72,7 @@ async def checked(request: Request) -> dict[str, str]:
         return {}
     multipart = request.headers.get("content-type", "").startswith("multipart/form-data")
     fields = await (_parts_of if multipart else fields_of)(request)
-    if not hmac.compare_digest(fields.pop("csrf", "").encode(), sessions.csrf_of(request.scope).encode()):
+    if not hmac.compare_digest(fields.pop("csrf", "").encode(errors="replace"), sessions.csrf_of(request.scope).encode()):
         raise ApiProblem(403, "form_expired", "this form is out of date, so nothing was changed. Reload its page and try again")
     return fields
 

@@ -20,6 +20,12 @@ TEMPLATES.filters.update({each.__name__: each for each in FILTERS})
 TEMPLATES.globals["static"] = assets.url
 
 
+def compile_templates() -> None:
+    """Compile all templates, so that the first visitor does not wait for that."""
+    for name in TEMPLATES.list_templates(["html"]):
+        TEMPLATES.get_template(name)
+
+
 def is_poll(request: Request) -> bool:
     """Return whether the script asks. It uses only the title and the elements with ``data-live``."""
     return POLL in request.headers

@@ -55,7 +55,7 @@ def create_app(control: Control, token: str, *, jobs: bool = True) -> FastAPI:
     ``jobs``: False for a process that serves only health checks and metrics."""
     app = FastAPI(title="KeepStep", version=version("keepstep"), description=ABOUT, openapi_url=None)
     app.state.control = control
-    app.state.credentials = Credentials(token, control.clock)
+    app.state.credentials = Credentials(token, control.clock, control.store)
     errors.install(app)
     app.include_router(health.router)
     app.include_router(metrics.router)

@@ -21,12 +21,14 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from api.server import connections, errors, sessions
 from api.server.flood_log import Repeated
-from orchestrator.ports import Clock
+from orchestrator.errors import Unavailable
+from orchestrator.ports import Clock, Store
 
 log = logging.getLogger(__name__)
 OPEN = frozenset({"/healthz", "/readyz", "/openapi.json", "/docs", connections.LOGIN})
 ASSETS = ("/docs/", "/static/")  # contain only stylesheets, scripts and icons
 PAGES = re.compile(r"/$|/(jobs|nodes|submit|login|logout)(/|$)")
+LOGOUT = "/logout"
 READS = ("GET", "HEAD")
 CLOSE = {"Connection": "close"}  # a browser's next request would wait behind the body that we do not read
 REFUSE_S = 1.0  # delay of a refusal; limits 1000 connections to 1000 guesses a second
@@ -35,8 +37,8 @@ REFUSE_S = 1.0  # delay of a refusal; limits 1000 connections to 1000 guesses a 
 class Credentials:
     """The token, and the sessions and login links that are signed with it."""
 
-    def __init__(self, token: str, clock: Clock) -> None:
-        self.sessions = sessions.Sessions(token, clock)
+    def __init__(self, token: str, clock: Clock, store: Store) -> None:
+        self.sessions = sessions.Sessions(token, clock, store)
         self.links = sessions.Tickets(token, "login link", sessions.LINK_S, clock)
         self._expected = _digest(token.encode())
         self._refused = Repeated(log, "refused a request without the right token")
@@ -70,7 +72,14 @@ class Authentication:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan" or scope["path"] in OPEN or scope["path"].startswith(ASSETS):
             await self._app(scope, receive, send)
-        elif refusal := await _refusal(Request(scope)):
+            return
+        request = Request(scope)
+        try:
+            refusal = await _refusal(request)
+        except Unavailable as error:  # the application's handlers do not cover middleware
+            refusal = await request.app.exception_handlers[Unavailable](request, error)
+            refusal.headers.update(CLOSE)
+        if refusal:
             await refusal(scope, receive, send)
         else:
             with connections.trusted(scope):
@@ -78,14 +87,13 @@ class Authentication:
 
 
 async def _refusal(request: Request) -> Response | None:
-    """Return the answer to a request that may not pass, else None."""
+    """Return the answer to a request that may not pass, else None. Raises Unavailable."""
     credentials = of(request)
     scheme, _, given = request.headers.get("authorization", "").partition(" ")
     if scheme.lower() == "bearer":
         if credentials.is_token(given.strip(" \t").encode("latin-1")):
             return None
-    elif session := credentials.sessions.read(request):
-        request.scope[sessions.CSRF] = session
+    elif await _session(request):
         if request.method in READS or sessions.same_origin(request.headers):
             return None
         detail = "a session permits changes only from KeepStep's own pages; send the token instead"
@@ -98,6 +106,14 @@ async def _refusal(request: Request) -> Response | None:
     what = "that is not this server's token" if scheme else "the request has no token"
     detail = f"{what}: send `Authorization: Bearer <token>`; it is in the file `token` of the server's state folder"
     return errors.answer(401, "not_authenticated", detail, headers={"WWW-Authenticate": "Bearer"})
+
+
+async def _session(request: Request) -> str | None:
+    """Return the id of the request's session. Raises Unavailable, but a browser can still sign out from that error's page."""
+    known = of(request).sessions
+    session = known.read(request)
+    request.scope[sessions.CSRF] = session or ""
+    return session if request.scope["path"] == LOGOUT else await known.active(request)
 
 
 def _to_login(request: Request) -> Response:

@@ -1,6 +1,6 @@
 """Signs and verifies session cookies and login links.
 
-Invariants: the server stores no session, so every replica with the same token accepts it; a cookie does not reveal the token; changing
+Invariants: every replica with the same token accepts a session until it signs out; a cookie does not reveal the token; changing
 the token ends all sessions.
 """
 
@@ -15,10 +15,13 @@ from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.types import Scope
 
-from orchestrator.ports import Clock
+from api.server import threads
+from orchestrator.ports import Clock, Store
 
 SESSION_S = 7 * 24 * 3600
 LINK_S = 5 * 60
+RECHECK_S = 5.0  # other replicas learn of a sign-out this late, which saves most polls a query
+THREADS = threads.Threads("sessions", 2, "database")
 CSRF = "keepstep.csrf"  # key in the scope of a request with a session
 
 
@@ -46,14 +49,33 @@ class Tickets:
 class Sessions(Tickets):
     """Tickets in a cookie. The id of a session is also its CSRF value."""
 
-    def __init__(self, token: str, clock: Clock) -> None:
+    def __init__(self, token: str, clock: Clock, store: Store) -> None:
         super().__init__(token, "session", SESSION_S, clock)
+        self._store = store
+        self._active, self._active_since = set[str](), clock.now()
         # Browsers share cookies between the ports of a host, so each server needs its own name.
         self.cookie = f"keepstep-{hmac.digest(token.encode(), b'cookie name', 'sha256').hex()[:8]}"
 
     def read(self, request: Request) -> str | None:
-        """Return the id of the request's session, or None without a valid one."""
+        """Return the id of the request's session, or None without a valid cookie. The session may have signed out."""
         return self.id_of(request.cookies.get(self.cookie, ""))
+
+    async def active(self, request: Request) -> str | None:
+        """Like ``read``, but return None if the session has signed out. Raises Unavailable."""
+        if self._clock.now() - self._active_since > RECHECK_S:
+            self._active, self._active_since = set(), self._clock.now()
+        session, active = self.read(request), self._active  # a late answer must not enter a newer set
+        if session is not None and session not in active:
+            if await THREADS.ask(self._store.is_ticket_used, session):
+                return None
+            active.add(session)
+        return session
+
+    async def revoke(self, request: Request) -> None:
+        """End the request's session, for every copy of its cookie. Raises Unavailable."""
+        if session := self.read(request):
+            await THREADS.ask(self._store.use_ticket, session, self._clock.now())
+            self._active = set()
 
 
 def csrf_of(scope: Scope) -> str:

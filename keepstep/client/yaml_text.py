@@ -42,6 +42,13 @@ class Loader(yaml.SafeLoader):
             raise NotAccepted(problem=TOO_MUCH, problem_mark=event.start_mark)
         return node
 
+    def scan_flow_scalar(self, style: str) -> Any:
+        try:
+            return super().scan_flow_scalar(style)
+        except (ValueError, OverflowError):
+            problem = "has an escape that is not a Unicode character; use single quotes to keep a backslash"
+            raise NotAccepted(problem=problem, problem_mark=self.get_mark()) from None
+
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         try:
             if node.tag.endswith((":int", ":float")) and len(node.value) > LONGEST_NUMBER:

@@ -303,10 +303,10 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("job_id", "key", name="pk_past_labels"),
     )
     op.create_table(
-        "used_login_links",
+        "used_tickets",
         sa.Column("id", sa.Text(), nullable=False),
         sa.Column("used_at", sa.Double(), nullable=False),
-        sa.PrimaryKeyConstraint("id", name="pk_used_login_links"),
+        sa.PrimaryKeyConstraint("id", name="pk_used_tickets"),
     )
     op.bulk_insert(leases, [{"name": "reconciler", "fence": 0, "holder": None, "cluster": None, "beats": 0, "passed_at": None}])
 
@@ -314,6 +314,6 @@ def upgrade() -> None:
 def downgrade() -> None:
     for table in (
         "secrets", "labels", "incidents", "idempotency_keys", "events", "checkpoints", "attempts", "past_jobs", "past_failures", "meta",
-        "leases", "jobs", "nodes", "node_events", "notices", "periods", "past_labels", "used_login_links",
+        "leases", "jobs", "nodes", "node_events", "notices", "periods", "past_labels", "used_tickets",
     ):  # fmt: skip
         op.drop_table(table)

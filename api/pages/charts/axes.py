@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from statistics import median_low
 
-DAY = 86400
+from api.pages.formats import DAY
+
 INTERVALS_S = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200)
 TIME_TICKS = 8
 LOG_FROM = 10  # a peak this many times the median would flatten the rest of a linear curve

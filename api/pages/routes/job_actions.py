@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable
 
 from fastapi import APIRouter, Request, Response
+from pydantic import Field
 
 from api.pages.forms import Form, validated
 from api.pages.rendering import TEMPLATES, page, redirect
 from api.pages.views.job_actions import FAULTS, offered
 from api.server import threads
 from api.server.context import Ref, ServerContext
+from api.server.errors import ApiProblem
 from api.server.routes.jobs import DrillRequest
 
 router = APIRouter(prefix="/jobs/{ref}", route_class=threads.Route)
 TEMPLATES.globals["actions_of"] = offered
 
 
+class DrillForm(DrillRequest):
+    """Each confirmation has its own ``key``, so it injects at most one fault."""
+
+    key: uuid.UUID = Field(default_factory=uuid.uuid4)
+
+
 def _confirmation(action: str) -> Callable[..., Response]:
     def confirm(here: ServerContext, request: Request, ref: Ref) -> Response:
-        return page(request, "job/confirm.html", job=here.service.job(ref), action=action, faults=FAULTS)
+        return page(request, "job/confirm.html", job=here.service.job(ref), action=action, faults=FAULTS, key=uuid.uuid4())
 
     return confirm
 
@@ -45,7 +54,9 @@ def resume(here: ServerContext, ref: Ref) -> Response:
 
 @router.post("/drill")
 def drill(here: ServerContext, ref: Ref, form: Form) -> Response:
-    asked = validated(DrillRequest, form)
+    asked = validated(DrillForm, form)
+    if not here.store.use_ticket(f"drill {asked.key}", here.clock.now()):
+        raise ApiProblem(409, "form_used", "this form was sent twice, and only the first time counts. See the job's events for the result")
     here.service.drill(ref, asked.fault, asked.rank)
     return redirect(f"/jobs/{here.service.job(ref).id}")
 

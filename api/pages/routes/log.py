@@ -13,9 +13,10 @@ from api.server import threads
 from api.server.context import Ref, ServerContext
 from api.server.errors import ApiProblem
 from api.server.routes.logs import find_lines
-from orchestrator.adapters.storage.log_search import MAX_LINES, Found
+from orchestrator.adapters.storage.log_search import MAX_LINES, MAX_S, Found
 from orchestrator.errors import Unavailable
 
+WAIT_S = MAX_S + 2  # on storage that is only slow, a search stops after MAX_S and returns what it has
 router = APIRouter()
 Number = Annotated[NonNegativeInt | None, BeforeValidator(lambda text: text or None), Query(description="0 or more; empty means all.")]
 Search = Annotated[str, Query(max_length=200, description="At most 200 characters.")]
@@ -28,7 +29,7 @@ async def log(
     job = await threads.STREAMS.run(here.service.job, ref)
     found, status, problem = Found([], complete=True), 200, ""
     try:
-        found = await find_lines(here, job, search, rank, generation, MAX_LINES)
+        found = await find_lines(here, job, search, rank, generation, MAX_LINES, WAIT_S)
     except ApiProblem as error:
         status, problem = error.status, error.detail
     except Unavailable as error:

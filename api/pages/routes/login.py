@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 
 from fastapi import APIRouter, Request, Response
 
 from api.pages import forms
 from api.pages.rendering import page, redirect
-from api.server import auth, connections, sessions, threads
+from api.server import auth, connections, sessions
 from api.server.context import ServerContext
 from api.server.errors import ApiProblem
+from orchestrator.errors import Unavailable
 
 HOME = "/jobs"
 LOCAL = re.compile(r"/(?![/\\])[!-~]{0,999}")  # browsers read //host and /\host as another site, and drop tabs and line breaks first
-THREADS = threads.Threads("login", 1)
+NOT_REVOKED = (
+    "this browser is signed out, but the database did not answer, so copies of its cookie stay valid. If there may be any, change the token"
+)
 public, router = APIRouter(), APIRouter()
 
 
@@ -33,9 +37,9 @@ async def login_form(request: Request, here: ServerContext, next: str = HOME, co
     """Show the form, or exchange the ``code`` of a login link for a session."""
     credentials, wanted = auth.of(request), destination(next)
     link_id = credentials.links.id_of(code)
-    if link_id is not None and await THREADS.run(here.store.use_login_link, link_id, here.clock.now()):
-        return _signed_in(request, wanted)
-    if credentials.sessions.read(request):
+    if link_id is not None and await sessions.THREADS.run(here.store.use_ticket, link_id, here.clock.now()):
+        return await _signed_in(request, wanted)
+    if await credentials.sessions.active(request):
         return redirect(wanted)
     if code or credentials.sessions.cookie in request.cookies:
         await credentials.delay(request)
@@ -52,22 +56,29 @@ async def sign_in(request: Request) -> Response:
     if not credentials.is_token(fields.get("token", "").strip().encode()):
         await credentials.delay(request)
         return page(request, "login.html", 403, next=wanted, refused="token")
-    return _signed_in(request, wanted)
+    return await _signed_in(request, wanted)
 
 
-@router.post("/logout")
+@router.post(auth.LOGOUT)
 async def sign_out(request: Request) -> Response:
-    return _with_cookie(request, "/login", "", 0)
+    """Revoke the session. Remove the cookie even if that fails."""
+    try:
+        await auth.of(request).sessions.revoke(request)
+        response: Response = redirect("/login")
+    except Unavailable:
+        response = await request.app.exception_handlers[ApiProblem](request, ApiProblem(503, "unavailable", NOT_REVOKED))
+    return _with_cookie(request, response, "", 0)
 
 
-def _signed_in(request: Request, path: str) -> Response:
+async def _signed_in(request: Request, path: str) -> Response:
     """Start a session, or renew the current one so that forms in other tabs stay valid."""
-    known = auth.of(request).sessions
-    return _with_cookie(request, path, known.create(known.read(request)), sessions.SESSION_S)
+    known, current = auth.of(request).sessions, None
+    with suppress(Unavailable):
+        current = await known.active(request)
+    return _with_cookie(request, redirect(path), known.create(current), sessions.SESSION_S)
 
 
-def _with_cookie(request: Request, path: str, value: str, lifetime_s: int) -> Response:
-    response = redirect(path)
+def _with_cookie(request: Request, response: Response, value: str, lifetime_s: int) -> Response:
     # A client that fakes these headers only restricts its own cookie.
     schemes = (request.scope["scheme"], request.headers.get("x-forwarded-proto", ""), request.headers.get("origin", ""))
     secure = any(scheme.startswith("https") for scheme in schemes)

@@ -6,9 +6,8 @@ from collections import Counter
 from typing import Literal
 
 from fastapi import APIRouter, Request, Response
-from pydantic import ValidationError
 
-from api.pages.forms import Form
+from api.pages.forms import Form, validated
 from api.pages.rendering import page, redirect
 from api.pages.routes.job_list import Search
 from api.pages.views import nodes
@@ -17,10 +16,10 @@ from api.server.context import Cursor, ServerContext
 from api.server.node_schemas import HISTORY
 from api.server.pagination import page_of
 from api.server.routes.nodes import Name, NodeRequest
-from orchestrator.core import spec_errors
 from orchestrator.core.model import Wish
 from orchestrator.core.nodes.advice import raised_alarms
 from orchestrator.core.nodes.records import NodeRecord
+from orchestrator.core.spec_errors import InvalidSpec
 from orchestrator.errors import Refused
 
 router = APIRouter(route_class=threads.Route)
@@ -108,9 +107,9 @@ def reset_breaker(request: Request, here: ServerContext, form: Form) -> Response
 def _who_and_why(request: Request, form: Form) -> tuple[str, str]:
     """Return actor and reason. Raises Refused if they break the limits of the REST API."""
     try:
-        asked = NodeRequest(reason=form.get("reason", ""), actor=form.get("actor", "").strip() or None)
-    except ValidationError as error:
-        first = spec_errors.problems(error, NodeRequest)[0]
+        asked = validated(NodeRequest, {"reason": form.get("reason", ""), "actor": form.get("actor", "").strip()})
+    except InvalidSpec as error:
+        first = error.problems[0]
         raise Refused("invalid_input", first.message, first.field) from error
     return asked.by(request), asked.reason
 

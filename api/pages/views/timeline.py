@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
+
+from markupsafe import escape
 
 from api.pages import formats
 from api.pages.charts.axes import Scale
@@ -14,6 +17,7 @@ from orchestrator.core.states import JobState
 from workers.contract.messages import Incident
 
 RECENT = {"24h": ("24 h", 86400), "6h": ("6 h", 21600), "1h": ("1 h", 3600), "10min": ("10 min", 600)}
+MENU_BYTES, OPTION_BYTES = 40_000, 26  # of HTML: the menu of metrics, and the markup around each name
 MARGIN = 0.05  # of the range, before the last incident
 
 
@@ -25,6 +29,13 @@ class Curve:
     names: Sequence[str] = ()
     points: Sequence[Point] = ()
     problem: str = ""
+
+    @property
+    def menu(self) -> list[str]:
+        """Return the names that fit on a page. The longest are left out, but never the chosen one."""
+        names = sorted(self.names, key=lambda name: (name != self.name, len(name)))
+        sizes = accumulate(2 * len(escape(name).encode()) + OPTION_BYTES for name in names)
+        return sorted(name for name, size in zip(names, sizes, strict=True) if size <= MENU_BYTES)
 
 
 def main_metric(names: Collection[str]) -> str | None:

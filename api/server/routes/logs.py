@@ -89,13 +89,16 @@ async def search_logs(
     limit: Annotated[int, Query(ge=1, le=log_search.MAX_LINES, description="Maximum number of lines, 1 to 1000.")] = 100,
 ) -> LogSearchOut:
     job = await threads.STREAMS.run(here.service.job, ref)
-    return LogSearchOut.model_validate(await find_lines(here, job, text, rank, generation, limit), from_attributes=True)
+    return LogSearchOut.model_validate(await find_lines(here, job, text, rank, generation, limit, threads.ANSWER_S), from_attributes=True)
 
 
-async def find_lines(here: Control, job: Job, text: str, rank: int | None, generation: int | None, limit: int) -> log_search.Found:
+async def find_lines(
+    here: Control, job: Job, text: str, rank: int | None, generation: int | None, limit: int, wait_s: float
+) -> log_search.Found:
     """Search in the threads of the job's storage. Raises ApiProblem 404, Unavailable."""
     _check_exists(job, rank, generation)
-    return await threads.logs(job.spec.checkpoint.storage).ask(lambda: log_search.search(here.logs_of(job), text, rank, generation, limit))
+    pool = threads.logs(job.spec.checkpoint.storage)
+    return await pool.within(wait_s, lambda: log_search.search(here.logs_of(job), text, rank, generation, limit))
 
 
 def _check_exists(job: Job, rank: int | None, generation: int | None) -> None:

@@ -32,7 +32,7 @@ from sqlalchemy import (
     update,
 )
 
-from orchestrator.adapters.db import cursors, login_links
+from orchestrator.adapters.db import cursors, tickets
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.job_lists import matching, page_of_jobs
 from orchestrator.adapters.db.leases import guard
@@ -405,8 +405,11 @@ class SqlStore:
                 started = JOBS.c.origin.contains(old, autoescape=True)
                 connection.execute(update(JOBS).where(started).values(origin=func.replace(JOBS.c.origin, old, new)))
 
-    def use_login_link(self, link_id: str, now: float) -> bool:
-        return login_links.use(self._engine, link_id, now)
+    def use_ticket(self, ticket_id: str, now: float) -> bool:
+        return tickets.use(self._engine, ticket_id, now)
+
+    def is_ticket_used(self, ticket_id: str) -> bool:
+        return tickets.is_used(self._engine, ticket_id)
 
     def ping(self) -> None:
         """Check the database. Raises Unavailable if it does not respond or has no tables."""

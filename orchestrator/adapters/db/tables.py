@@ -328,4 +328,4 @@ LEASES = Table(
 
 META = Table("meta", METADATA, Column("key", Text, primary_key=True), _text("value"))
 
-USED_LOGIN_LINKS = Table("used_login_links", METADATA, Column("id", Text, primary_key=True), _instant("used_at"))
+USED_TICKETS = Table("used_tickets", METADATA, Column("id", Text, primary_key=True), _instant("used_at"))

@@ -90,6 +90,12 @@ def test_tabs_share_a_poll(server: Running, visitor: Visitor, stranger: Visitor,
         assert visitor.poll(PATH).status_code == status
 
 
+def test_templates_are_compiled_before_the_first_request(request: pytest.FixtureRequest) -> None:
+    rendering.TEMPLATES.cache.clear()
+    request.getfixturevalue("server")
+    assert len(rendering.TEMPLATES.cache) == len(rendering.TEMPLATES.list_templates())
+
+
 def test_errors_are_safe_pages(visitor: Visitor, stranger: Visitor, sample: Sample) -> None:
     assert HOSTILE not in stranger.get("/login", params={"next": f"/{HOSTILE}"}).text
     assert visitor.get("/api/v1/nothing").json()["code"] == "no_such_route"

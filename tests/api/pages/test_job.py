@@ -6,6 +6,7 @@ import html
 import re
 import threading
 
+import numpy as np
 import pytest
 
 from api.pages.routes import job as routes
@@ -19,6 +20,8 @@ from tests.api.pages.histories import incident, trained
 from tests.api.test_costs import set_prices
 from tests.browser import NARROW, browser
 from workers.contract.messages import FollowUp
+from workers.metrics.history import History
+from workers.metrics.series import from_values
 
 LISTS = ("/incidents", "/attempts", "/ranks", "/checkpoints", "/events")
 
@@ -128,3 +131,13 @@ def test_hanging_storage_costs_only_the_curve(server: Running, monkeypatch: pyte
         assert not missing(words(server, job.id), "Running at step 2,000", "The curve is not available")
     finally:
         back.set()
+
+
+def test_many_long_metric_names_keep_the_page_small(server: Running) -> None:
+    job, names = trained(server, 50), [f"{number:03}".ljust(255, "&") for number in range(498)]
+    series = from_values(np.array([50_001.0]), np.array([server.control.clock.now()]), np.ones(1))
+    History(str(server.state_dir / "storage" / "jobs" / job.id)).write(1, 0, 2, dict.fromkeys(names, series))
+    for name in ("loss", names[-1]):
+        answer = server.http.get(f"/jobs/{job.id}", params={"metric": name})
+        assert len(answer.content) < 100_000
+        assert not missing(html.unescape(answer.text), f'"{name}" selected', "?metric=NAME")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import Any
 
@@ -13,7 +14,7 @@ from orchestrator.core.drills import FAULTS
 from orchestrator.core.model import Job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import Desired, JobState
-from tests.api.conftest import Running
+from tests.api.conftest import NoCluster, Running
 from tests.api.pages.conftest import Visitor
 
 HOSTILE = '"><img src=x onerror=alert(1)>'
@@ -74,3 +75,13 @@ def test_actions_act_only_with_the_csrf_value(server: Running, visitor: Visitor)
         assert server.control.service.job(job).state == state
     assert visitor.submit(f"/jobs/{job}/delete").status_code == 303
     assert server.control.store.job(job) is None
+
+
+def test_a_double_click_injects_one_fault(server: Running, visitor: Visitor, cluster: NoCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    job, faults = server.submit()["id"], []
+    monkeypatch.setattr(cluster, "drill", lambda *fault: faults.append(fault) or "done")
+    change(server, job, state=JobState.RUNNING)
+    for count in (1, 2):
+        form = dict(re.findall(r'name="(csrf|key)" value="(.*?)"', visitor.get(f"/jobs/{job}/drill").text), fault="kill")
+        assert [visitor.post(f"/jobs/{job}/drill", data=form).status_code for _ in range(2)] == [303, 409]
+        assert len(faults) == count

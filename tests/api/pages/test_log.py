@@ -51,12 +51,12 @@ def test_long_lines_keep_the_page_small(server: Running, visitor: Visitor) -> No
 
 def test_storage_that_hangs_is_named(server: Running, visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
     logs, pool, back = Logs(server), threads.logs(None), threading.Event()
-    monkeypatch.setattr(threads, "ANSWER_S", 0.5)
+    monkeypatch.setattr("api.pages.routes.log.WAIT_S", 0.5)
     for _ in range(threads.LOG_THREADS):
         pool._pool.submit(back.wait, 30)
     answer = visitor.get(f"/jobs/{logs.id}/logs")
     back.set()
-    assert "storage: no answer" in answer.text
+    assert "storage: no answer within 0.5 s" in answer.text
 
 
 @pytest.mark.slow

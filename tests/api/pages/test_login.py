@@ -15,6 +15,7 @@ from api.pages.app import ROUTERS
 from api.pages.routes.login import destination
 from api.server import auth, connections, sessions
 from keepstep import Client
+from orchestrator.adapters.db.tickets import KEEP_S
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.api.pages.conftest import Visitor
 from tests.api.test_cli import keepstep
@@ -61,7 +62,7 @@ def test_the_login_leads_to_no_other_site(wanted: str) -> None:
 
 def test_every_kind_of_guess_is_refused_and_delayed(server: Running, stranger: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth, "REFUSE_S", 0.1)
-    ours, theirs = (auth.Credentials(token, server.control.clock) for token in (TOKEN, "the token of another server"))
+    ours, theirs = (auth.Credentials(token, server.control.clock, server.control.store) for token in (TOKEN, "the token of another server"))
     assert ours.sessions.cookie != theirs.sessions.cookie
     answers = [(stranger.sign_in("é"), 403)]
     answers += [(stranger.get("/login", params={"code": code}), 403) for code in ("é.é", theirs.links.create(), ours.sessions.create())]
@@ -135,3 +136,29 @@ def test_open_gives_the_browser_a_private_file(server: Running, stranger: Visito
     assert file.stat().st_mode & 0o077 == 0
     assert link.replace("&", "&amp;") in file.read_text()
     assert stranger.get(link).headers["Location"] == f"/jobs/{job['id']}"
+
+
+def test_signing_out_revokes_copies_of_the_cookie(visitor: Visitor, stranger: Visitor) -> None:
+    stranger.cookies = visitor.cookies
+    assert stranger.poll("/jobs").status_code == 200
+    visitor.submit("/logout")
+    assert [stranger.poll(path).status_code for path in (API, "/jobs", "/login")] == [401, 303, 200]
+    stranger.sign_in()
+    assert stranger.get(API).status_code == 200
+    assert KEEP_S > sessions.SESSION_S
+
+
+def test_a_sign_out_on_another_replica_holds_during_an_outage(server: Running, visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
+    (session,) = re.findall(r'name="csrf" value="(\w+)"', visitor.get("/nothing").text)
+    now = server.control.clock.now()
+    server.control.store.use_ticket(session, now)
+    monkeypatch.setattr(server.control.clock, "now", lambda: now + sessions.RECHECK_S + 1)
+    with server.without_database():
+        assert visitor.get("/submit").status_code == visitor.get(API).json()["status"] == 503
+    assert visitor.get("/submit").status_code == 303
+
+
+def test_signing_out_without_the_database_removes_the_cookie(server: Running, visitor: Visitor) -> None:
+    with server.without_database():
+        assert "stay valid" in visitor.submit("/logout").text
+    assert not visitor.cookies

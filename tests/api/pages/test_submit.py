@@ -104,3 +104,11 @@ def test_a_retry_keeps_secrets_without_showing_them(server: Running, visitor: Vi
     job = jobs(server)[0]
     assert (job.parent, job.spec.priority, job.spec.env) == (parent, 50, {"HF_TOKEN": "hidden-4", "LR": "slow"})
     assert server.control.service._secrets.of(job.id, job.spec.secrets).values == {"KEPT": "hidden-1", "NEW": "typed"}
+
+
+def test_broken_encodings_are_refused(visitor: Visitor) -> None:
+    assert visitor.submit("/submit", spec=r'name: "\UFFFFFFFF"').status_code == 422
+    body = '--b\r\nContent-Disposition: form-data; name="csrf"\r\n\r\n\\ud800\r\n--b--'
+    for charset, status in (("unicode_escape", 403), ("undefined", 400)):
+        headers = {"Content-Type": f"multipart/form-data; boundary=b; charset={charset}"}
+        assert visitor.post("/submit", content=body, headers=headers).status_code == status
