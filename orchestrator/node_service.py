@@ -5,6 +5,7 @@ They need only the database. While Ray does not respond, they use what the recon
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -139,7 +140,12 @@ class NodeService:
         namesakes = [
             replace(records[n.name], seen=n) for n in listed or () if n.state is NodeState.READY and n.id != records[n.name].seen.id
         ]
-        return sorted([*records.values(), *namesakes], key=lambda r: (not r.seen.head, r.name, r.seen.id))
+        return sorted([*records.values(), *namesakes], key=lambda r: (not r.seen.head, _natural(r.name), r.seen.id))
+
+
+def _natural(name: str) -> str:
+    """Return a sort key that puts node-2 before node-10."""
+    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name)
 
 
 def _find(records: Sequence[NodeRecord], ref: str) -> NodeRecord:

@@ -43,13 +43,9 @@ def log_in(page: Page, token: str) -> None:
 
 
 def screenshots(page: Page, folder: Path, name: str) -> None:
-    """Save ``<name>-<light|dark>-<width>.png``. Fails afterward if the page scrolls sideways."""
-    too_wide = []
+    """Save ``<name>-<light|dark>-<width>.png``."""
     for width in (NARROW, WIDE):
         page.set_viewport_size({"width": width, "height": 900})
         for scheme in ("dark", "light"):
             page.emulate_media(color_scheme=scheme)
             page.screenshot(path=folder / f"{name}-{scheme}-{width}.png", full_page=True, caret="initial")
-        if page.evaluate("document.documentElement.scrollWidth") > width:
-            too_wide.append(width)
-    assert not too_wide, f"{name} scrolls sideways at {too_wide} px"

@@ -83,6 +83,12 @@ def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCl
     assert "node needs you" in text(visitor.get("/jobs"))
 
 
+def test_numbers_in_node_names_sort_by_value(server: Running, visitor: Visitor) -> None:
+    names = ["r2-n2", "r2-n10", "r10-n1"]
+    server.control.store.nodes.save(plan_nodes(NodeWorld({}, [replace(make.node(name), name=name) for name in names]), make.NOW), None)
+    assert re.findall(r"r\d+-n\d+", text(visitor.get("/nodes"))) == names
+
+
 def test_each_action_needs_a_reason_and_is_recorded(server: Running, visitor: Visitor) -> None:
     server.control.reconciler.once()
     events = {
@@ -108,6 +114,7 @@ def test_a_sick_node_is_uncordoned_only_by_force(server: Running, visitor: Visit
 
 def test_the_breaker_is_reset_from_its_alarm(server: Running, visitor: Visitor) -> None:
     server.control.store.nodes.save(NodePlan(alarms={"breaker_since": 1.0}), None)
+    assert "then reset the breaker." in text(visitor.get("/nodes"))
     (form,) = {link(visitor.get(path), "Reset the breaker") for path in ("/jobs", "/nodes")}
     assert [visitor.submit(form, reason=reason).status_code for reason in ("", "rule fixed")] == [422, 303]
     assert server.control.nodes.alarms().breaker_since is None
