@@ -80,7 +80,7 @@ def ugly_pages(server: Running) -> dict[str, str]:
         **{name: f"/{name}" for name in ("jobs", "nodes", "submit")},
         **{name: f"/jobs/{job}/{name}" for name in ("incidents", "attempts", "ranks", "checkpoints", "events", "logs")},
         "node": f"/nodes/{LONG}",
-        "job": f"/jobs/{job}",
+        "job": f"/jobs/{job}?metric={LONG}",
         "incident": f"/jobs/{job}/incidents/1/1",
         "waiting": f"/jobs/{waiting}",
         "failed": f"/jobs/{failed}",

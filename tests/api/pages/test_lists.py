@@ -20,6 +20,7 @@ from orchestrator.core.nodes.records import Cordon, NodeRecord
 from orchestrator.core.states import JobState
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
+from tests.api.pages.histories import trained
 from tests.orchestrator import make
 from tests.orchestrator.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
@@ -68,6 +69,17 @@ def test_filters_hold_across_pages(server: Running, visitor: Visitor, monkeypatc
     assert "must be name=value" in text(visitor.get("/jobs?label=team"))
     listed = server.http.get("/api/v1/jobs", params={"q": "R&D", "active_first": True}).json()["items"]
     assert [job["name"][-1] for job in listed] == [*"12350"]
+
+
+@pytest.mark.parametrize(("loss", "warns"), [("2.5", False), ("NaN", True), ("inf", True)])
+def test_a_diverged_loss_stands_out(server: Running, visitor: Visitor, loss: str, warns: bool) -> None:
+    job = trained(server, metrics={"loss": float(loss)})
+    for path in ("/jobs", f"/jobs/{job.id}"):
+        assert (f"The loss is {loss}" in text(visitor.get(path))) == warns
+
+
+def test_advice_links_to_the_node_of_a_slow_rank(server: Running, visitor: Visitor) -> None:
+    assert link(visitor.get(f"/jobs/{trained(server).id}"), "the node.s page") == "/nodes/gpu-2"
 
 
 def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
