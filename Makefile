@@ -4,7 +4,7 @@
 SHELL := /bin/bash
 PYTHON ?= $(firstword $(foreach name,python3.11 python3.12 python3.13 python3,$(shell command -v $(name) 2>/dev/null)))
 VENV := .venv
-FOR_TESTS := torch,tensorflow,postgres,s3,tensorboard,dev
+FOR_TESTS := torch,tensorflow,jax,postgres,s3,tensorboard,dev
 BIN := $(VENV)/bin
 # Two cores must do for tests; libraries that take all of them only slow each other down.
 export OMP_NUM_THREADS ?= 1
