@@ -84,7 +84,7 @@ if case == "zombies": [os._exit(0) for _ in range(50) if os.fork() == 0]
 class Launched:
     """A launcher with its socket. ``ended`` waits for the end of a rank."""
 
-    def __init__(self, home: Path, command: list[str], files: dict[str, str] | None = None) -> None:
+    def __init__(self, home: Path, command: list[str], files: dict[str, str] | None = None, framework: str = "plain") -> None:
         self.shm, self.work = home / "shm", home / "work"
         for folder in (self.shm, self.work):
             folder.mkdir(exist_ok=True)
@@ -95,9 +95,9 @@ class Launched:
             (self.work / name).parent.mkdir(exist_ok=True)
             (self.work / name).write_text(text)
         self.link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.link.settimeout(15)
+        self.link.settimeout(15 if framework == "plain" else 120)
         config = self.shm / "launcher.json"
-        config.write_text(json.dumps({"framework": "plain", "command": command, "cwd": str(self.work), "shm": str(self.shm)}))
+        config.write_text(json.dumps({"framework": framework, "command": command, "cwd": str(self.work), "shm": str(self.shm)}))
         arguments = launcher_command(theirs.fileno(), config)
         self.tmp = tempfile.TemporaryDirectory(prefix="keepstep-test-")  # a short path, for sockets
         env = os.environ | {"TMPDIR": self.tmp.name}

@@ -37,10 +37,15 @@ def cold_start_reason(program: Program, loaded: Mapping[str, ModuleType], enviro
     flags = [flag for flag in program.flags if flag.strip("-u") or not unbuffered]
     if flags:
         return f"the command passes {' '.join(flags)} to Python"
+    folders = own_folders(program, environment)
+    return _shadowed_module(folders, loaded) or _sets_too_late(program, folders, loaded, environment)
+
+
+def own_folders(program: Program, environment: Mapping[str, str]) -> list[str]:
+    """Return the folders in which the program finds its own modules."""
     first = program.path0()
     given = environment.get("PYTHONPATH", "").split(os.pathsep)
-    folders = [os.path.abspath(folder) for folder in ([first] if first is not None else []) + [one for one in given if one]]
-    return _shadowed_module(folders, loaded) or _sets_too_late(program, folders, loaded, environment)
+    return [os.path.abspath(folder) for folder in ([first] if first is not None else []) + [one for one in given if one]]
 
 
 def _shadowed_module(folders: list[str], loaded: Mapping[str, ModuleType]) -> str | None:
@@ -66,7 +71,7 @@ def _shadowed_module(folders: list[str], loaded: Mapping[str, ModuleType]) -> st
 def _sets_too_late(program: Program, folders: list[str], loaded: Mapping[str, ModuleType], environment: Mapping[str, str]) -> str | None:
     """Find a variable that the program sets before it imports the library that reads it."""
     imported: set[str] = set()
-    for kind, name, value, where in _early_acts(program, folders):
+    for kind, name, value, where in early_acts(program, folders):
         if kind == "import":
             imported |= {name, *_BRINGS.get(name, ())}
             continue
@@ -78,10 +83,12 @@ def _sets_too_late(program: Program, folders: list[str], loaded: Mapping[str, Mo
     return None
 
 
-Act = tuple[str, str, str | None, str]  # kind ("import", "set" or "default"), name, value (None if unknown), place in the code
+# Kind ("import", "set", "default" or "unknown"), name, value (None if unknown; the full name for an import), place in the code.
+Act = tuple[str, str, str | None, str]
 
 
-def _early_acts(program: Program, folders: list[str]) -> Iterator[Act]:
+def early_acts(program: Program, folders: list[str]) -> Iterator[Act]:
+    """Yield the program's imports and environment changes in order."""
     if program.kind == "code":
         yield from _acts(program.argv[0], "the command", None, folders, set())
         return
@@ -116,13 +123,15 @@ def _acts(source: str | bytes, name: str, path: Path | None, folders: list[str],
     for node, in_function in _in_order(tree, False):
         for kind, variable, value in _assignments(node):
             yield kind, variable, value, f"{name}:{getattr(node, 'lineno', 0)}"
+        if _changes_unknown(node):
+            yield "unknown", "", None, name
         for module, level in _imports(node):
             roots = [str(path.parents[level - 1])] if level and path is not None else folders
             own = _source(module, roots)
             if own is not None:
                 yield from _acts_of_file(own, folders, read)
             elif not in_function:  # a function may run later than the code that follows it
-                yield "import", module.partition(".")[0], None, name
+                yield "import", module.partition(".")[0], module, name
 
 
 def _in_order(node: ast.AST, in_function: bool) -> Iterator[tuple[ast.AST, bool]]:
@@ -157,6 +166,20 @@ def _assignments(node: ast.AST) -> Iterator[tuple[str, str, str | None]]:
         pairs = [(ast.Constant(word.arg), word.value) for word in node.keywords]
         pairs += [pair for one in given if isinstance(one, ast.Dict) for pair in zip(one.keys, one.values, strict=True)]
     yield from (("default" if method == "setdefault" else "set", name, _text(value)) for key, value in pairs if (name := _text(key)))
+
+
+def _changes_unknown(node: ast.AST) -> bool:
+    """Whether the node may change the module path, or variables that ``_assignments`` cannot name."""
+    match node:
+        case ast.Subscript(value=owner, ctx=ast.Del()) | ast.AugAssign(target=owner):
+            return _is_environ(owner)
+        case ast.Subscript(value=owner, slice=key, ctx=ast.Store()):
+            return _is_environ(owner) and not _text(key)
+        case ast.Call(func=ast.Attribute(value=owner, attr="update" | "setdefault" | "pop")):
+            return _is_environ(owner) and not any(_assignments(node))
+        case ast.Name(id="load_dotenv") | ast.Attribute(attr="load_dotenv") | ast.Attribute(value=ast.Name(id="sys"), attr="path"):
+            return True
+    return False
 
 
 def _is_environ(node: ast.AST) -> bool:

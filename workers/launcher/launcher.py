@@ -26,7 +26,7 @@ from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.rank.program import parse_python
-from workers.launcher.cold_start import cold_start_reason
+from workers.launcher.libraries import preload_libraries
 from workers.launcher.rank_process import reset_signals, run_rank  # imported here because it would cost each rank 15 ms
 from workers.launcher.standby import prefault, wait_for_order
 from workers.launcher.termination import Termination
@@ -317,7 +317,7 @@ def main() -> None:
     gc.disable()  # garbage collection would add a fifth to the import time
     problem = preload(config["framework"])
     program = parse_python(config["command"])
-    config["cold"] = None if program is None else cold_start_reason(program, sys.modules, os.environ)
+    config["cold"] = None if program is None else preload_libraries(program)
     sys.stdout.flush()  # keep the imports' output out of the ranks' logs
     gc.collect()
     gc.freeze()  # keep the collector from writing to pages that forks share
