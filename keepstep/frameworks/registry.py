@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -23,6 +24,8 @@ class Strategy:
     name: str | None
     runs: bool = True  # False: jobs that ask for it are refused
     one_process: bool = False  # a single process drives all devices of a single node
+    # If set, each rank gets a port of its own in every generation. Takes "host:port" of all ranks and a rank, and returns its variables.
+    peer_variables: Callable[[Sequence[str], int], dict[str, str]] | None = None
 
 
 @dataclass(frozen=True)
@@ -45,6 +48,10 @@ class FrameworkSpec:
     # ``may_wait`` below the user's code suggests it: enough to blame another rank, but these packages also write checkpoints and read data.
     waits: tuple[str, ...] = ()
     may_wait: tuple[str, ...] = ()
+
+
+def tf_config(peers: Sequence[str], rank: int) -> dict[str, str]:
+    return {"TF_CONFIG": json.dumps({"cluster": {"worker": list(peers)}, "task": {"type": "worker", "index": rank}})}
 
 
 FRAMEWORKS = {
@@ -78,7 +85,7 @@ FRAMEWORKS = {
     "tensorflow": FrameworkSpec(
         strategies=(
             Strategy("mirrored", one_process=True),
-            Strategy("multi_worker_mirrored", runs=False),
+            Strategy("multi_worker_mirrored", runs=False, peer_variables=tf_config),
             Strategy("parameter_server", runs=False),
         ),
         adapter="keepstep.frameworks.tensorflow:TensorFlow",
@@ -102,6 +109,12 @@ FRAMEWORKS = {
     ),
     "plain": FrameworkSpec(strategies=(Strategy(None),), adapter="keepstep.frameworks.plain:Plain"),
 }
+
+
+def strategy_of(framework: str, name: str | None) -> Strategy:
+    """Return the framework's strategy with that name, else its default."""
+    strategies = FRAMEWORKS[framework].strategies
+    return next((strategy for strategy in strategies if strategy.name == name), strategies[0])
 
 
 def join_with_adapter(name: str | None, environment: Environment) -> Adapter:

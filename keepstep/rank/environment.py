@@ -44,6 +44,7 @@ class Environment:
     store_secret: str = field(default="", repr=False)
     neighbor: InboxAddress | None = None  # keeps a copy of this rank's own state
     full_world_size: int = 0  # of a job that has shrunk, when it has all its nodes
+    master: tuple[str, int] | None = None  # host and port of the store
 
     @property
     def launched(self) -> bool:
@@ -77,6 +78,7 @@ def read_environment(env: Mapping[str, str] = os.environ) -> Environment:
         store_secret=env.get("KEEPSTEP_STORE_SECRET", ""),
         neighbor=InboxAddress(**json.loads(env["KEEPSTEP_NEIGHBOR"])) if env.get("KEEPSTEP_NEIGHBOR") else None,
         full_world_size=_number(env, "KEEPSTEP_FULL_WORLD_SIZE", 0),
+        master=(env["MASTER_ADDR"], _number(env, "MASTER_PORT", 0)) if shm and "MASTER_ADDR" in env else None,
     )
 
 

@@ -10,7 +10,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from keepstep.frameworks.registry import strategy_of
 from keepstep.rank.status_page import StatusPage
+from workers.agent.tcp_ports import ReservedPorts
 
 PROGRAMS = Path(__file__).parent / "programs"
 CLEAN = {key: value for key, value in os.environ.items() if not key.startswith("KEEPSTEP_")}
@@ -45,11 +47,16 @@ class Group:
         self.generation = -1
         self.processes: list[subprocess.Popen[str]] = []
         self._store: Any = None
+        self._ports = ReservedPorts()
 
     def start(self, program: str, *args: str, restore: dict[str, Any] | None = None) -> None:
         self.generation += 1
         env = CLEAN | QUIET | {"TMPDIR": str(self.shm)} | self.variables
-        if self.world_size > 1:
+        peer_variables = strategy_of(env.get("KEEPSTEP_FRAMEWORK", "plain"), env.get("KEEPSTEP_STRATEGY")).peer_variables
+        if peer_variables:
+            master, *ports = self._ports.reserve(self.generation, "127.0.0.1", self.world_size + 1)
+            env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(master)}
+        elif self.world_size > 1:
             from torch.distributed import TCPStore
 
             self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -67,6 +74,8 @@ class Group:
                 "KEEPSTEP_GENERATION": str(self.generation),
                 "KEEPSTEP_RESTORE": json.dumps(restore),
             }
+            if peer_variables:
+                mine |= peer_variables([f"127.0.0.1:{port}" for port in ports], rank)
             StatusPage.create(self.shm / f"board-{rank}", self.generation, 0)
             self.processes.append(
                 subprocess.Popen(
@@ -85,6 +94,7 @@ class Group:
         return outputs
 
     def end(self) -> None:
+        self._ports.free()
         for process in self.processes:
             if process.poll() is None:
                 process.kill()

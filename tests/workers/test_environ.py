@@ -76,6 +76,13 @@ def test_who_gets_a_rank(changes: dict[str, Any], has_rank: bool) -> None:
     assert env["KEEPSTEP_RANK"] == "0"
 
 
+def test_tensorflow_workers_get_the_addresses_of_all() -> None:
+    given, peers = spec(framework="tensorflow", strategy="multi_worker_mirrored", processes_per_node=2), ("a:1", "a:2", "b:1", "b:2")
+    env = rank_environment(given, 1, 0, order(peers=peers), "/shm/x", "/saved", None)
+    assert json.loads(env["TF_CONFIG"]) == {"cluster": {"worker": list(peers)}, "task": {"type": "worker", "index": 2}}
+    assert "TF_CONFIG" not in of_rank(framework="tensorflow", strategy="mirrored")
+
+
 def test_keepstep_variables_of_a_rank() -> None:
     env = of_rank(every_steps=100, snapshot_every_steps=5, framework="plain", strategy=None)
     assert {name: value for name, value in env.items() if name.startswith("KEEPSTEP_")} == {

@@ -8,7 +8,7 @@ import pytest
 
 from workers.agent import tcp_ports
 from workers.agent.network_interface import interface_of
-from workers.agent.tcp_ports import BLOCK, FIRST, OUTGOING, PortBlock, blocks
+from workers.agent.tcp_ports import BLOCK, FIRST, OUTGOING, PortBlock, ReservedPorts, blocks
 
 HOST = "127.0.0.1"
 
@@ -61,3 +61,11 @@ def test_a_block_can_have_an_ipv6_address() -> None:
     with socket.socket(socket.AF_INET6) as other, pytest.raises(OSError, match="in use"):
         other.bind(("::1", block.port))
     block.free()
+
+
+def test_each_generation_gets_fresh_ports() -> None:
+    reserved = ReservedPorts()
+    first, again, second = (reserved.reserve(generation, "127.0.0.1", 2) for generation in (0, 0, 1))
+    reserved.free()
+    assert first == again
+    assert len({*first, *second}) == 4

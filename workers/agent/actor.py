@@ -276,11 +276,18 @@ class Agent:
         return self.status()
 
     async def open_rendezvous(self, term: int, generation: int) -> tuple[str, int, bool, str]:
-        """Return the last four fields of the LaunchOrder for a generation whose rank 0 runs on this node."""
+        """Return the LaunchOrder's four fields about the store, for a generation whose rank 0 runs on this node."""
         self.leader.accept(term)
         if self._serves_store:
             return self.address, await self.ranks.stores.open(generation, self.address), True, self.ranks.stores.secret
-        return self.address, self.ranks.port.reserve(generation, self.address), False, ""
+        return self.address, self.ranks.master_port.reserve(generation, self.address, 1)[0], False, ""
+
+    async def reserve_ports(self, term: int, generation: int) -> list[str]:
+        """Return "host:port" for each rank of this node."""
+        self.leader.accept(term)
+        host = f"[{self.address}]" if ":" in self.address else self.address
+        ports = self.ranks.peer_ports.reserve(generation, self.address, self.spec.resources.processes_per_node)
+        return [f"{host}:{port}" for port in ports]
 
     async def launch(self, term: int, order: LaunchOrder, state: SavedGroup) -> AgentStatus:
         self.leader.accept(term)

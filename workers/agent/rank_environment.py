@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.rank.report import Source
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.messages import GroupSpec
@@ -82,6 +82,8 @@ def rank_environment(
     if FRAMEWORKS[spec.framework].rendezvous_store or spec.world_size > 1:
         env |= {name: str(value) for name, value in place.items()}
         env |= _torchrun(spec, position, rank, order)
+    if peer_variables := strategy_of(spec.framework, spec.strategy).peer_variables:
+        env |= peer_variables(order.peers, rank)
     return env
 
 

@@ -26,7 +26,7 @@ from workers.agent.launcher_link import LauncherLink
 from workers.agent.rank_environment import launcher_environment, rank_environment
 from workers.agent.rank_reports import Window, from_board, urgent
 from workers.agent.rendezvous import RendezvousStores
-from workers.agent.tcp_ports import ReservedPort
+from workers.agent.tcp_ports import ReservedPorts
 from workers.agent.working_dir import saved_folder
 from workers.checkpoint.restore_test import RESULT_FILE, clear, read_result
 from workers.checkpoint.storage import local_path
@@ -94,7 +94,7 @@ class Ranks:
         self._killed: dict[int, asyncio.Future[list[int]]] = {}
         self._restore_test: asyncio.Future[int] | None = None
         self.evidence = Evidence()  # of this generation
-        self.port = ReservedPort()
+        self.master_port, self.peer_ports = ReservedPorts(), ReservedPorts()
         self.own_children: frozenset[int] | None = None  # children outside the launcher's tree; None: this process adopts no orphans
 
     @property
@@ -422,7 +422,8 @@ class Ranks:
         self._link.close()
         left = self._end_leftovers()
         remove_cgroup(self._drill_cgroup)
-        self.port.free()
+        self.master_port.free()
+        self.peer_ports.free()
         self.stores.clear()
         for number in self.numbers:
             self._log_pump.close(number)

@@ -63,20 +63,21 @@ class PortBlock:
         self._sockets.clear()
 
 
-class ReservedPort:
-    """The block of the newest generation. A new generation frees the previous one."""
+class ReservedPorts:
+    """The blocks of the newest generation. A new generation gets other ones, and frees the previous ones."""
 
     def __init__(self) -> None:
-        self._block: PortBlock | None = None
+        self._blocks: list[PortBlock] = []
         self._generation: int | None = None
 
-    def reserve(self, generation: int, host: str) -> int:
-        if self._block is None or self._generation != generation:
+    def reserve(self, generation: int, host: str, count: int) -> list[int]:
+        """Return the first port of ``count`` blocks. Within a generation, the answer stays the same."""
+        if not self._blocks or self._generation != generation:
+            fresh = [PortBlock(host) for _ in range(count)]
             self.free()
-            self._generation, self._block = generation, PortBlock(host)
-        return self._block.port
+            self._generation, self._blocks = generation, fresh
+        return [block.port for block in self._blocks]
 
     def free(self) -> None:
-        if self._block is not None:
-            self._block.free()
-            self._block = None
+        while self._blocks:
+            self._blocks.pop().free()

@@ -143,6 +143,7 @@ class LaunchOrder:
     agent_store: bool  # an agent serves the store at that port; otherwise rank 0 does
     store_secret: str = field(default="", repr=False)  # signs entries, because anyone who reaches the port can write
     neighbors: tuple[InboxAddress, ...] = ()  # of the next and the previous node
+    peers: tuple[str, ...] = ()  # "host:port" of each rank, if the strategy needs them
 
 
 class Unfit(StrEnum):

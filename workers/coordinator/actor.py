@@ -16,6 +16,7 @@ from typing import Any
 
 from ray.exceptions import RayTaskError
 
+from keepstep.frameworks.registry import strategy_of
 from keepstep.rank.report import Source
 from keepstep.reasons import EventReason
 from workers.agent.ray_settings import copy_parent_settings
@@ -236,13 +237,18 @@ class Coordinator:
     async def _launch(self, action: Launch) -> None:
         spec = self.group.spec
         rendezvous = await self.agents.call_one(spec.lineup[0], "open_rendezvous", action.generation)
+        peers: tuple[str, ...] = ()
+        if strategy_of(spec.framework, spec.strategy).peer_variables:
+            by_node = await asyncio.gather(*(self.agents.call_one(index, "reserve_ports", action.generation) for index in spec.lineup))
+            peers = tuple(peer for node in by_node for peer in node)
         if self.group.spec != spec:
             return
         order, state = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous), self._kept()
         inboxes = [a.status.inbox for a in self._observation().agents if a.status and a.status.inbox]
         ring = len(inboxes) > 1
         orders = [
-            replace(order, neighbors=(inboxes[(at + 1) % len(inboxes)], inboxes[at - 1]) if ring else ()) for at in range(len(spec.nodes))
+            replace(order, peers=peers, neighbors=(inboxes[(at + 1) % len(inboxes)], inboxes[at - 1]) if ring else ())
+            for at in range(len(spec.nodes))
         ]
         await asyncio.gather(*(self.agents.call_one(index, "launch", own, state) for index, own in zip(spec.lineup, orders, strict=True)))
 
