@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 # Two cores must do for tests; libraries that take all of them only slow each other down.
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup demo test slow test-hosts ci sim check audit bench bench-recovery bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages release clean
+.PHONY: setup demo test slow test-hosts ci sim check audit bench bench-recovery bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -53,10 +53,13 @@ audit: $(VENV)/.all  ## known vulnerabilities of the versions in constraints.txt
 	  $(BIN)/pip-audit -r constraints.txt --no-deps --disable-pip --vulnerability-service osv --osv-url $(OSV) --progress-spinner off; \
 	else echo "audit: SKIPPED, no answer from $(OSV). Run 'make audit' where it can be reached."; fi
 
-bench: bench-recovery bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
+bench: bench-recovery bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
 
 bench-recovery: $(VENV)/.bench  ## kill -9 to the next new step, beside torchrun and Ray Train; of a whole node: ARGS="--fault node --ranks 2"
 	$(BIN)/python benchmarks/recovery.py $(ARGS)
+
+bench-frameworks: $(VENV)/.all  ## kills of a rank, an agent and a node in each framework, beside its own checkpoints; one row: ARGS="--only jax"
+	$(BIN)/python benchmarks/frameworks.py $(ARGS)
 
 bench-goodput: $(VENV)/.bench  ## 5 minutes of one kill a minute for each system; a quick look: ARGS="--seconds 90 --every 20"
 	$(BIN)/python benchmarks/goodput.py $(ARGS)

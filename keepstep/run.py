@@ -16,10 +16,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from types import FrameType, SimpleNamespace
+from types import FrameType, MethodType, SimpleNamespace
 from typing import Any
 
-from keepstep.frameworks.registry import Adapter, Reapplies, StepListener, join_with_adapter
+from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, StepListener, join_with_adapter
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.claim import claim
 from keepstep.rank.environment import Environment, read_environment
@@ -64,6 +64,7 @@ class Run:
         self._stepped = False  # in this process
         self._environment = environment
         self._framework = framework
+        self._wait = framework.wait_for_step if isinstance(framework, Asynchronous) else None
         self._board = StatusPage.open(environment.shm / f"board-{place.rank}") if environment.shm else None
         warn = partial(self.warn, EventReason.METRICS_NOT_RECORDED)
         history = MetricBuffer(environment.shm, place.generation, warn) if environment.shm and place.rank == 0 else None
@@ -147,7 +148,8 @@ class Run:
 
     def _find_counters(self) -> None:
         known = (self._framework, *(self._parts or {}).values())
-        self._counters = [part for part in known if hasattr(part, "step_finished") and hasattr(part, "changed_since_step")]
+        methods = ("step_finished", "changed_since_step")  # not hasattr: Flax's Rngs has an attribute for every name
+        self._counters = [part for part in known if all(isinstance(getattr(part, name, None), MethodType) for name in methods)]
 
     def attach(self, name: str, state: Callable[[], Any]) -> Any:
         """Save the result of ``state()`` with every snapshot. For integrations with training loops.
@@ -169,6 +171,8 @@ class Run:
         ``values`` are metrics (numbers or one-element tensors), or new trees for parts passed to ``restore``. Raises StateError naming the
         path of a value that cannot be saved, and ValueError for a metric that is not a number.
         """
+        if self._wait and (stale := self._wait({name: values.get(name, part) for name, part in self.parts.items()})):
+            self.warn(EventReason.STATE_NOT_SAVED, "stale", stale)
         now = time.perf_counter()
         if self._step_ended is not None:
             self._step_seconds = now - self._step_ended
@@ -408,7 +412,7 @@ class Run:
 def start(framework: str | None = None) -> Run:
     """Join the job's process group, or run alone if there is no job. Call it once, before creating the model.
 
-    ``framework`` is "pytorch", "tensorflow" or "plain". It defaults to the job's framework, then to the one that the script has imported.
+    ``framework`` is "pytorch", "tensorflow", "jax" or "plain". It defaults to the job's framework, then to the one that is imported.
     Raises BadEnvironment, RuntimeError, and NestedLauncher if another launcher started several processes for this rank.
     """
     global _started
@@ -422,9 +426,12 @@ def start(framework: str | None = None) -> Run:
 
 
 _started: Run | None = None
+exit_code = 0  # see ``mark_failed``
 
 
-def mark_failed() -> None:
+def mark_failed(code: int) -> None:
     """Record that the script exits with an error, because exit handlers cannot see the exit code."""
+    global exit_code
+    exit_code = code
     if _started is not None:
         _started.fail()

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -55,18 +56,18 @@ class _Server:
         at = time.time()
         job = _keepstep("submit", "-d", "-f", str(spec), "--state-dir", str(self._state_dir)).strip()
         try:
-            yield Job(folder, ranks, at, lambda: list(self._client.incidents(job)), self._repair if self._system.extra_node else None)
+            yield Job(
+                folder,
+                ranks,
+                at,
+                lambda: list(self._client.incidents(job)),
+                partial(repair, self._client) if self._system.extra_node else None,
+            )
         finally:
             if (ended := self._client.get(job))["state"] == "FAILED":
                 raise RuntimeError(f"the job failed: {ended['message']}")
             self._client.cancel(job, grace_s=0)
             wait_for(lambda: self._client.get(job)["state"] == "CANCELLED", START_LIMIT_S, "the end of the job")
-
-    def _repair(self) -> None:
-        """Wait until the server has restarted the killed node. Clear its history, or KeepStep would cordon it as flapping."""
-        wait_for(lambda: all(node["state"] == "READY" for node in self._client.nodes()), START_LIMIT_S, "the return of the node")
-        for node in self._client.nodes():
-            self._client.clear_node(node["name"], "the benchmark killed it")
 
     def _spec(self, folder: Path, ranks: int) -> dict[str, Any]:
         system = self._system
@@ -85,6 +86,13 @@ class _Server:
             "checkpoint": dict(system.checkpoint),
             "restart": {"max_infrastructure": 100},
         }
+
+
+def repair(client: Client) -> None:
+    """Wait until the server has restarted the killed node. Clear its history, or KeepStep would cordon it as flapping."""
+    wait_for(lambda: all(node["state"] == "READY" for node in client.nodes()), START_LIMIT_S, "the return of the node")
+    for node in client.nodes():
+        client.clear_node(node["name"], "the benchmark killed it")
 
 
 def _keepstep(*command: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -37,6 +38,7 @@ class FrameworkSpec:
     module: str | None = None  # a script that has imported it uses this framework
     extra: str | None = None  # keepstep[extra] installs it
     preload: tuple[str, ...] = ()  # modules that the launcher imports before it forks ranks
+    site: str | None = None  # a folder with a sitecustomize.py, for ranks that start a new interpreter and so lack ``preload``
     rendezvous_store: bool = False  # torch's store listens before the ranks start, and a rank gets torchrun's variables even if alone
     environment: Mapping[str, str] = field(default_factory=dict)  # defaults for the ranks of every job: plain ones may use it too
     reserved: tuple[str, ...] = ()  # variables that jobs must not set
@@ -52,6 +54,10 @@ class FrameworkSpec:
 
 def tf_config(peers: Sequence[str], rank: int) -> dict[str, str]:
     return {"TF_CONFIG": json.dumps({"cluster": {"worker": list(peers)}, "task": {"type": "worker", "index": rank}})}
+
+
+def jax_variables(peers: Sequence[str], rank: int) -> dict[str, str]:
+    return {"JAX_COORDINATOR_ADDRESS": peers[0], "JAX_NUM_PROCESSES": str(len(peers)), "JAX_PROCESS_ID": str(rank)}
 
 
 FRAMEWORKS = {
@@ -99,13 +105,15 @@ FRAMEWORKS = {
         may_wait=("(tensorflow/python/eager/execute.py", "(tensorflow/python/eager/context.py"),
     ),
     "jax": FrameworkSpec(
-        strategies=(Strategy("data_parallel", runs=False),),
+        strategies=(Strategy("data_parallel", peer_variables=jax_variables),),
+        adapter="keepstep.frameworks.jax:Jax",
         module="jax",
         extra="jax",
-        preload=("jax", "jax.numpy", "keepstep.run"),
+        preload=("jax", "jax.experimental.multihost_utils", "keepstep.frameworks.jax", "keepstep.data", "numpy.random"),
+        site=os.path.join(os.path.dirname(__file__), "jax_site"),
         reserved=("JAX_COORDINATOR_ADDRESS", "JAX_PROCESS_ID", "JAX_NUM_PROCESSES"),
         read_at_import={"jax": ("JAX_",)},
-        may_wait=("(jax/experimental/multihost_utils.py", "(jax/_src/array.py"),
+        may_wait=("(jax/experimental/multihost_utils.py", "(jax/_src/array.py", "(jax/_src/api.py", "(keepstep/frameworks/jax"),
     ),
     "plain": FrameworkSpec(strategies=(Strategy(None),), adapter="keepstep.frameworks.plain:Plain"),
 }
@@ -183,6 +191,14 @@ class StepListener(Protocol):
 
     def changed_since_step(self) -> bool:
         """Called when the script ends. Return whether the state has changed since the last step: then it is not saved again."""
+
+
+@runtime_checkable
+class Asynchronous(Protocol):
+    """Optional for an ``Adapter`` whose framework returns results before it has computed them."""
+
+    def wait_for_step(self, parts: dict[str, Any]) -> str | None:
+        """Called first by each ``step``. Wait until the parts are computed. Return a warning if they are not the ones that train."""
 
 
 @runtime_checkable

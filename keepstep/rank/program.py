@@ -118,7 +118,7 @@ def run(program: Program, report_error: Callable[[BaseException], None]) -> int:
         if os.getpid() == rank:  # not in a child that the script forked
             report_error(error)
     if code and (run_module := sys.modules.get("keepstep.run")) is not None:
-        run_module.mark_failed()
+        run_module.mark_failed(code)
     return code
 
 

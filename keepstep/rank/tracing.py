@@ -58,7 +58,7 @@ class Tracer:
                 self._profiler.enter_context(self._framework.trace(self._folder, self._end))
                 self._steps, self._thread = 0, get_ident()
             else:
-                self._answer("the script uses no framework with a profiler. KeepStep can profile PyTorch and TensorFlow")
+                self._answer("the script uses no framework with a profiler. KeepStep can profile PyTorch, TensorFlow and JAX")
         except Exception as error:
             self._answer(f"the profiler failed with {type(error).__name__}: {error}")
         finally:

@@ -159,7 +159,6 @@ WITH_SECRETS = [
 @pytest.mark.parametrize(
     ("changes", "field", "says"),
     [
-        ({"framework": "jax"}, "framework", "is not supported yet"),
         ({"framework": "mxnet"}, "framework", "not one of"),
         ({"framework": "tensorflow", "strategy": "multi_worker_mirrored"}, "strategy", "mirrored"),
         ({"framework": "tensorflow", "strategy": "parameter_server"}, "strategy", "this version runs"),

@@ -31,6 +31,14 @@ def raised(type: str, message: str = "") -> RankReport:
     ("ranks", "kind", "cause", "blamed", "signature"),
     [
         pytest.param([rank(0), ended(1, -9)], INFRASTRUCTURE, "signal", 1, "signal SIGKILL rank 1", id="killed"),
+        pytest.param(
+            [ended(0, -6, NOW - 2, tail="Terminating process because the JAX distributed service detected fatal errors."), ended(1, -9)],
+            INFRASTRUCTURE,
+            "signal",
+            1,
+            "signal SIGKILL rank 1",
+            id="JAX aborts the survivor",
+        ),
         pytest.param([rank(0), ended(1, -11)], INFRASTRUCTURE, "signal", 1, "signal SIGSEGV", id="segmentation fault"),
         pytest.param([rank(0), ended(1, -40)], INFRASTRUCTURE, "signal", 1, "signal signal 40", id="a signal without a name"),
         pytest.param(

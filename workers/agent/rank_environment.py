@@ -11,6 +11,7 @@ from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.rank.report import Source
+from workers.checkpoint.storage import local_path
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.messages import GroupSpec
 from workers.system.processes import CLUSTER_MARK, MARK
@@ -75,6 +76,9 @@ def rank_environment(
         "KEEPSTEP_STORE_SECRET": order.store_secret,
         "KEEPSTEP_FULL_WORLD_SIZE": str(spec.resources.nodes * per_node),
     }
+    # GPUs tune their kernels together, and may deadlock if only some nodes find a function in the cache.
+    if local_path(spec.storage_url) or not spec.resources.gpus_per_node or spec.resources.nodes == 1:
+        env["KEEPSTEP_CACHE_DIR"] = os.path.join(os.path.dirname(saved), "cache")
     if order.neighbors:
         env["KEEPSTEP_NEIGHBOR"] = json.dumps(asdict(order.neighbors[0]))
     if spec.resources.devices_per_node is not None:

@@ -15,6 +15,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.rank.errors import error_path, report_error, write_error
 from keepstep.rank.program import cold_command, parse_python, run
 from keepstep.rank.report import ErrorReport
@@ -51,6 +52,8 @@ def run_rank(config: dict[str, Any], order: dict[str, Any], log: int) -> int:
     _allow_tracing()
     command: list[str] = config["command"]
     program = parse_python(command)
+    if (program is None or config.get("cold")) and (site := FRAMEWORKS[config["framework"]].site):
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (site, os.environ.get("PYTHONPATH"))))
     if program is None:
         return _execute(command, error_file)
     masked = {kind: list(order.get(kind, ())) for kind in ("secret", "doubtful")}

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from workers.contract.messages import FailureClass, RankReport
 
+ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
 # What a rank reports when it loses a peer (gloo, NCCL, TensorFlow, JAX).
 SECONDARY = (
     "Connection closed by peer",
@@ -25,6 +26,8 @@ SECONDARY = (
     "failed to recv, got 0 bytes",
     "UNAVAILABLE: Socket closed",
     "Timed out waiting",
+    "Gloo context initialization failed",
+    ABORTED_BY_JAX,
 )
 ADDRESS_IN_USE = ("EADDRINUSE", "Address already in use", "address already in use")
 OUT_OF_MEMORY_TYPES = ("MemoryError", "OutOfMemoryError", "ResourceExhaustedError")
@@ -82,8 +85,10 @@ def failed(rank: RankReport) -> bool:
 
 def secondary(rank: RankReport) -> bool:
     """Return whether the rank failed only because it lost a peer."""
-    if not failed(rank) or rank.signal is not None:
+    if not failed(rank):
         return False
+    if rank.signal is not None:
+        return rank.signal == signals.SIGABRT and ABORTED_BY_JAX in rank.tail
     return _says(rank, SECONDARY)
 
 

@@ -1,0 +1,48 @@
+"""The rows of ``frameworks.py``.
+
+Each script takes ``--steps N``. Its rank 0 prints ``step=N ...`` after each step and ``weights=HASH`` at the end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from systems.system import SCRIPTS
+
+EXAMPLE = Path(__file__).parents[1] / "examples" / "shakespeare"
+
+
+@dataclass(frozen=True)
+class Case:
+    """A job of KeepStep. ``spec`` has the fields in which it differs from PyTorch with one rank on each of two nodes."""
+
+    title: str
+    script: Path
+    spec: Mapping[str, Any] = field(default_factory=dict)
+    args: Sequence[str] = ()
+    victim: int | None = None  # the rank to hit; None: a random one
+
+
+@dataclass(frozen=True)
+class Relaunch:
+    """A framework's own checkpoints, in the current folder. Ranks get torchrun's variables, and ``env(rank, a free port per rank)``."""
+
+    title: str
+    script: Path
+    ranks: int = 2
+    env: Callable[[int, Sequence[int]], Mapping[str, str]] = lambda rank, ports: {}
+    args: Sequence[str] = ()
+
+
+JAX = EXAMPLE / "with_jax" / "train.py"
+
+CASES: dict[str, Case | Relaunch] = {
+    "ddp": Case("PyTorch, `ddp`", EXAMPLE / "train.py"),
+    "fully_shard": Case("PyTorch, `fully_shard`", SCRIPTS / "fully_sharded.py"),
+    "jax": Case("JAX", JAX, {"framework": "jax"}),
+    "jax_no_cache": Case("JAX, no compilation cache", JAX, {"framework": "jax", "env": {"JAX_ENABLE_COMPILATION_CACHE": "false"}}),
+    "orbax": Relaunch("JAX, Orbax every 100 steps and JAX's cache", SCRIPTS / "with_orbax.py"),
+}

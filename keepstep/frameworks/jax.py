@@ -1,0 +1,170 @@
+"""The adapter for JAX: it saves pytrees and Flax NNX objects by the paths of their leaves.
+
+Ranks share the arrays that are replicated across all of them. Shards, local arrays and all other leaves belong to their rank. A pytree's
+structure is not saved, because it may hold functions: the restored leaves go into the tree that the script passes.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import jax
+from jax._src import profiler, xla_bridge
+
+from keepstep.frameworks import jax_group
+from keepstep.frameworks.jax_arrays import array_of, is_on_all_ranks, node_of
+from keepstep.frameworks.patching import patched, preceded
+from keepstep.frameworks.plain import Plain, is_generator
+from keepstep.rank.environment import Environment
+from keepstep.snapshot.tree import MAPPINGS, StateError
+
+STALE = (
+    "The arrays passed to run.restore have not changed in a step, so a restart would lose the training. "
+    "Pass the new ones to each step, as in run.step({name}={name})"
+)
+
+
+class Jax(Plain):
+    """The adapter for JAX. ``device`` and ``strategy`` are None, because the script creates its own mesh."""
+
+    def __init__(self) -> None:
+        self.store = jax_group.CoordinationStore() if jax.distributed.is_initialized() else None
+        self._initial: dict[str, list[Callable[[], Any]]] = {}  # weak references to each part's arrays, until the first step
+        self._finished: list[tuple[Any, list[Callable[[], Any]]]] = []  # each part, and its arrays after the last step
+
+    @classmethod
+    def join(cls, environment: Environment) -> Jax:
+        if environment.place.world_size > 1 and not jax.distributed.is_initialized() and xla_bridge.backends_are_initialized():
+            raise RuntimeError("keepstep.start connects the devices of all ranks, so call it before jax.devices() and the first JAX array")
+        jax_group.join()
+        return cls()
+
+    def begin(self, parts: dict[str, Any]) -> None:
+        super().begin(parts)
+        if not self._finished:
+            self._initial = {name: found for name, part in parts.items() if (found := _references(part))}
+
+    def wait_for_step(self, parts: dict[str, Any]) -> str | None:
+        self._finished = [(part, _references(part)) for part in parts.values()]
+        for _, references in self._finished:
+            for reference in references:
+                if (array := reference()) is not None and not array.is_deleted():
+                    array.block_until_ready()
+        initial, self._initial = self._initial, {}
+        stale = initial and all(_still_has(parts[name], references) for name, references in initial.items())
+        return STALE.format(name=next(iter(initial))) if stale else None
+
+    def step_finished(self) -> None:
+        """Do nothing, because ``wait_for_step`` has noted the arrays."""
+
+    def changed_since_step(self) -> bool:
+        """Whether the next step has donated an array, or replaced one inside a part."""
+        return not all(_still_has(part, references) for part, references in self._finished)
+
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+        trees = {name: _leaves(part) for name, part in parts.items() if _is_pytree(part)}
+        shared, own = super().capture({name: part for name, part in parts.items() if name not in trees})
+        for name, leaves in trees.items():
+            shared[name], own["parts"][name] = {}, {}
+            for path, leaf in leaves.items():
+                if not isinstance(leaf, jax.Array):
+                    own["parts"][name][path] = leaf
+                    continue
+                try:
+                    (shared if is_on_all_ranks(leaf.sharding) else own["parts"])[name][path] = node_of(leaf)
+                except StateError as error:
+                    raise StateError(f"state at {name}{path}: {error}") from None
+        return shared, own
+
+    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+        """Return the restored parts. NNX objects are changed in place. Raises StateError naming the leaf."""
+        meshes = _meshes([parts[name] for name in shared])
+        trees = {name: _restored(name, parts[name], shared[name] | own["parts"][name], meshes) for name in shared}
+        return parts | trees | super().apply({name: part for name, part in parts.items() if name not in trees}, {}, own)
+
+    def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
+        trees = {name: _leaves(part) for name, part in parts.items() if _is_pytree(part)}
+        return {name: {path: getattr(leaf, "shape", ()) for path, leaf in leaves.items()} for name, leaves in trees.items()}
+
+    @contextmanager
+    def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
+        wrap = partial(preceded, stop)
+        with jax.profiler.trace(folder), patched(jax.profiler, "start_trace", wrap), patched(profiler, "start_trace", wrap):
+            yield
+
+
+def _is_nnx(node: Any) -> bool:
+    return "flax.nnx" in sys.modules and isinstance(node, sys.modules["flax.nnx"].Pytree)
+
+
+def _is_pytree(part: Any) -> bool:
+    """Whether the part is saved by its leaves. Plain containers without arrays are saved whole, so that they may grow."""
+    if _is_nnx(part):
+        return True
+    if hasattr(part, "state_dict") or is_generator(part):
+        return False
+    return type(part) not in (list, *MAPPINGS.values()) or _holds_arrays(part)
+
+
+def _holds_arrays(node: Any) -> bool:
+    if type(node) in (list, *MAPPINGS.values()):
+        return any(map(_holds_arrays, node.values() if isinstance(node, dict) else node))
+    return any(_is_nnx(leaf) or hasattr(leaf, "shape") for leaf in jax.tree.leaves(node, is_leaf=_is_nnx))
+
+
+def _pure(part: Any) -> Any:
+    """Return the part with each NNX object replaced by its state."""
+    if "flax.nnx" not in sys.modules:
+        return part
+    return jax.tree.map(lambda node: sys.modules["flax.nnx"].state(node) if _is_nnx(node) else node, part, is_leaf=_is_nnx)
+
+
+def _leaves(part: Any) -> dict[str, Any]:
+    """Return the leaves by path, except for functions."""
+    found = jax.tree.leaves_with_path(_pure(part))
+    return {jax.tree_util.keystr(path): leaf for path, leaf in found if not (callable(leaf) and inspect.isroutine(inspect.unwrap(leaf)))}
+
+
+def _arrays(part: Any) -> list[Any]:
+    return [leaf for leaf in jax.tree.leaves(_pure(part)) if isinstance(leaf, jax.Array)] if _is_pytree(part) else []
+
+
+def _references(part: Any) -> list[Callable[[], Any]]:
+    return [weakref.ref(array) for array in _arrays(part)]
+
+
+def _still_has(part: Any, references: Sequence[Callable[[], Any]]) -> bool:
+    return [id(array) for array in _arrays(part) if not array.is_deleted()] == [id(reference()) for reference in references]
+
+
+def _meshes(parts: Sequence[Any]) -> list[Any]:
+    found = [getattr(getattr(leaf, "sharding", None), "mesh", None) for leaf in jax.tree.leaves(_pure(parts))]
+    return [mesh for mesh in dict.fromkeys([*found, jax.sharding.get_mesh()]) if isinstance(mesh, jax.sharding.Mesh)]
+
+
+def _restored(name: str, part: Any, saved: dict[str, Any], meshes: Sequence[Any]) -> Any:
+    remedy = "Create the state the same way before run.restore"
+    if odd := sorted(_leaves(part).keys() ^ saved.keys()):
+        raise StateError(f"restore: {name}{odd[0]} is only in the {'saved' if odd[0] in saved else 'new'} state. {remedy}")
+
+    def leaf(keys: Any, like: Any) -> Any:
+        node = saved.get(path := jax.tree_util.keystr(keys), like)
+        try:
+            return array_of(node, like, meshes) if isinstance(node, dict) else node
+        except (StateError, ValueError) as error:
+            raise StateError(f"restore: {name}{path}: {error}. {remedy}") from error
+
+    def merge(old: Any, new: Any) -> Any:
+        if not _is_nnx(old):
+            return new
+        sys.modules["flax.nnx"].update(old, new)
+        return old
+
+    return jax.tree.map(merge, part, jax.tree.map_with_path(leaf, _pure(part)), is_leaf=_is_nnx)

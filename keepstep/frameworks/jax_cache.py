@@ -1,0 +1,72 @@
+"""The job's compilation cache, so that a restart does not compile again.
+
+JAX's own cache does not suit ranks that get killed. It writes entries in place and never replaces a torn one. And only rank 0 writes,
+although the entries differ by rank on CPUs, and nodes may not share a folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import uuid
+import warnings
+from pathlib import Path
+from typing import Any
+
+import jax
+from jax._src import compilation_cache, compiler
+
+MAX_BYTES = 2 << 30  # a script with ever new shapes must not fill the storage
+
+
+class FileCache:
+    """One file per entry, which appears whole or not at all."""
+
+    def __init__(self, folder: Path, max_bytes: int = MAX_BYTES) -> None:
+        self._path, self._max_bytes = folder, max_bytes  # JAX reads ``_path``
+        self._bytes: int | None = None  # at this process's first write, plus what it wrote since
+
+    def get(self, key: str) -> bytes | None:
+        try:
+            return (self._path / key).read_bytes()
+        except OSError:
+            return None
+
+    def put(self, key: str, value: bytes) -> None:
+        """Add or replace an entry, unless the cache is full. Raises OSError."""
+        self._path.mkdir(exist_ok=True)
+        if self._bytes is None:
+            self._bytes = 0
+            for path in self._path.iterdir():
+                with contextlib.suppress(FileNotFoundError):  # another rank has just renamed it
+                    self._bytes += path.stat().st_size
+        if self._bytes + len(value) > self._max_bytes:
+            return
+        partial = self._path / f".{uuid.uuid4().hex}"
+        try:
+            partial.write_bytes(value)
+            partial.replace(self._path / key)
+            self._bytes += len(value)
+        finally:
+            partial.unlink(missing_ok=True)
+
+
+def use_job_cache() -> None:
+    """Cache all compiled functions in the job's folder, unless the user has chosen another one."""
+    folder = os.environ.get("KEEPSTEP_CACHE_DIR")
+    if not folder or jax.config.jax_compilation_cache_dir:
+        return
+    open_cache, write = compilation_cache.get_file_cache, compiler._cache_write
+    # The script may still choose its own folder.
+    compilation_cache.get_file_cache = lambda path: (FileCache(Path(path)), path) if path == folder else open_cache(path)
+    compiler._cache_write = lambda *args: (_write if jax.config.jax_compilation_cache_dir == folder else write)(*args)
+    jax.config.update("jax_compilation_cache_dir", folder)
+
+
+def _write(key: str, seconds: float, name: str, backend: Any, executable: Any, host_callbacks: Any) -> None:
+    if host_callbacks:  # their addresses are valid in this process only
+        return
+    try:
+        compilation_cache.put_executable_and_time(key, name, executable, backend, int(seconds))
+    except Exception as error:
+        warnings.warn(f"keepstep: Cannot cache {name} ({error}). A restart will compile it again", stacklevel=1)

@@ -1,0 +1,108 @@
+"""Checks the JAX adapter in one process with four devices. JAX's threads must stay out of pytest, which forks."""
+
+import os
+import resource
+from dataclasses import dataclass
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from keepstep.frameworks.jax import Jax
+from keepstep.frameworks.jax_cache import FileCache
+from keepstep.frameworks.jax_group import gpus_of
+from keepstep.snapshot.tree import StateError, flatten, unflatten
+
+jax.config.update("jax_num_cpu_devices", 4)
+EXPLICIT = jax.make_mesh((2, 2), ("a", "b"))
+REVERSED = Mesh(jax.devices()[::-1], "a")
+SQUARE = np.arange(16, dtype=np.float32).reshape(4, 4)
+
+
+def restored(state, like):
+    skeleton, leaves = flatten(Jax().capture({"state": state}))
+    return Jax().apply({"state": like}, *unflatten(skeleton, [leaf.copy() for _, leaf in leaves]))["state"]
+
+
+def placed(value, mesh, *spec):
+    return jax.device_put(value, NamedSharding(mesh, PartitionSpec(*spec)))
+
+
+ARRAYS = {
+    "weak": jnp.asarray(2.0),
+    "bfloat16": jnp.asarray(SQUARE, jnp.bfloat16),
+    "empty": jnp.zeros((0, 3)),
+    "old key": jax.random.PRNGKey(3),
+    "other generator": jax.random.key(3, impl="rbg"),
+    "sharded keys": placed(jax.random.split(jax.random.key(3), 4), EXPLICIT, "a"),
+    "partly replicated": placed(SQUARE, EXPLICIT, None, "b"),
+    "two axes in one dimension": placed(SQUARE, EXPLICIT, ("b", "a")),
+    "own order of devices": placed(SQUARE, REVERSED, "a"),
+}
+
+
+@pytest.mark.parametrize("name", ARRAYS)
+def test_an_array_returns_with_type_and_sharding(name):
+    saved = ARRAYS[name]
+    for like in (saved, np.zeros(saved.shape), jax.eval_shape(lambda x: x, saved)):
+        new = restored(saved, like)
+        assert (jax.typeof(new), new.committed) == (jax.typeof(saved), saved.committed)
+        assert new.sharding.is_equivalent_to(saved.sharding, new.ndim)
+        assert np.asarray(new == saved).all()
+
+
+def test_other_leaves():
+    assert restored({"losses": [1.0, 2.0]}, {"losses": []}) == {"losses": [1.0, 2.0]}
+    assert restored((np.float32(2), "b", None, jax.nn.relu), (0, "a", None, jax.nn.relu)) == (2, "b", None, jax.nn.relu)
+
+
+def test_errors_name_the_leaf():
+    @dataclass
+    class Unknown:
+        pass
+
+    array, donated = jnp.ones(2), jnp.ones(2)
+    donated.delete()
+    for state, like, message in [
+        ({"w": array}, {"w": jnp.ones(3)}, r"state\['w'\]: it has the shape \(3,\), but was saved with \(2,\)"),
+        ({"w": array}, {"w": array, "b": array}, r"state\['b'\] is only in the new state"),
+        ({"w": donated}, None, r"state\['w'\]: this array was donated"),
+        ({"w": array, "c": Unknown()}, None, r"\['c'\]: a .*Unknown cannot be saved"),
+    ]:
+        with pytest.raises(StateError, match=message):
+            restored(state, like)
+
+
+def test_it_notices_a_forgotten_state_and_a_step_that_has_begun():
+    adapter, parts = Jax(), {"state": {"w": jnp.ones(2)}, "frozen": jnp.ones(2)}
+    adapter.begin(parts)
+    assert "run.step(state=state)" in adapter.wait_for_step(parts)
+    adapter = Jax()
+    adapter.begin(parts)
+    parts["state"]["w"] += 1
+    assert (adapter.wait_for_step(parts), adapter.changed_since_step()) == (None, False)
+    parts["state"]["w"].delete()
+    assert adapter.changed_since_step()
+
+
+def test_the_cache_is_bounded_and_shows_no_partial_entry():
+    cache, limits = FileCache(Path("cache"), max_bytes=100), resource.getrlimit(resource.RLIMIT_FSIZE)
+    cache.put("a", b"old")
+    resource.setrlimit(resource.RLIMIT_FSIZE, (5, limits[1]))
+    try:
+        with pytest.raises(OSError, match="too large"):
+            cache.put("a", b"ends after five bytes")
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    FileCache(Path("cache"), max_bytes=100).put("b", bytes(98))
+    assert (cache.get("a"), os.listdir("cache")) == (b"old", ["a"])
+
+
+@pytest.mark.parametrize(
+    ("visible", "shares"), [("4,5", [None]), ("4,5", [[0], [1]]), ("0,1,6,7", [[0, 1], [2, 3]]), ("3", [[0], [0]]), ("", [[0], [1]])]
+)
+def test_ranks_divide_the_gpus(visible, shares):
+    assert [gpus_of(rank, len(shares), visible) for rank in range(len(shares))] == shares

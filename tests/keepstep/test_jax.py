@@ -1,0 +1,50 @@
+"""JAX ranks resume bit for bit, with their shardings and without compiling again: real processes with gloo."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from keepstep.snapshot.reader import read_snapshot
+from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, Group
+from workers.checkpoint.catalog import stage
+from workers.checkpoint.restore_test import try_restore
+from workers.checkpoint.writer import commit, write_share
+
+pytestmark = pytest.mark.slow
+
+
+def test_state_in_one_process(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "pytest", "--noconftest", "--tb=short", str(PROGRAMS / "jax_state.py")]
+    subprocess.run(command, cwd=tmp_path, env=CLEAN | QUIET, check=True)
+
+
+def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path: Path) -> None:
+    variables = {"KEEPSTEP_FRAMEWORK": "jax", "KEEPSTEP_CACHE_DIR": str(tmp_path / "cache"), "GLOO_SOCKET_IFNAME": "lo"}
+    two = Group(shm, 2, KEEPSTEP_EVERY_STEPS="4", JAX_NUM_CPU_DEVICES="2", **variables)
+    one = Group(shm, 1, JAX_NUM_CPU_DEVICES="3", **variables)
+    with ExitStack() as stack:
+        stack.callback(two.end)
+        stack.callback(one.end)
+        two.start("train_jax.py", "8")
+        straight = two.wait([0, 0])
+
+        saved = read_snapshot(shm, 1, [0, 1], 4)
+        assert ".params['half']" in saved.shared["state"].keys() - saved.own["parts"]["state"].keys()
+        assert [offset for offset, _ in saved.own["parts"]["state"][".params['sharded']"]["data"]["pieces"]] == [[6, 0], [9, 0]]
+        record = commit(str(tmp_path), "job", 1, 0, 4, 2, [write_share(shm, str(tmp_path), 4, 1, 0, 0, 1, [0, 1])], 0.0, 1.0)
+        tested = try_restore(shm, record.url, 4, [0, 1], 2)
+        assert (tested.problem, tested.compared) == (None, True)
+
+        two.start("train_jax.py", "8", restore={"step": 4, "source": "memory"})
+        for resumed, expected in zip(two.wait([0, 0]), straight, strict=True):
+            assert [resumed[f"step={step}"] for step in range(4, 9)] == [expected[f"step={step}"] for step in range(4, 9)]
+            assert "compiled=0" in resumed.keys() - expected.keys()
+
+        assert stage(record.url, shm, "staged", [0], 1) is None
+        one.start("train_jax.py", "5", restore={"step": 4, "source": "storage", "staged": "staged"})
+        assert one.wait([0])[0]["step=4"].split()[0] == straight[0]["step=4"].split()[0]
