@@ -61,9 +61,11 @@ def join(**given: Any) -> None:
     if interface := os.environ.get("GLOO_SOCKET_IFNAME"):  # JAX would use the address of the host name
         _jax.make_gloo_tcp_collectives = partial(_jax.make_gloo_tcp_collectives, interface=interface.split(",")[0])
     _jax_initialize(**options)
-    # JAX's preemption service has taken SIGTERM. We cannot turn it off, because Orbax needs it.
     if threading.current_thread() is threading.main_thread():
+        # JAX's preemption service has taken SIGTERM. We cannot turn it off, because Orbax needs it.
         signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM) or signal.SIG_DFL)
+        # JAX aborts when rank 0 dies. Python's stacks would push that reason out of the log lines by which KeepStep assigns blame.
+        signal.signal(signal.SIGABRT, signal.SIG_DFL)
 
 
 def _wait_for_listener(address: str) -> None:

@@ -50,6 +50,7 @@ class FrameworkSpec:
     # ``may_wait`` below the user's code suggests it: enough to blame another rank, but these packages also write checkpoints and read data.
     waits: tuple[str, ...] = ()
     may_wait: tuple[str, ...] = ()
+    runtime: str | None = None  # part of the path of a native library that runs collectives without a Python frame
 
 
 def tf_config(peers: Sequence[str], rank: int) -> dict[str, str]:
@@ -113,7 +114,8 @@ FRAMEWORKS = {
         site=os.path.join(os.path.dirname(__file__), "jax_site"),
         reserved=("JAX_COORDINATOR_ADDRESS", "JAX_PROCESS_ID", "JAX_NUM_PROCESSES"),
         read_at_import={"jax": ("JAX_",)},
-        may_wait=("(jax/experimental/multihost_utils.py", "(jax/_src/array.py", "(jax/_src/api.py", "(keepstep/frameworks/jax"),
+        may_wait=("(jax/experimental/multihost_utils.py", "(jax/_src/array.py", "block_until_ready (jax/", "(keepstep/frameworks/jax"),
+        runtime="/jaxlib/",
     ),
     "plain": FrameworkSpec(strategies=(Strategy(None),), adapter="keepstep.frameworks.plain:Plain"),
 }

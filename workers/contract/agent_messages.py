@@ -35,6 +35,7 @@ class ProcessStack:
     works: bool | None = None  # it used CPU time or moved data; None: unknown
     waits_for: WaitsFor = WaitsFor.UNKNOWN  # what its main thread waited for all the time
     helper: Identifier | None = None  # where another thread is busy with work that may end
+    in_compiled_call: bool = False  # the user's line waits inside a function that the framework has compiled
 
 
 @dataclass(frozen=True)

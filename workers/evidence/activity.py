@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import platform
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from workers.contract.agent_messages import WaitsFor
@@ -89,6 +90,15 @@ def waits_for(pid: int, tid: int, before: Counters | None, after: Counters | Non
 def waits_for_work(pid: int, tid: int) -> bool:
     """Return whether the thread waits for another thread. One that sleeps, does I/O or waits with a time limit, as timers do, does not."""
     return _kernel_wait(pid, tid) is WaitsFor.LOCK
+
+
+def waits_for_native_thread(pid: int, libraries: Sequence[str]) -> bool:
+    """Return whether the main thread waits for another thread, even with a time limit, and one of ``libraries`` is loaded."""
+    try:
+        with open(f"/proc/{pid}/syscall") as call, open(f"/proc/{pid}/maps", errors="replace") as maps:
+            return call.read().startswith(f"{_FUTEX} ") and any(library in line for line in maps for library in libraries)
+    except OSError:
+        return False
 
 
 def _kernel_wait(pid: int, tid: int) -> WaitsFor:

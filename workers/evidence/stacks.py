@@ -21,8 +21,9 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.collectives import ANSWER_S, find_waiting_ranks
+from keepstep.frameworks.registry import FRAMEWORKS
 from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
-from workers.evidence.activity import Counters, read_counters, waits_for, waits_for_work, was_busy
+from workers.evidence.activity import Counters, read_counters, waits_for, waits_for_native_thread, waits_for_work, was_busy
 from workers.system.processes import descendants, os_state
 
 STACKS_S = 1.5  # time limit for py-spy
@@ -41,6 +42,7 @@ _TIMERS = ("keepstep/rank/stopwatch.py", "keepstep/frameworks/torch_timing.py") 
 Threads = list[dict[str, Any]]
 NOT_TAKEN: tuple[Threads, str] = ([], f"KeepStep takes stacks of the first {MAX_CHILDREN} child processes of a rank only")
 TAKES_LOCK = re.compile(r"\.acquire\(|^\s*(async )?with [\w.\[\]'\"]+( as \w+)?:")  # matched against a line of source code
+_RUNTIMES = [row.runtime for row in FRAMEWORKS.values() if row.runtime]
 _ROOT = Path(__file__).parents[2]
 _OURS = tuple(f"{_ROOT / package}{os.sep}" for package in ("keepstep", "workers"))
 _LIBRARIES = ("site-packages", "dist-packages", f"{os.sep}lib{os.sep}python", "<frozen")
@@ -128,16 +130,22 @@ def _process(pid: int, observed: _Observed) -> ProcessStack:
         was_busy(observed.before, observed.after),
         _own_lock(pid, main, waits_for(pid, pid, observed.before, observed.after)),
         next((helper for t in observed.threads if t is not main and (helper := _busy_place(pid, t)) is not None), None),
+        waits_for_native_thread(pid, _RUNTIMES) and _may_be_in_extension(pid, main),
     )
 
 
 def _own_lock(pid: int, main: dict[str, Any] | None, waits: WaitsFor) -> WaitsFor:
     """Check the source before we report that a user's line waits for a lock: it may have called a C extension, whose threads can release
     it."""
-    if waits is not WaitsFor.LOCK or main is None or not (frames := _frames(main)) or _is_library(frames[0]["filename"]):
-        return waits
+    return WaitsFor.SOMETHING if waits is WaitsFor.LOCK and _may_be_in_extension(pid, main) else waits
+
+
+def _may_be_in_extension(pid: int, main: dict[str, Any] | None) -> bool:
+    """Whether the innermost frame is a line of the user that takes no lock."""
+    if main is None or not (frames := _frames(main)) or _is_library(frames[0]["filename"]):
+        return False
     source = os.path.join(f"/proc/{pid}/cwd", frames[0]["filename"])
-    return waits if TAKES_LOCK.search(linecache.getline(source, frames[0]["line"])) else WaitsFor.SOMETHING
+    return not TAKES_LOCK.search(linecache.getline(source, frames[0]["line"]))
 
 
 def _busy_place(pid: int, thread: dict[str, Any]) -> str | None:

@@ -183,7 +183,7 @@ def kept_stacks(stacks: Mapping[int, RankStacks], first: int | None) -> dict[int
 
 def in_collective(stack: ProcessStack) -> bool:
     """Return whether it seems to wait for other ranks. User code called by DDP, such as forward(), does not count."""
-    return _has(_inner(stack)[:INNERMOST], COLLECTIVES)
+    return stack.in_compiled_call or _has(_inner(stack)[:INNERMOST], COLLECTIVES)
 
 
 def _inner(stack: ProcessStack) -> Sequence[str]:

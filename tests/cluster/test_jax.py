@@ -1,0 +1,111 @@
+"""JAX jobs on real nodes: kills, blame, stops, profiles, and scripts that know nothing of KeepStep."""
+
+from __future__ import annotations
+
+import re
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keepstep import Client
+from tests.cluster.conftest import Job, Server, kill, running, wait_for, weights
+from tests.cluster.moving import assert_replaced, node_of, wait_event
+from tests.cluster.test_listening import LOOPBACK, listening
+from tests.cluster.test_replacing import kill_everything, order
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
+
+UNMODIFIED = """
+import time, jax
+from jax.experimental.multihost_utils import process_allgather
+jax.distributed.initialize()
+print("ranks", process_allgather(jax.process_index()))
+time.sleep(3600)
+"""
+
+
+def example(server: Server) -> Job:
+    command = ["python", "with_jax/train.py", "--steps", "400", "--layers", "2", "--sample", "1"]
+    return server.example("shakespeare", command, framework="jax", checkpoint={"every_steps": 100, "snapshot_every_steps": 1})
+
+
+def sharded(server: Server, **spec: Any) -> Job:
+    job = server.script("jax_shards", framework="jax", **spec)
+    job.wait_step(5, 120)
+    return job
+
+
+def test_the_example_survives_three_kills(tmp_path: Path) -> None:
+    with running(tmp_path, nodes=3) as server:
+        job = example(server)
+        job.wait_step(1, 120)
+        kill(job.pid(0))  # it runs JAX's coordination service, so JAX aborts rank 1
+        incident = job.recovered(1)
+        assert (incident["blamed_rank"], incident["signal"]) == (0, signal.SIGKILL)
+        server.post(f"/jobs/{job.id}/drills", {"fault": "agent", "rank": 1}).raise_for_status()
+        job.recovered(2, 120)
+        lost = node_of(job, 0)["id"]
+        kill_everything(job, 0)
+        assert_replaced(job, 3, lost)
+        assert job.wait(200)["state"] == "SUCCEEDED"
+        assert max(incident["lost_steps"] for incident in job.items("incidents")) <= 1
+        assert list((job.home / "cache").glob("jit_train_step-*"))
+        undisturbed = example(server)
+        assert (undisturbed.wait(200)["state"], undisturbed.items("incidents")) == ("SUCCEEDED", [])
+        assert weights(job) == weights(undisturbed)
+        job.assert_nothing_left()
+
+
+def test_blame_profile_suspend_and_nan(server: Server) -> None:
+    job = sharded(server, timeouts={"hang_s": 6}, restart={"max_user_errors": 2, "stop_on_nan": True})
+    ranks = {job.pid(0), job.pid(1)}
+    addresses = {address for address, _, process in listening(server) if process.pid in ranks}
+    assert set() < addresses <= set(LOOPBACK)
+    for count, (fault, cause) in enumerate({"exit": "exit_code", "raise": "exception", "sleep": "hang"}.items(), 1):
+        (job.home / "work" / fault).touch()
+        incident = job.recovered(count)
+        assert (incident["cause"], incident["blamed_rank"]) == (cause, 1), incident
+    assert len(incident["stacks"]) == 2
+
+    with Client(state_dir=server.state_dir) as client:
+        profile = client.wait_for_profile(job.id, client.profile(job.id)["id"])
+        assert (profile["state"], profile["steps"]) == ("READY", 5)
+        client.suspend(job.id)
+        step = job.wait_state("SUSPENDED")["step"]
+        assert re.findall(r"stopped=(\d+)", job.log(0) + job.log(1)) == [str(step)] * 2
+        assert step in [checkpoint["step"] for checkpoint in job.items("checkpoints")]
+        client.resume(job.id)
+    job.wait_step(step + 5)
+    assert len(job.items("incidents")) == 3
+    (job.home / "work" / "nan").touch()
+    assert (job.wait()["state"], job.items("incidents")[-1]["cause"]) == ("FAILED", "non_finite")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [["python", "train.py"], ["sh", "-c", "python train.py"], pytest.param(["python", "-B", "train.py"], marks=pytest.mark.soak)],
+    ids=["forked", "shell", "new interpreter"],
+)
+def test_an_unmodified_script_finds_its_peers_and_ends_on_sigterm(server: Server, command: list[str]) -> None:
+    job = server.submit({"train.py": UNMODIFIED}, framework="jax", command=command, resources={"nodes": 1, "processes_per_node": 2})
+    wait_for("the ranks meet", lambda: all("ranks [0 1]" in job.log(rank) for rank in (0, 1)))
+    server.post(f"/jobs/{job.id}/cancel", {"grace_s": 300}).raise_for_status()
+    assert (job.wait()["state"], job.items("incidents")) == ("CANCELLED", [])
+    job.assert_nothing_left()
+
+
+@pytest.mark.soak
+def test_shards_survive_a_lost_node_and_a_change_of_size(tmp_path: Path) -> None:
+    with running(tmp_path, nodes=3) as server:
+        resources = {"nodes": 3, "min_nodes": 2, "processes_per_node": 1}
+        job = sharded(server, resources=resources, checkpoint={"snapshot_every_steps": 1, "every_steps": 10**6}, timeouts={"shrink_s": 0})
+        name = node_of(job, 0)["name"]
+        order(server, "cordon", name)
+        kill_everything(job, 0)
+        incident = job.recovered(1, 120)
+        assert (incident["action"], incident["restored_from"]) == ("resize", "peer")
+        order(server, "uncordon", name)
+        assert wait_event(job, "Moved").endswith("from peer; 0 steps lost")
+        assert (len(job.items("ranks")), len(job.items("incidents"))) == (3, 1)
