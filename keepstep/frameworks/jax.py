@@ -23,7 +23,7 @@ from keepstep.frameworks.jax_arrays import array_of, is_on_all_ranks, node_of
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import Plain, is_generator
 from keepstep.rank.environment import Environment
-from keepstep.snapshot.tree import MAPPINGS, StateError
+from keepstep.snapshot.tree import MAPPINGS, StateError, are_scalars
 
 STALE = (
     "The arrays passed to run.restore have not changed in a step, so a restart would lose the training. "
@@ -49,7 +49,7 @@ class Jax(Plain):
     def begin(self, parts: dict[str, Any]) -> None:
         super().begin(parts)
         if not self._finished:
-            self._initial = {name: found for name, part in parts.items() if (found := _references(part))}
+            self._initial = {name: _references(part) for name, part in parts.items()}
 
     def wait_for_step(self, parts: dict[str, Any]) -> str | None:
         self._finished = [(part, _references(part)) for part in parts.values()]
@@ -58,8 +58,9 @@ class Jax(Plain):
                 if (array := reference()) is not None and not array.is_deleted():
                     array.block_until_ready()
         initial, self._initial = self._initial, {}
-        stale = initial and all(_still_has(parts[name], references) for name, references in initial.items())
-        return STALE.format(name=next(iter(initial))) if stale else None
+        names = [name for name, references in initial.items() if references]
+        stale = names and all(_still_has(parts[name], references) for name, references in initial.items())
+        return STALE.format(name=names[0]) if stale else None
 
     def step_finished(self) -> None:
         """Do nothing, because ``wait_for_step`` has noted the arrays."""
@@ -115,7 +116,8 @@ def _is_pytree(part: Any) -> bool:
 
 def _holds_arrays(node: Any) -> bool:
     if type(node) in (list, *MAPPINGS.values()):
-        return any(map(_holds_arrays, node.values() if isinstance(node, dict) else node))
+        items = list(node.values()) if isinstance(node, dict) else node
+        return not are_scalars(items) and any(map(_holds_arrays, items))
     return any(_is_nnx(leaf) or hasattr(leaf, "shape") for leaf in jax.tree.leaves(node, is_leaf=_is_nnx))
 
 

@@ -74,4 +74,4 @@ def _linear(layer: Parameters, x: jax.Array) -> jax.Array:
 
 
 def _norm(layer: Parameters, x: jax.Array) -> jax.Array:
-    return jax.nn.standardize(x, epsilon=1e-5) * layer["weight"] + layer["bias"]
+    return jax.nn.standardize(x.astype(jnp.float32), epsilon=1e-5).astype(x.dtype) * layer["weight"] + layer["bias"]

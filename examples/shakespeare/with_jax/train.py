@@ -32,6 +32,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--heads", type=int, default=4)
     parser.add_argument("--context", type=int, default=64)
     parser.add_argument("--learning-rate", type=float, default=2e-3)
+    parser.add_argument("--precision", choices=["float32", "bfloat16"], default="float32")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--sample", type=int, default=200, help="characters to generate at the end")
     return parser.parse_args()
@@ -62,7 +63,8 @@ def build(args: argparse.Namespace, vocabulary: int) -> tuple[Any, Any]:
         return {"parameters": parameters, "optimizer": optimizer.init(parameters), "key": jax.random.key(args.seed), "step": 0}
 
     def loss_of(parameters: Any, rows: jax.Array, key: jax.Array) -> jax.Array:
-        return optax.softmax_cross_entropy_with_integer_labels(transformer(parameters, rows[:, :-1], args.heads, key), rows[:, 1:]).mean()
+        logits = transformer(optax.tree.cast(parameters, args.precision), rows[:, :-1], args.heads, key)
+        return optax.softmax_cross_entropy_with_integer_labels(logits.astype(jnp.float32), rows[:, 1:]).mean()
 
     @jax.jit(out_shardings=replicated, donate_argnums=0)
     def train_step(state: Any, rows: jax.Array) -> Any:
