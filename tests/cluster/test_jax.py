@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from keepstep import Client
-from tests.cluster.conftest import Job, Server, kill, running, wait_for, weights
+from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, wait_for, weights
 from tests.cluster.moving import assert_replaced, node_of, wait_event
 from tests.cluster.test_listening import LOOPBACK, listening
 from tests.cluster.test_replacing import kill_everything, order
@@ -109,3 +109,18 @@ def test_shards_survive_a_lost_node_and_a_change_of_size(tmp_path: Path) -> None
         order(server, "uncordon", name)
         assert wait_event(job, "Moved").endswith("from peer; 0 steps lost")
         assert (len(job.items("ranks")), len(job.items("incidents"))) == (3, 1)
+
+
+@pytest.mark.soak
+def test_the_guide(server: Server, tmp_path: Path) -> None:
+    blocks = dict(re.findall(r"```(python|yaml)\n(.*?)```", (EXAMPLES.parent / "docs" / "jax.md").read_text(), re.S))
+    (tmp_path / "train.py").write_text(blocks["python"])
+    (tmp_path / "job.yaml").write_text(blocks["yaml"])
+    with Client(state_dir=server.state_dir) as client:
+        job = Job(server, client.submit(tmp_path / "job.yaml")["id"])
+        job.wait_step(5, 120)
+        client.drill(job.id, "kill", 1)
+        assert job.recovered(1)["restored_from"] == "memory"
+        client.cancel(job.id)
+    assert job.wait()["state"] == "CANCELLED"
+    assert not {"StateChanged", "StateNotSaved", "WorkSkipped"} & set(job.reasons())
