@@ -86,6 +86,7 @@ def test_tensorflow_workers_get_the_addresses_of_all() -> None:
 def test_keepstep_variables_of_a_rank() -> None:
     env = of_rank(every_steps=100, snapshot_every_steps=5, framework="plain", strategy=None)
     assert {name: value for name, value in env.items() if name.startswith("KEEPSTEP_")} == {
+        "KEEPSTEP_CACHE_DIR": "/cache",
         "KEEPSTEP_RANK": "3",
         "KEEPSTEP_WORLD_SIZE": "4",
         "KEEPSTEP_LOCAL_RANK": "1",
@@ -220,3 +221,8 @@ def test_programs_of_the_interpreters_environment_are_found() -> None:
     assert of_launcher({"PATH": "/usr/bin:/bin"})["PATH"] == f"{own}:/usr/bin:/bin"
     assert of_launcher({"PATH": f"/usr/bin:{own}"})["PATH"] == f"/usr/bin:{own}"
     assert of_launcher({"PATH": "/usr/bin"}, env={"PATH": "/mine"})["PATH"] == "/mine"
+
+
+@pytest.mark.parametrize(("storage", "gpus", "cached"), [("/shared", 2, True), ("s3://bucket", 0, True), ("s3://bucket", 2, False)])
+def test_gpu_nodes_get_a_compilation_cache_only_if_they_share_it(storage: str, gpus: int, cached: bool) -> None:
+    assert ("KEEPSTEP_CACHE_DIR" in of_rank(storage_url=storage, gpus_per_node=gpus)) == cached
