@@ -42,6 +42,13 @@ JAX = EXAMPLE / "with_jax" / "train.py"
 CASES: dict[str, Case | Relaunch] = {
     "ddp": Case("PyTorch, `ddp`", EXAMPLE / "train.py"),
     "fully_shard": Case("PyTorch, `fully_shard`", SCRIPTS / "fully_sharded.py"),
+    "lightning": Case("Lightning, digits", EXAMPLE.with_name("digits") / "with_lightning" / "train.py", args=("--nodes", "2")),
+    "lightning_checkpoints": Relaunch(
+        "Lightning, digits, its checkpoints every 100 steps",
+        SCRIPTS / "with_lightning.py",
+        env=lambda rank, ports: {"TORCHELASTIC_RUN_ID": "benchmark", "LOCAL_RANK": "0", "GROUP_RANK": str(rank)},
+        args=("--nodes", "2"),
+    ),
     "jax": Case("JAX", JAX, {"framework": "jax"}),
     "jax_no_cache": Case("JAX, no compilation cache", JAX, {"framework": "jax", "env": {"JAX_ENABLE_COMPILATION_CACHE": "false"}}),
     "orbax": Relaunch("JAX, Orbax every 100 steps and JAX's cache", SCRIPTS / "with_orbax.py"),

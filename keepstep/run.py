@@ -429,6 +429,11 @@ _started: Run | None = None
 exit_code = 0  # see ``mark_failed``
 
 
+def current_or_start(framework: str) -> Run:
+    """Return this process's run, and start it unless the script has. For integrations with training loops."""
+    return _started or start(framework)
+
+
 def mark_failed(code: int) -> None:
     """Record that the script exits with an error, because exit handlers cannot see the exit code."""
     global exit_code

@@ -85,6 +85,8 @@ class Torch:
             self.timing.watch({})
         if not dist.is_initialized():
             self.store = self._join(place, launched)
+        elif launched and dist.get_world_size() == place.world_size:  # the script or its trainer has joined
+            self.store = dist.distributed_c10d._get_default_store()
 
     @classmethod
     def join(cls, environment: Environment) -> Torch:

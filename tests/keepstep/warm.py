@@ -21,12 +21,12 @@ from workers.launcher.launcher import MESSAGE_BYTES, launcher_command
 class Warm:
     """A launcher for all programs that take their arguments from the variable ARGS."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, script: str = "chosen.py") -> None:
         self.home = home
         self.link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.link.settimeout(120)
         config = home / "launcher.json"
-        command = ["python", str(PROGRAMS / "chosen.py")]
+        command = ["python", str(PROGRAMS / script)]
         config.write_text(json.dumps({"framework": "pytorch", "command": command, "cwd": str(home), "shm": str(home)}))
         arguments = launcher_command(theirs.fileno(), config)
         self.tmp = tempfile.TemporaryDirectory(prefix="keepstep-test-")  # a short path, for sockets

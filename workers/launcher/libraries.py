@@ -22,6 +22,8 @@ from workers.launcher.cold_start import READ_LATER, cold_start_reason, early_act
 LIBRARIES = {
     "torch": {
         "accelerate": "accelerate",
+        "keepstep.lightning": "keepstep.lightning",
+        "keepstep.transformers": "keepstep.transformers",
         "lightning": "lightning",
         "pytorch_lightning": "pytorch_lightning",
         "transformers": "transformers",

@@ -1,0 +1,202 @@
+"""Resumes ordinary torch DataLoaders in the middle of an epoch, for the integrations with Lightning and transformers.
+
+A DataLoader has no position that we could save. So we save the random generators as they were when the epoch began. After a restart they
+give the same order again, and we skip the batches that were used, if possible without loading them. We always load the last few, because
+trainers fetch ahead, and because the last one shows whether the data is the same as before.
+"""
+
+from __future__ import annotations
+
+import random
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from keepstep.frameworks.patching import patched
+from keepstep.frameworks.plain import is_generator, load_into, random_state, set_random_state, state_of
+from keepstep.reasons import EventReason
+
+if TYPE_CHECKING:
+    from keepstep.run import Run
+
+RELOADED = 3  # batches: one to start the loader, one that fetches ahead, and the last one that was used
+SAMPLED = 32  # values of each tensor that stand for a batch
+HOLDERS = ("base_dataloader", "batch_sampler", "sampler", "dataset", "collate_fn")  # attributes that may lead to random generators
+DIFFERS = (
+    "Batch {number} of epoch {epoch} differs from before the restart. Training continues, but not bit for bit. Set the random seed "
+    "before you build or split the dataset, and keep no other changing state in the dataset or its sampler"
+)
+UNKNOWN = "The training data is a {kind}. A restart reads the epoch again, but loses any state of this object. Use a torch DataLoader"
+
+
+class DataPosition:
+    """The position in the training data, as a part for ``run.restore``. ``taken`` counts the batches of this epoch."""
+
+    def __init__(self, run: Run) -> None:
+        self.taken = 0
+        self.skipped = 0  # batches that the sampler leaves out in this epoch
+        self.seed: list[int] = []  # for this epoch's batches in worker processes
+        self._run = run
+        self._generators: dict[str, Any] = {}
+        self._restored: dict[str, Any] = {}  # state of the generators, until we know the loaders
+        self._marks: list[Any] = []  # random state before the epoch, and before each of its last two batches
+        self._sample: list[torch.Tensor] = []  # of the last batch
+        self._expected: int | None = None
+
+    def batches(self, source: Iterable[Any], loaders: Sequence[Any], epoch: int) -> Iterator[Any]:
+        """Yield the rest of an epoch from ``source``, which reads ``loaders``. Set ``taken`` to 0 once the epoch has ended."""
+        for kind in {type(loader).__name__ for loader in loaders if not isinstance(loader, DataLoader)}:
+            self._run.warn(EventReason.STATE_NOT_SAVED, kind, UNKNOWN.format(kind=kind))
+        self._generators = {path: found for i, loader in enumerate(loaders) for path, found in _generators(loader, str(i))}
+        self._set_generators(self._restored)
+        self._restored, self.seed = {}, [torch.initial_seed(), self._run.rank, epoch]
+        if not (self.taken and self._marks):
+            self._marks, self._expected = [self._mark()] * 3, None
+        iterator = self._read(source, loaders)
+        if self.taken:
+            with self._run.phase("restore"):
+                self._replay(iterator, epoch)
+        mark = self._mark()
+        for _, batch in iterator:
+            self.taken, self._marks[1:], self._sample = self.taken + 1, [self._marks[2], mark], list(_sample(batch))
+            yield batch
+            mark = self._mark()
+
+    def _read(self, source: Iterable[Any], loaders: Sequence[Any]) -> Iterator[tuple[int, Any]]:
+        """Yield batches with their numbers, counted from 1."""
+        with self._skipping(loaders):
+            numbered = enumerate(source, self.skipped + 1)
+            first = list(islice(numbered, 1))  # some loaders only start now
+        if first:
+            yield first.pop()
+            yield from numbered
+
+    @contextmanager
+    def _skipping(self, loaders: Sequence[Any]) -> Iterator[None]:
+        """Make a single loader with sample indices leave out used batches. Other loaders have to read them."""
+        loader = loaders[0].base_dataloader if type(loaders[0]).__name__ == "DataLoaderShard" else loaders[0]  # from accelerate
+        plain = len(loaders) == 1 and getattr(type(loader), "__iter__", None) is DataLoader.__iter__
+        if not plain or loader.batch_sampler is None or isinstance(loader.dataset, IterableDataset):
+            self.skipped = 0
+            yield
+            return
+        self.skipped, sampler = max(0, self.taken - RELOADED), loader.batch_sampler
+        vars(loader)["batch_sampler"] = _Sampler(sampler, self, loader.num_workers > 0)  # DataLoader forbids an assignment
+        try:
+            yield
+        finally:
+            vars(loader)["batch_sampler"] = sampler
+
+    def _replay(self, iterator: Iterator[tuple[int, Any]], epoch: int) -> None:
+        now = self._mark()
+        self._rewind(self._marks[0])
+        for number, batch in iterator:
+            if number == self.taken:
+                self._sample = list(_sample(batch))
+                break
+            if self.taken - number < RELOADED:
+                self._rewind(self._marks[number - self.taken])
+        self._rewind(now)
+        if self._expected not in (None, self._checksum()):
+            self._run.warn(EventReason.STATE_NOT_SAVED, "data", DIFFERS.format(number=self.taken, epoch=epoch))
+
+    def _mark(self) -> dict[str, Any]:
+        return random_state() | {"torch": torch.get_rng_state(), "own": self._generator_states()}
+
+    def _rewind(self, mark: dict[str, Any]) -> None:
+        set_random_state(mark)
+        torch.set_rng_state(mark["torch"])
+        self._set_generators(mark["own"])
+
+    def _generator_states(self) -> dict[str, Any]:
+        return {path: state_of(generator) for path, generator in self._generators.items()}
+
+    def _set_generators(self, states: dict[str, Any]) -> None:
+        for path in states.keys() & self._generators.keys():
+            load_into(self._generators[path], states[path])
+
+    def _checksum(self) -> int:
+        return zlib.crc32(repr([values.tolist() for values in self._sample]).encode())
+
+    def state_dict(self) -> dict[str, Any]:
+        own = self._restored or self._generator_states()
+        return {"taken": self.taken, "marks": self._marks, "own": own, "checksum": self._checksum()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.taken, self._marks, self._restored, self._expected = state["taken"], state["marks"], state["own"], state["checksum"]
+
+
+class _Sampler:
+    """A batch sampler that starts at the position."""
+
+    def __init__(self, sampler: Any, position: DataPosition, for_workers: bool) -> None:
+        self._sampler, self._position, self._for_workers = sampler, position, for_workers
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._sampler, name)
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __iter__(self) -> Iterator[Any]:
+        rest = islice(enumerate(self._sampler), self._position.skipped, None)
+        return (_Seeded(indices, [*self._position.seed, number]) if self._for_workers else indices for number, indices in rest)
+
+
+class _Seeded:
+    """Sample indices that seed the worker process which unpickles them. So a batch does not depend on those that we skip."""
+
+    def __init__(self, indices: Any, seed: list[int]) -> None:
+        self._arguments = indices, seed
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _seed_worker, self._arguments
+
+
+def _seed_worker(indices: Any, seed: list[int]) -> Any:
+    seeds = np.random.SeedSequence(seed).generate_state(3).tolist()
+    for set_seed, number in zip((random.seed, np.random.seed, torch.default_generator.manual_seed), seeds, strict=True):
+        set_seed(number)
+    return indices
+
+
+def private_worker_seeds() -> AbstractContextManager[None]:
+    """Give loaders with persistent workers their own generator. They draw one seed per process, so a restart would draw one too many."""
+
+    def wrap(start: Any) -> Any:
+        def get_iterator(loader: Any) -> Any:
+            generator = loader.generator
+            if loader.persistent_workers:
+                loader.generator = torch.Generator().manual_seed((generator or torch.default_generator).initial_seed())
+            try:
+                return start(loader)
+            finally:
+                loader.generator = generator
+
+        return get_iterator
+
+    return patched(DataLoader, "_get_iterator", wrap)
+
+
+def _generators(owner: Any, path: str, visited: tuple[int, ...] = ()) -> Iterator[tuple[str, Any]]:
+    """Yield the random generators that a loader, its samplers, its dataset and its collator hold."""
+    for name, value in getattr(owner, "__dict__", {}).items():
+        if is_generator(value):
+            yield f"{path}.{name}", value
+        elif name in HOLDERS and id(value) not in visited:
+            yield from _generators(value, f"{path}.{name}", (*visited, id(value)))
+
+
+def _sample(batch: Any) -> Iterator[torch.Tensor]:
+    """Yield a few values of each tensor in a batch. They are copies, because training may change the batch."""
+    if type(batch) is torch.Tensor and batch.layout is torch.strided and not batch.is_nested:
+        yield batch.detach().flatten()[:: batch.numel() // SAMPLED | 1].clone()
+    elif isinstance(batch, Mapping | list | tuple):
+        for item in islice(batch.values() if isinstance(batch, Mapping) else batch, SAMPLED):
+            yield from _sample(item)

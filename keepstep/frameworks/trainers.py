@@ -1,0 +1,80 @@
+"""What the callbacks for Lightning and transformers share: joining the job, counting steps and stopping.
+
+A step is one update of the optimizer. It counts only after all that follows it: callbacks, validation and the end of its epoch. A failure
+before that repeats the step. Neither library has a hook at that point, so the callbacks wrap methods of their own trainer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from keepstep.frameworks.replay import DataPosition
+from keepstep.frameworks.wrapping import ddp_modules
+from keepstep.rank.environment import read_environment
+from keepstep.reasons import EventReason
+from keepstep.run import current_or_start
+from keepstep.snapshot.tree import StateError
+
+
+def in_job() -> bool:
+    return read_environment().shm is not None
+
+
+def wrap(owner: Any, **wrappers: Callable[..., Any]) -> None:
+    """Replace methods of one object. Each wrapper gets the original method as its first argument."""
+    for name, wrapper in wrappers.items():
+        if not hasattr(owner, name):
+            raise StateError(
+                f"KeepStep: this version of {type(owner).__module__} has no {name}. Install Lightning 2.6 or transformers 5.27"
+            )
+        setattr(owner, name, partial(wrapper, getattr(owner, name)))
+
+
+class Training:
+    """One call of ``fit`` or ``train``. Set ``updated`` after each update, and add the losses of its batches to ``losses``."""
+
+    def __init__(self, world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
+        """Raise StateError if the trainer's ``world_size`` is not the job's, or if a value in ``unsupported`` is true."""
+        self.run = run = current_or_start("pytorch")
+        if run.restored:
+            raise StateError("KeepStep: a job can train only once, and must not call run.restore itself. Use one job for each training")
+        if world_size != run.world_size:
+            raise StateError(f"KeepStep: the job has {run.world_size} ranks, but the trainer uses {world_size}. {remedy}")
+        if used := [name for name, value in unsupported.items() if value]:
+            raise StateError(f"KeepStep: the callback cannot resume {used[0]}. Train without it, or remove the callback")
+        self.data = DataPosition(run)
+        self.losses: list[Any] = []
+        self.updated = False
+        self._ddp: Any = SimpleNamespace(require_forward_param_sync=True)
+        self._syncs_buffers = True
+
+    def restore(self, save: Callable[[], Any], load: Callable[[Any], None], **parts: Any) -> None:
+        """Restore the trainer's progress with ``load``, then the parts that are not None. They overwrite whatever ``load`` changed."""
+        parts = {name: part for name, part in parts.items() if part is not None}
+        self.run.restore(trainer=SimpleNamespace(state_dict=save, load_state_dict=load), data_position=self.data, **parts)
+        self._ddp = ddp_modules(parts).get("model", self._ddp)
+        if (saved := self.run.attach("syncs_buffers", lambda: self._syncs_buffers)) is not None:
+            self._ddp.require_forward_param_sync = self._syncs_buffers = saved
+
+    def finish_step(self) -> None:
+        """Count the last update, if there is one. Raise SystemExit if the job is being stopped."""
+        if not self.updated:
+            return
+        # Validation clears this flag, which would look like an open accumulation window and delay the snapshot.
+        self._syncs_buffers, self._ddp.require_forward_param_sync = self._ddp.require_forward_param_sync, True
+        self.run.step(**({"loss": sum(self.losses) / len(self.losses)} if self.losses else {}))
+        if self.run.should_stop:
+            self.run.save_last_step()
+            raise SystemExit(0)  # the rest of the script would test or publish a half-trained model
+        self._ddp.require_forward_param_sync, self.updated, self.losses = self._syncs_buffers, False, []
+
+    def in_phase(self, phase: str, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        """Call a method that may take long, so that it does not look like a hang."""
+        with self.run.phase(phase):
+            return method(*args, **options)
+
+    def warn(self, lost: str, remedy: str) -> None:
+        self.run.warn(EventReason.STATE_NOT_SAVED, lost, f"A restart loses {lost}, so training may not resume bit for bit. {remedy}")

@@ -1,0 +1,140 @@
+"""The Lightning callback ``KeepStep``: it resumes ``Trainer.fit`` bit for bit, and ends the script when the job is stopped."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from inspect import signature
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from keepstep.frameworks.patching import patched
+from keepstep.frameworks.replay import private_worker_seeds
+from keepstep.frameworks.trainers import Training, in_job, wrap
+
+# Lightning comes under two names, and each accepts only its own callbacks.
+_BASES = [import_module(name).Callback for name in ("lightning.pytorch", "pytorch_lightning") if find_spec(name.partition(".")[0])]
+_UNSUPPORTED = ("LearningRateFinder", "BatchSizeFinder", "StochasticWeightAveraging", "WeightAveraging", "BaseFinetuning")
+
+
+class KeepStep(*_BASES):  # type: ignore[misc]
+    """``Trainer(callbacks=[KeepStep()])``. ``parts`` are further objects to save, as in ``run.restore``. Does nothing outside a job."""
+
+    def __init__(self, **parts: Any) -> None:
+        self._parts = parts
+        self._fit: _Fit | None = None
+
+    def setup(self, trainer: Any, module: Any, stage: str) -> None:
+        if stage == "fit" and in_job():
+            self._fit = _Fit(trainer, module, self._parts)
+
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
+        if self._fit is not None:
+            self._fit.updated = not trainer.fit_loop._should_accumulate()
+            if outputs and outputs.get("loss") is not None:  # Lightning has divided it
+                self._fit.losses.append(outputs["loss"].detach().mean() * trainer.accumulate_grad_batches)
+
+
+class _Fit(Training):
+    """Follows Lightning's loops, and hands them batches in place of their data fetcher."""
+
+    def __init__(self, trainer: Any, module: Any, parts: dict[str, Any]) -> None:
+        kinds = {kind.__name__ for used in (trainer.strategy, *trainer.callbacks) for kind in type(used).__mro__}
+        unsupported = {name: name in kinds for name in (*_UNSUPPORTED, "DeepSpeedStrategy", "FSDPStrategy", "ModelParallelStrategy")}
+        unsupported["training_step(dataloader_iter)"] = "dataloader_iter" in signature(module.training_step).parameters
+        super().__init__(trainer.world_size, "Pass devices=<processes_per_node>, num_nodes=<nodes> and strategy='ddp'", unsupported)
+        self.trainer, self.loop, self.epoch_loop = trainer, trainer.fit_loop, trainer.fit_loop.epoch_loop
+        self._batches: Iterator[Any] = iter(())
+        self._midway = self.done = False  # this epoch began before the restart; its last batch was fetched
+        wrap(self.loop, run=self._run, setup_data=self._setup_data, on_run_start=partial(self._begin, parts))
+        wrap(self.loop, on_advance_start=self._unless_midway, on_advance_end=self._end_epoch, on_run_end=self._end)
+        wrap(self.epoch_loop, reset=self._unless_midway, on_run_start=self._begin_epoch, advance=self._advance)
+        wrap(trainer._signal_connector, register_signal_handlers=lambda _: None)  # they would stop the ranks at different steps
+        for loop in (self.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop, trainer.predict_loop):
+            wrap(loop, run=partial(self.in_phase, "eval"))
+        wrap(trainer, save_checkpoint=partial(self.in_phase, "save"))
+        for owner in (module, *trainer.callbacks):
+            if not owner.on_load_checkpoint.__module__.startswith(("lightning.", "pytorch_lightning.")):
+                self.warn(f"what {type(owner).__name__}.on_load_checkpoint loads", "Keep it in a buffer or in a callback's state_dict")
+        if trainer.reload_dataloaders_every_n_epochs:
+            self.warn("the loaders of reload_dataloaders_every_n_epochs", "Build them from the number of the epoch alone")
+
+    def _run(self, run: Any) -> None:
+        with private_worker_seeds():
+            run()
+
+    def _setup_data(self, setup_data: Any) -> None:
+        """Keep Lightning from starting the loaders, which it does right after it loads their states. We start them with each epoch."""
+        idle = patched(DataLoader, "__iter__", lambda _: lambda loader: iter(()))
+        with ExitStack() as stack, patched(self.loop, "_load_combined_loader_states", lambda _: partial(stack.enter_context, idle)):
+            setup_data()
+
+    def _begin(self, parts: dict[str, Any], begin: Any) -> None:
+        begin()
+        trainer = self.trainer
+        found = {f"optimizer{i}": optimizer for i, optimizer in enumerate(trainer.optimizers)}
+        found |= {f"scheduler{i}": config.scheduler for i, config in enumerate(trainer.lr_scheduler_configs)}
+        scaler = getattr(trainer.precision_plugin, "scaler", None)
+        self.restore(self._save, self._load, model=trainer.model, scaler=scaler, datamodule=trainer.datamodule, **found, **parts)
+
+    def _unless_midway(self, method: Any) -> None:
+        if not self._midway:
+            method()
+
+    def _begin_epoch(self, _: Any, fetcher: Any) -> None:
+        self._midway = False
+        self._batches = self.data.batches(fetcher, self.loop._combined_loader.flattened, self.trainer.current_epoch)
+
+    def _advance(self, advance: Any, fetcher: Any) -> None:
+        self.finish_step()
+        advance(self)
+
+    def __next__(self) -> Any:
+        batch = next(self._batches)
+        self.done = self.loop._data_fetcher.done or self.epoch_loop.batch_progress.current.ready + 1 >= self.loop.max_batches
+        return batch
+
+    def _end_epoch(self, end: Any) -> None:
+        self.in_phase("eval", end)
+        self.data.taken, self._batches = 0, iter(())
+        self.finish_step()
+
+    def _end(self, end: Any) -> None:
+        self.run.save_last_step()  # before on_train_end can change the model
+        self.in_phase("save", end)
+
+    def _save(self) -> dict[str, Any]:
+        return {
+            "epochs": self.loop.epoch_progress.state_dict(),
+            "batches": self.epoch_loop.state_dict(),
+            "midway": self.data.taken > 0,
+            "restarting": self.loop.restarting,  # in the first epoch after ckpt_path
+            "stopped": bool(self.trainer.should_stop),
+            "callbacks": {callback.state_key: state for callback in self.trainer.callbacks if (state := callback.state_dict())},
+            "metrics": dict(self.trainer._logger_connector._callback_metrics),
+            "averaged": [result.meta.name for _, result in self.epoch_loop._results.valid_items() if result.meta.on_epoch],
+        }
+
+    def _load(self, state: dict[str, Any]) -> None:
+        self.loop.epoch_progress.load_state_dict(state["epochs"])
+        self.epoch_loop.load_state_dict(state["batches"])
+        self.trainer._logger_connector._callback_metrics.update(state["metrics"])
+        for loop in (self.loop, self.epoch_loop, self.epoch_loop.val_loop):
+            loop.on_iteration_done()  # turns off Lightning's own rules for resuming
+        if state["midway"]:
+            self.loop.on_advance_start()  # its hooks may set attributes that are in no snapshot
+            self.loop.epoch_progress.load_state_dict(state["epochs"])
+            self.loop._restarting = state["restarting"]
+            if names := ", ".join(state["averaged"]):
+                self.warn(f"this epoch's average of {names}", "This matters only if a scheduler or a callback monitors it")
+        self._midway, self.trainer.should_stop = state["midway"], state["stopped"]
+        for callback in self.trainer.callbacks:
+            if saved := state["callbacks"].get(callback.state_key):
+                if os.path.isdir(saved.get("dirpath") or ""):  # in the logger's new folder, ModelCheckpoint would forget its best model
+                    callback.dirpath = saved["dirpath"]
+                callback.load_state_dict(saved)

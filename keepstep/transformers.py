@@ -1,0 +1,132 @@
+"""The Hugging Face callback ``KeepStep``: it resumes ``Trainer.train`` bit for bit, and ends the script when the job is stopped."""
+
+from __future__ import annotations
+
+import json
+import sys
+import traceback
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_callback import ExportableState
+
+from keepstep.frameworks.replay import private_worker_seeds
+from keepstep.frameworks.trainers import Training, in_job, wrap
+
+_STATE = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step", "best_model_checkpoint")
+_TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")  # of the Trainer, for its logs
+
+
+class KeepStep(TrainerCallback):  # type: ignore[misc]
+    """``Trainer(callbacks=[KeepStep()])``. ``parts`` are further objects to save, as in ``run.restore``. Does nothing outside a job."""
+
+    def __init__(self, **parts: Any) -> None:
+        self._parts = parts
+
+    def on_train_begin(self, *_: Any, **__: Any) -> None:
+        if in_job():
+            callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))  # no hook gets the trainer
+            _Train(next(caller for caller in callers if isinstance(caller, Trainer)), self._parts)
+
+
+class _Train(Training):
+    """Runs the trainer's epochs from the restored position."""
+
+    def __init__(self, trainer: Any, parts: dict[str, Any]) -> None:
+        unsupported = {
+            "DeepSpeed": trainer.is_deepspeed_enabled,
+            "FSDP": trainer.is_fsdp_enabled,
+            "a model that transformers shards": getattr(trainer, "is_distributed_loading_by_transformers", False),
+            "one process with several GPUs": trainer.args.n_gpu > 1,
+        } | {name: getattr(trainer.args, name, False) for name in ("auto_find_batch_size", "ignore_data_skip", "enable_jit_checkpoint")}
+        super().__init__(trainer.args.world_size, "Without GPUs, pass use_cpu=True to TrainingArguments", unsupported)
+        self.trainer, self._parts = trainer, parts
+        self._epoch, self._resumed = 0, False
+        self._history: tuple[int, str] = (0, "")  # number of log entries, and their lines of JSON
+        wrap(trainer, _run_epoch=self._run_epochs, get_batch_samples=self._fetch, training_step=self._train_batch)
+        wrap(trainer, get_resumed_dataloader=lambda _, loader, count: loader)  # our position skips the batches
+        wrap(trainer, _load_rng_state=lambda load, folder: None if self._resumed else load(folder))
+        evaluating, saving = partial(self.in_phase, "eval"), partial(self.in_phase, "save")
+        wrap(trainer, evaluate=evaluating, predict=evaluating, _save_checkpoint=saving, _finalize_training=saving)
+
+    def _run_epochs(self, run_epoch: Any, *, epoch: int, train_dataloader: Any, **options: Any) -> None:
+        """Run all remaining epochs in place of the first one, because the trainer has already chosen where its own loop starts."""
+        trainer = self.trainer
+        self._epoch, self.data.taken = epoch, options["steps_trained_in_current_epoch"]
+        optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)  # inside accelerate's wrapper
+        found = {"optimizer": optimizer, "scheduler": trainer.lr_scheduler, "scaler": trainer.accelerator.scaler}
+        self.restore(self._save, self._load, model=options["model"], **found, **self._parts)
+        if self._resumed:
+            options |= {"resume_from_checkpoint": "", "epochs_trained": self._epoch, "steps_trained_in_current_epoch": self.data.taken}
+        begun = not self._resumed or self.data.taken > 0
+        with private_worker_seeds():
+            while self._epoch < trainer.state.num_train_epochs and not trainer.control.should_training_stop:
+                if not begun:
+                    self._begin_epoch()
+                batches = self.data.batches(train_dataloader, [train_dataloader], self._epoch)
+                run_epoch(epoch=self._epoch, train_dataloader=_Loader(train_dataloader, batches), **options)
+                self._epoch, self.data.taken, begun = self._epoch + 1, 0, False
+                self.finish_step()
+        self.run.save_last_step()  # before the trainer loads its best model
+        trainer.control.should_training_stop = True
+
+    def _begin_epoch(self) -> None:
+        trainer = self.trainer
+        trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
+
+    def _fetch(self, fetch: Any, *args: Any, **options: Any) -> Any:
+        self.finish_step()
+        return fetch(*args, **options)
+
+    def _train_batch(self, train: Any, *args: Any, **options: Any) -> Any:
+        loss = train(*args, **options)
+        self.losses.append(loss.detach() * self.trainer.current_gradient_accumulation_steps)  # the trainer has divided it
+        self.updated = self.trainer.accelerator.sync_gradients
+        return loss
+
+    def _callbacks(self) -> dict[str, Any]:
+        stateful = [callback for callback in self.trainer.callback_handler.callbacks if isinstance(callback, ExportableState)]
+        return {f"{type(callback).__name__}{i}": callback for i, callback in enumerate(stateful)}
+
+    def _save(self) -> dict[str, Any]:
+        trainer, state, (count, text) = self.trainer, self.trainer.state, self._history
+        added = "".join(f"{json.dumps(entry, default=str)}\n" for entry in state.log_history[count:])
+        self._history = len(state.log_history), text + added
+        return {
+            "epoch": self._epoch,
+            "midway": self.data.taken > 0,
+            "stopped": bool(trainer.control.should_training_stop) and state.global_step < state.max_steps,
+            "state": {name: getattr(state, name) for name in _STATE},
+            "history": self._history[1],  # as text, so that the snapshot keeps its layout
+            "totals": {name: getattr(trainer, name) for name in _TOTALS},
+            "loss": trainer._tr_loss,
+            "callbacks": {name: callback.state().get("attributes", {}) for name, callback in self._callbacks().items()},
+        }
+
+    def _load(self, saved: dict[str, Any]) -> None:
+        trainer, self._epoch, self._resumed = self.trainer, saved["epoch"], True
+        vars(trainer.state).update(saved["state"], log_history=[json.loads(line) for line in saved["history"].splitlines()])
+        vars(trainer).update(saved["totals"])
+        trainer._tr_loss.copy_(saved["loss"])
+        if saved["midway"] and self._epoch > 0:  # its hooks may set attributes that are in no snapshot
+            trainer.state.epoch = float(self._epoch)
+            self._begin_epoch()
+            trainer.state.epoch = saved["state"]["epoch"]
+        trainer.control.should_training_stop = saved["stopped"] or trainer.state.global_step >= trainer.state.max_steps
+        for name, callback in self._callbacks().items():
+            vars(callback).update(saved["callbacks"].get(name, {}))
+
+
+class _Loader:
+    """The trainer's loader, with the batches that are left in one epoch."""
+
+    def __init__(self, loader: Any, batches: Iterator[Any]) -> None:
+        self._loader, self._batches = loader, batches
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._batches

@@ -1,0 +1,173 @@
+"""Ordinary scripts for Lightning and the Hugging Face Trainer: 3 epochs of 7 batches, which make 4 steps each.
+
+ARGS: the library, then options. ``kill:N`` kills the ranks right after step N, and ``term:N`` sends them SIGTERM.
+"""
+
+import hashlib
+import os
+import random
+import signal
+import sys
+import time
+
+import lightning
+import numpy as np
+import pytorch_lightning
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, IterableDataset
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments, set_seed
+
+import keepstep.lightning
+import keepstep.run
+import keepstep.transformers
+
+library, *options = os.environ["ARGS"].split()
+L = pytorch_lightning if "old_name" in options else lightning.pytorch
+RANKS = int(os.environ["WORLD_SIZE"])
+WORKERS, PERSISTENT = 2 * ("workers" in options), "persistent" in options
+EPOCHS, MAX_STEPS = 3, 10 if "max_steps" in options else -1
+loaded = 0
+
+
+def step_and_fail(run, step=keepstep.run.Run.step, **values):
+    step(run, **values)
+    print(f"\nstep={run.steps} {float(values['loss'])}", flush=True)
+    if f"kill:{run.steps}" in options:
+        torch.distributed.barrier()
+        os.kill(os.getpid(), signal.SIGKILL)
+    if f"term:{run.steps}" in options:
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+class Noisy(Dataset):
+    def __init__(self, count, noise=0.1):
+        self.x, self.noise = torch.randn(count, 4) + (time.time() % 1 if "unseeded" in options else 0), noise
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, i):
+        global loaded
+        loaded += self.noise > 0
+        return {"x": self.x[i] + self.noise * (torch.rand(4) + random.random() + np.random.rand()), "labels": self.x[i].sum()}
+
+
+class Stream(IterableDataset):
+    def __init__(self, data):
+        self.data = data
+
+    def __iter__(self):
+        return (self.data[i] for i in torch.randperm(len(self.data)))
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.3), nn.Linear(8, 1))
+        self.weight_of_loss = 1.0
+
+    def forward(self, x, labels):
+        time.sleep(0.25 * ("slow" in options and self.training))
+        return {"loss": self.weight_of_loss * (self.layers(x).squeeze(1).float() - labels).square().mean()}
+
+    def begin_epoch(self, epoch):
+        self.weight_of_loss = 1 / (1 + epoch)  # is not saved
+        self.layers[0].bias.data *= 0.9  # must not happen twice
+
+
+class Module(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net, self.automatic_optimization = net, "manual" not in options
+
+    def on_train_epoch_start(self):
+        net.begin_epoch(self.current_epoch)
+
+    def training_step(self, batch, index):
+        loss = net(**batch)["loss"]
+        self.log("train_loss", loss, on_epoch="average" in options)
+        if "manual" in options:
+            self.optimizers().zero_grad()
+            self.manual_backward(loss)
+            self.optimizers().step()
+        return loss
+
+    def validation_step(self, batch, index):
+        self.log("val_loss", net(**batch)["loss"], sync_dist=True)
+
+    def configure_optimizers(self):
+        optimizer, kinds = torch.optim.AdamW(self.parameters(), 0.01), torch.optim.lr_scheduler
+        plateau = {"scheduler": kinds.ReduceLROnPlateau(optimizer, patience=0, threshold=0.9), "monitor": "val_loss"}
+        each_step = {"scheduler": kinds.CosineAnnealingLR(optimizer, 30 + self.trainer.estimated_stepping_batches), "interval": "step"}
+        return [optimizer], [each_step, kinds.StepLR(optimizer, 1, 0.9), plateau]
+
+
+def with_lightning():
+    best = L.callbacks.ModelCheckpoint(monitor="val_loss", save_last=True, dirpath=os.environ["OUT"] if "own_resume" in options else None)
+    early = L.callbacks.EarlyStopping("val_loss", min_delta=100, patience=1 if "early" in options else 100)
+    trainer = L.Trainer(
+        accelerator="cpu",
+        devices=1 if "one_device" in options else RANKS,
+        max_epochs=EPOCHS,
+        max_steps=MAX_STEPS,
+        accumulate_grad_batches=1 if "manual" in options else 2,
+        val_check_interval=3 if "max_steps" in options else None,
+        num_sanity_val_steps=0 if PERSISTENT else 2,
+        plugins=[L.plugins.MixedPrecision("16-mixed", "cpu", scaler)] if scaler else [],
+        default_root_dir=os.environ["OUT"],
+        logger=L.loggers.CSVLogger(os.environ["OUT"]),
+        callbacks=[keepstep.lightning.KeepStep(), best, early, *[L.callbacks.BatchSizeFinder()] * ("finder" in options)],
+    )
+    generator = torch.Generator().manual_seed(5) if "generator" in options else None
+    loading = {"batch_size": 4, "num_workers": WORKERS, "persistent_workers": PERSISTENT, "generator": generator}
+    loaders = DataLoader(train, shuffle="stream" not in options, **loading), DataLoader(held_out, **loading)
+    for _ in range(1 + ("twice" in options)):
+        trainer.fit(Module(), *loaders, ckpt_path="last" if "own_resume" in options else None)
+    return trainer.global_step, trainer.current_epoch, float(best.best_model_score), early.wait_count
+
+
+class EachEpoch(TrainerCallback):
+    def on_epoch_begin(self, args, state, control, **rest):
+        net.begin_epoch(state.epoch)
+
+
+def with_transformers():
+    when = "steps" if "max_steps" in options else "epoch"
+    arguments = TrainingArguments(
+        os.environ["OUT"],
+        use_cpu="one_device" not in options,
+        num_train_epochs=EPOCHS,
+        max_steps=MAX_STEPS,
+        per_device_train_batch_size=4,
+        gradient_accumulation_steps=2,
+        learning_rate=0.01,
+        eval_strategy=when,
+        save_strategy=when,
+        logging_steps=3,
+        save_steps=3,
+        metric_for_best_model="loss",
+        load_best_model_at_end="early" in options,
+        dataloader_num_workers=WORKERS,
+        dataloader_persistent_workers=PERSISTENT,
+        auto_find_batch_size="finder" in options,
+    )
+    early = EarlyStoppingCallback(1 if "early" in options else 100, 100)
+    trainer = Trainer(net, arguments, train_dataset=train, eval_dataset=held_out, callbacks=[EachEpoch(), early])
+    trainer.add_callback(keepstep.transformers.KeepStep())
+    if scaler:  # accelerate creates one only on GPUs
+        trainer.accelerator.scaler = scaler
+    for _ in range(1 + ("twice" in options)):
+        result = trainer.train(resume_from_checkpoint="own_resume" in options and bool(os.listdir(os.environ["OUT"])))
+    logged = [entry.get("loss", entry.get("eval_loss")) for entry in trainer.state.log_history]
+    return result.global_step, result.training_loss, trainer.state.best_metric, early.early_stopping_patience_counter, logged
+
+
+keepstep.run.Run.step = step_and_fail
+set_seed(1)
+net, train, held_out = Net(), Noisy(28 * RANKS), Noisy(8, noise=0)
+train = Stream(train) if "stream" in options else train
+scaler = torch.amp.GradScaler("cpu", growth_interval=3) if "scaler" in options else None
+facts = with_lightning() if library == "lightning" else with_transformers()
+digest = hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in net.state_dict().values())).hexdigest()
+sys.stdout.write(f"\nresult= {digest} {facts} {scaler and scaler.state_dict()}\nloaded= {loaded}\n")

@@ -1,0 +1,119 @@
+"""Ordinary scripts for Lightning and the Hugging Face Trainer resume bit for bit, or say why they cannot."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from keepstep.rank.notes import notes
+from keepstep.snapshot.slots import pinned_steps
+from tests.keepstep.test_exact import steps
+from tests.keepstep.warm import Warm
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+both = pytest.mark.parametrize("library", ["lightning", "transformers"])
+
+
+@dataclass
+class Script:
+    launcher: Warm
+    shm: Path
+    out: Path
+
+    def run(self, args: str, ranks: int = 1, after: int = 0, code: int = 0, in_job: bool = True) -> list[dict[str, str]]:
+        """Run from the snapshot of step ``after``, or from scratch."""
+        for folder in () if after else (self.shm, self.out):
+            shutil.rmtree(folder)
+            folder.mkdir()
+        restore = {"step": after, "source": "memory", "staged": None} if after else None
+        variables = {"OUT": str(self.out), "TORCHELASTIC_RUN_ID": "test"}
+        return self.launcher.run(self.shm if in_job else None, ranks, f"train_trainers.py {args}", [code] * ranks, restore, **variables)
+
+    def warnings(self) -> str:
+        return "\n".join(text for _, _, text in notes(self.shm, ()).values())
+
+    def assert_exact(self, args: str, ranks: int, kills: list[int]) -> None:
+        straight = self.run(args, ranks)
+        assert len(steps(straight[0])) == kills[-1]
+        losses: list[tuple[str, str]] = []
+        for after, kill in zip([0, *kills], kills, strict=False):
+            losses += steps(self.run(f"{args} kill:{kill}", ranks, after, -9)[0]).items()
+        last = self.run(args, ranks, kills[-1])
+        assert [*losses, *steps(last[0]).items()] == list(steps(straight[0]).items())
+        assert results(last) == results(straight)
+        assert not self.warnings()
+
+
+def results(outputs: list[dict[str, str]]) -> list[str]:
+    return [output["result="] for output in outputs]
+
+
+@pytest.fixture(scope="module")
+def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+    made = Warm(tmp_path_factory.mktemp("trainers"), "train_trainers.py")
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def script(launcher: Warm, shm: Path, tmp_path: Path) -> Script:
+    return Script(launcher, shm, tmp_path)
+
+
+@both
+@pytest.mark.parametrize(
+    ("options", "ranks", "kills"),
+    [
+        ("scaler", 1, [1, 4, 6, 7, 12]),
+        ("", 2, [3, 4, 6, 12]),
+        ("max_steps generator old_name", 1, [3, 4, 7, 10]),
+        ("workers persistent", 1, [4, 7, 12]),
+        ("early", 1, [5, 8]),
+        pytest.param("workers", 1, [2, 7, 12], marks=pytest.mark.soak),
+        pytest.param("stream max_steps", 1, [2, 4, 7, 10], marks=pytest.mark.soak),
+        pytest.param("own_resume", 1, [4, 6, 11, 12], marks=pytest.mark.soak),
+        pytest.param("scaler max_steps", 3, [3, 6, 10], marks=pytest.mark.soak),
+    ],
+)
+def test_kills_within_an_epoch_at_its_end_and_after_the_last_step(
+    script: Script, library: str, options: str, ranks: int, kills: list[int]
+) -> None:
+    script.assert_exact(f"{library} {options}", ranks, kills)
+
+
+def test_manual_optimization(script: Script) -> None:
+    script.assert_exact("lightning manual", 2, [8, 21])
+
+
+@both
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_stopped_job_continues_to_the_result_of_the_script_alone(script: Script, library: str, ranks: int) -> None:
+    alone = script.run(library, ranks, in_job=False)
+    stopped = script.run(f"{library} slow term:1", ranks)
+    last = len(steps(stopped[0]))
+    assert 0 < last < 12
+    assert "result=" not in stopped[0]
+    assert pinned_steps(script.shm, range(ranks)) == dict.fromkeys(range(ranks), last)
+    assert results(script.run(library, ranks, last)) == results(alone)
+
+
+@both
+def test_a_restart_skips_used_batches_and_notices_other_data(script: Script, library: str) -> None:
+    script.run(f"{library} unseeded average kill:11", code=-9)
+    assert script.run(f"{library} unseeded average", after=11)[0]["loaded="] == "16"  # three batches again, and a new one
+    assert "Batch 6 of epoch 2 differs" in script.warnings()
+    assert ("average of train_loss" in script.warnings()) == (library == "lightning")
+
+
+@both
+@pytest.mark.parametrize(
+    ("option", "ranks", "error"),
+    [("one_device", 2, "has 2 ranks, but the trainer uses 1"), ("twice", 1, "can train only once"), ("finder", 1, "cannot resume")],
+)
+def test_refused(script: Script, library: str, option: str, ranks: int, error: str) -> None:
+    script.run(f"{library} {option}", ranks, code=1)
+    assert error in script.launcher.text(0)
