@@ -21,6 +21,6 @@ def __getattr__(name: str) -> Any:
         return getattr(import_module("keepstep.run"), name)
     if name == "Client":
         return import_module("keepstep.client.client").Client
-    if name in ("data", "keras"):
+    if name in ("data", "keras", "lightning", "transformers"):
         return import_module(f"keepstep.{name}")
     raise AttributeError(f"module 'keepstep' has no attribute {name!r}")

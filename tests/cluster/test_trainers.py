@@ -1,0 +1,91 @@
+"""Lightning, the Hugging Face Trainer and accelerate on a real cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, weights
+from tests.cluster.test_nodes import raylet_of
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
+STEPS = 400
+
+
+def example(server: Server, library: str) -> Job:
+    folder = EXAMPLES / "digits" / f"with_{library}"
+    spec = yaml.safe_load((folder / "job.yaml").read_text())
+    del spec["working_dir"]
+    spec["command"] += ["--steps", str(STEPS)]
+    return server.submit({"train.py": (folder / "train.py").read_text()}, **spec)
+
+
+def advance(job: Job) -> None:
+    job.wait_step((job.get()["best_step"] or 0) + 5, 180)
+
+
+@pytest.mark.parametrize("library", ["lightning", pytest.param("transformers", marks=pytest.mark.soak)])
+def test_the_example_survives_three_kills(tmp_path: Path, library: str) -> None:
+    with running(tmp_path, nodes=3) as server:
+        plain = example(server, library)
+        assert plain.wait(240)["state"] == "SUCCEEDED", plain.log(0)
+        job = example(server, library)
+        for count, victim in enumerate([lambda: job.pid(1), lambda: job.actors("Agent")[0], lambda: raylet_of(job.pid(0))], 1):
+            advance(job)
+            kill(victim())
+            incident = job.recovered(count, 180)
+            print(library, {name: incident[name] for name in ("cause", "lost_steps", "recovery_seconds")})
+            assert incident["lost_steps"] <= 1
+        ended = job.wait(240)
+        assert (ended["state"], ended["step"]) == ("SUCCEEDED", STEPS)
+        assert weights(job) == weights(plain)
+        assert not {"ColdStart", "StateNotSaved", "StateChanged"} & set(job.reasons())
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("library", ["lightning", "transformers"])
+def test_suspend_and_cancel_save_the_last_step(server: Server, library: str) -> None:
+    job = example(server, library)
+    for verb, state in (("suspend", "SUSPENDED"), ("cancel", "CANCELLED")):
+        advance(job)
+        server.post(f"/jobs/{job.id}/{verb}").raise_for_status()
+        ended = job.wait_state(state, 120)
+        assert ended["checkpoint_step"] == ended["best_step"] < STEPS
+        job.assert_nothing_left()
+        if verb == "suspend":
+            server.post(f"/jobs/{job.id}/resume").raise_for_status()
+    assert job.items("incidents") == []
+    assert "Traceback" not in job.log(0) + job.log(1)
+
+
+def accelerate(server: Server, script: str, **spec: Any) -> Job:
+    """Run one of accelerate's own scripts, unmodified."""
+    command = ["python", "-m", f"accelerate.test_utils.scripts.{script}"]
+    resources = {"nodes": 1, "processes_per_node": 2}
+    return server.submit({"empty": ""}, command=command, env={"ACCELERATE_USE_CPU": "true"}, resources=resources, checkpoint={}, **spec)
+
+
+@pytest.mark.parametrize(
+    ("script", "proof_of_two_ranks"),
+    [
+        ("test_ops", "Num processes: 2"),
+        pytest.param("test_script", "Num processes: 2", marks=pytest.mark.soak),
+        pytest.param("test_sync", "Test Distributed `no_sync`", marks=pytest.mark.soak),
+    ],
+)
+def test_scripts_of_accelerate(server: Server, script: str, proof_of_two_ranks: str) -> None:
+    job = accelerate(server, script)
+    assert (job.wait(240)["state"], job.items("incidents")) == ("SUCCEEDED", []), job.log(0)
+    assert proof_of_two_ranks in job.log(0)
+
+
+@pytest.mark.soak
+def test_a_deadlock_in_accelerate_ends_as_a_hang(server: Server) -> None:
+    job = accelerate(server, "test_distributed_data_loop", timeouts={"silence_s": 10}, restart={"max_infrastructure": 0})
+    assert job.wait(100)["state"] == "FAILED"
+    (incident,) = job.items("incidents")
+    assert incident["cause"] == "hang"
+    assert all("test_distributed_data_loop.py" in incident["stacks"][rank] for rank in "01")
