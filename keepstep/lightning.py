@@ -13,7 +13,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from keepstep.frameworks.patching import patched
+from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.replay import private_worker_seeds
 from keepstep.frameworks.trainers import Training, in_job, wrap
 
@@ -71,7 +71,8 @@ class _Fit(Training):
     def _setup_data(self, setup_data: Any) -> None:
         """Keep Lightning from starting the loaders, which it does right after it loads their states. We start them with each epoch."""
         idle = patched(DataLoader, "__iter__", lambda _: lambda loader: iter(()))
-        with ExitStack() as stack, patched(self.loop, "_load_combined_loader_states", lambda _: partial(stack.enter_context, idle)):
+        stack = ExitStack()
+        with stack, patched(self.loop, "_load_combined_loader_states", partial(preceded, lambda: stack.enter_context(idle))):
             setup_data()
 
     def _begin(self, parts: dict[str, Any], begin: Any) -> None:
@@ -113,7 +114,7 @@ class _Fit(Training):
             "epochs": self.loop.epoch_progress.state_dict(),
             "batches": self.epoch_loop.state_dict(),
             "midway": self.data.taken > 0,
-            "restarting": self.loop.restarting,  # in the first epoch after ckpt_path
+            "restarting": [self.loop.restarting, self.loop._restart_stage],  # in the first epoch after ckpt_path
             "stopped": bool(self.trainer.should_stop),
             "callbacks": {callback.state_key: state for callback in self.trainer.callbacks if (state := callback.state_dict())},
             "metrics": dict(self.trainer._logger_connector._callback_metrics),
@@ -127,9 +128,9 @@ class _Fit(Training):
         for loop in (self.loop, self.epoch_loop, self.epoch_loop.val_loop):
             loop.on_iteration_done()  # turns off Lightning's own rules for resuming
         if state["midway"]:
+            self.loop._restarting, self.loop._restart_stage = state["restarting"]
             self.loop.on_advance_start()  # its hooks may set attributes that are in no snapshot
             self.loop.epoch_progress.load_state_dict(state["epochs"])
-            self.loop._restarting = state["restarting"]
             if names := ", ".join(state["averaged"]):
                 self.warn(f"this epoch's average of {names}", "This matters only if a scheduler or a callback monitors it")
         self._midway, self.trainer.should_stop = state["midway"], state["stopped"]

@@ -44,6 +44,7 @@ class _Train(Training):
         super().__init__(trainer.args.world_size, "Without GPUs, pass use_cpu=True to TrainingArguments", unsupported)
         self.trainer, self._parts = trainer, parts
         self._epoch, self._resumed = 0, False
+        self._began_at = trainer.state.epoch  # as on_epoch_begin saw it
         self._history: tuple[int, str] = (0, "")  # number of log entries, and their lines of JSON
         wrap(trainer, _run_epoch=self._run_epochs, get_batch_samples=self._fetch, training_step=self._train_batch)
         wrap(trainer, get_resumed_dataloader=lambda _, loader, count: loader)  # our position skips the batches
@@ -73,7 +74,7 @@ class _Train(Training):
         trainer.control.should_training_stop = True
 
     def _begin_epoch(self) -> None:
-        trainer = self.trainer
+        trainer, self._began_at = self.trainer, self.trainer.state.epoch
         trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
 
     def _fetch(self, fetch: Any, *args: Any, **options: Any) -> Any:
@@ -96,6 +97,7 @@ class _Train(Training):
         self._history = len(state.log_history), text + added
         return {
             "epoch": self._epoch,
+            "began_at": self._began_at,
             "midway": self.data.taken > 0,
             "stopped": bool(trainer.control.should_training_stop) and state.global_step < state.max_steps,
             "state": {name: getattr(state, name) for name in _STATE},
@@ -110,8 +112,8 @@ class _Train(Training):
         vars(trainer.state).update(saved["state"], log_history=[json.loads(line) for line in saved["history"].splitlines()])
         vars(trainer).update(saved["totals"])
         trainer._tr_loss.copy_(saved["loss"])
-        if saved["midway"] and self._epoch > 0:  # its hooks may set attributes that are in no snapshot
-            trainer.state.epoch = float(self._epoch)
+        if saved["midway"]:  # its hooks may set attributes that are in no snapshot
+            trainer.state.epoch = saved["began_at"]
             self._begin_epoch()
             trainer.state.epoch = saved["state"]["epoch"]
         trainer.control.should_training_stop = saved["stopped"] or trainer.state.global_step >= trainer.state.max_steps

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.rank.notes import notes
+from keepstep.rank.status_page import StatusPage
 from keepstep.snapshot.slots import pinned_steps
 from tests.keepstep.test_exact import steps
 from tests.keepstep.warm import Warm
@@ -26,7 +27,7 @@ class Script:
 
     def run(self, args: str, ranks: int = 1, after: int = 0, code: int = 0, in_job: bool = True) -> list[dict[str, str]]:
         """Run from the snapshot of step ``after``, or from scratch."""
-        for folder in () if after else (self.shm, self.out):
+        for folder in () if after else (self.shm,) if "keep_files" in args else (self.shm, self.out):
             shutil.rmtree(folder)
             folder.mkdir()
         restore = {"step": after, "source": "memory", "staged": None} if after else None
@@ -75,7 +76,7 @@ def script(launcher: Warm, shm: Path, tmp_path: Path) -> Script:
         ("early", 1, [5, 8]),
         pytest.param("workers", 1, [2, 7, 12], marks=pytest.mark.soak),
         pytest.param("stream max_steps", 1, [2, 4, 7, 10], marks=pytest.mark.soak),
-        pytest.param("own_resume", 1, [4, 6, 11, 12], marks=pytest.mark.soak),
+        pytest.param("own_resume max_steps", 1, [4, 7, 10], marks=pytest.mark.soak),
         pytest.param("scaler max_steps", 3, [3, 6, 10], marks=pytest.mark.soak),
     ],
 )
@@ -83,6 +84,25 @@ def test_kills_within_an_epoch_at_its_end_and_after_the_last_step(
     script: Script, library: str, options: str, ranks: int, kills: list[int]
 ) -> None:
     script.assert_exact(f"{library} {options}", ranks, kills)
+
+
+@both
+@pytest.mark.soak
+def test_a_job_that_starts_from_a_checkpoint_of_the_library(script: Script, library: str) -> None:
+    args = f"{library} own_resume max_steps"
+    script.run(f"{args} kill:6", code=-9)
+    straight = script.run(f"{args} keep_files")
+    assert 0 < len(steps(straight[0])) < 10
+    script.run(f"{args} kill:6", code=-9)
+    script.run(f"{args} keep_files kill:1", code=-9)
+    assert results(script.run(args, after=1)) == results(straight)
+    assert not script.warnings()
+
+
+@both
+def test_nan_is_reported_unfiltered(script: Script, library: str) -> None:
+    script.run(f"{library} nan kill:3", code=-9)
+    assert StatusPage.open(script.shm / "board-0").read().nonfinite_since == 1
 
 
 def test_manual_optimization(script: Script) -> None:

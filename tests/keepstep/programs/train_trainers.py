@@ -27,10 +27,12 @@ L = pytorch_lightning if "old_name" in options else lightning.pytorch
 RANKS = int(os.environ["WORLD_SIZE"])
 WORKERS, PERSISTENT = 2 * ("workers" in options), "persistent" in options
 EPOCHS, MAX_STEPS = 3, 10 if "max_steps" in options else -1
-loaded = 0
+loaded, losses = 0, []
 
 
 def step_and_fail(run, step=keepstep.run.Run.step, **values):
+    np.testing.assert_allclose(float(values["loss"]), np.mean(losses), rtol=1e-5)
+    losses.clear()
     step(run, **values)
     print(f"\nstep={run.steps} {float(values['loss'])}", flush=True)
     if f"kill:{run.steps}" in options:
@@ -69,7 +71,11 @@ class Net(nn.Module):
 
     def forward(self, x, labels):
         time.sleep(0.25 * ("slow" in options and self.training))
-        return {"loss": self.weight_of_loss * (self.layers(x).squeeze(1).float() - labels).square().mean()}
+        loss = self.weight_of_loss * (self.layers(x).squeeze(1).float() - labels).square().mean()
+        if self.training:
+            loss = loss * (torch.nan if "nan" in options else 1)
+            losses.append(loss.item())
+        return {"loss": loss}
 
     def begin_epoch(self, epoch):
         self.weight_of_loss = 1 / (1 + epoch)  # is not saved
@@ -117,7 +123,7 @@ def with_lightning():
         plugins=[L.plugins.MixedPrecision("16-mixed", "cpu", scaler)] if scaler else [],
         default_root_dir=os.environ["OUT"],
         logger=L.loggers.CSVLogger(os.environ["OUT"]),
-        callbacks=[keepstep.lightning.KeepStep(), best, early, *[L.callbacks.BatchSizeFinder()] * ("finder" in options)],
+        callbacks=[keepstep.lightning.KeepStep(), best, early, *[L.callbacks.LearningRateFinder()] * ("finder" in options)],
     )
     generator = torch.Generator().manual_seed(5) if "generator" in options else None
     loading = {"batch_size": 4, "num_workers": WORKERS, "persistent_workers": PERSISTENT, "generator": generator}
