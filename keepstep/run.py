@@ -20,6 +20,7 @@ from types import FrameType, MethodType, SimpleNamespace
 from typing import Any
 
 from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, StepListener, join_with_adapter
+from keepstep.frameworks.trials import prepare_trial
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.claim import claim
 from keepstep.rank.environment import Environment, read_environment
@@ -53,7 +54,8 @@ class Run:
     """This process's rank in the job. Create it with ``keepstep.start``.
 
     ``rank``, ``world_size`` and ``local_rank`` have the same meaning as in torchrun. ``device`` is a torch.device or None. ``strategy`` is
-    a tf.distribute strategy or None. ``steps`` counts finished steps, including those before a restart.
+    a tf.distribute strategy or None. ``steps`` counts finished steps, including those before a restart. ``force_fp32`` is true in
+    the fp32 run of ``keepstep precision``.
     """
 
     def __init__(self, environment: Environment, framework: Adapter) -> None:
@@ -61,6 +63,7 @@ class Run:
         self.rank, self.world_size, self.local_rank = place.rank, place.world_size, place.local_rank
         self.device, self.strategy = framework.device, framework.strategy
         self.steps = environment.restore.step if environment.restore else 0
+        self.force_fp32 = environment.trial is not None and environment.trial.fp32
         self._stepped = False  # in this process
         self._environment = environment
         self._framework = framework
@@ -213,6 +216,8 @@ class Run:
             self._pause(self._board.pause_request)
         if self._tracer:
             self._tracer.step_finished()
+        if self._environment.trial and self.steps >= self._environment.trial.last_step:
+            raise SystemExit(0)  # the rest of the script might publish a model that is barely trained
         self._step_ended = time.perf_counter()
 
     def _pause(self, requested_step: int) -> None:
@@ -422,6 +427,8 @@ def start(framework: str | None = None) -> Run:
     claim(environment)
     _started = Run(environment, join_with_adapter(framework or environment.framework, environment))
     _started.install_handlers()
+    if environment.trial:
+        prepare_trial(environment.trial)
     return _started
 
 

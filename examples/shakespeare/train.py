@@ -31,6 +31,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--heads", type=int, default=4)
     parser.add_argument("--context", type=int, default=64)
     parser.add_argument("--learning-rate", type=float, default=2e-3)
+    parser.add_argument("--precision", choices=["float32", "bfloat16", "float16"], default="float32")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--sample", type=int, default=200, help="characters to generate at the end")
     return parser.parse_args()
@@ -55,19 +56,24 @@ def main() -> None:
     scheduler = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: min((step + 1) / warm_up, 0.05 + 0.95 * 0.5 * (1 + math.cos(math.pi * min(1.0, step / args.steps))))
     )
+    autocast = torch.autocast(run.device.type, getattr(torch, args.precision), enabled=args.precision != "float32")
+    scaler = torch.amp.GradScaler(run.device.type, enabled=args.precision == "float16")
     data = Batches((len(tokens) - 1) // args.context, args.batch_size, seed=args.seed)
     torch.manual_seed(args.seed + 1 + run.rank)  # different dropout on each rank
-    run.restore(model=model, optimizer=optimizer, scheduler=scheduler, data=data)
+    run.restore(model=model, optimizer=optimizer, scheduler=scheduler, scaler=scaler, data=data)
 
     window = torch.arange(args.context, device=run.device)
     batches = data.forever()
     while run.steps < args.steps and not run.should_stop:
         places = torch.from_numpy(next(batches)).to(run.device)[:, None] * args.context + window
         optimizer.zero_grad(set_to_none=True)
-        loss = F.cross_entropy(model(tokens[places]).flatten(0, 1), tokens[places + 1].flatten())
-        loss.backward()
+        with autocast:
+            loss = F.cross_entropy(model(tokens[places]).flatten(0, 1), tokens[places + 1].flatten())
+        scaler.scale(loss).backward()
+        scaler.unscale_(optimizer)
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        optimizer.step()
+        scaler.step(optimizer)
+        scaler.update()
         scheduler.step()
         # Print before run.step, so that a failure in between repeats this line instead of losing it.
         print(f"step={run.steps + 1} loss={loss.item():.6f}", flush=True)

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from keepstep.frameworks.trials import Trial
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.writer import RankPosition
 
@@ -42,6 +43,7 @@ class Environment:
     snapshot_every: int | None
     restore: RestoreFrom | None
     store_secret: str = field(default="", repr=False)
+    trial: Trial | None = None
     neighbor: InboxAddress | None = None  # keeps a copy of this rank's own state
     full_world_size: int = 0  # of a job that has shrunk, when it has all its nodes
     master: tuple[str, int] | None = None  # host and port of the store
@@ -76,6 +78,7 @@ def read_environment(env: Mapping[str, str] = os.environ) -> Environment:
         snapshot_every=None if every == "auto" else _number(env, "KEEPSTEP_SNAPSHOT_EVERY", 1),
         restore=_restore(env.get("KEEPSTEP_RESTORE")),
         store_secret=env.get("KEEPSTEP_STORE_SECRET", ""),
+        trial=Trial(**json.loads(env["KEEPSTEP_TRIAL"])) if env.get("KEEPSTEP_TRIAL") else None,
         neighbor=InboxAddress(**json.loads(env["KEEPSTEP_NEIGHBOR"])) if env.get("KEEPSTEP_NEIGHBOR") else None,
         full_world_size=_number(env, "KEEPSTEP_FULL_WORLD_SIZE", 0),
         master=(env["MASTER_ADDR"], _number(env, "MASTER_PORT", 0)) if shm and "MASTER_ADDR" in env else None,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields, replace
 from typing import TypeVar
 
+from keepstep.frameworks.trials import Trial
 from orchestrator.core.actions import CreateGroup
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.spec import JobSpec, Section
@@ -47,6 +48,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
     resources = _section(Resources, spec.resources)
     if spec.one_process and resources.devices_per_node is None:
         resources = replace(resources, devices_per_node=resources.gpus_per_node or None)
+    first_step = job.origin.step if job.origin else 0
     return GroupSpec(
         job_id=job.id,
         attempt=attempt.number,
@@ -62,6 +64,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         restart=_section(RestartPolicy, spec.restart),
         timeouts=_section(Timeouts, spec.timeouts),
         success=_section(Success, spec.success),
+        trial=Trial(first_step + spec.trial.steps, spec.trial.seed, spec.trial.fp32) if spec.trial else None,
         first_generation=attempt.first_generation,
         prior_failures=job.failures,
         prior_best_step=job.best_step,

@@ -283,6 +283,14 @@ class Success(Section):
     )  # fmt: skip
 
 
+class Trial(Section):
+    """A short run, to compare variants of a job. The script must call ``run.step``."""
+
+    steps: int = Field(ge=1, le=10**9, description="The script exits with code 0 after this many steps, 1 to 10^9.")
+    seed: int = Field(default=0, ge=0, lt=2**32, description="`keepstep.start` seeds the global random generators with it, 0 to 2^32 - 1.")
+    fp32: bool = Field(default=False, description="True: turn off autocast and Keras's mixed policies, and set `run.force_fp32`.")
+
+
 class StartFrom(Section):
     """A checkpoint of another job to start from."""
 
@@ -339,6 +347,7 @@ class JobSpec(Section):
     restart: Restart = Field(default_factory=Restart, description="Restart budgets.")
     timeouts: Timeouts = Field(default_factory=Timeouts, description="Time limits.")
     success: Success = Field(default_factory=Success, description="Conditions for success, besides exit code 0 of every rank.")
+    trial: Trial | None = Field(default=None, description="{steps, seed, fp32}: run only the first steps; null: run the whole job.")
     priority: int = Field(default=50, ge=0, le=100, description="0 to 100; higher starts first.")
     labels: dict[LabelName, LabelValue] = Field(
         default_factory=dict, max_length=64,

@@ -80,6 +80,7 @@ def commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]:
         "incidents": [runs, "--stacks"], "checkpoints": [runs], "attempts": [ended], "ranks": [runs], "suspend": [runs], "resume": [runs],
         "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "nodes": [], "cancel": [runs], "delete": [ended],
         "top": ["--once"], "metrics": [runs], "ledger": [runs], "usage": [], "profile": [runs], "open": [runs, "--no-browser"],
+        "precision": ["-f", file, "--tolerance", "0"],  # refused, because no node would run its jobs
     }  # fmt: skip
 
 

@@ -79,6 +79,8 @@ def rank_environment(
     # GPUs tune their kernels together, and may deadlock if only some nodes find a function in the cache.
     if local_path(spec.storage_url) or not spec.resources.gpus_per_node or spec.resources.nodes == 1:
         env["KEEPSTEP_CACHE_DIR"] = os.path.join(os.path.dirname(saved), "cache")
+    if spec.trial:
+        env["KEEPSTEP_TRIAL"] = json.dumps(asdict(spec.trial))
     if order.neighbors:
         env["KEEPSTEP_NEIGHBOR"] = json.dumps(asdict(order.neighbors[0]))
     if spec.resources.devices_per_node is not None:

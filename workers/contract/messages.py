@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import Any, Literal
 
+from keepstep.frameworks.trials import Trial
 from keepstep.rank.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
 from keepstep.reasons import Reason
 from workers.contract.names import group_key, short_id
@@ -193,6 +194,7 @@ class GroupSpec:
     restart: RestartPolicy
     timeouts: Timeouts
     success: Success = Success()
+    trial: Trial | None = None
     first_generation: int = 0  # generations are numbered across all attempts of a job
     prior_failures: tuple[Failure, ...] = ()  # failures of earlier attempts, which count towards budgets
     prior_best_step: int | None = None

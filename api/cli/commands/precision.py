@@ -1,0 +1,93 @@
+"""precision: compare a short training in mixed precision with the same one in fp32."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from api.cli.commands import show
+from api.cli.commands.options import AsJson, SpecFile, StateDir, connect
+from keepstep.client.client import FINAL, Client
+from keepstep.client.errors import BadInput
+from keepstep.client.precision import Comparison, Curve, compare, percent, trial_spec
+
+if TYPE_CHECKING:
+    from keepstep.client.answers import Job
+
+EXIT_CODES = {"agree": 0, "differ": 1, "unknown": 3}
+ROWS = 10
+
+
+def precision(
+    file: SpecFile,
+    steps: Annotated[int, typer.Option(min=1, max=100_000, help="Steps of each run.")] = 200,
+    tolerance: Annotated[float, typer.Option(help="Largest allowed difference between means of 10 steps, in percent.")] = 2.0,
+    metric: Annotated[str, typer.Option(help="The metric of `run.step` to compare.")] = "loss",
+    seed: Annotated[int, typer.Option(min=0, max=2**32 - 1, help="Seed of both runs, unless the script sets its own.")] = 0,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Check that a job learns as well in mixed precision as in fp32.
+
+    Runs the first steps of the job twice: as it is, and without autocast or Keras's mixed policies. Ctrl-C cancels both runs.
+
+    Exit codes: 0 the curves agree; 1 they differ; 3 they cannot be compared; 2 not accepted.
+    """
+    from keepstep.client import job_file
+
+    if not 0 < tolerance <= 100:
+        raise BadInput(f"--tolerance: {tolerance:g} must be a percentage above 0, up to 100; try 2")
+    read, client = job_file.read(file), connect(state_dir)
+    client.plan(read)  # errors then name the user's fields, not our changes
+    jobs: list[Job] = []
+    try:
+        for fp32 in (True, False):
+            jobs.append(client.submit(replace(read, spec=trial_spec(read.spec, steps, seed, fp32))))
+        result = _compare_jobs(client, jobs, metric, tolerance / 100)
+    finally:
+        for job in jobs:
+            if client.get(job["id"])["state"] not in FINAL:
+                client.cancel(job["id"], force=True)
+    if as_json:
+        show.as_json(
+            asdict(result) | {"metric": metric, "tolerance": tolerance / 100, "fp32_job": jobs[0]["id"], "mixed_job": jobs[1]["id"]}
+        )
+    else:
+        _print(result)
+    raise typer.Exit(EXIT_CODES[result.verdict])
+
+
+def _compare_jobs(client: Client, jobs: Sequence[Job], metric: str, tolerance: float) -> Comparison:
+    curves = []
+    for job in jobs:
+        ended = client.wait(job, on_change=lambda now: show.remark(f"{now['name']} ({now['id']}): {now['state']}"))
+        if ended["state"] != "SUCCEEDED":
+            return Comparison("unknown", f"{job['name']} ended as {ended['state']}. Run `keepstep get {job['id']}` to see why.")
+        curves.append(_curve(client, job["id"], metric))
+        if not curves[-1]:
+            known = ", ".join(each["name"] for each in client.metrics(job["id"])[:10])
+            remedy = f"Set --metric to one that it has: {known}." if known else "Pass it to `run.step`."
+            return Comparison("unknown", f"{job['name']} reported no metric {metric!r}. {remedy}")
+    return compare(curves[0], curves[1], tolerance)
+
+
+def _curve(client: Client, job_id: str, metric: str) -> Curve:
+    points = (point for piece in client.metric_values(job_id, [metric]) for point in piece["points"])
+    return {step: math.nan if value is None else value for step, _, value, _, _ in points}
+
+
+def _print(result: Comparison) -> None:
+    """Print about ROWS windows, always with the last one and the one where the curves part."""
+    every = math.ceil(len(result.windows) / ROWS)
+    rows = [
+        [f"{window.first_step}-{window.last_step}", window.fp32, window.mixed, percent(window.difference)]
+        for number, window in enumerate(result.windows, 1)
+        if number % every == 0 or window is result.windows[-1] or window.first_step == result.parts_at
+    ]
+    if rows:
+        show.table(["STEPS", "FP32", "MIXED", "DIFFERENCE"], rows)
+    show.facts([(result.verdict, result.message)])

@@ -1,0 +1,61 @@
+"""``keepstep precision`` with real jobs."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import KEEPSTEP, Job, Server
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+# The gradients are too small for float16, so this learns nothing without a scaler.
+SCRIPT = """
+import sys, torch, keepstep
+run = keepstep.start()
+model = torch.nn.Linear(4, 4)
+optimizer = torch.optim.SGD(model.parameters(), lr=1e7)
+run.restore(model=model, optimizer=optimizer)
+while True:
+    optimizer.zero_grad()
+    with torch.autocast("cpu", getattr(torch, sys.argv[1])):
+        loss = (model(x := torch.randn(32, 4)) - x).square().mean()
+    (loss * 1e-8).backward()
+    optimizer.step()
+    run.step(loss=loss)
+"""
+
+
+def command(server: Server, folder: Path, dtype: str, *options: str) -> list[str]:
+    spec = {"name": "small", "framework": "pytorch", "command": ["python", "-c", SCRIPT, dtype], "success": {"steps": 9000}}
+    (folder / "job.json").write_text(json.dumps(spec))
+    return [KEEPSTEP, "precision", "-f", str(folder / "job.json"), "--state-dir", str(server.state_dir), *options]
+
+
+@pytest.mark.parametrize(
+    ("dtype", "option", "code", "words"),
+    [
+        ("bfloat16", "--seed=3", 0, "agree within 2 % up to step 40"),
+        ("float16", "--json", 1, '"parts_at": 1,'),
+        ("bfloat16", "--metric=los", 3, "one that it has: loss"),
+        ("mistyped", "--seed=3", 3, "small-fp32 ended as FAILED"),
+    ],
+)
+def test_verdict(server: Server, tmp_path: Path, dtype: str, option: str, code: int, words: str) -> None:
+    done = subprocess.run(command(server, tmp_path, dtype, "--steps=40", option), capture_output=True, text=True, check=False)
+    assert (done.returncode, words in done.stdout) == (code, True), done.stdout + done.stderr
+
+
+def test_ctrl_c_cancels_both_runs(server: Server, tmp_path: Path) -> None:
+    with subprocess.Popen(
+        command(server, tmp_path, "bfloat16", "--steps=100000"),
+        stderr=subprocess.PIPE,
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # a shell's background jobs ignore it
+    ) as process:
+        process.stderr.readline()
+        process.send_signal(signal.SIGINT)
+        process.communicate()
+    assert [Job(server, job["id"]).wait()["state"] for job in server.get("/jobs", limit=2)["items"]] == ["CANCELLED"] * 2
