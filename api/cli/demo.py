@@ -220,7 +220,7 @@ class _Training:
 
     def follow(self) -> Trained:
         example = job_file.read(EXAMPLE)
-        spec = example.spec | {"name": self._name, "command": ["python", "train.py", "--steps", str(STEPS)]}
+        spec = example.spec | {"name": self._name, "command": ["python", "train.py", "--steps", str(STEPS)], "success": {"steps": STEPS}}
         self._job = self._client.submit(replace(example, spec=spec))["id"]
         number, kind = ("2", "PyTorch DDP on 2 nodes") if self._kill_at else ("5", "the same job without a kill")
         self._console.print(f"[bold]{number}.[/] keepstep submit -f {EXAMPLE.parent.name}/{EXAMPLE.name}\n   {self._job}: {kind}")
