@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 # Two cores must do for tests; libraries that take all of them only slow each other down.
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup demo test slow test-hosts ci sim check audit bench bench-recovery bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages release clean
+.PHONY: setup demo test slow gpu test-hosts ci sim check audit bench bench-recovery bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -23,6 +23,9 @@ test: $(VENV)/.all  ## all tests but the slow ones; those with a real cluster on
 
 slow: $(VENV)/.all  ## the tests that take minutes, random schedules and long soaks included; takes hours
 	$(BIN)/python -m pytest -m slow $(ARGS)
+
+gpu: $(VENV)/.all  ## the PyTorch, TensorFlow and JAX examples on a GPU, with a kill each; says why it skips one
+	$(BIN)/python -m pytest tests/cluster/test_gpu.py -k cuda -rs $(ARGS)
 
 test-hosts: $(VENV)/.all  ## several machines made of Linux namespaces: systemd, a lost machine, Slurm. Needs root
 	$(BIN)/python -m pytest tests/cluster/test_hosts.py tests/cluster/test_slurm.py $(ARGS)

@@ -44,10 +44,10 @@ def wait_for(what: str, check: Callable[[], Any], limit_s: float = 60.0) -> Any:
 class Server:
     """``keepstep up`` as a process of its own, and its REST interface."""
 
-    def __init__(self, state_dir: Path, start_s: float = 90, nodes: int = 2, **settings: str) -> None:
+    def __init__(self, state_dir: Path, start_s: float = 90, nodes: int = 2, gpus: int = 0, **settings: str) -> None:
         """``start_s``: within which it is up; ``settings``: variables of its environment."""
         self.state_dir, self.start_s, self.settings = state_dir, start_s, settings
-        self.storage, self.nodes = state_dir / "storage", nodes
+        self.storage, self.nodes, self.gpus = state_dir / "storage", nodes, gpus
         self.process: subprocess.Popen[bytes] | None = None
         self.http = httpx.Client()
 
@@ -55,8 +55,9 @@ class Server:
         env = {k: v for k, v in os.environ.items() if not k.startswith(("KEEPSTEP_", "RAY_"))} | self.settings
         (self.state_dir / "server.json").unlink(missing_ok=True)
         log = (self.state_dir / "up.log").open("ab")
+        gpus = ["--gpus-per-node", str(self.gpus)] if self.gpus else []
         self.process = subprocess.Popen(
-            [*program, "up", "--nodes", str(self.nodes), "--port", str(port), "--state-dir", str(self.state_dir)],
+            [*program, "up", "--nodes", str(self.nodes), *gpus, "--port", str(port), "--state-dir", str(self.state_dir)],
             stdout=log,
             stderr=log,
             env=env,
@@ -264,10 +265,10 @@ def uninterrupted(server: Server) -> str:
 
 
 @contextmanager
-def running(state_dir: Path, nodes: int = 2, **settings: str) -> Iterator[Server]:
+def running(state_dir: Path, nodes: int = 2, gpus: int = 0, **settings: str) -> Iterator[Server]:
     """A server that is up, with a cluster of its own unless the settings name one; afterwards there is neither."""
     state_dir.mkdir(exist_ok=True)
-    server = Server(state_dir, nodes=nodes, **settings)
+    server = Server(state_dir, nodes=nodes, gpus=gpus, **settings)
     try:
         server.up()
         yield server
