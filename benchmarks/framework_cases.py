@@ -12,6 +12,8 @@ from typing import Any
 
 from systems.system import SCRIPTS
 
+from keepstep.frameworks.registry import tf_config
+
 EXAMPLE = Path(__file__).parents[1] / "examples" / "shakespeare"
 
 
@@ -38,6 +40,7 @@ class Relaunch:
 
 
 JAX = EXAMPLE / "with_jax" / "train.py"
+TENSORFLOW = EXAMPLE / "with_tensorflow" / "train.py"
 
 CASES: dict[str, Case | Relaunch] = {
     "ddp": Case("PyTorch, `ddp`", EXAMPLE / "train.py"),
@@ -48,6 +51,19 @@ CASES: dict[str, Case | Relaunch] = {
         SCRIPTS / "with_lightning.py",
         env=lambda rank, ports: {"TORCHELASTIC_RUN_ID": "benchmark", "LOCAL_RANK": "0", "GROUP_RANK": str(rank)},
         args=("--nodes", "2"),
+    ),
+    "mirrored": Case(
+        "TensorFlow, `mirrored`",
+        TENSORFLOW,
+        {"framework": "tensorflow", "resources": {"nodes": 1, "devices_per_node": 2, "cpus_per_node": 1, "memory_gb": 2}},
+    ),
+    "multi_worker_mirrored": Case(
+        "TensorFlow, `multi_worker_mirrored`", TENSORFLOW, {"framework": "tensorflow", "strategy": "multi_worker_mirrored"}
+    ),
+    "backup_and_restore": Relaunch(
+        "TensorFlow, BackupAndRestore every 100 steps",
+        SCRIPTS / "with_backup.py",
+        env=lambda rank, ports: tf_config([f"127.0.0.1:{port}" for port in ports], rank),
     ),
     "jax": Case("JAX", JAX, {"framework": "jax"}),
     "jax_no_cache": Case("JAX, no compilation cache", JAX, {"framework": "jax", "env": {"JAX_ENABLE_COMPILATION_CACHE": "false"}}),

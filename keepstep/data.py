@@ -45,6 +45,7 @@ class Batches:
         self._epoch, self._batch = 0, 0
         self._finished = (0, 0)  # the position at the end of the last step
         self._counts_steps = False
+        self._whole = False  # TensorFlow takes this rank's part of each batch
         self._order: tuple[int, Any] | None = None
         if not 0 <= self.rank < self.world_size:
             raise ValueError(f"rank is {self.rank}, but must be between 0 and {self.world_size - 1} (world_size - 1)")
@@ -100,20 +101,23 @@ class Batches:
     def dataset(self) -> Any:
         """Return a tf.data.Dataset for ``fit(data.dataset(), epochs=E, initial_epoch=data.epoch)``.
 
-        Each iteration runs from the current position to the end of the epoch."""
+        Each iteration runs from the current position to the end of the epoch. With ``multi_worker_mirrored``, it has the batches of all
+        ranks, because ``fit`` and ``experimental_distribute_dataset`` split them."""
         import tensorflow as tf
 
-        from keepstep.frameworks.tensorflow import accept_uneven_batches
+        from keepstep.frameworks.tensorflow import MULTI_WORKER, accept_uneven_batches
 
         accept_uneven_batches()
-        self._counts_steps = True
+        self._counts_steps, self._whole = True, read_environment().strategy == MULTI_WORKER
         sample = _pick(self._data, self.samples(0, 0))
 
         def signature(array: Any) -> Any:
             return tf.TensorSpec((None, *array.shape[1:]), array.dtype)
 
         specs = tuple(signature(array) for array in sample) if isinstance(sample, tuple) else signature(sample)
-        return tf.data.Dataset.from_generator(lambda: iter(self), output_signature=specs)
+        options = tf.data.Options()
+        options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.DATA
+        return tf.data.Dataset.from_generator(lambda: iter(self), output_signature=specs).with_options(options)
 
     def step_finished(self) -> None:
         """Move on after a finished step. ``run.step`` calls it."""
@@ -161,14 +165,16 @@ class Batches:
         """Return the sample indices of this rank's part of a batch."""
         start = number * self.batch_size
         total = min(self.batch_size, self.length - start)
-        first, last = (start + total * r // self.world_size for r in (self.rank, self.rank + 1))
+        ranks = (0, self.world_size) if self._whole else (self.rank, self.rank + 1)
+        first, last = (start + total * r // self.world_size for r in ranks)
         return self._permutation(epoch)[first:last]
 
     def _permutation(self, epoch: int) -> Any:
-        if self._order is None or self._order[0] != epoch:
+        known = self._order  # tf.data may still read the previous epoch in another thread
+        if known is None or known[0] != epoch:
             order = np.random.default_rng([self.seed, epoch]).permutation(self.length) if self.shuffle else np.arange(self.length)
-            self._order = (epoch, order)
-        return self._order[1]
+            known = self._order = (epoch, order)
+        return known[1]
 
 
 def _length(data: Any) -> int:

@@ -13,8 +13,10 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import keras
+import tensorflow as tf
 
 from keepstep.data import Batches
+from keepstep.frameworks import legacy_keras
 from keepstep.frameworks.callbacks import Callbacks, assign, values_of
 from keepstep.frameworks.keras_timing import fetch_timer
 from keepstep.reasons import EventReason
@@ -24,9 +26,23 @@ from keepstep.snapshot.tree import StateError
 # Stops Keras's loop over batches like True does, but differs from a True that another callback set.
 _END_OF_EPOCH = "end of epoch"
 _finished_fits: WeakKeyDictionary[Run, list[Any]] = WeakKeyDictionary()  # callback state of each finished ``fit``
+_LISTS = tuple(package.callbacks.CallbackList for package in legacy_keras.PACKAGES)
+_CSV_LOGGERS = tuple(package.callbacks.CSVLogger for package in legacy_keras.PACKAGES)
 
 
-class KeepStep(keras.callbacks.Callback):  # type: ignore[misc]
+class _Callback(keras.callbacks.Callback):  # type: ignore[misc]
+    """A Keras 3 callback that tf_keras accepts too."""
+
+    def _implements_train_batch_hooks(self) -> bool:
+        return True
+
+    def _implements_test_batch_hooks(self) -> bool:
+        return False
+
+    _implements_predict_batch_hooks = _implements_test_batch_hooks
+
+
+class KeepStep(_Callback):
     """``model.fit(data.dataset(), callbacks=[KeepStep(run, data=data)])``.
 
     ``parts`` are restored with the model, unless the script calls ``run.restore`` itself. With ``keepstep.data.Batches`` among them,
@@ -54,10 +70,10 @@ class KeepStep(keras.callbacks.Callback):  # type: ignore[misc]
         """Move to the end of the callback list, and put a helper at its start. Keras calls this once the list is complete."""
         super().set_model(model)
         frame = sys._getframe(1)
-        while frame.f_back is not None and not isinstance(frame.f_locals.get("self"), keras.callbacks.CallbackList):
+        while frame.f_back is not None and not isinstance(frame.f_locals.get("self"), _LISTS):
             frame = frame.f_back
         self._list = frame.f_locals.get("self")
-        if not isinstance(self._list, keras.callbacks.CallbackList):
+        if not isinstance(self._list, _LISTS):
             raise StateError("KeepStep: pass the callback to model.fit(callbacks=[...]). It cannot run inside another callback")
         others = [callback for callback in self._list.callbacks if callback is not self and not isinstance(callback, _First)]
         self._list.callbacks = self._all = [_First(self), *others, self]
@@ -66,7 +82,7 @@ class KeepStep(keras.callbacks.Callback):  # type: ignore[misc]
 
     def begin(self) -> None:
         """Restore the state and find where to resume, before any other callback learns that training begins."""
-        executions = getattr(self.model, "steps_per_execution", 1)
+        executions = int(tf.convert_to_tensor(getattr(self.model, "steps_per_execution", 1)))  # a variable in tf_keras
         if executions != 1:
             raise StateError(f"steps_per_execution is {executions}, but KeepStep counts every step. Set it to 1 in model.compile")
         run, fresh = self._run, not self._run.restored
@@ -102,7 +118,10 @@ class KeepStep(keras.callbacks.Callback):  # type: ignore[misc]
             self._track_callbacks()
         if self._saved is not None:
             self._restore_again(self._saved)
-        if self._first_epoch is not None:
+        if self._first_epoch is not None and legacy_keras.is_layer(self.model):
+            legacy_keras.start_at_epoch(self.model, self._first_epoch)
+            self.model.history = self._list._history  # ``fit`` returns it, even if no epoch is left
+        elif self._first_epoch is not None:
             # Keras reads this after the callbacks ran. BackupAndRestore sets it too; the last callback wins.
             self.model._initial_epoch = self._first_epoch
 
@@ -122,7 +141,7 @@ class KeepStep(keras.callbacks.Callback):  # type: ignore[misc]
         self._others.load_state_dict(saved["callbacks"])
 
     def _csv_loggers(self) -> list[Any]:
-        return [logger for logger in self._all if isinstance(logger, keras.callbacks.CSVLogger) and os.path.isfile(logger.filename)]
+        return [logger for logger in self._all if isinstance(logger, _CSV_LOGGERS) and os.path.isfile(logger.filename)]
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         self.model._initial_epoch = None
@@ -131,9 +150,18 @@ class KeepStep(keras.callbacks.Callback):  # type: ignore[misc]
         if saved is not None and saved["batch"] and self._data is not None:
             self._batch = saved["batch"]
             self._restore_again(saved)
-            if len(self.model.metrics_variables) < len(saved["metrics"]):  # without a strategy, Keras creates some in the first step
-                self.model._symbolic_build(data_batch=self._data.peek())
-            assign(self.model.metrics_variables, saved["metrics"])
+            self._restore_metrics(saved["metrics"], self._data)
+
+    def _restore_metrics(self, values: list[list[Any]], data: Batches) -> None:
+        if len(self._metric_variables()) < len(values):  # Keras creates some in the first step
+            if legacy_keras.is_layer(self.model):
+                legacy_keras.after_tracing(self.model, lambda: assign(self._metric_variables(), values))
+                return
+            self.model._symbolic_build(data_batch=data.peek())
+        assign(self._metric_variables(), values)
+
+    def _metric_variables(self) -> list[Any]:
+        return [variable for metric in self.model.metrics for variable in metric.variables]
 
     # -- steps
 
@@ -215,13 +243,13 @@ class KeepStep(keras.callbacks.Callback):  # type: ignore[misc]
             "batch": self._batch,
             "stopped": bool(self.model.stop_training),
             "logs": self._logs,
-            "metrics": values_of(self.model.metrics_variables),
+            "metrics": values_of(self._metric_variables()),
             "callbacks": callbacks,
             "csv": {logger.filename: os.path.getsize(logger.filename) for logger in self._csv_loggers()},
         }
 
 
-class _First(keras.callbacks.Callback):  # type: ignore[misc]
+class _First(_Callback):
     """Runs the parts of KeepStep that must come before all other callbacks."""
 
     def __init__(self, owner: KeepStep) -> None:

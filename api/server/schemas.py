@@ -325,12 +325,13 @@ class PlanOut(BaseModel):
     message: str
     nodes: list[NodeRef]
     origin: OriginOut | None = Field(description="The checkpoint that `start_from` refers to. null if the job would start from scratch.")
+    caveat: str = Field(description="A limit of the job's strategy that your script must respect. Empty if there is none.")
 
     @classmethod
-    def of(cls, answer: Placement | Waiting, origin: messages.Origin | None) -> PlanOut:
+    def of(cls, answer: Placement | Waiting, origin: messages.Origin | None, caveat: str) -> PlanOut:
         start = OriginOut.of(origin)
         if isinstance(answer, Waiting):
-            return cls(fits=False, reason=answer.reason, message=answer.message, nodes=[], origin=start)
+            return cls(fits=False, reason=answer.reason, message=answer.message, nodes=[], origin=start, caveat=caveat)
         nodes = [NodeRef(index=place.index, node_id=place.node_id, name=place.label) for place in answer.nodes]
         return cls(
             fits=True,
@@ -338,4 +339,5 @@ class PlanOut(BaseModel):
             message=f"would start at once on {len(nodes)} node{'' if len(nodes) == 1 else 's'}",
             nodes=nodes,
             origin=start,
+            caveat=caveat,
         )

@@ -22,7 +22,7 @@ from keepstep.frameworks.plain import is_generator, load_into, state_of
 from keepstep.snapshot.elastic import copied, same
 from keepstep.snapshot.tree import MAPPINGS, SCALARS, is_array
 
-_NOT_STATE = frozenset({"params", "_model", "progbar"})  # Keras sets these itself
+_NOT_STATE = frozenset({"params", "model", "_model", "progbar"})  # Keras sets these itself
 # Values without state, or that the script or on_train_begin creates again.
 _FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, type)
 _HARMLESS = (*_FUNCTIONS, types.MethodType, types.ModuleType, io.IOBase, logging.Logger, np.ufunc, partial)
@@ -89,7 +89,7 @@ class Callbacks:
             try:
                 found[key] = _saved(value)
             except _Unsaved:
-                from_keras = type(callback).__module__.partition(".")[0] == "keras"  # recreates such attributes itself
+                from_keras = type(callback).__module__.partition(".")[0] in ("keras", "tf_keras")  # recreates such attributes itself
                 if name is not None and not from_keras and not isinstance(value, _HARMLESS):
                     self.unsaved.setdefault(f"{name}.{key}", type(value).__qualname__)
         return found
@@ -151,10 +151,20 @@ def _variables(value: Any) -> list[Any] | None:
     return list(variables) if isinstance(variables, list | tuple) else None
 
 
+def unwrapped(variable: Any) -> Any:
+    """Return the TensorFlow variable inside a Keras 3 variable, or inside a mixed precision variable of tf_keras."""
+    fields = getattr(variable, "__dict__", {})
+    return fields.get("_value", fields.get("_variable", variable))
+
+
+def replicas_of(variable: Any) -> Any:
+    """Return this process's copies of a variable."""
+    return getattr(unwrapped(variable), "_values", None) or [variable]
+
+
 def _replicas(variable: Any) -> Any:
-    inner = getattr(variable, "value", variable)  # a Keras variable wraps a TensorFlow variable
-    on_read = getattr(getattr(inner, "synchronization", None), "name", None) == "ON_READ"
-    return inner.values if on_read and hasattr(inner, "values") else [variable]
+    on_read = getattr(getattr(unwrapped(variable), "synchronization", None), "name", None) == "ON_READ"
+    return replicas_of(variable) if on_read else [variable]
 
 
 def _function(name: list[str]) -> Any:

@@ -27,6 +27,7 @@ class Strategy:
     one_process: bool = False  # a single process drives all devices of a single node
     # If set, each rank gets a port of its own in every generation. Takes "host:port" of all ranks and a rank, and returns its variables.
     peer_variables: Callable[[Sequence[str], int], dict[str, str]] | None = None
+    caveat: str = ""  # shown when a job is submitted or planned
 
 
 @dataclass(frozen=True)
@@ -51,6 +52,12 @@ class FrameworkSpec:
     waits: tuple[str, ...] = ()
     may_wait: tuple[str, ...] = ()
     runtime: str | None = None  # part of the path of a native library that runs collectives without a Python frame
+
+
+KERAS_3_FIT = (
+    "Keras 3 cannot run `model.fit` on several workers. If your script calls it, use `import tf_keras as keras`. "
+    "Custom training loops work with both"
+)
 
 
 def tf_config(peers: Sequence[str], rank: int) -> dict[str, str]:
@@ -92,7 +99,7 @@ FRAMEWORKS = {
     "tensorflow": FrameworkSpec(
         strategies=(
             Strategy("mirrored", one_process=True),
-            Strategy("multi_worker_mirrored", runs=False, peer_variables=tf_config),
+            Strategy("multi_worker_mirrored", peer_variables=tf_config, caveat=KERAS_3_FIT),
             Strategy("parameter_server", runs=False),
         ),
         adapter="keepstep.frameworks.tensorflow:TensorFlow",

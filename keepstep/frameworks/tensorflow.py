@@ -1,29 +1,40 @@
-"""The adapter for TensorFlow with Keras 3: it creates the devices and the strategy, and saves variables by their path.
+"""The adapter for TensorFlow with Keras 3 or tf_keras: it creates the devices and the strategy, and saves variables by their path.
 
-A part is a Keras model (including its optimizer), an optimizer, a tf.Module, or anything that plain code can use. One process holds all
-replicas, so all state belongs to its rank. Metric variables are not saved, because Keras resets them at the start of an epoch.
+A part is a Keras model (including its optimizer), an optimizer, a metric, a tf.Module, a variable, a tf.random.Generator, or anything that
+plain code can use. Ranks share the variables that the strategy keeps equal. All others, such as batch norm statistics, are saved for each
+replica. We read and assign only local replicas, because going through the strategy is slow and may start a collective.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import tensorflow as tf
+from tensorflow.python.ops import resource_variable_ops as resources
 
+from keepstep.frameworks import legacy_keras
+from keepstep.frameworks.callbacks import replicas_of, unwrapped
+from keepstep.frameworks.multi_worker import join_workers
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import derive_generators, derive_random, load_into, random_state, refuse, set_random_state, state_of
 from keepstep.rank.agreement import Store
 from keepstep.rank.environment import Environment
+from keepstep.rank.store import open_store
 from keepstep.snapshot.tree import StateError
+
+MULTI_WORKER = "multi_worker_mirrored"
+OPTIMIZER = "optimizer#"  # starts the paths of an optimizer's variables
 
 
 class TensorFlow:
-    """The adapter for TensorFlow. ``strategy`` is a MirroredStrategy, or None if the script creates its own from TF_CONFIG."""
+    """The adapter for TensorFlow. ``strategy`` is a MirroredStrategy or a MultiWorkerMirroredStrategy."""
 
     device: Any = None
     store: Store | None = None
@@ -39,26 +50,39 @@ class TensorFlow:
 
     @classmethod
     def join(cls, environment: Environment) -> TensorFlow:
-        return cls(environment.strategy, environment.devices)
+        adapter = cls(environment.strategy, environment.devices)
+        if environment.strategy == MULTI_WORKER:
+            adapter.store = open_store(environment)
+            adapter.strategy = join_workers(environment.place)
+        legacy_keras.keep_seeds_in_variables()
+        return adapter
 
     def begin(self, parts: dict[str, Any]) -> None:
         for name, part in parts.items():
             refuse(name, part)
-        found = (getattr(part, "optimizer", part) for part in parts.values())
-        self._optimizers = [optimizer for optimizer in found if hasattr(optimizer, "iterations")]
+            _refuse_unbuilt(name, part, parts.values())
+        self._optimizers = [optimizer for part in parts.values() if (optimizer := _optimizer_of(part)) is not None]
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return ({}, state of this rank)."""
-        return {}, {"parts": {name: _state(part) for name, part in parts.items()}, "random": random_state()}
+        """Return (state that is equal on all ranks, state of this rank)."""
+        shared, own = {}, {}
+        for name, part in parts.items():
+            if _has_variables(part):
+                shared[name], own[name] = _state(part)
+            else:
+                own[name] = state_of(part)
+        # With another number of ranks, all get rank 0's batch norm statistics.
+        lead = [name for name, state in shared.items() if state]
+        return shared, {"parts": own, "random": random_state(), "lead": lead}
 
     def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
         """Restore the parts, and build optimizers that have no variables yet. Raises StateError naming the part and the variable."""
         self._restored = shared, own
         loaded = {}
-        for name, part in parts.items():
+        for name, part in sorted(parts.items(), key=lambda item: _is_optimizer(item[1])):  # a model builds its optimizer
             state = own["parts"][name]
-            if hasattr(part, "variables"):
-                self._assign(name, part, state)
+            if _has_variables(part):
+                self._assign(name, part, shared.get(name, {}) | state)
                 loaded[name] = part
             else:
                 loaded[name] = load_into(part, state)
@@ -79,7 +103,7 @@ class TensorFlow:
         return bool(self._iterations) and self._iterations != self._counted()
 
     def _counted(self) -> list[int]:
-        return [int(optimizer.iterations.numpy()) for optimizer in self._optimizers]
+        return [int(replicas_of(optimizer.iterations)[0].numpy()) for optimizer in self._optimizers]
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
         derive_random(names, rank)
@@ -93,9 +117,9 @@ class TensorFlow:
         """Return what each part must contain before its saved state fits. An optimizer depends on the number of trainable variables."""
         found: dict[str, dict[str, Any]] = {}
         for name, part in parts.items():
-            if hasattr(part, "variables"):
-                found[name] = {str(getattr(v, "path", v.name)): tuple(v.shape) for v in part.variables}
-                if (optimizer := getattr(part, "optimizer", None)) is not None:
+            if _has_variables(part):
+                found[name] = {_path(v): tuple(v.shape) for v in _model_variables(part)}
+                if (optimizer := _optimizer_of(part)) is not None and optimizer is not part:
                     found[name]["optimizer"] = (type(optimizer).__name__, len(part.trainable_variables))
         return found
 
@@ -110,9 +134,10 @@ class TensorFlow:
 
     def _assign(self, name: str, part: Any, state: dict[str, Any]) -> None:
         optimizer = getattr(part, "optimizer", None)
-        if optimizer is not None and not optimizer.built:
+        if optimizer is not None and not _is_built(optimizer):
             with self.strategy.scope() if self.strategy is not None else tf.name_scope(""):
-                optimizer.build(part.trainable_variables)
+                build = getattr(optimizer, "_create_all_weights", None) or optimizer.build  # the first is in tf_keras.optimizers.legacy
+                build(part.trainable_variables)
         variables = _variables(part)
         if variables.keys() != state.keys():
             odd = sorted(variables.keys() ^ state.keys())
@@ -121,10 +146,11 @@ class TensorFlow:
                 "Build the model the same way, with an Input or model.build, before run.restore"
             )
         for path, variable in variables.items():
-            value = state[path]
-            if tuple(variable.shape) != value.shape:
-                raise StateError(f"restore: {name}: {path} has shape {tuple(variable.shape)}, but was saved with {value.shape}")
-            variable.assign(value)
+            values = state[path] if isinstance(state[path], list) else [state[path]]
+            if tuple(variable.shape) != values[0].shape:
+                raise StateError(f"restore: {name}: {path} has shape {tuple(variable.shape)}, but was saved with {values[0].shape}")
+            for replica, value in zip(replicas_of(variable), cycle(values)):
+                _write(replica, value)
 
 
 def accept_uneven_batches() -> None:
@@ -168,28 +194,98 @@ def _devices(count: int | None) -> list[str]:
     return [f"/cpu:{i}" for i in range(count)]
 
 
-def _state(part: Any) -> Any:
-    if hasattr(part, "variables"):
-        return {path: np.asarray(_one_replica(variable).numpy()) for path, variable in _variables(part).items()}
-    return state_of(part)
+def _has_variables(part: Any) -> bool:
+    return hasattr(type(part), "variables") or isinstance(unwrapped(part), tf.Variable | tf.random.Generator) or hasattr(part, "variables")
 
 
-def _one_replica(variable: Any) -> Any:
-    """Return the first replica of a variable that is equal on all, because reading it through the strategy takes ten times as long."""
-    inner = getattr(variable, "value", variable)  # a Keras variable wraps a TensorFlow variable
-    replicas = getattr(inner, "values", None)
-    return replicas[0] if replicas and inner.synchronization != tf.VariableSynchronization.ON_READ else variable
+def _is_optimizer(part: Any) -> bool:
+    return hasattr(type(part), "apply_gradients")
+
+
+def _optimizer_of(part: Any) -> Any:
+    if isinstance(part, tf.Variable):  # see ``_path``
+        return None
+    return next(filter(_is_optimizer, (part, getattr(part, "optimizer", None))), None)
+
+
+def _is_built(optimizer: Any) -> bool:
+    inner = getattr(optimizer, "inner_optimizer", optimizer)
+    return any(getattr(inner, flag, None) for flag in ("built", "_built", "_slots"))  # Keras 3, tf_keras, and its legacy optimizers
+
+
+def _refuse_unbuilt(name: str, part: Any, parts: Collection[Any]) -> None:
+    """Raise StateError for a part whose variables do not exist yet. Otherwise, only the first restart would show the problem."""
+    if _is_optimizer(part):
+        if hasattr(part, "build") and not _is_built(part) and all(getattr(other, "optimizer", None) is not part for other in parts):
+            raise StateError(
+                f"restore: {name} has no variables yet, so a restart could not restore them. "
+                f"Call {name}.build(model.trainable_variables) in the strategy's scope first"
+            )
+    elif hasattr(part, "layers") and _has_variables(part) and not any(getattr(layer, "built", True) for layer in (part, *part.layers)):
+        raise StateError(
+            f"restore: {name} has no variables yet, so a restart could not restore them. Build it first, with an Input or {name}.build"
+        )
+
+
+def _state(part: Any) -> tuple[dict[str, Any], dict[str, list[Any]]]:
+    """Return by path (the variables that are equal on all replicas, the local replicas of the others)."""
+    equal, own = {}, {}
+    for path, variable in _variables(part).items():
+        replicas = replicas_of(variable)
+        if _stays_equal(path, unwrapped(variable)):
+            equal[path] = _read(replicas[0])
+        else:
+            own[path] = [_read(replica) for replica in replicas]
+    return equal, own
+
+
+def _read(replica: Any) -> Any:
+    """Return the value. The bare operation is several times faster than ``numpy``, and does not copy it."""
+    if type(replica) is resources.ResourceVariable:
+        return np.asarray(resources.read_variable_op(replica.handle, replica.dtype)._numpy())
+    return np.asarray(replica.numpy())
+
+
+def _write(replica: Any, value: Any) -> None:
+    if type(replica) is resources.ResourceVariable:
+        resources.assign_variable_op(replica.handle, tf.constant(value, replica.dtype))
+    else:
+        replica.assign(value)
+
+
+def _path(variable: Any) -> str:
+    """Return a variable's full name. Never ask a distributed variable for an attribute that it lacks: that may start a collective."""
+    return str(variable.path if hasattr(type(variable), "path") else variable.name)
+
+
+def _stays_equal(path: str, variable: Any) -> bool:
+    """Whether every update of a variable is the same on all replicas: it comes from summed gradients, or it is aggregated."""
+    if not isinstance(variable, tf.distribute.DistributedValues) or variable.synchronization == tf.VariableSynchronization.ON_READ:
+        return False
+    return bool(variable.trainable or path.startswith(OPTIMIZER) or variable.aggregation.name in ("SUM", "MEAN"))
+
+
+def _model_variables(part: Any) -> list[Any]:
+    """Return a part's variables without those of an optimizer."""
+    if isinstance(part, tf.random.Generator):
+        return [part.state]
+    if isinstance(unwrapped(part), tf.Variable):
+        return [part]
+    return [] if _is_optimizer(part) else [*part.variables, *legacy_keras.seed_variables(part)]
 
 
 def _variables(part: Any) -> dict[str, Any]:
-    """Return variables by path. Repeated paths get a number, in order of creation."""
-    optimizer = getattr(part, "optimizer", None)
+    """Return variables by path. Repeated paths get a number, in order of creation.
+
+    An optimizer's variables only get numbers, because their names depend on who built it."""
     found: dict[str, Any] = {}
-    for variable in [*part.variables, *(optimizer.variables if optimizer is not None else [])]:
-        path = str(getattr(variable, "path", variable.name))
-        count = 1
-        while path in found:
-            count += 1
-            path = f"{path.rsplit('#', 1)[0]}#{count}"
-        found[path] = variable
+    counts: Counter[str] = Counter()
+    for variable in _model_variables(part):
+        path = _path(variable)
+        counts[path] += 1
+        found[path if counts[path] == 1 else f"{path}#{counts[path]}"] = variable
+    if (optimizer := _optimizer_of(part)) is not None:
+        listed = optimizer.variables
+        slots = [*(listed() if callable(listed) else listed), *legacy_keras.optimizer_settings(optimizer)]
+        found |= {f"{OPTIMIZER}{number}": variable for number, variable in enumerate(slots)}
     return found

@@ -23,7 +23,7 @@ from pydantic import (
 )
 from pydantic_core import PydanticCustomError
 
-from keepstep.frameworks.registry import FRAMEWORKS, one_of
+from keepstep.frameworks.registry import FRAMEWORKS, one_of, strategy_of
 from orchestrator.core.invisible_characters import is_hidden
 from workers.contract.exposed_secrets import exposed, has_url_secret
 from workers.contract.names import JOB
@@ -435,6 +435,11 @@ class JobSpec(Section):
             names = one_of([str(strategy.name) for strategy in STRATEGIES if strategy.one_process])
             raise refuse(f"works only with strategy {names}; use processes_per_node", "resources.devices_per_node")
         return self
+
+    @property
+    def caveat(self) -> str:
+        """A limit of the strategy that the submitter should know; empty if there is none."""
+        return strategy_of(self.framework, self.strategy).caveat
 
     @property
     def one_process(self) -> bool:

@@ -75,7 +75,9 @@ class Service:
         spec, values = without_values(spec)
         job = _new_job(self._new_id(), spec, now, origin=origin)
         where = "" if origin is None else f"; starts {_from(origin)}"
-        event = Event(job.id, now, str(Reason.SUBMITTED), f"submitted as {spec.name!r}{where}")
+        event = Event(
+            job.id, now, str(Reason.SUBMITTED), f"submitted as {spec.name!r}{where}" + (f". {spec.caveat}" if spec.caveat else "")
+        )
         return self._add(job, event, idempotency_key, body_hash, self._secrets.seal(values))
 
     def starts_from(self, spec: JobSpec) -> Origin | None:

@@ -104,6 +104,14 @@ def test_submit_and_plan_tell_what_is_uploaded(server: Running, tmp_path: Path) 
     assert job["spec"]["left_out"]["6/x.bin"] == ".gitignore line 1 (*.bin)"
 
 
+def test_plan_and_submit_name_the_limit_of_keras_3(server: Running, tmp_path: Path) -> None:
+    path = str(job_file(tmp_path, framework="tensorflow", strategy="multi_worker_mirrored"))
+    planned, submitted = keepstep("plan", "--json", "-f", path), keepstep("submit", "-d", "-f", path)
+    events = server.http.get(f"/api/v1/jobs/{submitted.stdout.strip()}/events").text
+    for text in (planned.stderr, json.loads(planned.stdout)["caveat"], submitted.stderr, events):
+        assert "import tf_keras as keras" in text
+
+
 def test_a_command_in_one_piece_gets_a_hint(server: Running, tmp_path: Path) -> None:
     for command, hint in ((["python train.py --lr 1"], "[python, train.py, --lr, '1']"), (["python", "a b.py"], None), (["./run"], None)):
         done = keepstep("submit", "-d", "-f", str(job_file(tmp_path, command=command)))

@@ -13,21 +13,24 @@ from typing import Any
 
 from torch.distributed import TCPStore
 
+from keepstep.frameworks.registry import strategy_of
 from keepstep.rank.status_page import StatusPage
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, lines
+from workers.agent.tcp_ports import ReservedPorts
 from workers.launcher.launcher import MESSAGE_BYTES, launcher_command
 
 
 class Warm:
     """A launcher for all programs that take their arguments from the variable ARGS."""
 
-    def __init__(self, home: Path, script: str = "chosen.py") -> None:
-        self.home = home
+    def __init__(self, home: Path, script: str = "chosen.py", framework: str = "pytorch") -> None:
+        self.home, self.framework = home, framework
+        self._ports = ReservedPorts()
         self.link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.link.settimeout(120)
         config = home / "launcher.json"
         command = ["python", str(PROGRAMS / script)]
-        config.write_text(json.dumps({"framework": "pytorch", "command": command, "cwd": str(home), "shm": str(home)}))
+        config.write_text(json.dumps({"framework": framework, "command": command, "cwd": str(home), "shm": str(home)}))
         arguments = launcher_command(theirs.fileno(), config)
         self.tmp = tempfile.TemporaryDirectory(prefix="keepstep-test-")  # a short path, for sockets
         env = CLEAN | QUIET | {"TMPDIR": self.tmp.name}
@@ -59,6 +62,9 @@ class Warm:
                 env |= {"KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_SHM": str(shm), "KEEPSTEP_GENERATION": str(self.generation)}
                 env |= {"KEEPSTEP_RESTORE": json.dumps(restore)}
                 StatusPage.create(shm / f"board-{rank}", self.generation, 0)
+            if peer_variables := strategy_of(self.framework, variables.get("KEEPSTEP_STRATEGY")).peer_variables:
+                master, *ports = self._ports.reserve(self.generation, "127.0.0.1", world_size + 1)
+                env |= {"MASTER_PORT": str(master)} | peer_variables([f"127.0.0.1:{port}" for port in ports], rank)
             self._fork(rank, env | variables)
         codes: dict[int, int] = {}
         while len(codes) < world_size:
@@ -86,6 +92,7 @@ class Warm:
         return self.home / f"log-{rank}"
 
     def close(self) -> None:
+        self._ports.free()
         self.link.close()
         self.process.wait(20)
         self.tmp.cleanup()

@@ -160,7 +160,6 @@ WITH_SECRETS = [
     ("changes", "field", "says"),
     [
         ({"framework": "mxnet"}, "framework", "not one of"),
-        ({"framework": "tensorflow", "strategy": "multi_worker_mirrored"}, "strategy", "mirrored"),
         ({"framework": "tensorflow", "strategy": "parameter_server"}, "strategy", "this version runs"),
         ({"framework": "plain", "strategy": "ddp"}, "strategy", "leave it out"),
         ({"framework": "tensorflow", "resources": {"nodes": 2}}, "resources.nodes", "one node"),

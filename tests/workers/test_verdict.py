@@ -269,6 +269,14 @@ def test_same_cause_at_the_same_place_has_the_same_signature_on_another_rank_and
     assert elsewhere.signature not in {v.signature for v in verdicts if v is not None}
 
 
+def test_a_tensorflow_worker_that_lost_its_peer_is_not_blamed() -> None:
+    message = (
+        "Collective ops is aborted by: Socket closed\nAdditional GRPC error information from remote target /job:worker/replica:0/task:0"
+    )
+    assert secondary(raised("UnavailableError", message))
+    assert not secondary(raised("UnavailableError", "Error executing an HTTP request"))
+
+
 @pytest.mark.parametrize("words", SECONDARY)
 def test_consequences_are_known_by_their_words(words: str) -> None:
     assert secondary(ended(0, 1, error=error("RuntimeError", f"[gloo] {words} [10.0.0.2]")))

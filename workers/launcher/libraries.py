@@ -31,7 +31,6 @@ LIBRARIES = {
         "transformers.Seq2SeqTrainer": "transformers.trainer_seq2seq",
     },
     "jax": {"flax": "flax", "flax.linen": "flax.linen", "flax.nnx": "flax.nnx", "optax": "optax"},
-    "tensorflow": {"tf_keras": "tf_keras"},
 }
 # Scripts often set these first, and none of the libraries reads them at import.
 HARMLESS = {*READ_LATER, "TOKENIZERS_PARALLELISM", "WANDB_PROJECT", "CUBLAS_WORKSPACE_CONFIG", "XLA_FLAGS"}

@@ -10,6 +10,7 @@ import signal as signals
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from keepstep.frameworks.registry import KERAS_3_FIT
 from workers.contract.messages import FailureClass, RankReport
 
 ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
@@ -25,6 +26,8 @@ SECONDARY = (
     "Socket Timeout",
     "failed to recv, got 0 bytes",
     "UNAVAILABLE: Socket closed",
+    "GRPC error information from remote target /job:worker",
+    "CoordinationServiceError",
     "Timed out waiting",
     "Gloo context initialization failed",
     ABORTED_BY_JAX,
@@ -45,6 +48,7 @@ NEVER_DISK_FULL = (
     "AssertionError", "AttributeError", "ImportError", "IndexError", "KeyError", "ModuleNotFoundError", "NameError", "NotImplementedError",
     "SyntaxError", "TypeError", "UnboundLocalError", "ValueError", "ZeroDivisionError",
 )  # fmt: skip
+KERAS_3_FIT_WORDS = ("Attempt to convert a value (PerReplica", "keras/src/utils/traceback_utils.py")  # all of them
 STALE_STATE_TYPES = ("StateUnavailable",)
 DRILL_EXIT_CODE = int(signals.SIGRTMIN) + 1
 # Signals that come from outside. A process causes all others itself.
@@ -246,6 +250,7 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, str | None, str
         " (the port is in use. If your script sets it, use another port, or 0 for any free one)",
     ),
     (lambda r: _type_is(r, STALE_STATE_TYPES), FailureClass.INFRASTRUCTURE, "stale_state", ""),
+    (lambda r: all(_says(r, [words]) for words in KERAS_3_FIT_WORDS), FailureClass.USER, None, f". {KERAS_3_FIT}"),
     (secondary, FailureClass.UNKNOWN, None, ""),
     (
         lambda r: r.error is not None and _says(r, CHILD_KILLED),

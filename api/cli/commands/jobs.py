@@ -16,6 +16,7 @@ from api.cli.commands.follow import follow
 from api.cli.commands.options import AsJson, JobRef, SpecFile, StateDir, connect
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
+from keepstep.frameworks.registry import strategy_of
 from orchestrator.core.drills import FAULTS
 from workers.contract.exposed_secrets import exposed
 
@@ -92,6 +93,8 @@ def _advise(read: JobFile) -> None:
     spec, command = read.spec, read.spec["command"]
     if names := exposed(spec.get("env", {})):
         show.remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
+    if caveat := strategy_of(spec["framework"], spec.get("strategy")).caveat:
+        show.remark(f"strategy: {caveat}")
     scripts = [word for word in command if word.endswith(".py") and not word.startswith(("/", "-"))]
     if scripts and read.upload is None and spec.get("bundle") is None:
         show.remark(f"working_dir: is missing, so no files are uploaded and the job will not find {scripts[0]}; add `working_dir: .`")

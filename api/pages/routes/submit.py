@@ -124,7 +124,8 @@ def _review(here: Control, request: Request, parent: Job | None, draft: Draft, s
         origin = here.service.starts_from(spec)
     else:
         spec, origin = with_changes(parent.spec, changes), here.service.retry_starts_from(parent, draft.start_step())
-    shown = {"spec": spec, "yaml": spec_form.as_yaml(spec), "changed": sorted(changes), "plan": PlanOut.of(here.service.plan(spec), origin)}
+    plan = PlanOut.of(here.service.plan(spec), origin, spec.caveat)
+    shown = {"spec": spec, "yaml": spec_form.as_yaml(spec), "changed": sorted(changes), "plan": plan}
     return page(request, "submit/review.html", 200, parent=parent, draft=draft, **shown)
 
 

@@ -151,7 +151,7 @@ def fingerprint(spec: JobSpec) -> str:
 @router.post("/plan", summary="Plan a job", responses=documented(413, 422), openapi_extra=body(JobSpec))
 def plan(here: ServerContext, spec: Submitted) -> PlanOut:
     """Validates the job spec, and returns where the job would run if you submitted it now, or why it would wait. Changes nothing."""
-    return PlanOut.of(here.service.plan(spec), here.service.starts_from(spec))
+    return PlanOut.of(here.service.plan(spec), here.service.starts_from(spec), spec.caveat)
 
 
 @router.get("", summary="List jobs", responses=documented(422))

@@ -132,6 +132,7 @@ class Plan(TypedDict):
     message: str
     nodes: list[NodeRef]
     origin: Origin | None
+    caveat: str
 
 
 class Drill(TypedDict):

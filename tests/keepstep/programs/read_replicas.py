@@ -19,6 +19,7 @@ expected = {path: variable.numpy() for path, variable in _variables(model).items
 asked: list[str] = []
 slow = values.DistributedVariable.numpy
 values.DistributedVariable.numpy = lambda self: asked.append(self.name) or slow(self)
-state = framework.capture({"model": model})[1]["parts"]["model"]
+shared, own = framework.capture({"model": model})
+state = shared["model"] | {path: replicas[0] for path, replicas in own["parts"]["model"].items()}
 equal = state.keys() == expected.keys() and all(np.array_equal(state[path], expected[path]) for path in expected)
 print(f"equal={equal}\nasked={asked}\nvariables={len(expected)}")

@@ -1,0 +1,69 @@
+"""What differs in tf_keras (Keras 2), which can ``fit`` on several workers. The package is optional."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+try:
+    import tf_keras  # here, so that the launcher imports it and a restart does not
+except ImportError:
+    tf_keras = None
+
+PACKAGES = (keras,) if tf_keras is None else (keras, tf_keras)
+
+
+def keep_seeds_in_variables() -> None:
+    """Make new layers such as Dropout draw from a tf.random.Generator. By default, their state is hidden inside TensorFlow's kernels."""
+    if tf_keras is not None:
+        tf_keras.backend.experimental.enable_tf_random_generator()
+
+
+def is_layer(part: Any) -> bool:
+    """Whether it is a layer or a model of tf_keras."""
+    return tf_keras is not None and isinstance(part, tf_keras.layers.Layer)
+
+
+def seed_variables(part: Any) -> list[Any]:
+    """Return the state of the random layers in a part, which its ``variables`` leave out."""
+    if not isinstance(part, tf.Module):
+        return []
+    layers = part._flatten_layers() if is_layer(part) else part.submodules
+    generators = (getattr(vars(layer).get("_random_generator"), "_generator", None) for layer in layers)
+    return [generator.state for generator in generators if generator is not None]
+
+
+def optimizer_settings(optimizer: Any) -> list[Any]:
+    """Return the learning rate and the loss scale, which an optimizer's ``variables`` leave out."""
+    inner = getattr(optimizer, "inner_optimizer", optimizer)
+    found = [getattr(inner, "_learning_rate", None), *getattr(inner, "_hyper", {}).values()]
+    found += getattr(getattr(optimizer, "_loss_scale", None), "_weights", {}).values()
+    return [value for value in found if isinstance(value, tf.Variable)]
+
+
+def start_at_epoch(model: Any, epoch: int) -> None:
+    """Make the running ``fit`` start at ``epoch``. It asks once, after ``on_train_begin``."""
+    name = "_maybe_load_initial_counters_from_ckpt"
+
+    def counters(*_: Any) -> tuple[int, int]:
+        del vars(model)[name]
+        return epoch, 0
+
+    vars(model)[name] = counters
+
+
+def after_tracing(model: Any, action: Callable[[], None]) -> None:
+    """Call ``action`` before the next training step, once tracing has created the metrics. An eager model never calls it."""
+    train = model.train_function
+
+    def first_step(iterator: Any) -> Any:
+        model.train_function = train
+        train.get_concrete_function(iterator)
+        action()
+        return train(iterator)
+
+    if hasattr(train, "get_concrete_function"):
+        model.train_function = first_step

@@ -1,0 +1,68 @@
+"""Creates the MultiWorkerMirroredStrategy of a rank from its TF_CONFIG.
+
+We turn off TensorFlow's coordination service and health checks. They end healthy workers when one is silent for a few seconds, or when
+rank 0 finishes first. Then the wrong rank gets the blame. KeepStep watches the ranks itself.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from functools import wraps
+from typing import Any
+
+import keras
+import tensorflow as tf
+from tensorflow.python.distribute.collective_all_reduce_strategy import CollectiveAllReduceExtended
+from tensorflow.python.eager import context
+
+from keepstep.frameworks.registry import KERAS_3_FIT
+from keepstep.rank.listening import keep_local
+from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.writer import RankPosition
+
+CONNECT_S, RETRY_S = 1.0, 0.01
+
+
+def join_workers(place: RankPosition) -> Any:
+    """Return the strategy once all workers listen. Raises StateError if the script has already started TensorFlow."""
+    if context.context()._context_handle is not None:
+        raise StateError(
+            "keepstep.start creates the MultiWorkerMirroredStrategy. Call it before the first TensorFlow operation, "
+            "and use run.strategy instead of your own"
+        )
+    if gpus := tf.config.list_physical_devices("GPU"):
+        tf.config.set_visible_devices(gpus[place.local_rank % len(gpus) :: place.local_world_size], "GPU")
+    context.context().configure_coordination_service(service_type="")
+    CollectiveAllReduceExtended._enable_check_health = False
+    strategy = tf.distribute.MultiWorkerMirroredStrategy()
+    peers = strategy.cluster_resolver.cluster_spec().job_tasks("worker")
+    keep_local(peers[place.rank])
+    for peer in peers:
+        _wait_for(peer)
+    if len(peers) > 1:
+        refuse_keras_3_fit(strategy)
+    return strategy
+
+
+def _wait_for(peer: str) -> None:
+    """Wait until "host:port" listens, because gRPC pauses for a second after a refused connection. The job's timeouts limit the wait."""
+    host, _, port = peer.rpartition(":")
+    while True:
+        try:
+            return socket.create_connection((host.strip("[]"), int(port)), CONNECT_S).close()
+        except OSError:
+            time.sleep(RETRY_S)
+
+
+def refuse_keras_3_fit(strategy: Any) -> None:
+    """Make ``fit`` of a Keras 3 model in the strategy's scope explain the problem, instead of failing deep inside TensorFlow."""
+    original = keras.Model.fit
+
+    @wraps(original)
+    def fit(model: Any, *args: Any, **options: Any) -> Any:
+        if model.distribute_strategy is strategy:
+            raise StateError(KERAS_3_FIT)
+        return original(model, *args, **options)
+
+    keras.Model.fit = fit

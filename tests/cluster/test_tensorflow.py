@@ -1,0 +1,113 @@
+"""TensorFlow jobs on a real cluster: kills, blame, stops, and scripts without KeepStep in them."""
+
+from __future__ import annotations
+
+import random
+import re
+import socket
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from tests.cluster.conftest import Job, Server, kill, running, wait_for, weights
+from tests.cluster.test_replacing import kill_everything
+from tests.cluster.test_suspend import verb
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
+
+WORKERS: dict[str, Any] = {"framework": "tensorflow", "strategy": "multi_worker_mirrored"}
+
+
+def make_steps(job: Job, count: int) -> None:
+    goal = max(job.steps(0), default=0) + count
+    wait_for(f"step {goal}", lambda: max(job.steps(0), default=0) >= goal, 180)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "resources"),
+    [("multi_worker_mirrored", {"nodes": 2}), pytest.param("mirrored", {"nodes": 1, "devices_per_node": 2}, marks=pytest.mark.soak)],
+)
+def test_the_example_survives_the_loss_of_a_rank_an_agent_and_a_node(tmp_path: Path, strategy: str, resources: dict[str, int]) -> None:
+    command = ["python", "with_tensorflow/train.py", "--steps", "300", "--layers", "1", "--sample", "2"]
+    spec = WORKERS | {"strategy": strategy, "resources": resources, "checkpoint": {"every_steps": 20, "snapshot_every_steps": 1}}
+    last = resources["nodes"] - 1
+    with running(tmp_path, nodes=resources["nodes"] + 1) as server:
+        job = server.example("shakespeare", command, **spec)
+        faults = (
+            lambda: kill(job.pid(last)),
+            lambda: verb(server, job.id, "drills", body={"fault": "agent"}),
+            lambda: kill_everything(job, 0),
+        )
+        for count, fault in enumerate(faults, 1):
+            make_steps(job, random.randint(10, 25))
+            fault()
+            job.recovered(count, 180)
+        assert job.wait(180)["state"] == "SUCCEEDED"
+        rank, agent, node = job.items("incidents")
+        print(*job.items("incidents"), sep="\n")
+        assert (rank["cause"], rank["blamed_rank"], agent["cause"]) == ("signal", last, "agent_lost")
+        assert max(rank["lost_steps"], agent["lost_steps"]) <= 1
+        if last:
+            assert (node["action"], node["restored_from"], node["lost_steps"] <= 1) == ("replace_node", "peer", True)
+        whole = server.example("shakespeare", command, **spec)
+        assert (whole.wait(180)["state"], whole.items("incidents")) == ("SUCCEEDED", [])
+        assert weights(job) == weights(whole)
+
+
+def assert_local(pid: int) -> None:
+    """The rank's ports must refuse connections to this machine's other addresses."""
+    ports = [found.laddr.port for found in psutil.Process(pid).net_connections() if found.status == psutil.CONN_LISTEN]
+    hosts = [one.address for name, found in psutil.net_if_addrs().items() for one in found if name != "lo" and one.family == socket.AF_INET]
+    assert len(ports) == 2  # TensorFlow's server and the store
+    for host in hosts:
+        for port in ports:
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection((host, port), 5).close()
+
+
+@pytest.mark.soak
+def test_blame_suspend_nan_and_cancel(server: Server) -> None:
+    job = server.script("fits", timeouts={"deadlock_s": 2, "hang_s": 15}, **WORKERS)
+    make_steps(job, 30)
+    assert_local(job.pid(0))
+    for count, (fault, rank, cause) in enumerate([("raise", 1, "exception"), ("sleep", 1, "hang"), ("stop", 0, "hang")], 1):
+        if fault == "stop":
+            verb(server, job.id, "drills", body={"fault": fault, "rank": rank})
+        else:
+            (job.home / "work" / f"{fault}-{rank}").touch()
+        incident = job.recovered(count, 120)
+        assert (incident["cause"], incident["blamed_rank"]) == (cause, rank)
+        make_steps(job, 10)
+    assert "RestoreTested" in job.reasons()
+
+    verb(server, job.id, "suspend")
+    assert job.wait_state("SUSPENDED")["checkpoint_step"] == job.steps(0)[-1] == job.steps(1)[-1]
+    before = job.steps(0)
+    verb(server, job.id, "resume")
+    make_steps(job, 3)
+    assert job.steps(0)[len(before)] == before[-1] + 1
+
+    (job.home / "work" / "nan").touch()
+    wait_for("an event about the NaN", lambda: any("NaN" in event["message"] for event in job.items("events")))
+    verb(server, job.id, "cancel")
+    assert (job.wait()["state"], len(job.items("incidents"))) == ("CANCELLED", 3)
+    job.assert_nothing_left()
+
+
+def test_a_script_with_its_own_backup_restarts_together_on_fresh_ports(server: Server) -> None:
+    job = server.script("backs_up", command=["python", "train.py", "tf_keras"], **WORKERS)
+    assert job.wait(240)["state"] == "SUCCEEDED"
+    assert [(one["blamed_rank"], one["signal"]) for one in job.items("incidents")] == [(1, 9), (0, 9)]
+    assert job.steps(0) == [0, 1, 2, 2, 3, 4, 4, 5]
+    first, second = (re.findall(r"^workers (\S+) (\S+)$", job.log(rank), re.M) for rank in (0, 1))
+    assert first == second
+    assert len({*first[0], *first[1]}) == 4
+
+
+@pytest.mark.soak
+def test_keras_3_fit_fails_with_the_remedy_even_without_keepstep(server: Server) -> None:
+    ended = server.script("backs_up", command=["python", "train.py", "keras"], **WORKERS).wait(240)
+    assert ended["state"] == "FAILED"
+    assert "import tf_keras as keras" in ended["message"]
