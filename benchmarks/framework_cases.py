@@ -41,6 +41,8 @@ class Relaunch:
 
 JAX = EXAMPLE / "with_jax" / "train.py"
 TENSORFLOW = EXAMPLE / "with_tensorflow" / "train.py"
+PS = EXAMPLE.with_name("digits") / "with_parameter_servers" / "train.py"
+PS_SPEC = {"framework": "tensorflow", "strategy": "parameter_server", "roles": {"chief": 1, "worker": 2, "ps": 1}}
 
 CASES: dict[str, Case | Relaunch] = {
     "ddp": Case("PyTorch, `ddp`", EXAMPLE / "train.py"),
@@ -67,5 +69,7 @@ CASES: dict[str, Case | Relaunch] = {
     ),
     "jax": Case("JAX", JAX, {"framework": "jax"}),
     "jax_no_cache": Case("JAX, no compilation cache", JAX, {"framework": "jax", "env": {"JAX_ENABLE_COMPILATION_CACHE": "false"}}),
+    "parameter_server": Case("TensorFlow, `parameter_server`, digits, a worker is hit", PS, PS_SPEC, victim=1),
+    "parameter_server_ps": Case("TensorFlow, `parameter_server`, digits, the ps is hit", PS, PS_SPEC, victim=3),
     "orbax": Relaunch("JAX, Orbax every 100 steps and JAX's cache", SCRIPTS / "with_orbax.py"),
 }

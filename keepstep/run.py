@@ -15,11 +15,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from types import FrameType, MethodType, SimpleNamespace
-from typing import Any
+from typing import Any, NoReturn
 
-from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, StepListener, join_with_adapter
+from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, Serves, StepListener, adapter_of, framework_of
 from keepstep.frameworks.trials import prepare_trial
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.claim import claim
@@ -29,6 +30,7 @@ from keepstep.rank.metrics import Metrics
 from keepstep.rank.notes import leave_note
 from keepstep.rank.report import RankPhase, Source
 from keepstep.rank.restoring import read_state
+from keepstep.rank.roles import serves
 from keepstep.rank.status_page import MAX_STEP, StatusPage, unix_time
 from keepstep.rank.step_calls import note_calls, repeated_loop
 from keepstep.rank.stopwatch import CHECKPOINT, COMMUNICATION, STOPWATCH
@@ -97,7 +99,7 @@ class Run:
         self._stop_seen = False  # should_stop returned True
         self._failed = False
         STOPWATCH.reset()
-        if self.world_size == 1 and getattr(self.strategy, "num_replicas_in_sync", 1) == 1:
+        if self.world_size == 1 and environment.role is None and getattr(self.strategy, "num_replicas_in_sync", 1) == 1:
             STOPWATCH.add(COMMUNICATION, 0.0)
         if self._board:
             self._board.attach()
@@ -414,10 +416,11 @@ class Run:
         os.register_at_fork(after_in_child=reset_in_child)
 
 
-def start(framework: str | None = None) -> Run:
+def start(framework: str | None = None, strategy: str | None = None) -> Run:
     """Join the job's process group, or run alone if there is no job. Call it once, before creating the model.
 
     ``framework`` is "pytorch", "tensorflow", "jax" or "plain". It defaults to the job's framework, then to the one that is imported.
+    ``strategy`` is for a script that works with only one, also when it runs alone. In a serving rank, this call never returns.
     Raises BadEnvironment, RuntimeError, and NestedLauncher if another launcher started several processes for this rank.
     """
     global _started
@@ -425,11 +428,30 @@ def start(framework: str | None = None) -> Run:
         raise RuntimeError("keepstep.start: called twice in one process. Use the object that the first call returned")
     environment = read_environment()
     claim(environment)
-    _started = Run(environment, join_with_adapter(framework or environment.framework, environment))
+    if strategy is not None:
+        framework = framework_of(strategy)
+        if environment.shm and environment.strategy != strategy:
+            raise RuntimeError(f"keepstep.start: this script needs `framework: {framework}` and `strategy: {strategy}` in the job spec")
+        environment = replace(environment, strategy=strategy)
+    adapter = adapter_of(framework or environment.framework, environment.strategy)
+    if serves(environment.role) and issubclass(adapter, Serves):
+        _serve(adapter, environment)
+    _started = Run(environment, adapter.join(environment))
     _started.install_handlers()
     if environment.trial:
         prepare_trial(environment.trial)
     return _started
+
+
+def _serve(adapter: type[Serves], environment: Environment) -> NoReturn:
+    """Serve the training ranks until KeepStep ends this process."""
+    assert environment.shm is not None
+    _server = adapter.serve(environment)
+    board = StatusPage.open(environment.shm / f"board-{environment.place.rank}")
+    board.attach()
+    board.phase(RankPhase.SERVE)
+    while True:
+        signal.pause()
 
 
 _started: Run | None = None

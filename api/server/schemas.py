@@ -190,6 +190,7 @@ class RankOut(BaseModel):
     """One training process."""
 
     rank: int
+    role: str | None = Field(description="One of the job's `roles`. null if it has none.")
     local_rank: int
     node_index: int
     node_id: str
@@ -214,7 +215,7 @@ class RankOut(BaseModel):
     def of(cls, rank: messages.RankReport) -> RankOut:
         step = mean_step(rank.recent_times)
         return cls(
-            rank=rank.rank, local_rank=rank.local_rank, node_index=rank.node_index, node_id=rank.node_id,
+            rank=rank.rank, role=rank.role, local_rank=rank.local_rank, node_index=rank.node_index, node_id=rank.node_id,
             node_name=rank.place.label, generation=rank.generation,
             pid=rank.pid, state=rank.state, phase=rank.phase, phase_at=utc_or_none(rank.phase_at), step=rank.step,
             step_at=utc_or_none(rank.step_at), step_seconds=rank.step_seconds, exit_code=rank.exit_code, signal=rank.signal,
@@ -228,14 +229,14 @@ class IncidentOut(BaseModel):
     """One failure and its recovery."""
 
     attempt: int
-    generation: int = Field(description="The generation that failed.")
+    generation: int = Field(description="The generation in which the failure happened.")
     at: Time
     cause: str = Field(
         description="What failed, as a stable code: signal, oom_killed, exception, exit_code, disk_full, hang, agent_lost, node_lost, ..."
     )
     kind: FailureClass = Field(alias="class", description="Class of the failure. Decides which restart budget it counts against.")
     message: str
-    action: str = Field(description="What KeepStep did: restart_in_place, replace_node, resize, relaunch or stop.")
+    action: str = Field(description="What KeepStep did: restart_in_place, restart_rank, replace_node, resize, relaunch or stop.")
     blamed_rank: int | None = Field(description="The rank that caused the failure, if known.")
     blamed_node: str | None = Field(description="Id of the node that caused the failure, if known.")
     blamed_node_name: str | None = Field(description="Name of that node.")

@@ -39,13 +39,13 @@ def join_workers(place: RankPosition) -> Any:
     peers = strategy.cluster_resolver.cluster_spec().job_tasks("worker")
     keep_local(peers[place.rank])
     for peer in peers:
-        _wait_for(peer)
+        wait_for_peer(peer)
     if len(peers) > 1:
         refuse_keras_3_fit(strategy)
     return strategy
 
 
-def _wait_for(peer: str) -> None:
+def wait_for_peer(peer: str) -> None:
     """Wait until "host:port" listens, because gRPC pauses for a second after a refused connection. The job's timeouts limit the wait."""
     host, _, port = peer.rpartition(":")
     while True:

@@ -23,11 +23,13 @@ class Strategy:
     """How the ranks of a job work together."""
 
     name: str | None
-    runs: bool = True  # False: jobs that ask for it are refused
     one_process: bool = False  # a single process drives all devices of a single node
-    # If set, each rank gets a port of its own in every generation. Takes "host:port" of all ranks and a rank, and returns its variables.
-    peer_variables: Callable[[Sequence[str], int], dict[str, str]] | None = None
     caveat: str = ""  # shown when a job is submitted or planned
+    # If set, each rank gets a port of its own in every generation. Takes "host:port" of all ranks, a rank, and the roles of all ranks if
+    # they have any. Returns the rank's variables.
+    peer_variables: Callable[[Sequence[str], int, Sequence[str]], dict[str, str]] | None = None
+    has_roles: bool = False  # jobs must set ``roles``, and the adapter ``Serves``
+    adapter: str | None = None  # instead of the framework's
 
 
 @dataclass(frozen=True)
@@ -60,11 +62,13 @@ KERAS_3_FIT = (
 )
 
 
-def tf_config(peers: Sequence[str], rank: int) -> dict[str, str]:
-    return {"TF_CONFIG": json.dumps({"cluster": {"worker": list(peers)}, "task": {"type": "worker", "index": rank}})}
+def tf_config(peers: Sequence[str], rank: int, roles: Sequence[str] = ()) -> dict[str, str]:
+    roles = roles or ["worker"] * len(peers)
+    cluster = {name: [peer for peer, role in zip(peers, roles, strict=True) if role == name] for name in dict.fromkeys(roles)}
+    return {"TF_CONFIG": json.dumps({"cluster": cluster, "task": {"type": roles[rank], "index": roles[:rank].count(roles[rank])}})}
 
 
-def jax_variables(peers: Sequence[str], rank: int) -> dict[str, str]:
+def jax_variables(peers: Sequence[str], rank: int, roles: Sequence[str]) -> dict[str, str]:
     return {"JAX_COORDINATOR_ADDRESS": peers[0], "JAX_NUM_PROCESSES": str(len(peers)), "JAX_PROCESS_ID": str(rank)}
 
 
@@ -100,7 +104,13 @@ FRAMEWORKS = {
         strategies=(
             Strategy("mirrored", one_process=True),
             Strategy("multi_worker_mirrored", peer_variables=tf_config, caveat=KERAS_3_FIT),
-            Strategy("parameter_server", runs=False),
+            Strategy(
+                "parameter_server",
+                peer_variables=tf_config,
+                has_roles=True,
+                caveat=KERAS_3_FIT,
+                adapter="keepstep.frameworks.parameter_server:ParameterServer",
+            ),
         ),
         adapter="keepstep.frameworks.tensorflow:TensorFlow",
         module="tensorflow",
@@ -134,16 +144,25 @@ def strategy_of(framework: str, name: str | None) -> Strategy:
     return next((strategy for strategy in strategies if strategy.name == name), strategies[0])
 
 
-def join_with_adapter(name: str | None, environment: Environment) -> Adapter:
-    """Join with the adapter of ``name``, else of the framework that the script has imported. Raises ValueError for another name."""
+def adapter_of(name: str | None, strategy: str | None) -> type[Adapter]:
+    """Return the adapter of ``name``, else of the framework that the script has imported. Raises ValueError for another name."""
     known = {framework: row for framework, row in FRAMEWORKS.items() if row.adapter is not None}
     if name in (None, "plain"):
         name = next((framework for framework, row in known.items() if row.module in sys.modules), "plain")
     if name not in known:
         raise ValueError(f"framework: {name!r} is not known; use {one_of(known)}")
-    module, _, kind = str(known[name].adapter).partition(":")
-    joined: Adapter = getattr(import_module(module), kind).join(environment)
-    return joined
+    chosen = strategy_of(name, strategy)
+    module, _, kind = str(chosen.adapter or known[name].adapter).partition(":")
+    adapter: type[Adapter] = getattr(import_module(module), kind)
+    return adapter
+
+
+def framework_of(strategy: str) -> str:
+    """Return the framework that has this strategy. Raises ValueError if none does."""
+    owners = {each.name: name for name, row in FRAMEWORKS.items() for each in row.strategies if each.name}
+    if strategy not in owners:
+        raise ValueError(f"strategy: {strategy!r} is not known; use {one_of(owners)}")
+    return owners[strategy]
 
 
 def one_of(names: Collection[str]) -> str:
@@ -218,6 +237,15 @@ class Traces(Protocol):
         """Called for ``keepstep profile``. Run the framework's profiler until the context ends, then write one trace below ``folder``.
 
         ``stop`` ends the context. Call it before the script starts a profiler, because two at once crash the process."""
+
+
+@runtime_checkable
+class Serves(Protocol):
+    """For the ``Adapter`` of a strategy with roles."""
+
+    @classmethod
+    def serve(cls, environment: Environment) -> object:
+        """Called instead of ``join`` in a serving rank. Start a server that runs in other threads, and return it."""
 
 
 @runtime_checkable

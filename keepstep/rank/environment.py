@@ -47,6 +47,7 @@ class Environment:
     neighbor: InboxAddress | None = None  # keeps a copy of this rank's own state
     full_world_size: int = 0  # of a job that has shrunk, when it has all its nodes
     master: tuple[str, int] | None = None  # host and port of the store
+    role: str | None = None  # a key of ROLES
 
     @property
     def launched(self) -> bool:
@@ -81,6 +82,7 @@ def read_environment(env: Mapping[str, str] = os.environ) -> Environment:
         trial=Trial(**json.loads(env["KEEPSTEP_TRIAL"])) if env.get("KEEPSTEP_TRIAL") else None,
         neighbor=InboxAddress(**json.loads(env["KEEPSTEP_NEIGHBOR"])) if env.get("KEEPSTEP_NEIGHBOR") else None,
         full_world_size=_number(env, "KEEPSTEP_FULL_WORLD_SIZE", 0),
+        role=env.get("KEEPSTEP_ROLE"),
         master=(env["MASTER_ADDR"], _number(env, "MASTER_PORT", 0)) if shm and "MASTER_ADDR" in env else None,
     )
 

@@ -22,6 +22,7 @@ class RankPhase(StrEnum):
     SAVE = "save"
     DONE = "done"
     PAUSED = "paused"  # waits to be moved to other nodes
+    SERVE = "serve"  # works for the training ranks
 
 
 class Source(StrEnum):

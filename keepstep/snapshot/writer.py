@@ -276,6 +276,12 @@ def _plan(tree: Any, root: str, part: int, parts: int) -> tuple[_Part, tuple[lis
     return _Part(Outline(skeleton, arrays), indices, chosen, lay_out(chosen), text), (arrays, scalars)
 
 
+def nothing_shared() -> tuple[bytes, bytes]:
+    """Return the arrays and the description of an empty shared part."""
+    part, (_, scalars) = _plan({}, "shared", 0, 1)
+    return part.layout.prefix + bytes(-part.layout.size % ALIGN), part.describe(scalars)
+
+
 def _pages(size: int) -> int:
     """Return ``size`` plus room for a growing description, rounded up to whole pages, in bytes."""
     return -(-(size + _SPARE) // mmap.PAGESIZE) * mmap.PAGESIZE

@@ -199,9 +199,10 @@ def upgrade() -> None:
         sa.Column("phases_ms", sa.Text(), nullable=False),
         sa.Column("recovery_seconds", sa.Double(), nullable=True),
         sa.Column("recovered_at", sa.Double(), nullable=True),
+        sa.Column("number", sa.BigInteger(), nullable=False),
         sa.ForeignKeyConstraint(["job_id"], ["jobs.id"], name="fk_incidents_job_id", ondelete="CASCADE"),
         sa.PrimaryKeyConstraint("id", name="pk_incidents"),
-        sa.UniqueConstraint("job_id", "attempt", "generation", name="uq_incidents_job_id_attempt_generation"),
+        sa.UniqueConstraint("job_id", "attempt", "generation", "number", name="uq_incidents_job_id_attempt_generation_number"),
         sqlite_autoincrement=True,
     )
     op.create_table(

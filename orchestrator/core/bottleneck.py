@@ -87,7 +87,7 @@ def mean_step(times: StepTimes | None) -> MeanStep | None:
 
 def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> Bottleneck:
     """Return the verdict on the last minutes in which ``attempt`` trained."""
-    ranks = attempt.ranks if attempt else ()
+    ranks = [rank for rank in attempt.ranks if not rank.serves] if attempt else []
     times = [rank.recent_times for rank in ranks if rank.recent_times and rank.recent_times.steps >= ENOUGH_STEPS]
     steps = [step for step in map(mean_step, times) if step]
     if not steps or len(steps) < len(ranks):

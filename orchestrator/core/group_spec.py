@@ -72,6 +72,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         committed_step=job.stored_step or 0,
         origin=job.origin,
         follows_failure=bool(job.open_incidents),
+        roles=spec.roles.by_rank if spec.roles else (),
     )
 
 

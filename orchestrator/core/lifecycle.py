@@ -149,7 +149,7 @@ def _ended(d: JobDecision, seen: ObservedGroup) -> bool:
         message = report.message if report.outcome is Outcome.LOST else unsaved
         _remove(d, outcome=report.outcome, reason=str(Reason.SUSPEND_REQUESTED), message=message, ended_at=ended_at)
     elif report.outcome is Outcome.LOST or (report.outcome is Outcome.STOPPED and not asked):
-        reported = any(incident.recovered_at is None for incident in report.incidents)
+        reported = any(incident.recovered_at is None and not incident.number for incident in report.incidents)
         lose(d, Reason(report.reason), report.message, ended_at, reported=reported)
     else:
         timed_out = d.attempt.reason == Reason.RUN_TIMEOUT and report.outcome is not Outcome.SUCCEEDED

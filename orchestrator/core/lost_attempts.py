@@ -65,7 +65,7 @@ def gained(job: Job, attempt: Attempt) -> bool:
 
 def _incident(d: JobDecision, reason: Reason, message: str, at: float) -> Incident:
     behind = [
-        incident.generation + 1 for incident in d.job.open_incidents if incident.attempt == d.attempt.number
+        incident.generation + 1 for incident in d.job.open_incidents if incident.attempt == d.attempt.number and not incident.number
     ]  # do not overwrite these
     return Incident(
         job_id=d.job.id,

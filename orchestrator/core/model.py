@@ -93,8 +93,8 @@ class Attempt:
 
     @property
     def all_left(self) -> bool:
-        """Whether every rank has exited with code 0. The last checkpoint and the outcome follow."""
-        return bool(self.ranks) and all(rank.exit_code == 0 for rank in self.ranks)
+        """Whether every training rank has exited with code 0. The last checkpoint and the outcome follow."""
+        return {rank.exit_code for rank in self.ranks if not rank.serves} == {0}
 
 
 @dataclass(frozen=True)

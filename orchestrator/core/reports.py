@@ -113,7 +113,7 @@ def merged(old: tuple[Failure, ...], new: tuple[Failure, ...], since: float) -> 
 
 def known_open(old: tuple[Incident, ...], new: tuple[Incident, ...]) -> tuple[Incident, ...]:
     """Merge incidents, where ``new`` replaces ``old``, and return the open ones."""
-    known = {(i.attempt, i.generation): i for i in (*old, *new)}
+    known = {i.key: i for i in (*old, *new)}
     return tuple(i for i in known.values() if i.recovered_at is None)
 
 

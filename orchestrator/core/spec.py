@@ -45,15 +45,7 @@ else:  # makes the JSON schema list the names
     Strategy = Literal[tuple(strategy.name for strategy in STRATEGIES if strategy.name)]
 
 
-def _runnable() -> str:
-    known = []
-    for name, row in FRAMEWORKS.items():
-        if running := [strategy.name for strategy in row.strategies if strategy.runs]:
-            known.append(f"{name} with {one_of(list(filter(None, running)))}" if any(running) else f"{name} without a strategy")
-    return f"this version runs {', '.join(known[:-1])}, and {known[-1]}"
-
-
-RUNNABLE = _runnable()
+BY_FRAMEWORK = "; ".join(f"{name}: {one_of([each.name or 'none' for each in row.strategies])}" for name, row in FRAMEWORKS.items())
 
 NO_PASSWORD = (
     "must not contain a password, key or signature, because every checkpoint shows it; put credentials into a file on the server and the "
@@ -179,6 +171,18 @@ class Resources(Section):
     @property
     def world_size(self) -> int:
         return self.nodes * self.processes_per_node
+
+
+class Roles(Section):
+    """How many ranks have each role. Ranks get them in this order."""
+
+    chief: int = Field(default=1, ge=1, le=1, description="Runs the training loop; exactly 1.")
+    worker: int = Field(ge=1, le=1000, description="Ranks that compute gradients, 1 to 1000.")
+    ps: int = Field(default=1, ge=1, le=1000, description="Parameter servers, which hold the variables; 1 to 1000.")
+
+    @property
+    def by_rank(self) -> tuple[str, ...]:
+        return tuple(role for role, count in self for _ in range(count))
 
 
 class Checkpoint(Section):
@@ -311,9 +315,9 @@ class JobSpec(Section):
         min_length=1, max_length=200,
         description="1 to 200 visible characters; no '/', no space at either end, not in the form of a job id.",
     )  # fmt: skip
-    framework: Framework = Field(description=f"{one_of(FRAMEWORKS)}; {RUNNABLE}.")
+    framework: Framework = Field(description=f"{one_of(FRAMEWORKS)}.")
     strategy: Strategy | None = Field(
-        default=None, validate_default=True, description=f"How ranks work together; null: the framework's own. {RUNNABLE.capitalize()}."
+        default=None, validate_default=True, description=f"How ranks work together; null: the framework's first. {BY_FRAMEWORK}."
     )
     command: tuple[str, ...] = Field(
         strict=False, min_length=1, max_length=1000,
@@ -342,7 +346,13 @@ class JobSpec(Section):
     start_from: StartFrom | None = Field(
         default=None, description="{job: id or name, step: number}: a checkpoint of another job to start from; null: start from scratch."
     )
-    resources: Resources = Field(default_factory=Resources, description="Nodes, processes, GPUs, CPU cores and memory.")
+    roles: Roles | None = Field(
+        default=None,
+        description="{chief: 1, worker: 1 to 1000, ps: 1 to 1000}, spread evenly over the nodes. Only for strategy parameter_server.",
+    )
+    resources: Resources = Field(
+        default_factory=Resources, validate_default=True, description="Nodes, processes, GPUs, CPU cores and memory."
+    )
     checkpoint: Checkpoint = Field(default_factory=Checkpoint, description="Snapshots and checkpoints.")
     restart: Restart = Field(default_factory=Restart, description="Restart budgets.")
     timeouts: Timeouts = Field(default_factory=Timeouts, description="Time limits.")
@@ -376,11 +386,7 @@ class JobSpec(Section):
         if value is not None and value not in known:
             names = ", ".join(filter(None, known)) or "none (leave it out)"
             raise refuse(f"{value} does not belong to {framework}; use {names}")
-        chosen = known.get(value, row.strategies[0])
-        if not chosen.runs:
-            field, what = ("framework", framework) if value is None else ("strategy", value)
-            raise refuse(f"{what} is not supported yet; {RUNNABLE}", field)
-        return chosen.name
+        return value or row.strategies[0].name
 
     @field_validator("command")
     @classmethod
@@ -419,6 +425,31 @@ class JobSpec(Section):
         if size > MAX_SECRETS_BYTES:
             raise refuse(f"have {size} bytes; at most {MAX_SECRETS_BYTES} are possible")
         return value
+
+    @field_validator("resources")
+    @classmethod
+    def _roles_fill_the_nodes(cls, value: Resources, info: ValidationInfo) -> Resources:
+        if info.data.get("roles") is None:
+            return value
+        ranks = len(info.data["roles"].by_rank)
+        per_node, rest = divmod(ranks, value.nodes)
+        if rest or per_node > 64:
+            text = f"roles has {ranks} ranks, and each of {value.nodes} nodes needs the same number, 1 to 64; change nodes or roles"
+            raise refuse(text, "resources.nodes")
+        if value.processes_per_node not in (1, per_node):
+            raise refuse(f"roles has {ranks} ranks, {per_node} per node; set it to that, or leave it out", "resources.processes_per_node")
+        if value.min_nodes not in (None, value.nodes):
+            raise refuse("a job with roles cannot shrink; leave it out", "resources.min_nodes")
+        return value.model_copy(update={"processes_per_node": per_node})
+
+    @model_validator(mode="after")
+    def _roles_fit_the_strategy(self) -> JobSpec:
+        names = [str(strategy.name) for strategy in STRATEGIES if strategy.has_roles]
+        if self.roles is None and self.strategy in names:
+            raise refuse(f"is required for {self.strategy}; for example, use {{chief: 1, worker: 2, ps: 1}}", "roles")
+        if self.roles is not None and self.strategy not in names:
+            raise refuse(f"works only with strategy {one_of(names)}; remove it", "roles")
+        return self
 
     @model_validator(mode="after")
     def _resources_fit_the_strategy(self) -> JobSpec:

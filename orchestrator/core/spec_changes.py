@@ -31,6 +31,8 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
     A mapping changes only the entries that it names. Null removes an entry of env, secrets or labels.
     """
     whole = dump(spec)
+    if spec.roles is not None:
+        del whole["resources"]["processes_per_node"]  # follows from roles and nodes
     changed: set[tuple[str, ...]] = set()
     for where, value in _leaves(changes):
         if where in changed:

@@ -273,9 +273,9 @@ class Service:
         """Return all incidents of a job, oldest first, without excerpts and stacks."""
         return self._store.brief_incidents(job_id)
 
-    def incident(self, job_id: str, attempt: int, generation: int) -> Incident:
-        """Return the incident in which this generation failed. Raises NotFound ``incident_not_found``."""
-        found = self._store.incident(job_id, attempt, generation)
+    def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident:
+        """Return the incident with this key. Raises NotFound ``incident_not_found``."""
+        found = self._store.incident(job_id, attempt, generation, number)
         if found is None:
             text = f"job {job_id} has no incident in attempt {attempt}, generation {generation}; `keepstep incidents` lists them"
             raise NotFound("incident_not_found", text)

@@ -75,7 +75,7 @@ class Group:
                 "KEEPSTEP_RESTORE": json.dumps(restore),
             }
             if peer_variables:
-                mine |= peer_variables([f"127.0.0.1:{port}" for port in ports], rank)
+                mine |= peer_variables([f"127.0.0.1:{port}" for port in ports], rank, ())
             StatusPage.create(self.shm / f"board-{rank}", self.generation, 0)
             self.processes.append(
                 subprocess.Popen(

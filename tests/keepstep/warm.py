@@ -64,7 +64,7 @@ class Warm:
                 StatusPage.create(shm / f"board-{rank}", self.generation, 0)
             if peer_variables := strategy_of(self.framework, variables.get("KEEPSTEP_STRATEGY")).peer_variables:
                 master, *ports = self._ports.reserve(self.generation, "127.0.0.1", world_size + 1)
-                env |= {"MASTER_PORT": str(master)} | peer_variables([f"127.0.0.1:{port}" for port in ports], rank)
+                env |= {"MASTER_PORT": str(master)} | peer_variables([f"127.0.0.1:{port}" for port in ports], rank, ())
             self._fork(rank, env | variables)
         codes: dict[int, int] = {}
         while len(codes) < world_size:

@@ -147,6 +147,7 @@ def test_the_strategy_follows_the_framework(framework: str, given: str | None, c
     assert JobSpec.model_validate({**BASE, "framework": framework, "strategy": given}).strategy == chosen
 
 
+WITH_ROLES = {"framework": "tensorflow", "strategy": "parameter_server", "roles": {"worker": 2}}
 WITH_SECRETS = [
     "ftp://bob:hunter2@host/x",
     *(f"s3://bucket/x?{name}=hunter2" for name in ("secret", "password", "pwd", "key", "token", "a=1&aws_secret_access_key", "%74oken")),
@@ -160,7 +161,12 @@ WITH_SECRETS = [
     ("changes", "field", "says"),
     [
         ({"framework": "mxnet"}, "framework", "not one of"),
-        ({"framework": "tensorflow", "strategy": "parameter_server"}, "strategy", "this version runs"),
+        ({"framework": "tensorflow", "strategy": "parameter_server"}, "roles", "is required"),
+        ({"roles": {"worker": 2}}, "roles", "only with strategy parameter_server"),
+        (WITH_ROLES | {"roles": {"chief": 2, "worker": 1}}, "roles.chief", "exactly 1"),
+        (WITH_ROLES | {"resources": {"nodes": 3}}, "resources.nodes", "roles has 4 ranks"),
+        (WITH_ROLES | {"resources": {"processes_per_node": 2}}, "resources.processes_per_node", "4 per node"),
+        (WITH_ROLES | {"resources": {"nodes": 2, "min_nodes": 1}}, "resources.min_nodes", "cannot shrink"),
         ({"framework": "plain", "strategy": "ddp"}, "strategy", "leave it out"),
         ({"framework": "tensorflow", "resources": {"nodes": 2}}, "resources.nodes", "one node"),
         ({"framework": "tensorflow", "resources": {"processes_per_node": 2}}, "resources.processes_per_node", "devices_per_node"),

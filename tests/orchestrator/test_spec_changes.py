@@ -94,3 +94,9 @@ def test_the_value_of_a_secret_is_in_no_error() -> None:
 )  # fmt: skip
 def test_which_fields_take_text(name: str, kind: type | None) -> None:
     assert wants(name) is kind
+
+
+def test_processes_per_node_follow_changed_roles() -> None:
+    fields = {"name": "a", "command": ["a"], "framework": "tensorflow", "strategy": "parameter_server", "roles": {"worker": 2}}
+    changed = with_changes(JobSpec.model_validate(fields), {"roles.worker": 4, "resources.nodes": 2})
+    assert changed.resources.processes_per_node == 3

@@ -70,7 +70,8 @@ async def ranked(home: Path, script: str, ranks: int = 1, **changes: Any) -> Asy
     try:
         one.ranks.start_launcher(one.work)
         await one.until(lambda: one.ranks.ready)
-        one.ranks.launch(LaunchOrder(0, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", 1, False), None)
+        peers = tuple(f"127.0.0.1:{port}" for port in one.ranks.peer_ports.reserve(0, "127.0.0.1", ranks))
+        one.ranks.launch(LaunchOrder(0, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", 1, False, peers=peers), None)
         await one.until(lambda: all(report.pid is not None for report in one.ranks.reports()) and len(one.ranks.reports()) == ranks)
         yield one
     finally:

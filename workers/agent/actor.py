@@ -45,6 +45,7 @@ from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.logs.retention import remove_old
 from workers.metrics.recorder import MetricRecorder
+from workers.policy.actions import RestartRank
 from workers.policy.group import SavedGroup
 from workers.system.background import in_thread
 from workers.system.processes import CLUSTER_MARK, SHM, adopt_orphans, end_group, make_folders, node_mark, remove_folders, temporary_folder
@@ -310,7 +311,7 @@ class Agent:
         self._missing = self._severed = None
         staged = staged_name(order.restore.url) if order.restore.url else None
         self.ranks.launch(order, staged)
-        self._run_in_background(in_thread(remove_old, self.ranks.logs, self.ranks.numbers, order.generation))
+        self._run_in_background(in_thread(remove_old, self.ranks.logs, self.spec.processes_on(self.index), order.generation))
         if 0 in self.ranks.numbers and self._serves_store:  # open the next generation's store before it is needed
             asyncio.get_running_loop().call_later(0.2, self._open_next_store, order.generation + 1)
         self._changed()
@@ -333,6 +334,14 @@ class Agent:
         self.leader.accept(term)
         self.keeper.update(state)
         await self._stop(generation)
+        return self.status()
+
+    async def restart_rank(self, term: int, order: RestartRank, state: SavedGroup) -> AgentStatus:
+        self.leader.accept(term)
+        self.keeper.update(state)
+        async with self._order:
+            if order.generation == self.ranks.generation > self.fenced and self.ranks.ready:
+                self.ranks.restart(order.rank, order.restarts)
         return self.status()
 
     async def regroup(self, term: int, state: SavedGroup) -> AgentStatus:
@@ -420,11 +429,11 @@ class Agent:
         self.leader.accept(term)
         await asyncio.to_thread(self.peer_transfer.drop, {keep})
 
-    async def write_share(self, term: int, step: int, generation: int) -> dict[str, Any]:
-        """Write this node's share of the checkpoint of ``step`` from its pinned snapshots."""
+    async def write_share(self, term: int, step: int, generation: int) -> dict[str, Any] | None:
+        """Write this node's share of the checkpoint of ``step`` from its pinned snapshots. Returns None if its ranks only serve."""
         self.leader.accept(term)
         self.recorder.flush_soon()  # so that a restart from this checkpoint leaves no gap in the curves
-        return asdict(await self.shares.write(step, generation))
+        return asdict(await self.shares.write(step, generation)) if self.ranks.numbers else None
 
     async def abandon_share(self, term: int, step: int) -> None:
         """Release the caller of ``write_share`` because storage hangs. The write ends when it can."""

@@ -186,7 +186,10 @@ class PeerTransfer:
         if slot is None:
             slot = await self._from_any(fetch.own, lambda node: self._take_own(node, fetch.rank, step))
         path, header = slot
-        await self._from_any(fetch.shared, lambda node: self._take_shared(node, fetch.rank, step, path, header))
+        if fetch.shared:
+            await self._from_any(fetch.shared, lambda node: self._take_shared(node, fetch.rank, step, path, header))
+        elif not await _finish_in_thread(peer_copies.finish_unshared, path, header):
+            raise StateError(f"no node has the shared state of rank {fetch.rank}")
 
     async def _take_own(self, node: int, rank: int, step: int) -> tuple[Path, Header]:
         peer = self._peer(node)

@@ -11,6 +11,7 @@ from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.rank.report import Source
+from keepstep.rank.roles import serves
 from workers.checkpoint.storage import local_path
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.messages import GroupSpec
@@ -62,7 +63,9 @@ def rank_environment(
             "staged": staged,
             "world_size": order.restore.world_size,
         }
-    place = {"RANK": rank, "WORLD_SIZE": spec.world_size, "LOCAL_RANK": local_rank, "LOCAL_WORLD_SIZE": per_node, "NODE_RANK": position}
+    role = spec.role_of(rank)
+    size = spec.processes if serves(role) else spec.world_size  # training ranks do not count the serving ones
+    place = {"RANK": rank, "WORLD_SIZE": size, "LOCAL_RANK": local_rank, "LOCAL_WORLD_SIZE": min(per_node, size), "NODE_RANK": position}
     env = {f"KEEPSTEP_{name}": str(value) for name, value in place.items()}
     env |= {
         "KEEPSTEP_GENERATION": str(order.generation),
@@ -74,13 +77,15 @@ def rank_environment(
         "KEEPSTEP_SNAPSHOT_EVERY": str(spec.checkpoint.snapshot_every_steps),
         "KEEPSTEP_RESTORE": json.dumps(restore),
         "KEEPSTEP_STORE_SECRET": order.store_secret,
-        "KEEPSTEP_FULL_WORLD_SIZE": str(spec.resources.nodes * per_node),
+        "KEEPSTEP_FULL_WORLD_SIZE": str(size if role else spec.resources.nodes * per_node),
     }
     # GPUs tune their kernels together, and may deadlock if only some nodes find a function in the cache.
     if local_path(spec.storage_url) or not spec.resources.gpus_per_node or spec.resources.nodes == 1:
         env["KEEPSTEP_CACHE_DIR"] = os.path.join(os.path.dirname(saved), "cache")
     if spec.trial:
         env["KEEPSTEP_TRIAL"] = json.dumps(asdict(spec.trial))
+    if role is not None:
+        env["KEEPSTEP_ROLE"] = role
     if order.neighbors:
         env["KEEPSTEP_NEIGHBOR"] = json.dumps(asdict(order.neighbors[0]))
     if spec.resources.devices_per_node is not None:
@@ -89,7 +94,7 @@ def rank_environment(
         env |= {name: str(value) for name, value in place.items()}
         env |= _torchrun(spec, position, rank, order)
     if peer_variables := strategy_of(spec.framework, spec.strategy).peer_variables:
-        env |= peer_variables(order.peers, rank)
+        env |= peer_variables(order.peers, rank, spec.roles)
     return env
 
 

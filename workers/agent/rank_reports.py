@@ -6,7 +6,7 @@ import statistics
 from dataclasses import dataclass, replace
 from typing import Any
 
-from keepstep.rank.report import ENOUGH_STEPS, StepTimes
+from keepstep.rank.report import ENOUGH_STEPS, RankPhase, StepTimes
 from keepstep.rank.status_page import StatusView
 from workers.contract.messages import RankReport, RankState
 
@@ -42,7 +42,7 @@ def from_board(report: RankReport, board: StatusView, await_step: int) -> RankRe
     new = [at for step, at in board.steps if step >= await_step]
     return replace(
         report,
-        state=RankState.RUNNING if board.step and report.state == RankState.LAUNCHED else report.state,
+        state=RankState.RUNNING if (board.step or board.phase is RankPhase.SERVE) and report.state == RankState.LAUNCHED else report.state,
         phase=board.phase,
         phase_at=board.phase_at,
         step=board.step or None,

@@ -50,7 +50,7 @@ MAX_EARLY_EXITS = 3
 @dataclass
 class _Rank:
     report: RankReport
-    await_step: int
+    order: LaunchOrder
     window: Window
     board: StatusPage | None = None
     signs: Signs = field(default_factory=Signs)
@@ -99,7 +99,7 @@ class Ranks:
 
     @property
     def numbers(self) -> tuple[int, ...]:
-        """The ranks of this node in the current lineup."""
+        """The training ranks of this node in the current lineup."""
         return self.spec.ranks_on(self.index)
 
     # the launcher
@@ -234,24 +234,37 @@ class Ranks:
         self.generation, self._uses_own_store, self._never_forked = order.generation, order.agent_store and position == 0, False
         recent = {number: rank.window.recent for number, rank in self._ranks.items()}
         self.evidence, self._ranks = Evidence(), {}
-        for local_rank, number in enumerate(self.numbers):
-            error_path(self.shm, number).unlink(missing_ok=True)
-            (self.shm / f"board-{number}").unlink(missing_ok=True)
-            report = RankReport(
-                number, self.index, self.spec.nodes[position].node_id, local_rank, order.generation, None, RankState.LAUNCHED
-            )
-            report = replace(report, started_at=time.time(), node_name=self.spec.nodes[position].name, recent_times=recent.get(number))
-            self._ranks[number] = _Rank(report, order.await_step, Window(report.recent_times))
-            log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number))
-            env = {
-                **self._secrets.values,
-                **rank_environment(self.spec, position, local_rank, order, str(self.shm), self.saved, staged),
-            }
-            secret, doubtful = list(self._secrets.values), exposed(self.spec.env)
-            try:
-                self._link.send((log,), op="rank", rank=number, generation=order.generation, env=env, secret=secret, doubtful=doubtful)
-            finally:
-                os.close(log)
+        for number in self.spec.processes_on(self.index):
+            self._start(number, order, staged, recent_times=recent.get(number))
+
+    def restart(self, number: int, restarts: int) -> None:
+        """Replace the process of a serving rank that has restarted ``restarts`` times. If it still runs, kill it: the next call finds it
+        ended, so two never run at once."""
+        rank = self._ranks[number]
+        if rank.report.restarts != restarts:
+            return
+        if rank.report.ended_at is not None:
+            self._start(number, rank.order, None, restarts=restarts + 1)
+        elif rank.report.pid is not None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(rank.report.pid, signal.SIGKILL)
+
+    def _start(self, number: int, order: LaunchOrder, staged: str | None, **known: Any) -> None:
+        """``known``: fields of the rank's first report."""
+        position, local_rank = divmod(number, self.spec.resources.processes_per_node)
+        place = self.spec.nodes[position]
+        error_path(self.shm, number).unlink(missing_ok=True)
+        (self.shm / f"board-{number}").unlink(missing_ok=True)
+        report = RankReport(number, self.index, place.node_id, local_rank, order.generation, None, RankState.LAUNCHED, **known)
+        report = replace(report, started_at=time.time(), node_name=place.name, role=self.spec.role_of(number))
+        self._ranks[number] = _Rank(report, order, Window(report.recent_times))
+        log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number))
+        env = {**self._secrets.values, **rank_environment(self.spec, position, local_rank, order, str(self.shm), self.saved, staged)}
+        secret, doubtful = list(self._secrets.values), exposed(self.spec.env)
+        try:
+            self._link.send((log,), op="rank", rank=number, generation=order.generation, env=env, secret=secret, doubtful=doubtful)
+        finally:
+            os.close(log)
 
     async def stop(self, generation: int) -> list[int]:
         """Kill every process of every rank. Returns the pids that did not end, because they are stuck in the kernel."""
@@ -273,7 +286,7 @@ class Ranks:
             for number, rank in self._ranks.items():
                 if rank.report.ended_at is None:
                     self._on_exited(number, rank.report.pid or 0, time.time(), -signal.SIGKILL)
-        for number in self.numbers:
+        for number in self._ranks:
             self._log_pump.close(number)
         self.stores.ended(generation)
         return stuck
@@ -293,14 +306,14 @@ class Ranks:
             clear(self.shm)
 
     def terminate(self) -> None:
-        """Send SIGTERM to each running rank, once. ``workers.launcher.termination`` decides which of its processes get it."""
-        living = [rank for rank in self._ranks.values() if rank.report.ended_at is None]
+        """Send SIGTERM to each training rank, once. ``workers.launcher.termination`` decides which of its processes get it."""
+        living = [rank for rank in self._training if rank.report.ended_at is None]
         if all(rank.report.signaled_by_us for rank in living):
             return
         for rank in living:
             rank.report = replace(rank.report, signaled_by_us=True)
         with contextlib.suppress(ConnectionError):  # the launcher has exited, and its ranks with it
-            self._link.send(op="terminate")
+            self._link.send(op="terminate", spared=[n for n, rank in self._ranks.items() if rank.report.serves])
 
     def drill(self, fault: str, number: int) -> str:
         """Inject a fault into a rank. Raises ValueError if the rank is not running or the fault cannot work."""
@@ -308,6 +321,8 @@ class Ranks:
         pid = rank.report.pid if rank is not None and rank.report.ended_at is None else None
         if rank is None or pid is None:
             raise ValueError(f"rank {number} is not running")
+        if fault == "hang" and rank.report.serves:
+            raise ValueError(f"rank {number} serves from other threads than the one that this drill blocks; use the drill stop")
         previous = rank.report
         rank.report = replace(previous, drill=fault)  # set before the rank's end can be reported
         python = parse_python(list(self.spec.command)) is not None and not self._cold
@@ -324,18 +339,22 @@ class Ranks:
     # observation
 
     @property
+    def _training(self) -> list[_Rank]:
+        return [rank for rank in self._ranks.values() if not rank.report.serves]
+
+    @property
     def living(self) -> bool:
         return any(r.report.ended_at is None for r in self._ranks.values())
 
     @property
     def all_training(self) -> bool:
-        """Return whether every rank is running and has finished a new step."""
-        return all(r.report.new_step_at is not None and r.report.ended_at is None for r in self._ranks.values())
+        """Return whether every training rank is running and has finished a new step."""
+        return all(r.report.new_step_at is not None and r.report.ended_at is None for r in self._training)
 
     @property
     def all_succeeded(self) -> bool:
-        """Return whether every rank on this node has exited with code 0."""
-        return bool(self._ranks) and all(r.report.exit_code == 0 for r in self._ranks.values())
+        """Return whether this node has training ranks, and all have exited with code 0."""
+        return bool(self._training) and all(r.report.exit_code == 0 for r in self._training)
 
     def reports(self) -> tuple[RankReport, ...]:
         if self.drilled is not None:
@@ -410,7 +429,7 @@ class Ranks:
         rank.window = rank.window.moved(board.times)
         failed_now = board.failed_at is not None and report.failed_at is None
         rank.report = replace(
-            from_board(report, board, rank.await_step),
+            from_board(report, board, rank.order.await_step),
             recent_times=rank.window.recent,
             error=read_error(error_path(self.shm, report.rank)) if board.failed_at else report.error,
             disk_full=describe_full_disks(self._folders) if failed_now else report.disk_full,
@@ -425,7 +444,7 @@ class Ranks:
         self.master_port.free()
         self.peer_ports.free()
         self.stores.clear()
-        for number in self.numbers:
+        for number in self._ranks:
             self._log_pump.close(number)
         return left
 

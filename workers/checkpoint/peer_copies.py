@@ -33,6 +33,7 @@ from keepstep.snapshot.slots import (
     slot_path,
 )
 from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.writer import nothing_shared
 from workers.contract.agent_messages import Copy, Offer
 
 SHARED, OWN = "shared", "own"
@@ -243,6 +244,14 @@ def finish(path: Path, header: Header, parts: Sequence[str]) -> bool:
         return False
     put(path, 0, replace(header, state=COMPLETE if SHARED in parts else OWN_ONLY).pack())
     return True
+
+
+def finish_unshared(path: Path, header: Header) -> bool:
+    """Complete a snapshot that has only its own part. Returns False if its shared part was not empty."""
+    for section, data in zip(header.shared_sections(), nothing_shared(), strict=True):
+        size = section.stop - section.start
+        put(path, section.start, data[:size])
+    return finish(path, header, [OWN, SHARED])
 
 
 def _slot(shm: Path, rank: int, step: int) -> tuple[Path, Header]:

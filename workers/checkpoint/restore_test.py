@@ -66,7 +66,7 @@ def run_restore_test(config: dict[str, Any], order: dict[str, Any]) -> None:
 def try_restore(shm: Path, url: str, step: int, ranks: Sequence[int], world_size: int) -> RestoreTestResult:
     """Test a checkpoint for the ``ranks`` of this node. Never raises."""
     begun = time.monotonic()
-    compared = False
+    compared = not ranks  # a node that only serves has nothing to compare
     problem: CheckpointProblem | None = None
     try:
         skipped = _no_room(shm, url)

@@ -62,7 +62,8 @@ class Copy:
 
 @dataclass(frozen=True)
 class Fetch:
-    """The nodes that can complete a rank's snapshot, nearest first. ``own``: empty if the rank still has its own part."""
+    """The nodes that can complete a rank's snapshot, nearest first. ``own``: empty if the rank still has its own part.
+    ``shared``: empty if it trains alone and shares no state."""
 
     rank: int
     own: tuple[int, ...]

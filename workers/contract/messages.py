@@ -5,12 +5,14 @@ Increase ``SCHEMA`` when a field changes its meaning. Readers refuse newer schem
 
 from __future__ import annotations
 
+import math
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import Any, Literal
 
 from keepstep.frameworks.trials import Trial
 from keepstep.rank.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
+from keepstep.rank.roles import serves
 from keepstep.reasons import Reason
 from workers.contract.names import group_key, short_id
 from workers.contract.timesheet import Timesheet
@@ -57,6 +59,7 @@ class FollowUp(StrEnum):
     """What KeepStep does after a failure."""
 
     RESTART = "restart_in_place"
+    RESTART_RANK = "restart_rank"
     REPLACE = "replace_node"
     RESIZE = "resize"
     RELAUNCH = "relaunch"
@@ -65,6 +68,7 @@ class FollowUp(StrEnum):
 
 FOLLOW_UPS = {
     FollowUp.RESTART: "all ranks restart in place",
+    FollowUp.RESTART_RANK: "this rank restarts alone",
     FollowUp.REPLACE: "another node takes over",
     FollowUp.RESIZE: "the job changes its size",
     FollowUp.RELAUNCH: "another attempt follows",
@@ -202,12 +206,23 @@ class GroupSpec:
     committed_step: int = 0  # newest committed checkpoint of earlier attempts, else that of ``origin``; 0: none
     origin: Origin | None = None  # used until the job has its own checkpoint
     follows_failure: bool = False  # the job has not trained since its last incident
+    roles: tuple[str, ...] = ()  # by rank, the training ones first; empty: all ranks train
     schema: int = SCHEMA
 
     @property
-    def world_size(self) -> int:
-        """Number of ranks on all nodes."""
+    def processes(self) -> int:
+        """Number of ranks on all nodes, including serving ones."""
         return len(self.nodes) * self.resources.processes_per_node
+
+    @property
+    def world_size(self) -> int:
+        """Number of training ranks."""
+        return self.processes - sum(map(serves, self.roles))
+
+    @property
+    def training_nodes(self) -> int:
+        """Number of nodes with a training rank. They come first in the lineup."""
+        return math.ceil(self.world_size / self.resources.processes_per_node)
 
     @property
     def lineup(self) -> tuple[int, ...]:
@@ -215,7 +230,14 @@ class GroupSpec:
         return tuple(place.index for place in self.nodes)
 
     def ranks_on(self, index: int) -> tuple[int, ...]:
-        """Return the ranks of a node; none if it is not in the lineup."""
+        """Return the training ranks of a node."""
+        return tuple(rank for rank in self.processes_on(index) if not serves(self.role_of(rank)))
+
+    def role_of(self, rank: int) -> str | None:
+        return self.roles[rank] if self.roles else None
+
+    def processes_on(self, index: int) -> tuple[int, ...]:
+        """Return all ranks of a node; none if it is not in the lineup."""
         if index not in self.lineup:
             return ()
         first = self.lineup.index(index) * self.resources.processes_per_node
@@ -284,6 +306,12 @@ class RankReport:
     node_name: Identifier = ""
     times: StepTimes | None = None  # up to ``step``
     recent_times: StepTimes | None = None  # of the last minutes; right after a restart in place, those from before it
+    role: Identifier | None = None
+    restarts: int = 0  # how often it has restarted alone in this generation
+
+    @property
+    def serves(self) -> bool:
+        return serves(self.role)
 
     @property
     def place(self) -> NodePlace:
@@ -328,6 +356,12 @@ class Incident:
     phases_ms: dict[str, float] = field(default_factory=dict)  # detect, stop, launch, restore, first_step
     recovery_seconds: float | None = None  # until the first new step; without reported steps, until the launch
     recovered_at: float | None = None
+    number: int = 0  # counts the attempt's restarts of single ranks, from 1; 0: the failure ended the generation
+
+    @property
+    def key(self) -> tuple[int, int, int]:
+        """Identifies the incident within its job."""
+        return self.attempt, self.generation, self.number
 
     @property
     def message(self) -> str:

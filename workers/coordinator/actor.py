@@ -38,6 +38,7 @@ from workers.policy.actions import (
     ReadCatalog,
     Regroup,
     Release,
+    RestartRank,
     StageCheckpoint,
     StopRanks,
     TakeStacks,
@@ -127,7 +128,7 @@ class Coordinator:
         self.checkpoints.committer.spec, self.checkpoints.committer.leading = self.group.spec, committing(self.group)
         self.listing.keep_up()
         books_due = self.group.books.until // BOOKS_S != before.books.until // BOOKS_S
-        if books_due or replace(self.group, ranks=before.ranks, books=before.books) != before:
+        if books_due or replace(self.group, ranks=before.ranks, serving=before.serving, books=before.books) != before:
             self.sequence += 1
             if not any(
                 isinstance(a, StopRanks | Launch) and a not in self._running for a in decision.actions
@@ -204,6 +205,8 @@ class Coordinator:
                     await self.agents.call("stop", generation, self._kept())
                 case TerminateRanks():
                     await self.agents.call("terminate")
+                case RestartRank(_, rank):
+                    await self._ask_agent_of(rank, "restart_rank", action, self._kept())
                 case PauseRanks(generation, step):
                     await self.agents.call("pause", generation, step)
                 case Regroup():
@@ -281,7 +284,7 @@ class Coordinator:
             phase=phase,
             reason=group.reason,
             message=group.message or message,
-            ranks=ranks or group.ranks,
+            ranks=(*(ranks or group.ranks), *group.serving),
             step=min((s for s in steps if s), default=None) if steps and all(steps) else None,
             best_step=group.best_step,
             longest_pause=group.longest_pause,
@@ -337,8 +340,8 @@ class Coordinator:
     async def _ask_agent_of(self, rank: int, order: str, *args: Any) -> tuple[int, Any]:
         """Return the index of the rank's node and its agent's answer. Raises ValueError."""
         spec = self.group.spec
-        if rank >= spec.world_size:
-            raise ValueError(f"the job has shrunk, and now has only ranks 0 to {spec.world_size - 1}")
+        if rank >= spec.processes:
+            raise ValueError(f"the job has shrunk, and now has only ranks 0 to {spec.processes - 1}")
         index = spec.lineup[rank // spec.resources.processes_per_node]
         try:
             return index, await self.agents.call_one(index, order, *args)

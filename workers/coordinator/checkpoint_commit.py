@@ -106,7 +106,7 @@ class Committer:
                 await self._abandon(step, work)
                 written = f" ({last.bytes} of {last.total_bytes} bytes were written)" if last is not None else ""
                 raise TimeoutError(self._hung() + written)
-        return [_share(answer) for answer in work.result().values()]
+        return [_share(answer) for answer in work.result().values() if answer is not None]
 
     async def _abandon(self, step: int, work: asyncio.Future[Any]) -> None:
         work.cancel()

@@ -108,7 +108,8 @@ class Launcher:
             case "restore_test":
                 return self.fork_restore_test(order)
             case "terminate":
-                self.terminations = {pid: Termination(pid) for pid in self.ranks} | self.terminations
+                spared = order.get("spared", ())
+                self.terminations = {pid: Termination(pid) for pid, rank in self.ranks.items() if rank not in spared} | self.terminations
                 self.terminate()
             case "kill":
                 stuck = self.end_all(keep_stores_after=order["generation"])

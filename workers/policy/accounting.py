@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.rank.report import RankPhase, StepTimes
-from workers.contract.messages import Outcome, RankReport
+from workers.contract.messages import Incident, Outcome, RankReport
 from workers.contract.timesheet import Bucket, Timesheet
 from workers.policy.group import Books, Group, Stage
 
@@ -37,6 +37,9 @@ def keep_books(group: Group, now: float) -> Group:
         books = _book_start(group, books, now)
     if group.ranks and group.ranks[0].generation == books.generation:
         books = _book_steps(group, books, now)
+        for restart in group.rank_restarts:
+            if restart.incident.cause == "hang":  # unlike a dead serving rank, a frozen one holds up the others
+                books = _settle(books, restart.decided_at, now, {Bucket.RECOVERY: 1.0})
         if group.stage is Stage.ENDING and any(r.phase is RankPhase.EVAL for r in group.ranks):  # no step may follow to report it
             books = _settle(books, group.since, now, {Bucket.BETWEEN_STEPS: 1.0})
     if group.stage is Stage.ENDED:
@@ -61,9 +64,14 @@ def _settle(books: Books, until: float, now: float, shares: dict[Bucket, float])
     return replace(books, until=books.until + length, seconds=books.seconds | added)
 
 
+def _interruptions(group: Group) -> list[Incident]:
+    """Return the incidents that ended a generation."""
+    return [incident for incident in group.incidents if not incident.number]
+
+
 def _gap(group: Group, books: Books, generation: int) -> Bucket:
     """Return why no work was done between the last generation that worked and ``generation``."""
-    if any(books.generation <= incident.generation < generation for incident in group.incidents):
+    if any(books.generation <= incident.generation < generation for incident in _interruptions(group)):
         return Bucket.RECOVERY
     if books.generation >= group.spec.first_generation:
         return Bucket.MOVING
@@ -91,7 +99,7 @@ def _book_unmeasured(group: Group, books: Books, now: float) -> Books:
     never_steps = not group.reports_steps or (not books.best_step and all(r.exit_code == 0 or r.restored_at is None for r in ranks))
     if runs or not never_steps:
         return books
-    ended_at = next((i.at for i in group.incidents if i.generation == generation), max(r.ended_at or now for r in ranks))
+    ended_at = next((i.at for i in _interruptions(group) if i.generation == generation), max(r.ended_at or now for r in ranks))
     return replace(_settle(books, ended_at, now, {Bucket.UNMEASURED: 1.0}), generation=generation)
 
 
@@ -140,7 +148,7 @@ def _step_shares(ranks: tuple[RankReport, ...], settled: dict[int, StepTimes]) -
 
 def _pending(group: Group, books: Books) -> Bucket:
     """Return the most likely bucket of the time that is not settled yet."""
-    if group.outcome is Outcome.LOST or any(incident.generation >= group.generation for incident in group.incidents):
+    if group.outcome is Outcome.LOST or any(incident.generation >= group.generation for incident in _interruptions(group)):
         return Bucket.RECOVERY
     ranks = [r for r in group.ranks if r.generation == group.generation]
     if not ranks or books.generation < group.generation:

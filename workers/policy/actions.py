@@ -18,9 +18,18 @@ class StopRanks:
 
 @dataclass(frozen=True)
 class TerminateRanks:
-    """Send SIGTERM to each rank's main process, once."""
+    """Send SIGTERM to each training rank's main process, once."""
 
     generation: int
+
+
+@dataclass(frozen=True)
+class RestartRank:
+    """Kill and replace the process of a serving rank, if the rank has restarted exactly ``restarts`` times in ``generation``."""
+
+    generation: int
+    rank: int
+    restarts: int
 
 
 @dataclass(frozen=True)
@@ -89,5 +98,5 @@ class FetchPeers:
     gather: bool = False
 
 
-RankAction = StopRanks | TerminateRanks | PauseRanks | TakeStacks | Launch
+RankAction = StopRanks | TerminateRanks | RestartRank | PauseRanks | TakeStacks | Launch
 Action = RankAction | Regroup | Release | ReadCatalog | StageCheckpoint | Unstage | FetchPeers | Order | Task

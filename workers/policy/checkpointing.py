@@ -78,7 +78,7 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
     if stale:
         text = f"step {min(stale)} was not saved: storage is slower than the checkpoint interval, or a rank was already past this step"
         return _say_once(group, now, EventReason.CHECKPOINT_LEFT_OUT, text), _unpin(stale)
-    wanted = None if waits else step_to_ask(group, [r for s in statuses for r in s.ranks], group.checkpointing.asked, now)
+    wanted = None if waits else step_to_ask(group, [r for s in statuses for r in s.ranks if not r.serves], group.checkpointing.asked, now)
     if wanted is None:
         return group, ()
     return _note(group, asked=(group.generation, wanted)), (RequestCheckpoint(wanted),)

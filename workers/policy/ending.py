@@ -32,7 +32,8 @@ def finish(group: Group, seen: Observation, now: float) -> Decision:
             "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. Set `success` in the spec to check results"
         )
         group = group.say(now, EventReason.FINISHED_WITHOUT_PROGRESS, text)
-    message = "the rank exited with code 0" if group.spec.world_size == 1 else f"all {group.spec.world_size} ranks exited with code 0"
+    only = group.spec.role_of(0) or "rank"
+    message = f"the {only} exited with code 0" if group.spec.world_size == 1 else f"all {group.spec.world_size} ranks exited with code 0"
     return close_group(group, now, Outcome.SUCCEEDED, Reason.COMPLETED, message + _no_step_remark(group) + _skipped_remark(group))
 
 

@@ -94,8 +94,8 @@ def _meanwhile(group: Group) -> str:
 def fail(group: Group, now: float, verdict: Verdict) -> Decision:
     """Record an incident, then restart the ranks, or end the job if its budget is spent."""
     group, stop_reason = charge(group, now, verdict)
-    node = next((r.node_id for r in group.ranks if r.rank == verdict.rank), verdict.node)
-    incident = new_incident(group, verdict, node, now)
+    blamed = group.report_of(verdict.rank)
+    incident = new_incident(group, verdict, blamed.node_id if blamed else verdict.node, now)
     if stop_reason:
         incident = replace(incident, action=FollowUp.STOP, action_reason=stop_reason[1])
     group = put(group, incident).say(now, EventReason.FAILURE, incident.message, verdict.rank)

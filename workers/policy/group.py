@@ -27,7 +27,7 @@ from workers.contract.messages import (
     RunEnded,
 )
 from workers.contract.timesheet import Bucket
-from workers.policy.actions import Action
+from workers.policy.actions import Action, RestartRank
 from workers.policy.checkpoint_actions import CheckpointState, Result, Task
 
 AGENT_LOST_S = 3.0  # an agent that does not respond for this long is gone
@@ -96,6 +96,16 @@ class Recovery:
     incident: Incident
     decided_at: float
     stopped_at: float | None = None
+
+
+@dataclass(frozen=True)
+class RankRestart:
+    """The open incident of a rank that restarts alone. Times are Unix seconds."""
+
+    order: RestartRank
+    incident: Incident
+    decided_at: float
+    not_before: float
 
 
 @dataclass(frozen=True)
@@ -189,7 +199,10 @@ class Group:
     pruned: tuple[str, ...] = ()  # urls that retention removed
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
     checkpointing: CheckpointState = field(default_factory=CheckpointState)
-    ranks: tuple[RankReport, ...] = ()  # newest reports, also while agents do not respond
+    ranks: tuple[RankReport, ...] = ()  # newest reports of training ranks, also while agents do not respond
+    serving: tuple[RankReport, ...] = ()  # the same for serving ranks
+    rank_restarts: tuple[RankRestart, ...] = ()
+    ranks_restarted: int = 0  # alone, in this attempt
     end: EndRequest | None = None
     events: tuple[GroupEvent, ...] = ()
     next_seq: int = 1
@@ -214,6 +227,9 @@ class Group:
 
     def place(self, index: int) -> NodePlace:
         return next(place for place in self.members if place.index == index)
+
+    def report_of(self, rank: int | None) -> RankReport | None:
+        return next((r for r in (*self.ranks, *self.serving) if r.rank == rank), None)
 
     def say(self, now: float, reason: Reason | EventReason, message: str, rank: int | None = None) -> Group:
         event = GroupEvent(self.next_seq, now, str(reason), message, self.generation if self.generation >= 0 else None, rank)
@@ -393,7 +409,7 @@ def all_stopped(seen: Observation) -> bool:
     return all(a.status and a.status.stopped for a in seen.agents)
 
 
-def ranks_of(group: Group, seen: Observation) -> tuple[RankReport, ...]:
-    """Return the reports of the current generation, sorted by rank."""
-    found = [r for a in seen.agents if a.status for r in a.status.ranks if r.generation == group.generation]
+def ranks_of(group: Group, seen: Observation, serving: bool = False) -> tuple[RankReport, ...]:
+    """Return the reports of the current generation's training ranks, or of its ``serving`` ones, sorted by rank."""
+    found = [r for a in seen.agents if a.status for r in a.status.ranks if r.generation == group.generation and r.serves == serving]
     return tuple(sorted(found, key=lambda r: r.rank))

@@ -12,7 +12,8 @@ from workers.contract.agent_messages import RankStacks
 from workers.contract.messages import RankReport
 from workers.policy.actions import TakeStacks
 from workers.policy.group import REPEAT_S, Group, Observation
-from workers.policy.hangs import Silence, describe_pause, is_certain, judge_hang
+from workers.policy.hangs import Activity, Silence, activity, describe_pause, is_certain, judge_hang
+from workers.policy.serving import needed
 from workers.policy.verdict import Verdict
 from workers.policy.watching import silence, suspicious_after
 
@@ -31,6 +32,7 @@ class HangCheck:
     verdict: Verdict | None = None
     actions: tuple[TakeStacks, ...] = ()
     look_again_at: float | None = None
+    all_ranks: bool = True  # False: restarting the blamed rank may be enough
 
 
 def check_hang(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> HangCheck:
@@ -47,6 +49,8 @@ def check_hang(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
     stacks = _all_stacks(seen, asked_at)
     if stacks is None and now - asked_at < (STACKS_S if silent.over else LOST_S):
         return HangCheck(group, actions=(TakeStacks(asked_at),), look_again_at=max(asked_at + STACKS_S, now + REPEAT_S))
+    if stacks is not None and (frozen := _frozen(needed(group, ranks), stacks)):
+        return HangCheck(group, judge_hang(frozen, stacks, silent, certain=True), all_ranks=silent.over)
     certain = stacks is not None and is_certain(group.spec, ranks, stacks, _hung_before(group))
     if silent.over or certain:
         return HangCheck(group, judge_hang(ranks, stacks or _received_stacks(seen, asked_at), silent, certain))
@@ -54,6 +58,11 @@ def check_hang(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
     if stacks is None or now >= next_at:
         return _request_stacks(group, now)
     return HangCheck(_report_pause(group, ranks, stacks, silent, now), look_again_at=min(next_at, silent.since + silent.limit + 0.05))
+
+
+def _frozen(serving: tuple[RankReport, ...], stacks: dict[int, RankStacks]) -> list[RankReport]:
+    """Return the serving ranks that are stopped. Nothing else proves their hang, because waiting is their job."""
+    return [r for r in serving if activity(r, stacks.get(r.rank), on_gpus=False) is Activity.STOPPED]
 
 
 def _hung_before(group: Group) -> bool:

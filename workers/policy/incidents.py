@@ -13,8 +13,8 @@ from workers.policy.verdict import Verdict
 
 
 def put(group: Group, incident: Incident) -> Group:
-    """Add or replace the incident of a generation."""
-    others = tuple(i for i in group.incidents if i.generation != incident.generation)
+    """Add or replace an incident."""
+    others = tuple(i for i in group.incidents if i.key != incident.key)
     return replace(group, incidents=(*others, incident)[-KEPT_INCIDENTS:])
 
 
@@ -34,7 +34,9 @@ def _node_name(group: Group, node_id: str | None) -> str | None:
 def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -> Incident:
     """Return a new incident. The attempt continues, unless the caller changes the action."""
     at = verdict.at or now
-    where = next((f", on node {r.place.label}" for r in group.ranks if r.rank == verdict.rank), "")
+    blamed = group.report_of(verdict.rank)
+    role = f", in role {blamed.role}" if blamed and blamed.role else ""
+    where = f"{role}, on node {blamed.place.label}" if blamed else ""
     steps = [r.step for r in group.ranks if r.step and r.generation == group.generation]
     restored = group.restore.step if group.restore is not None else 0
     return Incident(
@@ -62,6 +64,8 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
 
 def resumed(incident: Incident, step: int | None, source: Source) -> Incident:
     """Return the incident with the number of lost steps. ``step``: training continued from it; None if unknown."""
+    if incident.action == FollowUp.RESTART_RANK:  # the failure that ended its generation has lost these steps
+        return incident
     lost = None if step is None or incident.last_step is None else max(0, incident.last_step - step)
     return replace(incident, resumed_step=step, lost_steps=lost, restored_from=source)
 
@@ -115,6 +119,6 @@ def _close_all(group: Group, ranks: tuple[RankReport, ...], now: float) -> tuple
     newest = with_phases(group.recovery, ranks, now)
     assert newest.recovered_at is not None
     for incident in group.incidents:
-        if incident.recovered_at is None and incident.generation != newest.generation:
+        if incident.recovered_at is None and incident.key != newest.key:
             group = put(group, recovered(resumed(incident, newest.resumed_step, newest.restored_from), newest.recovered_at))
     return replace(put(group, newest), recovery=None), newest

@@ -111,7 +111,7 @@ def _fetches(group: Group, parts: _Parts, world_size: int) -> tuple[Fetch, ...] 
         home = lineup[position % len(lineup)]
         own = () if rank in parts.repairable else _nearest(home, sorted(parts.own[rank]))
         shared = _nearest(home, replicas.get(local, []))
-        if not shared or (not own and rank not in parts.repairable):
+        if not (shared or group.spec.roles) or (not own and rank not in parts.repairable):
             return None
         fetches.append(Fetch(rank, own, shared))
     return tuple(fetches)

@@ -123,7 +123,7 @@ def _names(places: list[NodePlace]) -> str:
 def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
     """Handle a failed rank. Its script is not to blame on a sick node, or right after a resize. Then we don't use that size again."""
     size = len(group.spec.nodes)
-    if verdict.kind is FailureClass.USER and any(r.rank == verdict.rank and _seems_sick(group, r.place) for r in group.ranks):
+    if verdict.kind is FailureClass.USER and (blamed := group.report_of(verdict.rank)) and _seems_sick(group, blamed.place):
         verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause="hardware", advice="this node has a fault")
     elif group.roster.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
         group = group.with_roster(failed_sizes=group.roster.failed_sizes | {size})

@@ -43,8 +43,9 @@ from workers.policy.hang_check import check_hang
 from workers.policy.incidents import now_training
 from workers.policy.lineup import keep_roster
 from workers.policy.lost_nodes import breaks
-from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, rank_failed, replace_nodes
+from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
 from workers.policy.restoring import fetch, locate, stage
+from workers.policy.serving import needed, restart_after, tend_restarts
 from workers.policy.verdict import failed, judge, judge_metrics, judge_success, judge_unseen_files, only_secondary, secondary
 from workers.policy.watching import has_served, report_nonfinite, settled, training_since
 
@@ -62,8 +63,10 @@ def decide_group(group: Group, seen: Observation, now: float) -> Decision:
     seen = replace(seen, tasks=seen.tasks.union(tasks))
     while isinstance(turn, Group):
         turn = _take_turn(turn, seen, now)
-    group, actions = tend(turn.group, seen, now)
-    return replace(turn, group=keep_books(group, now), actions=(*turn.actions, *tasks, *actions, *map(Release, group.roster.retired)))
+    group, restarts = tend_restarts(turn.group, now)
+    group, actions = tend(group, seen, now)
+    actions = (*turn.actions, *restarts, *tasks, *actions, *map(Release, group.roster.retired))
+    return replace(turn, group=keep_books(group, now), actions=actions)
 
 
 def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
@@ -93,6 +96,8 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
     for note in seen.notes:
         if not (note.again and any((e.reason, e.message, e.rank) == (note.reason, note.text, note.rank) for e in group.events)):
             group = group.say(now, note.reason, note.text, note.rank)
+    if group.spec.roles:
+        group = replace(group, serving=tuple(settled(r, now) for r in ranks_of(group, seen, serving=True)) or group.serving)
     ranks = ranks_of(group, seen)
     if not ranks:
         return group
@@ -157,15 +162,16 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
             Stage.ENDING, now
         )
         return Decision(group, (TerminateRanks(group.generation),), "EndRequested", now + end.grace_s)
-    disturbed, verdict = disturbance(group, seen, now), judge(ranks)
-    if disturbed is not None and (verdict is None or all(secondary(r) for r in ranks if failed(r))):
+    judged = (*ranks, *needed(group, ranks))
+    disturbed, verdict = disturbance(group, seen, now), judge(judged)
+    if disturbed is not None and (verdict is None or all(secondary(r) for r in judged if failed(r))):
         return fail(group, now, disturbed)
     if (moving := finish_move(group, seen, ranks, now)) is not None:
         return moving
     if verdict is not None:
-        if only_secondary(ranks) and now < (until := _cause_known_at(seen, verdict.at)):
+        if only_secondary(judged) and now < (until := _cause_known_at(seen, verdict.at)):
             return Decision(group, (), "WaitingForCulprit", until)
-        return rank_failed(group, now, verdict)
+        return restart_after(group, ranks, now, verdict)
     if len(ranks) == group.spec.world_size and all(r.exit_code == 0 for r in ranks):
         return _all_exited(group, seen, ranks, now)
     if len(ranks) < group.spec.world_size and now - group.since > LAUNCH_S:
@@ -173,7 +179,7 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
     return _watch(group, seen, ranks, now)
 
 
-def _watch(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Decision:
+def _watch(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn:
     """Check the metrics and the progress of running ranks, and move them if better nodes are ready."""
     group = report_nonfinite(group, ranks, now)
     poisoned = judge_metrics(ranks) if group.spec.restart.stop_on_nan else None
@@ -181,7 +187,7 @@ def _watch(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: 
         return fail(group, now, poisoned)
     hang = check_hang(group, seen, ranks, now)
     if hang.verdict is not None:
-        return fail(hang.group, now, hang.verdict)
+        return fail(hang.group, now, hang.verdict) if hang.all_ranks else restart_after(hang.group, ranks, now, hang.verdict)
     group = hang.group
     freed: tuple[Action, ...] = (Unstage(),) if any(a.status and a.status.staged for a in seen.agents) and has_served(group, ranks) else ()
     if not group.training:
@@ -206,7 +212,7 @@ def _all_exited(group: Group, seen: Observation, ranks: tuple[RankReport, ...], 
     spec = group.spec
     looked = [a.status.missing_files for a in seen.agents if a.status and a.status.missing_files is not None]
     missing = tuple(f for f in spec.success.files if all(f in names for names in looked))
-    unknown = missing and len(looked) < len(seen.agents)
+    unknown = missing and len(looked) < spec.training_nodes
     if unknown and now - max(r.ended_at or now for r in ranks) <= FILES_S and not gone_agents(seen, now):
         return Decision(group, (), "LookingForFiles", now + REPEAT_S)
     unfinished = judge_unseen_files(missing, now) if unknown else judge_success(ranks, spec.success.steps, missing, now)

@@ -27,11 +27,13 @@ SECONDARY = (
     "failed to recv, got 0 bytes",
     "UNAVAILABLE: Socket closed",
     "GRPC error information from remote target /job:worker",
+    "GRPC error information from remote target /job:ps",
     "CoordinationServiceError",
     "Timed out waiting",
     "Gloo context initialization failed",
     ABORTED_BY_JAX,
 )
+BAD_REMOTE_INPUT = ("Detected at node", "grpc_status:3")  # all of them: a healthy worker reports an error in the chief's function
 ADDRESS_IN_USE = ("EADDRINUSE", "Address already in use", "address already in use")
 OUT_OF_MEMORY_TYPES = ("MemoryError", "OutOfMemoryError", "ResourceExhaustedError")
 OUT_OF_MEMORY_WORDS = ("can't allocate memory", "RESOURCE_EXHAUSTED")
@@ -83,8 +85,10 @@ class Verdict:
 
 
 def failed(rank: RankReport) -> bool:
-    """Return whether the rank exited with a nonzero code or was killed by a signal that KeepStep did not send."""
-    return not rank.signaled_by_us and (bool(rank.exit_code) or rank.signal is not None)
+    """Return whether the rank exited with a nonzero code or was killed by a signal that KeepStep did not send. A serving rank
+    must not exit at all."""
+    exited = rank.exit_code is not None and (rank.exit_code != 0 or rank.serves)
+    return not rank.signaled_by_us and (exited or rank.signal is not None)
 
 
 def secondary(rank: RankReport) -> bool:
@@ -93,7 +97,7 @@ def secondary(rank: RankReport) -> bool:
         return False
     if rank.signal is not None:
         return rank.signal == signals.SIGABRT and ABORTED_BY_JAX in rank.tail
-    return _says(rank, SECONDARY)
+    return _says(rank, SECONDARY) and not (rank.role and all(_says(rank, [words]) for words in BAD_REMOTE_INPUT))
 
 
 def judge(ranks: Sequence[RankReport]) -> Verdict | None:
@@ -233,6 +237,7 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, str | None, str
         "cannot_start",
         "; the script had not started yet",
     ),
+    (lambda r: r.exit_code == 0, FailureClass.USER, "early_exit", ", but its role must serve until the job ends; call keepstep.start()"),
     (lambda r: _type_is(r, OUT_OF_MEMORY_TYPES), FailureClass.OUT_OF_MEMORY, None, ""),
     (lambda r: r.error is not None and _message_has(r, OUT_OF_MEMORY_WORDS), FailureClass.OUT_OF_MEMORY, None, ""),
     (

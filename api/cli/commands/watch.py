@@ -113,11 +113,12 @@ def ranks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
     if as_json:
         show.items_as_json(items)
     else:
+        role = ["role"] if any(r["role"] for r in items) else []
         show.table(
-            ["RANK", "STATE", "PHASE", "STEP", "STEP S", "WORK S", "PID", "NODE", "GEN", "EXIT", "SIGNAL"],
+            ["RANK", *map(str.upper, role), "STATE", "PHASE", "STEP", "STEP S", "WORK S", "PID", "NODE", "GEN", "EXIT", "SIGNAL"],
             [
-                [r["rank"], r["state"], r["phase"], r["step"], r["step_seconds"], r["own_work_seconds"], r["pid"], r["node_name"],
-                 r["generation"], r["exit_code"], r["signal"]]
+                [r["rank"], *map(r.get, role), r["state"], r["phase"], r["step"], r["step_seconds"], r["own_work_seconds"], r["pid"],
+                 r["node_name"], r["generation"], r["exit_code"], r["signal"]]
                 for r in items
             ],
         )  # fmt: skip

@@ -87,9 +87,11 @@ def events_page(request: Request, here: ServerContext, ref: Ref, cursor: Cursor 
 
 
 @router.get("/incidents/{attempt}/{generation}")
-def incident_page(request: Request, here: ServerContext, ref: Ref, attempt: Number, generation: Number) -> Response:
+def incident_page(
+    request: Request, here: ServerContext, ref: Ref, attempt: Number, generation: Number, number: Annotated[int, Query(ge=0, le=10**9)] = 0
+) -> Response:
     job = here.service.job(ref)
-    incident = here.service.incident(job.id, attempt, generation)
+    incident = here.service.incident(job.id, attempt, generation, number)
     view = IncidentView(incident, here.costs.of_incident(incident).cost())
     return _page(request, "job/incident.html", job=job, incident=incident, view=view, currency=here.costs.currency)
 

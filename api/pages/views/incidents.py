@@ -41,6 +41,7 @@ TITLES = {
 # The shape on the timeline, and the words.
 ACTIONS = {
     FollowUp.RESTART: ("restart", "Restart in place"),
+    FollowUp.RESTART_RANK: ("restart", "Restart of one rank"),
     FollowUp.REPLACE: ("move", "Node replacement"),
     FollowUp.RESIZE: ("move", "Resize"),
     FollowUp.RELAUNCH: ("move", "New attempt"),
@@ -80,7 +81,8 @@ class IncidentView:
 
     @property
     def href(self) -> str:
-        return f"/jobs/{self.record.job_id}/incidents/{self.record.attempt}/{self.record.generation}"
+        attempt, generation, number = self.record.key
+        return f"/jobs/{self.record.job_id}/incidents/{attempt}/{generation}" + (f"?number={number}" if number else "")
 
     @property
     def title(self) -> str:

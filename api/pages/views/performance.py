@@ -39,6 +39,7 @@ PHASES = {
     RankPhase.SAVE: ("running", "Saving"),
     RankPhase.DONE: ("running", "Finishing"),
     RankPhase.PAUSED: ("suspended", "Paused"),
+    RankPhase.SERVE: ("running", "Serving"),
 }
 
 

@@ -8,7 +8,7 @@ JobState = Literal["PENDING", "STARTING", "RUNNING", "RECOVERING", "SUSPENDED", 
 AttemptState = Literal["PLANNED", "ACTIVE", "ENDING", "REMOVING", "ENDED"]
 Outcome = Literal["SUCCEEDED", "FAILED", "LOST", "STOPPED"]
 RankState = Literal["LAUNCHED", "RUNNING", "EXITED"]
-RankPhase = Literal["start", "restore", "compile", "step", "eval", "save", "done", "paused"]
+RankPhase = Literal["start", "restore", "compile", "step", "eval", "save", "done", "paused", "serve"]
 FailureClass = Literal["user_error", "out_of_memory", "disk_full", "infrastructure", "unknown"]
 
 
@@ -103,6 +103,7 @@ class Rank(TypedDict):
     """One training process of the newest attempt."""
 
     rank: int
+    role: str | None
     local_rank: int
     node_index: int
     node_id: str

@@ -153,8 +153,8 @@ class SqlStore:
             if step.attempt is not None:
                 upsert(connection, ATTEMPTS, [row(ATTEMPTS, step.attempt)], ("job_id", "number"))
             insert_new(connection, EVENTS, [row(EVENTS, event) for event in step.events], ("job_id", "source", "source_seq"))
-            incidents = {(incident.attempt, incident.generation): row(INCIDENTS, incident) for incident in step.incidents}
-            upsert(connection, INCIDENTS, list(incidents.values()), ("job_id", "attempt", "generation"))
+            incidents = {incident.key: row(INCIDENTS, incident) for incident in step.incidents}
+            upsert(connection, INCIDENTS, list(incidents.values()), ("job_id", "attempt", "generation", "number"))
             checkpoints = {record.url: row(CHECKPOINTS, record) for record in step.checkpoints}
             upsert(connection, CHECKPOINTS, list(checkpoints.values()), ("url",))
             for check in step.checks:
@@ -284,8 +284,8 @@ class SqlStore:
             found = connection.execute(query.order_by(ATTEMPTS.c.number.desc()).limit(1)).all()
         return next(iter(readable(Attempt, ATTEMPTS, found)), None)
 
-    def incident(self, job_id: str, attempt: int, generation: int) -> Incident | None:
-        query = select(INCIDENTS).filter_by(job_id=clean(job_id), attempt=attempt, generation=generation)
+    def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident | None:
+        query = select(INCIDENTS).filter_by(job_id=clean(job_id), attempt=attempt, generation=generation, number=number)
         with reading(self._engine) as connection:
             found = connection.execute(query).first()
         return None if found is None else value(Incident, INCIDENTS, named(INCIDENTS, found))

@@ -187,7 +187,8 @@ INCIDENTS = Table(
     _json("phases_ms"),
     _double("recovery_seconds", null=True),
     _instant("recovered_at", null=True),
-    UniqueConstraint("job_id", "attempt", "generation"),
+    _number("number"),
+    UniqueConstraint("job_id", "attempt", "generation", "number"),
     sqlite_autoincrement=True,
 )
 

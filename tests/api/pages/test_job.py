@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import re
 import threading
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -16,7 +17,7 @@ from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.states import JobState
 from tests.api.conftest import TOKEN, Running
-from tests.api.pages.histories import incident, trained
+from tests.api.pages.histories import incident, rank, trained
 from tests.api.test_costs import set_prices
 from tests.browser import NARROW, browser
 from workers.contract.messages import FollowUp
@@ -141,3 +142,14 @@ def test_many_long_metric_names_keep_the_page_small(server: Running) -> None:
         answer = server.http.get(f"/jobs/{job.id}", params={"metric": name})
         assert len(answer.content) < 100_000
         assert not missing(html.unescape(answer.text), f'"{name}" selected', "?metric=NAME")
+
+
+def test_roles_and_two_incidents_of_one_generation(server: Running) -> None:
+    job, control = trained(server, attempts=1), server.control
+    attempt = replace(control.store.open_jobs()[1][job.id], ranks=(rank(0, role="chief"), rank(1, role="worker")))
+    alone = incident(job_id=job.id, generation=1, number=1, action=FollowUp.RESTART_RANK)
+    control.store.save_step(JobStep(job, attempt, incidents=(alone,)), control.leadership.require())
+    assert not missing(words(server, job.id), "0 chief", "1 worker")
+    assert "/incidents/1/1?number=1" in server.http.get(f"/jobs/{job.id}").text
+    assert "Restart of one rank" in words(server, f"{job.id}/incidents/1/1?number=1")
+    assert "Restart in place" in words(server, f"{job.id}/incidents/1/1")

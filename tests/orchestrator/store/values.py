@@ -84,6 +84,7 @@ def incident(job: Job, generation: int = 3, **fields: Any) -> Incident:
         phases_ms={"detect": 10.5, "stop": 0.1},
         recovery_seconds=0.123456789012345,
         recovered_at=T0 + 1 / 3,
+        number=2,
     )
     return replace(full, **fields)
 

@@ -1,0 +1,87 @@
+"""The adapter for TensorFlow's ParameterServerStrategy.
+
+Only the chief runs the script beyond ``keepstep.start``. Workers and parameter servers run TensorFlow's server instead. The chief reads the
+variables from the parameter servers for each snapshot, so all saved state is its own.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Any
+
+import tensorflow as tf
+
+from keepstep.frameworks.multi_worker import refuse_keras_3_fit, wait_for_peer
+from keepstep.frameworks.registry import tf_config
+from keepstep.frameworks.tensorflow import TensorFlow
+from keepstep.rank.environment import Environment
+from keepstep.rank.listening import keep_local
+from keepstep.snapshot.writer import RankPosition
+
+ALONE = ("chief", "worker", "ps")  # the roles that one process plays without a job
+
+
+class ParameterServer(TensorFlow):
+    """The chief's adapter."""
+
+    def __init__(self, strategy: Any, servers: Sequence[Any]) -> None:
+        super().__init__("parameter_server", None)
+        self.strategy = strategy
+        self._servers = servers  # they end with their last reference
+        self._coordinator = tf.distribute.coordinator.ClusterCoordinator(strategy)  # the script gets the same object
+
+    @classmethod
+    def join(cls, environment: Environment) -> ParameterServer:
+        os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")  # else the chief waits for a dead worker, and never hands its work on
+        servers = []
+        if "TF_CONFIG" in os.environ:
+            tf.config.set_visible_devices([], "GPU")
+        else:
+            os.environ.update(tf_config(_free_addresses(len(ALONE)), 0, ALONE))
+            servers = [_start_server(role, 0) for role in ALONE[1:]]
+        resolver = tf.distribute.cluster_resolver.TFConfigClusterResolver()
+        cluster = resolver.cluster_spec()
+        for peer in (*cluster.job_tasks("worker"), *cluster.job_tasks("ps")):
+            wait_for_peer(peer)
+        strategy = tf.distribute.ParameterServerStrategy(resolver)
+        keep_local(cluster.task_address("chief", 0))
+        refuse_keras_3_fit(strategy)
+        return cls(strategy, servers)
+
+    @classmethod
+    def serve(cls, environment: Environment) -> object:
+        os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")
+        task = tf.distribute.cluster_resolver.TFConfigClusterResolver()
+        gpus = gpu_share(len(tf.config.list_physical_devices("GPU")), environment.place) if task.task_type == "worker" else []
+        options = tf.compat.v1.GPUOptions(visible_device_list=",".join(map(str, gpus)), allow_growth=True)
+        return _start_server(task.task_type, task.task_id, tf.compat.v1.ConfigProto(device_count={"GPU": len(gpus)}, gpu_options=options))
+
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return everything as the chief's own state. No other node has a replica, so its neighbor must keep a copy."""
+        shared, own = super().capture(parts)
+        return {}, own | {"parts": own["parts"] | {name: state | own["parts"][name] for name, state in shared.items()}}
+
+    def step_finished(self) -> None:
+        self._coordinator.join()  # so that a snapshot has all the work of its step, and none of the next
+        super().step_finished()
+
+
+def gpu_share(gpus: int, place: RankPosition) -> list[int]:
+    """Return which of its node's GPUs a worker uses. TensorFlow requires the same number for all workers."""
+    share = min(gpus, max(1, gpus // place.local_world_size))
+    return [(place.local_rank * share + offset) % gpus for offset in range(share)]
+
+
+def _start_server(role: str, index: int, config: Any = None) -> Any:
+    cluster = tf.distribute.cluster_resolver.TFConfigClusterResolver().cluster_spec()
+    server = tf.distribute.Server(cluster, job_name=role, task_index=index, protocol="grpc", config=config)
+    keep_local(cluster.task_address(role, index))
+    return server
+
+
+def _free_addresses(count: int) -> list[str]:
+    with ExitStack() as stack:
+        return [f"127.0.0.1:{stack.enter_context(socket.create_server(('127.0.0.1', 0))).getsockname()[1]}" for _ in range(count)]

@@ -1,0 +1,27 @@
+"""The table of roles, for strategies whose ranks do different work.
+
+A rank either trains or serves. A serving rank works for the training ones: it reports no steps, saves no state, and never ends on its own.
+The world size, and all rules about steps, snapshots and success, count only the training ranks.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Role:
+    serves: bool = False
+    restarts_alone: bool = False  # the other ranks lose nothing with it, and accept a new process in its place
+
+
+ROLES = {
+    "chief": Role(),
+    "worker": Role(serves=True, restarts_alone=True),
+    "ps": Role(serves=True),
+}
+
+
+def serves(role: str | None) -> bool:
+    """Return whether a rank with this role serves. Ranks without a role train."""
+    return role is not None and ROLES[role].serves

@@ -1,0 +1,97 @@
+"""The example with parameter servers, under real faults. Ranks: chief and a worker on one node, a worker and the ps on another."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, wait_for, weights
+from tests.cluster.moving import assert_replaced, node_of
+from tests.cluster.test_nodes import raylet_of
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
+
+EXAMPLE = EXAMPLES / "digits" / "with_parameter_servers"
+BATCHES = 8
+STEP = "        run.step(loss=loss)\n"
+UNTIL_ENOUGH = "        if tf.io.gfile.exists('enough'): args.steps = run.steps\n"
+
+
+def submit(server: Server, steps: int = 10**6, **changes: Any) -> Job:
+    spec = yaml.safe_load((EXAMPLE / "job.yaml").read_text())
+    spec |= {"working_dir": None, "command": ["python", "train.py", "--steps", str(steps)], "resources": {"nodes": 2}}
+    spec |= {"checkpoint": {"every_steps": 20, "snapshot_every_steps": 1}, "timeouts": {"deadlock_s": 2}}
+    return server.submit({"train.py": (EXAMPLE / "train.py").read_text().replace(STEP, STEP + UNTIL_ENOUGH)}, **spec | changes)
+
+
+def survive(job: Job, fault: str, rank: int) -> tuple[str, str, int | None, str]:
+    count = len(job.items("incidents"))
+    job.server.post(f"/jobs/{job.id}/drills", {"fault": fault, "rank": rank}).raise_for_status()
+    incident = job.recovered(count + 1, 180)
+    assert incident["lost_steps"] <= 1
+    return incident["cause"], incident["action"], incident["blamed_rank"], incident["restored_from"]
+
+
+def assert_learned(job: Job, repeated: int) -> None:
+    """Every batch has updated the model. A worker that dies may have applied its last batch, which is then ``repeated``."""
+    ended = job.wait(180)
+    assert (ended["state"], ended["checkpoint_step"]) == ("SUCCEEDED", ended["step"])
+    [(accuracy, updates)] = re.findall(r"accuracy=(\S+) updates=(\d+)", job.log(0))
+    assert float(accuracy) > 0.8
+    assert 0 <= int(updates) - BATCHES * ended["step"] <= repeated
+    job.assert_nothing_left()
+
+
+def test_workers_restart_alone_and_other_losses_restore_the_state(tmp_path: Path) -> None:
+    with running(tmp_path, nodes=3) as server:
+        job = submit(server, success={"steps": 30, "files": ["enough"]})
+        job.wait_step(30, 180)
+        before = job.items("ranks")
+        assert [(r["role"], r["state"]) for r in before] == [(role, "RUNNING") for role in ("chief", "worker", "worker", "ps")]
+
+        assert survive(job, "kill", 1) == ("signal", "restart_rank", 1, "none")
+        assert survive(job, "stop", 2) == ("hang", "restart_rank", 2, "none")
+        assert [job.pid(r["rank"]) == r["pid"] for r in before] == [True, False, False, True]
+        assert survive(job, "kill", 3) == ("signal", "restart_in_place", 3, "memory")
+        assert survive(job, "agent", 2) == ("agent_lost", "restart_in_place", None, "memory")
+        lost = node_of(job, 0)["id"]
+        kill(raylet_of(job.pid(0)))
+        assert_replaced(job, 5, lost)
+
+        job.let_finish()
+        assert_learned(job, repeated=3)
+        assert "RestoreTested" in job.reasons()
+        print(*((i["message"], i["lost_steps"], i["recovery_seconds"]) for i in job.items("incidents")), sep="\n")
+
+
+@pytest.mark.soak
+def test_it_survives_its_chief_a_frozen_ps_and_a_suspension(server: Server) -> None:
+    job = submit(server, checkpoint={"every_steps": None, "every_seconds": 2, "snapshot_every_steps": 1})
+    job.wait_step(30, 180)
+    wait_for("a checkpoint by time", lambda: job.get()["checkpoint_step"])
+    assert survive(job, "kill", 0) == ("signal", "restart_in_place", 0, "memory")
+    assert survive(job, "stop", 3) == ("hang", "restart_in_place", 3, "memory")
+
+    server.post(f"/jobs/{job.id}/suspend").raise_for_status()
+    assert job.wait_state("SUSPENDED")["checkpoint_step"] == job.steps(0)[-1]
+    assert "GraceOver" not in job.reasons()
+    job.let_finish()
+    server.post(f"/jobs/{job.id}/resume").raise_for_status()
+    assert_learned(job, repeated=0)
+    assert len(job.items("incidents")) == 2
+
+
+@pytest.mark.soak
+def test_two_undisturbed_runs_differ(server: Server) -> None:
+    """Workers apply their gradients in whatever order they finish. So no recovery can be compared bit for bit."""
+    found = set()
+    for _ in range(2):
+        job = submit(server, 50, env={"TF_DETERMINISTIC_OPS": "1"})
+        assert_learned(job, repeated=0)
+        assert job.items("incidents") == []
+        found.add(weights(job))
+    assert len(found) == 2
