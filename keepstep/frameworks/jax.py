@@ -48,7 +48,8 @@ class Jax(Plain):
 
     def begin(self, parts: dict[str, Any]) -> None:
         super().begin(parts)
-        if not self._finished:
+        if not self._finished:  # called by ``restore``
+            jax_group.connect_devices()
             self._initial = {name: _references(part) for name, part in parts.items()}
 
     def wait_for_step(self, parts: dict[str, Any]) -> str | None:

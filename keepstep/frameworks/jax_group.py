@@ -18,8 +18,10 @@ import time
 from functools import partial
 from typing import Any
 
+import jax
 from jax._src import distributed
 from jax._src.lib import _jax
+from jax.experimental.multihost_utils import sync_global_devices
 
 import keepstep.run
 from keepstep.frameworks.jax_cache import use_job_cache
@@ -66,6 +68,13 @@ def join(**given: Any) -> None:
         signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM) or signal.SIG_DFL)
         # JAX aborts when rank 0 dies. Python's stacks would push that reason out of the log lines by which KeepStep assigns blame.
         signal.signal(signal.SIGABRT, signal.SIG_DFL)
+
+
+def connect_devices() -> None:
+    """Open gloo's connections now. JAX allows 30 s for that in the first collective, too little if only one rank has to compile it."""
+    if jax.process_count() > 1 and jax.default_backend() == "cpu":
+        distributed.global_state.client.wait_at_barrier("keepstep/connect", NEVER_S * 1000)
+        sync_global_devices("keepstep/connect")
 
 
 def _wait_for_listener(address: str) -> None:

@@ -48,3 +48,13 @@ def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path
         assert stage(record.url, shm, "staged", [0], 1) is None
         one.start("train_jax.py", "5", restore={"step": 4, "source": "storage", "staged": "staged"})
         assert one.wait([0])[0]["step=4"].split()[0] == straight[0]["step=4"].split()[0]
+
+
+@pytest.mark.soak
+def test_a_rank_may_be_late_for_the_first_step(shm: Path) -> None:
+    group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
+    try:
+        group.start("jax_late.py")
+        group.wait([0, 0])
+    finally:
+        group.end()

@@ -24,7 +24,7 @@ def profile(
 ) -> None:
     """Trace five steps of a running job, and download the trace.
 
-    Uses the profiler of PyTorch or TensorFlow. The trace is also stored with the job. Exits with code 1 if the profile fails.
+    Uses the profiler of the job's framework. The trace is also stored with the job. Exits with code 1 if the profile fails.
     """
     if listing and (download or output):
         raise BadInput("--list downloads nothing. Leave out --list, or --download and --output")

@@ -84,6 +84,8 @@ def digest(parameters: Any) -> str:
 def main() -> None:
     args = parse_arguments()
     run = keepstep.start()
+    if run.force_fp32:  # for `keepstep precision`
+        args.precision = "float32"
     alphabet, tokens = read_text()
     state, train_step = build(args, len(alphabet))
     samples = (len(tokens) - 1) // args.context
