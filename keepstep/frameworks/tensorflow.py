@@ -61,7 +61,7 @@ class TensorFlow:
         for name, part in parts.items():
             refuse(name, part)
             _refuse_unbuilt(name, part, parts.values())
-        self._optimizers = [optimizer for part in parts.values() if (optimizer := _optimizer_of(part)) is not None]
+        self._optimizers = [optimizer for optimizer in map(_optimizer_of, parts.values()) if hasattr(optimizer, "iterations")]
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return (state that is equal on all ranks, state of this rank)."""
@@ -134,7 +134,7 @@ class TensorFlow:
 
     def _assign(self, name: str, part: Any, state: dict[str, Any]) -> None:
         optimizer = getattr(part, "optimizer", None)
-        if optimizer is not None and not _is_built(optimizer):
+        if optimizer is not None and not _is_built(optimizer) and len(state) > len(_variables(part)):  # a GAN may never use it
             with self.strategy.scope() if self.strategy is not None else tf.name_scope(""):
                 build = getattr(optimizer, "_create_all_weights", None) or optimizer.build  # the first is in tf_keras.optimizers.legacy
                 build(part.trainable_variables)

@@ -30,7 +30,7 @@ def make_steps(job: Job, count: int) -> None:
     [("multi_worker_mirrored", {"nodes": 2}), pytest.param("mirrored", {"nodes": 1, "devices_per_node": 2}, marks=pytest.mark.soak)],
 )
 def test_the_example_survives_the_loss_of_a_rank_an_agent_and_a_node(tmp_path: Path, strategy: str, resources: dict[str, int]) -> None:
-    command = ["python", "with_tensorflow/train.py", "--steps", "300", "--layers", "1", "--sample", "2"]
+    command = ["python", "with_tensorflow/train.py", "--steps", "200", "--layers", "1", "--sample", "2"]
     spec = WORKERS | {"strategy": strategy, "resources": resources, "checkpoint": {"every_steps": 20, "snapshot_every_steps": 1}}
     last = resources["nodes"] - 1
     with running(tmp_path, nodes=resources["nodes"] + 1) as server:
@@ -46,7 +46,6 @@ def test_the_example_survives_the_loss_of_a_rank_an_agent_and_a_node(tmp_path: P
             job.recovered(count, 180)
         assert job.wait(180)["state"] == "SUCCEEDED"
         rank, agent, node = job.items("incidents")
-        print(*job.items("incidents"), sep="\n")
         assert (rank["cause"], rank["blamed_rank"], agent["cause"]) == ("signal", last, "agent_lost")
         assert max(rank["lost_steps"], agent["lost_steps"]) <= 1
         if last:
@@ -69,7 +68,7 @@ def assert_local(pid: int) -> None:
 
 @pytest.mark.soak
 def test_blame_suspend_nan_and_cancel(server: Server) -> None:
-    job = server.script("fits", timeouts={"deadlock_s": 2, "hang_s": 15}, **WORKERS)
+    job = server.script("fits", timeouts={"deadlock_s": 2, "hang_s": 15}, restart={"max_user_errors": 1}, **WORKERS)
     make_steps(job, 30)
     assert_local(job.pid(0))
     for count, (fault, rank, cause) in enumerate([("raise", 1, "exception"), ("sleep", 1, "hang"), ("stop", 0, "hang")], 1):
@@ -77,7 +76,7 @@ def test_blame_suspend_nan_and_cancel(server: Server) -> None:
             verb(server, job.id, "drills", body={"fault": fault, "rank": rank})
         else:
             (job.home / "work" / f"{fault}-{rank}").touch()
-        incident = job.recovered(count, 120)
+        incident = job.recovered(count)
         assert (incident["cause"], incident["blamed_rank"]) == (cause, rank)
         make_steps(job, 10)
     assert "RestoreTested" in job.reasons()

@@ -50,7 +50,7 @@ NEVER_DISK_FULL = (
     "AssertionError", "AttributeError", "ImportError", "IndexError", "KeyError", "ModuleNotFoundError", "NameError", "NotImplementedError",
     "SyntaxError", "TypeError", "UnboundLocalError", "ValueError", "ZeroDivisionError",
 )  # fmt: skip
-KERAS_3_FIT_WORDS = ("Attempt to convert a value (PerReplica", "keras/src/utils/traceback_utils.py")  # all of them
+KERAS_3_FIT_WORDS = ("Attempt to convert a value (PerReplica", ".fit(", "/keras/src/")  # all of them
 STALE_STATE_TYPES = ("StateUnavailable",)
 DRILL_EXIT_CODE = int(signals.SIGRTMIN) + 1
 # Signals that come from outside. A process causes all others itself.
