@@ -58,7 +58,7 @@ audit: $(VENV)/.all  ## known vulnerabilities of the versions in constraints.txt
 
 bench: bench-recovery bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
 
-bench-recovery: $(VENV)/.bench  ## kill -9 to the next new step, beside torchrun and Ray Train; of a whole node: ARGS="--fault node --ranks 2"
+bench-recovery: $(VENV)/.bench  ## submit to the first step and kill -9 to the next, beside torchrun and Ray Train; of a whole node: ARGS="--fault node --ranks 2"
 	$(BIN)/python benchmarks/recovery.py $(ARGS)
 
 bench-frameworks: $(VENV)/.all  ## kills of a rank, an agent and a node in each framework, beside its own checkpoints; one row: ARGS="--only jax"

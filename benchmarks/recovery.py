@@ -12,6 +12,7 @@ import json
 import math
 import statistics
 import tempfile
+import time
 from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -41,21 +42,25 @@ class Measured:
         return [c.seconds for c in self.costs]
 
 
-def measure(system: System, folder: Path, ranks: int, starts: int, kills: int) -> Measured:
+def measure(system: System, folder: Path, ranks: int, starts: int, kills: int, pause_s: float = 0.0) -> Measured:
     seen = Measured()
     with ExitStack() as stack:
         (home := folder / "service").mkdir()
         service = stack.enter_context(system.up(home))
+        if pause_s:  # a job that does not count warms the nodes and the page cache
+            one_job(service, folder / "warm-up", ranks, Measured(), 0, 0.0)
         while len(seen.starts) < starts or len(seen.costs) < kills:
-            one_job(service, folder / f"job-{len(seen.starts)}", ranks, seen, kills if len(seen.starts) >= starts - 1 else 0)
+            one_job(service, folder / f"job-{len(seen.starts)}", ranks, seen, kills if len(seen.starts) >= starts - 1 else 0, pause_s)
     return seen
 
 
-def one_job(service: Service, folder: Path, ranks: int, seen: Measured, kills: int) -> None:
+def one_job(service: Service, folder: Path, ranks: int, seen: Measured, kills: int, pause_s: float) -> None:
     """Submit a job and kill a rank until there are ``kills`` results, or until the system does not recover."""
     folder.mkdir()
+    time.sleep(pause_s)
     with service.submit(folder, ranks) as job:
         seen.starts.append(first_step(job).at - job.submitted_at)
+        time.sleep(pause_s if kills else 0.0)
         while len(seen.costs) < kills:
             seen.costs.append(kill(job))
             if math.isinf(seen.costs[-1].seconds):
@@ -94,6 +99,9 @@ def table(ranks: int, seen: dict[str, Measured], systems: dict[str, System] = SY
         compared = ratio(of, seen["api"]) if "api" in seen and key != "api" and of.costs else ""
         step = f"{statistics.median(of.step_seconds) * 1000:.1f}" if of.step_seconds else "-"
         lines.append(f"| {systems[key].name} | {spread(of.recoveries)} | {lost} | {compared} | {spread(of.starts)} | {step} |")
+    if {"plain", "torchrun"} <= seen.keys():
+        times = statistics.median(seen["torchrun"].starts) / statistics.median(seen["plain"].starts)
+        lines += ["", f"Command to first step with the same script: KeepStep is {times:.1f} times as fast as torchrun (goal: 3)."]
     return "\n".join(lines)
 
 
@@ -110,7 +118,8 @@ def phases(measured: Measured) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kills", type=int, default=5)
-    parser.add_argument("--starts", type=int, default=3)
+    parser.add_argument("--starts", type=int, default=5)
+    parser.add_argument("--pause", type=float, default=10.0, help="seconds before each submit and before the first kill")
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4])
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS | LOSING_NODES)
     parser.add_argument("--fault", choices=FAULTS, default="rank")
@@ -125,7 +134,7 @@ def main() -> None:
         seen: dict[str, Measured] = {}
         for key in args.systems or systems:
             with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder:
-                seen[key] = measure(systems[key], Path(folder), ranks, args.starts, args.kills)
+                seen[key] = measure(systems[key], Path(folder), ranks, args.starts, args.kills, args.pause)
             print(f"{systems[key].name}, {ranks} ranks: {' '.join(f'{c.seconds:.3f}({c.again})' for c in seen[key].costs)}", flush=True)
             if key in ("api", "free"):  # other scripts report no steps, so they have no phases
                 print(f"  {phases(seen[key])}", flush=True)

@@ -168,7 +168,9 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
         )
         log_file = settings.state_dir / f"driver-{role}.log"
         try:
-            cluster = stack.enter_context(connected(home, f"ks-{store.installation()}", log_file, wake, required=role is not Role.API))
+            cluster = stack.enter_context(
+                connected(home, f"ks-{store.installation()}", log_file, wake, required=role is not Role.API, warm=settings.warm)
+            )
         except WrongSize as error:
             raise SettingsError(str(error)) from error
         keys = partial(secrets_keys, settings)

@@ -19,6 +19,7 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import TOKEN_FILE, state_folder, stored_token
+from keepstep.frameworks.registry import WARMABLE
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.spec import NO_PASSWORD
 from orchestrator.state_folder import KEY_FILE
@@ -73,6 +74,19 @@ class Settings(BaseSettings):
             raise ValueError("must be a URL that starts with https:// or http:// and has no spaces")
         return url
 
+    warm_frameworks: str = Field("all", description="frameworks that nodes keep imported: all, off, or names with commas between them")
+
+    @field_validator("warm_frameworks")
+    @classmethod
+    def _known(cls, text: str) -> str:
+        if not set(_frameworks(text)) <= set(WARMABLE):
+            raise ValueError(f"must be all, off, or some of {','.join(WARMABLE)}")
+        return text
+
+    @property
+    def warm(self) -> tuple[str, ...]:
+        return _frameworks(self.warm_frameworks)
+
     @field_validator("storage")
     @classmethod
     def _same_from_every_folder(cls, storage: str) -> str:
@@ -99,6 +113,10 @@ class Settings(BaseSettings):
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         folder = init_settings()["state_dir"]
         return init_settings, env_settings, TomlConfigSettingsSource(settings_cls, toml_file=Path(folder) / CONFIG_FILE)
+
+
+def _frameworks(text: str) -> tuple[str, ...]:
+    return {"all": WARMABLE, "off": ()}.get(text, tuple(name.strip() for name in text.split(",")))
 
 
 def load(state_dir: Path | str | None = None, **chosen: Any) -> Settings:

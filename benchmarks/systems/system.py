@@ -57,8 +57,10 @@ class Job:
         pid = self.steps(self.ranks - 1)[-1].pid
         node: list[psutil.Process] = []
         if self.repair is not None:
-            raylet = next(parent for parent in psutil.Process(pid).parents() if parent.name() == "raylet")
-            pid, node = raylet.pid, raylet.children(recursive=True)
+            rank = psutil.Process(pid)
+            worker = psutil.Process(int(rank.environ().get("KEEPSTEP_AGENT_PID", pid)))  # a warm rank does not descend from its raylet
+            raylet = next(parent for parent in worker.parents() if parent.name() == "raylet")
+            pid, node = raylet.pid, [*raylet.children(recursive=True), *rank.parents()[:1], rank]
         at = time.time()
         os.kill(pid, signal.SIGKILL)
         for process in node:

@@ -42,6 +42,7 @@ class FrameworkSpec:
     extra: str | None = None  # keepstep[extra] installs it
     preload: tuple[str, ...] = ()  # modules that the launcher imports before it forks ranks
     site: str | None = None  # a folder with a sitecustomize.py, for ranks that start a new interpreter and so lack ``preload``
+    after_fork: str | None = None  # "module:function" that renews, for each job, what the import in a warm launcher has fixed
     rendezvous_store: bool = False  # torch's store listens before the ranks start, and a rank gets torchrun's variables even if alone
     environment: Mapping[str, str] = field(default_factory=dict)  # defaults for the ranks of every job: plain ones may use it too
     reserved: tuple[str, ...] = ()  # variables that jobs must not set
@@ -88,6 +89,7 @@ FRAMEWORKS = {
             "keepstep.frameworks.torch",
             "keepstep.run",
         ),
+        after_fork="keepstep.frameworks.torch:after_fork",
         rendezvous_store=True,
         read_at_import={"torch": ("TORCH", "PYTORCH_", "ATEN_")},
         read_later=("TORCH_HOME",),
@@ -136,6 +138,7 @@ FRAMEWORKS = {
     ),
     "plain": FrameworkSpec(strategies=(Strategy(None),), adapter="keepstep.frameworks.plain:Plain"),
 }
+WARMABLE = tuple(name for name, row in FRAMEWORKS.items() if row.preload)  # a node can keep a warm launcher for these
 
 
 def strategy_of(framework: str, name: str | None) -> Strategy:

@@ -310,3 +310,9 @@ def _keep_types(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None
             now = optimizer.state[param].get(key)
             if isinstance(value, torch.Tensor) and isinstance(now, torch.Tensor) and now.dtype != value.dtype:
                 optimizer.state[param][key] = value.to(now.device)
+
+
+def after_fork() -> None:
+    """Repeat what ``import torch`` does once: choose the number of threads and a random seed."""
+    torch.init_num_threads()
+    torch.default_generator.seed()

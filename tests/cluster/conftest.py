@@ -18,10 +18,11 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import psutil
 import pytest
 
 from tests.orchestrator.store.conftest import postgres  # noqa: F401, a fixture for here too
-from workers.system.processes import SHARED
+from workers.system.processes import AGENT_MARK, SHARED
 
 SCRIPTS = Path(__file__).parent / "scripts"
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -287,6 +288,11 @@ def own_server(tmp_path: Path) -> Iterator[Server]:
     """For a test that ends it, or leaves its cluster with a node less."""
     with running(tmp_path / "state") as server:
         yield server
+
+
+def agent_of(pid: int) -> psutil.Process:
+    """Return the agent of a rank or launcher. After a warm start, it is not their ancestor."""
+    return psutil.Process(int(psutil.Process(pid).environ()[AGENT_MARK]))
 
 
 def kill(pid: int) -> float:

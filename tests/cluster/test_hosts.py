@@ -116,7 +116,7 @@ def link_down(hosts: Hosts, number: int, mended_after_s: float) -> Iterator[None
 def wait_for_spare(job: Job) -> None:
     def launchers() -> int:
         with suppress(psutil.NoSuchProcess):
-            return sum("ray::Agent" in psutil.Process(pid).parent().name() for pid in job.processes())
+            return len({psutil.Process(pid).environ().get("KEEPSTEP_GROUP") for pid in job.processes()} - {None})
         return 0
 
     wait_for("a spare", lambda: len(job.items("attempts")[-1]["nodes"]) == 3 and launchers() == 3, 180)

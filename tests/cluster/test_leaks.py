@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from orchestrator.adapters.ray import embedded_cluster
-from tests.cluster.conftest import FINAL, SCRIPTS, Job, Server, wait_for
+from tests.cluster.conftest import FINAL, SCRIPTS, Job, Server, agent_of, wait_for
 from workers.system.processes import CLUSTER_MARK, MARK
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3000)]
@@ -89,7 +89,7 @@ def pids(job: Job, victim: str) -> list[int]:
         case "launcher":
             return [psutil.Process(job.pid(0)).ppid()]
         case "agent":
-            return [psutil.Process(psutil.Process(job.pid(0)).ppid()).ppid()]
+            return [agent_of(job.pid(0)).pid]
         case _:
             return job.actors("Coordinator")
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import psutil
 import pytest
 
-from tests.cluster.conftest import Server, kill, wait_for
+from tests.cluster.conftest import Server, agent_of, kill, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
 
 
 def raylet_of(pid: int) -> int:
-    """The raylet above a rank."""
-    return next(p.pid for p in psutil.Process(pid).parents() if p.name() == "raylet")
+    """The raylet of a rank's node."""
+    return agent_of(pid).ppid()
 
 
 @pytest.mark.slow
@@ -23,7 +23,7 @@ def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_elsewhere(own_server: 
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
     (first,) = job.items("attempts")
     (coordinator,) = job.actors("Coordinator")
-    assert raylet_of(coordinator) != raylet_of(job.pid(0))
+    assert psutil.Process(coordinator).ppid() != raylet_of(job.pid(0))
     kill(raylet_of(job.pid(0)))
     if also == "its coordinator":
         kill(coordinator)

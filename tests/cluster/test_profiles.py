@@ -7,11 +7,11 @@ import json
 import subprocess
 from pathlib import Path
 
-import psutil
 import pytest
 
 from keepstep import Client
 from keepstep.client.errors import ApiError
+from orchestrator.adapters.ray.embedded_cluster import temporary_files
 from tests.cluster.conftest import KEEPSTEP, Job, Server
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -26,7 +26,6 @@ def assert_rank_1_is_slow(job: Job) -> None:
 
 
 def problem_with(fault: str, client: Client, job: Job) -> str | None:
-    variables = psutil.Process(job.pid(1)).environ()
     (job.home / "work" / fault).touch()
     job.wait_step(job.get()["step"] + 15)
     started = client.profile(job.id, 1)
@@ -36,7 +35,7 @@ def problem_with(fault: str, client: Client, job: Job) -> str | None:
     problem = client.wait_for_profile(job.id, started["id"])["problem"]
     (job.home / "work" / fault).unlink()
     job.wait_step(job.get()["step"] + 5)
-    assert not list(Path(variables["TMPDIR"]).glob("trace-*"))
+    assert not list(temporary_files(job.server.cluster_id()).glob("*/trace-*"))
     return problem
 
 

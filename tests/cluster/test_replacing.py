@@ -34,7 +34,8 @@ def order(server: Server, verb: str, name: str) -> None:
 def kill_everything(job: Job, rank: int) -> None:
     """Kill all processes of a rank's node at once."""
     raylet = psutil.Process(raylet_of(job.pid(rank)))
-    processes = [raylet, *raylet.children(recursive=True)]
+    launcher = psutil.Process(job.pid(rank)).parent()
+    processes = [raylet, *raylet.children(recursive=True), launcher, *launcher.children(recursive=True)]
     for send in (psutil.Process.suspend, psutil.Process.kill):
         for process in processes:
             with suppress(psutil.NoSuchProcess):

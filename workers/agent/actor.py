@@ -37,6 +37,7 @@ from workers.agent.ray_settings import copy_parent_settings
 from workers.agent.share_writer import ShareWriter
 from workers.agent.snapshot_survey import SnapshotSurvey
 from workers.agent.staging import Staging
+from workers.agent.warm_launchers import WarmLauncher, node_folder
 from workers.agent.working_dir import CannotPrepare, UnusableBundle, home_of, missing, prepare
 from workers.checkpoint.catalog import clear_staged, staged_name
 from workers.contract.agent_messages import AgentStatus, Fetch, LaunchOrder, Link, Offer, RestoreTestResult
@@ -97,6 +98,8 @@ class Agent:
         )
         if adopts:
             self.ranks.own_children = adopt_orphans()
+        if spec.warm:
+            self.ranks.warm = WarmLauncher(node_folder(), spec.framework)
         self.recorder = MetricRecorder(self.shm, spec.storage_url, spec.attempt, self.ranks.mask.text)
         self.recorder.start()
         self.profiling = Profiling(self.ranks)

@@ -16,7 +16,23 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from workers.agent.warm_launchers import ForkedLauncher, NotWarm, WarmLauncher
 from workers.launcher.launcher import MESSAGE_BYTES, launcher_command
+from workers.system.processes import AGENT_MARK
+
+
+def _start_cold(link: socket.socket, request: dict[str, Any]) -> subprocess.Popen[bytes]:
+    with open(request["errors"], "ab") as log:
+        return subprocess.Popen(
+            launcher_command(link.fileno(), request["config"]),
+            pass_fds=[link.fileno()],
+            env=request["env"],
+            cwd=request["cwd"],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
 
 
 class LauncherLink:
@@ -27,34 +43,41 @@ class LauncherLink:
         self._socket: socket.socket | None = None
         self._unsent = deque[tuple[bytes, tuple[int, ...]]]()  # orders with their file descriptors
         self._closed = asyncio.Event()
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: subprocess.Popen[bytes] | ForkedLauncher | None = None
+        self.not_warm: str | None = None  # why the warm launcher could not be used
+        self._starting: asyncio.Task[None] | None = None
 
     @property
     def is_open(self) -> bool:
         return self._socket is not None
 
-    def start(self, config: Path, command: dict[str, Any], env: dict[str, str], errors: Path) -> None:
-        """Start the launcher in ``command["cwd"]``. Raises OSError."""
+    def start(self, config: Path, command: dict[str, Any], env: dict[str, str], errors: Path, warm: WarmLauncher | None) -> None:
+        """Start the launcher in ``command["cwd"]``, as a fork of ``warm`` if possible. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         for end in (ours, theirs):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
         ours.setblocking(False)
         config.touch(mode=0o600)
         config.write_text(json.dumps(command))
-        with theirs, errors.open("ab") as log:
-            self.process = subprocess.Popen(
-                launcher_command(theirs.fileno(), config),
-                pass_fds=[theirs.fileno()],
-                env=env,
-                cwd=command["cwd"],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        request = {"env": env | {AGENT_MARK: str(os.getpid())}, "cwd": command["cwd"], "config": str(config), "errors": str(errors)}
+        self.process = self.not_warm = None
+        if warm is None:
+            with theirs:
+                self.process = _start_cold(theirs, request)
+        else:
+            self._starting = asyncio.create_task(self._start_warm(warm, theirs, request))
+            self._starting.add_done_callback(lambda _: theirs.close())
         self._socket = ours
         self._closed.clear()
         asyncio.get_running_loop().add_reader(ours.fileno(), self._receive)
+
+    async def _start_warm(self, warm: WarmLauncher, theirs: socket.socket, request: dict[str, Any]) -> None:
+        try:
+            self.process = await warm.fork(theirs, request)
+        except NotWarm as reason:
+            self.not_warm = str(reason)
+            with contextlib.suppress(OSError):  # counts as an exit; the next start is cold and raises it
+                self.process = _start_cold(theirs, request)
 
     def send(self, fds: tuple[int, ...] = (), **order: Any) -> None:
         """Send an order, or queue it until the launcher can take it. Raises ConnectionError if the launcher is gone."""
@@ -95,6 +118,8 @@ class LauncherLink:
 
     def close(self) -> None:
         """Close the socket, which makes the launcher end itself and its children. Waits for that."""
+        if self._starting is not None:
+            self._starting.cancel()
         self._close_socket()
         if self.process is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -113,10 +138,10 @@ class LauncherLink:
             if data:
                 self._on_message(json.loads(data))
                 continue
-            assert self.process is not None
             self._close_socket()
-            self.process.kill()
-            self._on_exit(self.process.wait())
+            if self.process is not None:
+                self.process.kill()
+            self._on_exit(1 if self.process is None else self.process.wait())
 
     def _close_socket(self) -> None:
         if self._socket is not None:

@@ -21,18 +21,24 @@ from workers.system.processes import CLUSTER_MARK, MARK
 _REMOVED_PREFIXES = ("RAY_", "PYTHONBREAKPOINT", "OMP_NUM_THREADS", "KEEPSTEP_")
 
 
-def launcher_environment(base: Mapping[str, str], spec: GroupSpec, mark: str, interface: str | None, tmp: str) -> dict[str, str]:
-    """Return the environment of the launcher, which all processes of the node inherit. ``mark``: see ``processes.node_mark``.
-    ``interface``: the network interface with the node's address."""
+def node_environment(base: Mapping[str, str]) -> dict[str, str]:
+    """Return the part of a launcher's environment that is the same for all jobs. ``base``: that of a Ray worker."""
     env = {k: v for k, v in base.items() if not k.startswith(_REMOVED_PREFIXES)}
     if CLUSTER_MARK in base:
         env[CLUSTER_MARK] = base[CLUSTER_MARK]
-    env["OMP_NUM_THREADS"] = str(max(1, int(spec.resources.cpus_per_node) // spec.resources.processes_per_node))
     env["PYTHONUNBUFFERED"] = "1"  # the log shows what a rank printed just before a crash
     env["PYTHONFAULTHANDLER"] = "1"  # and the Python stack when a signal such as SIGSEGV ends it
     for row in FRAMEWORKS.values():
         env.update(row.environment)
     env["PATH"] = _with_folder(env.get("PATH", os.defpath), os.path.dirname(sys.executable))
+    return env
+
+
+def launcher_environment(base: Mapping[str, str], spec: GroupSpec, mark: str, interface: str | None, tmp: str) -> dict[str, str]:
+    """Return the environment of the launcher, which all processes of the node inherit. ``mark``: see ``processes.node_mark``.
+    ``interface``: the network interface with the node's address."""
+    env = node_environment(base)
+    env["OMP_NUM_THREADS"] = str(max(1, int(spec.resources.cpus_per_node) // spec.resources.processes_per_node))
     env["TMPDIR"] = tmp  # we remove what killed processes leave there
     if interface is not None:  # by default, gloo uses the address of the host name, which other hosts may not reach
         env.setdefault("GLOO_SOCKET_IFNAME", interface)

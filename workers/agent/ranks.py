@@ -27,6 +27,7 @@ from workers.agent.rank_environment import launcher_environment, rank_environmen
 from workers.agent.rank_reports import Window, from_board, urgent
 from workers.agent.rendezvous import RendezvousStores
 from workers.agent.tcp_ports import ReservedPorts
+from workers.agent.warm_launchers import WarmLauncher
 from workers.agent.working_dir import saved_folder
 from workers.checkpoint.restore_test import RESULT_FILE, clear, read_result
 from workers.checkpoint.storage import local_path
@@ -84,6 +85,7 @@ class Ranks:
         self.mask = Mask(secrets.values.values(), [spec.env[name] for name in exposed(spec.env)])
         self._log_pump = LogPump(lambda rank, text: self.notes.append((rank, EventReason.LOG_PROBLEM, text)), self.mask)
         self._link = LauncherLink(self._on_message, self._on_launcher_exit)
+        self.warm: WarmLauncher | None = None  # None: launchers start cold
         self._early_exits = 0  # of launchers that were never ready
         self._never_forked = True  # this launcher has no ranks to stop
         self._cold = False  # each rank starts a new interpreter
@@ -108,7 +110,7 @@ class Ranks:
         """Start the launcher. ``ready`` becomes true once it has imported the framework. Raises OSError."""
         command = {"framework": self.spec.framework, "command": list(self.spec.command), "cwd": str(cwd), "shm": str(self.shm)}
         env = launcher_environment(os.environ, self.spec, self.mark, self._interface, str(self.tmp))
-        self._link.start(self.shm / "launcher.json", command, env, self.shm / "launcher.err")
+        self._link.start(self.shm / "launcher.json", command, env, self.shm / "launcher.err", None if self._early_exits else self.warm)
         self._never_forked = True
         self.saved = str(saved_folder(cwd))
         checkpoints, temporary = local_path(self.spec.storage_url), self.spec.env.get("TMPDIR") or str(self.tmp)
@@ -154,6 +156,11 @@ class Ranks:
     def _on_ready(self, problem: str | None, cold: str | None) -> None:
         """``cold``: why each start needs a new interpreter."""
         self.ready, self.problem = problem is None, problem
+        if self.ready and self._link.not_warm is not None:
+            text = f"a node had to import {self.spec.framework} for this job, which takes seconds: {self._link.not_warm}"
+            self.notes.append((0, EventReason.COLD_START, text))
+        if self.warm is not None and parse_python(list(self.spec.command)) is None:
+            cold = "the command does not run a script with the node's own `python`"
         if cold is not None and not self._cold and self.index == 0:
             text = f"each start of the ranks has to repeat the script's imports, because they need a new interpreter: {cold}"
             self.notes.append((0, EventReason.COLD_START, text))

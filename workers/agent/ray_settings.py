@@ -12,14 +12,14 @@ import resource
 from pathlib import Path
 
 
-def copy_parent_settings() -> None:
-    """Copy the parent's out-of-memory score, niceness and limits, as far as the kernel permits."""
+def copy_parent_settings(pid: int = 0) -> None:
+    """Give ``pid`` (0: this process) our parent's out-of-memory score, niceness and limits, as far as the kernel permits."""
     parent = os.getppid()
     with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text(Path(f"/proc/{parent}/oom_score_adj").read_text())
+        Path(f"/proc/{pid or 'self'}/oom_score_adj").write_text(Path(f"/proc/{parent}/oom_score_adj").read_text())
     with contextlib.suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, parent))
+        os.setpriority(os.PRIO_PROCESS, pid, os.getpriority(os.PRIO_PROCESS, parent))
     for name in filter(lambda name: name.startswith("RLIMIT_"), dir(resource)):
         limit = getattr(resource, name)
         with contextlib.suppress(OSError, ValueError):
-            resource.setrlimit(limit, resource.prlimit(parent, limit))
+            resource.prlimit(pid, limit, resource.prlimit(parent, limit))

@@ -62,6 +62,15 @@ class GpuUsage:
 
 
 @dataclass(frozen=True)
+class WarmUsage:
+    """A warm launcher. ``ready``: it has imported its framework. ``memory_mb``: resident MiB, much of it shared with running jobs."""
+
+    framework: str
+    ready: bool
+    memory_mb: int
+
+
+@dataclass(frozen=True)
 class Usage:
     """The newest sample, for display only. None: unknown."""
 
@@ -69,6 +78,7 @@ class Usage:
     memory_percent: float | None = None
     disk_free_gb: float | None = None
     gpus: tuple[GpuUsage, ...] = ()
+    warm_launchers: tuple[WarmUsage, ...] = ()
 
 
 @dataclass(frozen=True)

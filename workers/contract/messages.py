@@ -207,6 +207,7 @@ class GroupSpec:
     origin: Origin | None = None  # used until the job has its own checkpoint
     follows_failure: bool = False  # the job has not trained since its last incident
     roles: tuple[str, ...] = ()  # by rank, the training ones first; empty: all ranks train
+    warm: bool = False  # its launchers may be forks of warm launchers
     schema: int = SCHEMA
 
     @property

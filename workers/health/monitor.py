@@ -6,10 +6,13 @@ import itertools
 import os
 import threading
 import time
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from importlib.util import find_spec
 
 from workers.agent.tcp_ports import PortBlock
+from workers.agent.warm_launchers import node_folder
 from workers.contract.health import CheckLevel, CheckResult, Condition, GpuUsage, HealthAction, HealthReport, Usage
 from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
@@ -19,6 +22,8 @@ from workers.health.memory import Memory, dump, load
 from workers.health.recording import Recording, moment
 from workers.health.rules import HealthConfig
 from workers.health.signals import Reading
+from workers.health.warming import Warming
+from workers.system.background import Calls
 
 IDLE_MEMORY_PERCENT = 5  # in a container, NVML does not list the processes of other containers
 
@@ -35,7 +40,9 @@ class Answer:
 class NodeMonitor:
     """``storage``: the installation's. ``memory``: from the last report of this node. Every ``now`` is the server's time. Thread-safe."""
 
-    def __init__(self, config: HealthConfig, storage: str, memory: str = "") -> None:
+    def __init__(self, config: HealthConfig, storage: str, memory: str = "", warm: Sequence[str] | None = None) -> None:
+        """``warm``: the frameworks to keep warm; None outside of Ray."""
+        self._warming, self._tending = None if warm is None else Warming(node_folder(), warm), Calls(1)
         self._config, self._storage, self._memory = config, storage, load(memory)
         self._real = RealDevice(config.probe_timeout_seconds, storage)
         self._recorded: RecordedDevice | None = None
@@ -51,6 +58,9 @@ class NodeMonitor:
             poll = self._real.poll(now, clock_offset_s, release_gpus=awaits_repair)
             self._memory = replace(self._memory, real=tracking.advance(state, poll, rules))
             self._play(recording, now)
+            if self._warming is not None:
+                with suppress(TimeoutError, RuntimeError):  # the last call still runs, or no thread is left
+                    self._tending.begin(self._warming.tend, _usage(self._real.latest))
             return self._answer(now)
 
     def _play(self, recording: Recording | None, now: float) -> None:
@@ -81,7 +91,8 @@ class NodeMonitor:
         doubt = any(tracking.in_doubt(state, rules) for state in (memory.real, memory.recorded))
         settled = polled and not doubt and all(device.complete for device in devices)
         shown = {name: subjects for device in devices for name, subjects in device.latest.items() if any(subjects.values())}
-        report = HealthReport(conditions_in(memory, rules), dump(memory), now, _usage(shown), settled)
+        usage = replace(_usage(shown), warm_launchers=self._warming.latest if self._warming else ())
+        report = HealthReport(conditions_in(memory, rules), dump(memory), now, usage, settled)
         return Answer(next(self._numbers), time.time(), report)
 
     def check(self, level: CheckLevel, use_gpus: bool) -> tuple[CheckResult, ...]:

@@ -32,6 +32,7 @@ from workers.launcher.standby import prefault, wait_for_order
 from workers.launcher.termination import Termination
 from workers.system.processes import adopt_orphans, children, os_state
 
+START_SCRIPT = str(Path(__file__).with_name("start.py"))
 MESSAGE_BYTES = 131_072  # per message on the socket
 _PR_SET_PDEATHSIG = 1
 TERMINATION_POLL_S = 0.05  # poll ending ranks: we get no signal when a process deep in their tree ends
@@ -271,7 +272,7 @@ class Launcher:
 
 def launcher_command(link: int, config: Path) -> list[str]:
     """Return the command that starts a launcher. ``link``: descriptor of its end of the socket to the agent."""
-    return [sys.executable, str(Path(__file__).with_name("start.py")), str(link), str(config)]
+    return [sys.executable, START_SCRIPT, str(link), str(config)]
 
 
 def die_with_parent(parent: int) -> None:
@@ -310,9 +311,14 @@ def serve_store(order: dict[str, Any], port_pipe: int) -> None:
 
 
 def main() -> None:
-    link = socket.socket(fileno=int(sys.argv[1]))
+    run_launcher(int(sys.argv[1]), Path(sys.argv[2]))
+
+
+def run_launcher(link_fd: int, config_file: Path) -> None:
+    """Serve an agent, in a new interpreter or in a fork of a warm launcher."""
+    link = socket.socket(fileno=link_fd)
     link.set_inheritable(False)
-    config = json.loads(Path(sys.argv[2]).read_text())
+    config = json.loads(config_file.read_text())
     adopt_orphans()
     reset_signals()
     gc.disable()  # garbage collection would add a fifth to the import time

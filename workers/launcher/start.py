@@ -1,4 +1,4 @@
-"""Start the launcher: ``python start.py <socket fd> <config file>``.
+"""Start the launcher: ``python start.py <socket fd> <config file>``, or a warm launcher: ``python start.py warm <folder>``.
 
 A job's PYTHONPATH may contain modules named like ours or like standard ones. While we import our own modules, we sort the path so that the
 right ones win. The framework and the ranks then use the original path.
@@ -14,7 +14,10 @@ def start() -> None:
     original_path, standard_library = list(sys.path), os.path.dirname(os.__file__)
     install_folder = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     sys.path.sort(key=lambda entry: 0 if entry.startswith(standard_library) else 1 if entry == install_folder else 2)
-    from workers.launcher.launcher import main
+    if sys.argv[1] == "warm":
+        from workers.launcher.warm_launcher import main
+    else:
+        from workers.launcher.launcher import main
 
     sys.path[:] = original_path
     main()

@@ -15,7 +15,7 @@ import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from hashlib import blake2b
 from pathlib import Path
 
@@ -23,6 +23,7 @@ from workers.contract.names import JOB
 from workers.system.private_files import is_own_folder, make_private, remove_own
 
 MARK = "KEEPSTEP_GROUP"
+AGENT_MARK = "KEEPSTEP_AGENT_PID"  # leads from a process to its agent, which need not be an ancestor
 CLUSTER_MARK = "KEEPSTEP_CLUSTER"  # set on every process of an embedded cluster, so that all can be ended together
 SHM_ROOT = "KEEPSTEP_SHM_ROOT"  # set if a cluster has its own folder
 SHM = Path(os.environ.get(SHM_ROOT) or f"/dev/shm/keepstep-{os.geteuid()}")  # contains one folder per node of a group
@@ -31,7 +32,7 @@ USERS_TMP = Path(tempfile.gettempdir()) / f"keepstep-{os.geteuid()}"
 TMP = Path(os.environ.get(TMP_ROOT) or USERS_TMP)
 SHARED = Path("/dev/shm")
 REMOVE_TIMEOUT_S = 2.0
-_PR_SET_CHILD_SUBREAPER = 36
+_PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 _MARKED = f"{MARK}=".encode()
 _NODE_MARK = re.compile(rf"({JOB}\.\d+)\.\d+@(.+)")
 
@@ -93,6 +94,18 @@ def adopt_orphans() -> frozenset[int]:
     """Make this process the parent of every orphan below it. Returns the children that it already has."""
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     return frozenset(children())
+
+
+@contextlib.contextmanager
+def not_adopting() -> Iterator[None]:
+    """Suspend ``adopt_orphans``, to start a daemon that outlives this process."""
+    prctl, before = ctypes.CDLL(None).prctl, ctypes.c_int()
+    prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(before), 0, 0, 0)
+    prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+    try:
+        yield
+    finally:
+        prctl(_PR_SET_CHILD_SUBREAPER, before.value, 0, 0, 0)
 
 
 def end_orphans(own: Collection[int], wait_s: float = 5.0) -> None:

@@ -59,6 +59,7 @@ def get(name: NodeRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
         ("address", f"{found['address']}, Ray id {short_id(found['id'])}{', head' if found['head'] else ''}"),
         ("free", free),
         ("jobs", found["jobs"]),
+        ("warm", _warm(found)),
         *(("cordon", f"by {c['owner']} since {show.when(c['at'])}") for c in found["cordons"]),
         *(fact for condition in found["conditions"] for fact in _condition(condition)),
         ("last check", _check(found["last_check"])),
@@ -187,6 +188,11 @@ def _free(found: Node) -> list[str | None]:
         return [None] * 3
     pairs = (found["free_cpus"], found["cpus"]), (found["free_gpus"], found["gpus"]), (found["free_memory_gb"], found["memory_gb"])
     return [f"{round(free, 1):.4g}/{round(total, 1):.4g}" for free, total in pairs]
+
+
+def _warm(found: Node) -> str:
+    launchers = found["usage"]["warm_launchers"] if found["usage"] else []
+    return ", ".join(f"{one['framework']} ({one['memory_mb']} MiB{'' if one['ready'] else ', importing'})" for one in launchers)
 
 
 def _condition(c: Condition) -> list[tuple[str, Any]]:

@@ -49,6 +49,7 @@ from keepstep.client.answers.nodes import (
     NodeState,
     NodeStatus,
     Usage,
+    WarmUsage,
     Wish,
 )
 from keepstep.client.answers.problems import FieldProblem, Problem
@@ -102,5 +103,6 @@ __all__ = [
     "UsageGroup",
     "UsageReport",
     "Verdict",
+    "WarmUsage",
     "Wish",
 ]

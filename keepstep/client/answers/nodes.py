@@ -66,6 +66,14 @@ class GpuUsage(TypedDict):
     power_w: float | None
 
 
+class WarmUsage(TypedDict):
+    """A warm launcher of a node."""
+
+    framework: str
+    ready: bool
+    memory_mb: int
+
+
 class Usage(TypedDict):
     """The newest sample of a node."""
 
@@ -73,6 +81,7 @@ class Usage(TypedDict):
     memory_percent: float | None
     disk_free_gb: float | None
     gpus: list[GpuUsage]
+    warm_launchers: list[WarmUsage]
 
 
 class NodeEvent(TypedDict):

@@ -67,9 +67,9 @@ class Outage:
 class RayCluster:
     """Implements the ports Groups and Nodes with the driver that is connected now."""
 
-    def __init__(self, home: ClusterProvider, namespace: str, log: Path, wake: threading.Event) -> None:
+    def __init__(self, home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, warm: tuple[str, ...] = ()) -> None:
         """``log`` receives the driver's output. ``wake`` is set when an observed group has news or the connection is back."""
-        self._home, self._namespace, self._log, self._wake = home, namespace, log, wake
+        self._home, self._namespace, self._log, self._wake, self._warm = home, namespace, log, wake, warm
         self._driver: Driver | None = None
         self._outage = Outage(time.time(), "not connected yet")
         self._opened_at = 0.0  # monotonic
@@ -123,7 +123,7 @@ class RayCluster:
     def open(self) -> None:
         """Connect, without retries. Raises Unavailable."""
         address, token = self._home.open()
-        cluster = ClusterAddress(address, token, self._namespace, dict(self._home.here))
+        cluster = ClusterAddress(address, token, self._namespace, dict(self._home.here), self._warm)
         self._driver = Driver(cluster, self._log, self._wake.set, self._check_now.set)
         self._opened_at = time.monotonic()
 
@@ -190,9 +190,11 @@ class RayCluster:
 
 
 @contextmanager
-def connected(home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, required: bool = True) -> Iterator[RayCluster]:
+def connected(
+    home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, required: bool = True, warm: tuple[str, ...] = ()
+) -> Iterator[RayCluster]:
     """Connect, and stay connected until the context ends. Raises Unavailable if the first try fails and is ``required``."""
-    cluster = RayCluster(home, namespace, log, wake)
+    cluster = RayCluster(home, namespace, log, wake, warm)
     try:
         cluster.open()
     except Unavailable as error:

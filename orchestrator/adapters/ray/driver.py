@@ -20,6 +20,7 @@ from orchestrator import errors
 from orchestrator.adapters.ray import session
 from orchestrator.adapters.ray.driver_client import LIMITS_S, MONITOR_LIMITS_S, ClusterAddress
 from orchestrator.adapters.ray.groups import RayGroups
+from orchestrator.adapters.ray.idle_workers import IdleWorkers
 from orchestrator.adapters.ray.monitors import RayMonitors
 from orchestrator.adapters.ray.nodes import RayNodes
 from orchestrator.core.model import Node, NodeState
@@ -57,9 +58,11 @@ def main() -> None:
         except Exception as error:
             responses.send(0, False, str(error))
             os._exit(1)
-        groups = RayGroups(responses.wake, cluster.namespace, here=bool(cluster.here))
+        groups = RayGroups(responses.wake, cluster.namespace, here=bool(cluster.here), warm=cluster.warm)
         calls = {name: getattr(groups, name) for name in LIMITS_S if name != "nodes"} | {"nodes": partial(_nodes, RayNodes(SteadyClock()))}
-        monitors = RayMonitors(here=bool(cluster.here))
+        monitors = RayMonitors(here=bool(cluster.here), warm=cluster.warm)
+        if cluster.warm:
+            IdleWorkers(leads=monitors.are_wanted)
         calls |= {name: getattr(monitors, name) for name in MONITOR_LIMITS_S}
         responses.send(0, True, None)
         with ThreadPoolExecutor(THREADS, "call") as pool:

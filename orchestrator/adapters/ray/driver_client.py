@@ -39,12 +39,13 @@ SEND_S = 5  # a working driver accepts messages at once
 @dataclass(frozen=True)
 class ClusterAddress:
     """Where a driver connects. ``namespace``: Ray's; it separates installations that share a cluster. ``here``: see
-    ClusterProvider."""
+    ClusterProvider. ``warm``: the frameworks that nodes keep warm."""
 
     address: str
     token: str | None
     namespace: str
     here: dict[str, str] = field(default_factory=dict)
+    warm: tuple[str, ...] = ()
 
 
 class Driver:

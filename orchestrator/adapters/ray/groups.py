@@ -13,6 +13,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
 from typing import Any
 
 from orchestrator.adapters.ray.orphans import Orphans
@@ -42,9 +43,9 @@ _GROUP = re.compile(rf"({JOB})\.(\d+)\.")
 class RayGroups:
     """Implements orchestrator.ports.Groups; needs ``session.connect``. Calls ``wake`` when an observed group has news."""
 
-    def __init__(self, wake: Callable[[], None], namespace: str, here: bool) -> None:
+    def __init__(self, wake: Callable[[], None], namespace: str, here: bool, warm: tuple[str, ...]) -> None:
         """``here``: the whole cluster runs on this machine, so orphans can be cleaned up without Ray tasks."""
-        self._wake = wake
+        self._wake, self._warm = wake, warm
         self._orphans = Orphans(namespace)
         self._sweeps = Sweeps(_begin_here, _done_here) if here else Sweeps(_begin_sweep, _swept)
         self._placed: dict[str, set[str]] = {}  # group being removed: its nodes, because its placement groups are removed first
@@ -117,7 +118,7 @@ class RayGroups:
         return found | _keys(name for name in names if _keys([name]) - found and _is_ours(name))
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        answer(lambda: self._create(spec, secrets, fence), 10.0)
+        answer(lambda: self._create(replace(spec, warm=spec.framework in self._warm), secrets, fence), 10.0)
 
     def _create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         import ray

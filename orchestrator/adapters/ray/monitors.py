@@ -58,6 +58,7 @@ class Watched:
     address: str
     gpus: float
     start_at: float
+    runs_jobs: bool = True
     actor: Any = None
     failures: int = 0
     asked_at: float | None = None  # of the open poll
@@ -82,8 +83,8 @@ def common_offset(offsets: list[float]) -> float:
 class RayMonitors:
     """Needs ``session.connect``. ``here``: the whole cluster runs on this machine, so its head needs no monitor of its own."""
 
-    def __init__(self, here: bool) -> None:
-        self._here = here
+    def __init__(self, here: bool, warm: tuple[str, ...]) -> None:
+        self._here, self._warm = here, warm
         self._wanted: Wanted | None = None
         self._nodes: dict[str, Watched] = {}  # by name; replaced, never changed
         self._listed_at = -NODE_LIST_S
@@ -95,6 +96,10 @@ class RayMonitors:
     ) -> dict[str, HealthReport]:
         self._wanted = Wanted(config, storage, memories, recordings, time.monotonic())
         return {name: node.report for name, node in self._nodes.items() if node.report is not None}
+
+    def are_wanted(self) -> bool:
+        """Return whether the server asks for reports, which only the leading one does."""
+        return self._wanted is not None and time.monotonic() - self._wanted.at <= UNWANTED_S
 
     def clear(self, name: str, condition_type: str | None) -> HealthReport:
         node, actor = self._running(name)
@@ -161,7 +166,7 @@ class RayMonitors:
                 time.sleep(NODE_LIST_S)
 
     def _tick(self, wanted: Wanted, now: float) -> None:
-        if now - wanted.at > UNWANTED_S:
+        if not self.are_wanted():
             self._keep({})
         elif now - self._listed_at >= NODE_LIST_S:
             self._keep(self._living(now + wanted.config.start_delay_seconds))
@@ -189,7 +194,8 @@ class RayMonitors:
         for raw in sorted(ray.nodes(), key=lambda raw: (raw["Resources"].get("CPU", 0), raw["NodeID"] in known)):
             name, node_id, resources = raw["NodeName"], raw["NodeID"], raw["Resources"]
             if raw["Alive"] and not (self._here and "node:__internal_head__" in resources):
-                living[name] = known.get(node_id) or Watched(name, node_id, raw["NodeManagerAddress"], resources.get("GPU", 0), start_at)
+                new = Watched(name, node_id, raw["NodeManagerAddress"], resources.get("GPU", 0), start_at, "CPU" in resources)
+                living[name] = known.get(node_id, new)
         return living
 
     def _keep(self, nodes: dict[str, Watched]) -> None:
@@ -202,7 +208,8 @@ class RayMonitors:
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
         there = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
-        node.actor = _actor_class().options(scheduling_strategy=there).remote(wanted.config, wanted.storage, _memory(node, wanted))
+        warm = self._warm if node.runs_jobs else ()
+        node.actor = _actor_class().options(scheduling_strategy=there).remote(wanted.config, wanted.storage, _memory(node, wanted), warm)
 
     def _poll(self, node: Watched, actor: Any, wanted: Wanted, common_s: float) -> None:
         now, sent_at = time.monotonic(), time.time()

@@ -1,0 +1,51 @@
+"""When a job may use a warm launcher, and which ones a node keeps."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.workers.make import spec
+from workers.agent.rank_environment import launcher_environment, node_environment
+from workers.launcher.warm_rules import refusal, to_end, to_start
+
+EARLY = "MKL_NUM_THREADS OMP_PROC_BIND KMP_AFFINITY LD_PRELOAD PYTHONPATH TF_USE_LEGACY_KERAS XLA_FLAGS JAX_ENABLE_X64 CUDA_HOME TORCH_LOGS"
+
+
+@pytest.mark.parametrize(
+    ("node", "env", "reason"),
+    [
+        ({}, {}, None),
+        ({}, {"OMP_NUM_THREADS": "1", "TMPDIR": "/large", "NCCL_DEBUG": "INFO", "WANDB_MODE": "offline"}, None),
+        ({"LD_LIBRARY_PATH": "/lib", "PYTHONPATH": "/a:/b"}, {"LD_LIBRARY_PATH": "/lib"}, None),
+        *(({}, {name: "hidden"}, f"{name} must be set before the import") for name in EARLY.split()),
+        ({}, {"SEEN": "hidden"}, "SEEN must be set"),
+        *(({}, {"OMP_NUM_THREADS": value}, "not a single number") for value in ("4,2", "0", "", "9" * 5000)),
+        ({"PYTHONPATH": "/a:"}, {}, "relative or empty entry"),
+    ],
+)
+def test_who_may_start_warm(node: dict[str, str], env: dict[str, str], reason: str | None) -> None:
+    job = launcher_environment(node | {"CUDA_VISIBLE_DEVICES": "2,3"}, spec(env=env, cpus_per_node=16), "job-x.1.0", "eth0", "/tmp/x")
+    found = refusal(job, node_environment(node), {"SEEN", "TMPDIR"})
+    assert found is None if reason is None else reason in str(found)
+    assert "hidden" not in str(found)
+
+
+@pytest.mark.parametrize(
+    ("ready", "has_jobs", "cpu", "memory", "started"),
+    [
+        ({}, False, 5, 20, "pytorch"),
+        ({"pytorch": False}, False, 5, 20, None),
+        ({"pytorch": True}, False, 5, 20, "jax"),
+        ({"pytorch": True, "jax": True}, False, 5, 20, None),
+        ({}, True, 5, 20, None),
+        ({}, False, 50, 20, None),
+        ({}, False, 5, 75, None),
+    ],
+)
+def test_what_is_imported_ahead(ready: dict[str, bool], has_jobs: bool, cpu: int, memory: int, started: str | None) -> None:
+    assert to_start(["pytorch", "jax"], ready, has_jobs, cpu, memory) == started
+
+
+@pytest.mark.parametrize(("wanted", "memory", "ended"), [(["jax"], 89, []), (["jax"], 90, ["jax"]), ([], 10, ["jax"])])
+def test_what_is_ended(wanted: list[str], memory: int, ended: list[str]) -> None:
+    assert to_end(wanted, ["jax"], memory) == ended

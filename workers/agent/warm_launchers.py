@@ -1,0 +1,158 @@
+"""Find, start and use the warm launchers of a node. Agents and the node's monitor do this, and neither owns them.
+
+Each has a private folder. The process that holds the lock there is the warm launcher, and it is ready once its socket exists.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import json
+import os
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from workers.agent.rank_environment import node_environment
+from workers.agent.ray_settings import copy_parent_settings
+from workers.launcher.launcher import MESSAGE_BYTES, START_SCRIPT
+from workers.launcher.warm_imports import MARK_ROOM, MARK_ROOM_BYTES
+from workers.launcher.warm_launcher import LOCK, RAYLETS, SOCKET, is_same_user, socket_path
+from workers.launcher.warm_rules import THREADS, refusal
+from workers.system.background import in_thread
+from workers.system.private_files import make_private
+from workers.system.processes import CLUSTER_MARK, not_adopting
+
+IMPORT_S = 60.0  # no job waits for a warm launcher that has imported for longer
+IMPORT_POLL_S = 0.02
+ANSWER_S = 5.0
+FAILURES = (OSError, psutil.Error, subprocess.SubprocessError)
+_FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
+
+
+class NotWarm(Exception):
+    """The job's launcher has to start cold. The message says why."""
+
+
+def node_folder() -> Path:
+    """In a Ray worker, return the folder of its node's warm launchers. The nodes of an embedded cluster share theirs."""
+    import ray
+    from ray._private.worker import _global_node
+
+    name = "warm" if CLUSTER_MARK in os.environ else f"warm-{ray.get_runtime_context().get_node_id()[:12]}"
+    return Path(_global_node.get_session_dir_path()).resolve() / name
+
+
+class ForkedLauncher:
+    """A job's launcher that is not our child. It has the methods of ``subprocess.Popen`` that an agent needs."""
+
+    def __init__(self, process: psutil.Process, reaper: socket.socket) -> None:
+        self.pid, self._process, self._reaper = process.pid, process, reaper
+        self._code: int | None = None
+
+    def kill(self) -> None:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            self._process.kill()
+
+    def wait(self, timeout: float = ANSWER_S) -> int:
+        """Return the exit code once all its processes have ended. Without an answer from the reaper, assume SIGKILL."""
+        if self._code is None:
+            self._code = -signal.SIGKILL
+            with self._reaper, contextlib.suppress(OSError, ValueError):
+                self._reaper.settimeout(timeout)
+                self._code = int(json.loads(self._reaper.recv(MESSAGE_BYTES))["code"])
+        return self._code
+
+
+class WarmLauncher:
+    """The warm launcher of one framework, running or not. ``folder``: see ``node_folder``. Methods raise FAILURES."""
+
+    def __init__(self, folder: Path, framework: str) -> None:
+        self.home = folder / framework
+
+    def process(self) -> psutil.Process | None:
+        with contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess), open(self.home / LOCK) as lock:
+            kind, *_, pid = _FLOCK.unpack(fcntl.fcntl(lock, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)))
+            return psutil.Process(pid) if kind != fcntl.F_UNLCK and pid > 0 else None
+        return None
+
+    @property
+    def is_ready(self) -> bool:
+        return (self.home / SOCKET).exists()
+
+    def register_node(self) -> None:
+        """Let it live as long as our parent, the raylet."""
+        for folder in (self.home.parent, *(self.home / name for name in ("", RAYLETS, "work", "tmp"))):
+            make_private(folder)
+        (self.home / RAYLETS / str(os.getppid())).touch()
+
+    def start(self) -> None:
+        """Start it, after ``register_node``. Does not wait for its imports."""
+        with open(self.home / "log", "wb") as log, not_adopting():
+            subprocess.run(
+                [sys.executable, START_SCRIPT, "warm", self.home],
+                env=self._environment(),
+                cwd=self.home / "work",
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                timeout=IMPORT_S,
+                check=True,
+            )
+
+    def _environment(self) -> dict[str, str]:
+        node = {name: value for name, value in node_environment(os.environ).items() if name != "CUDA_VISIBLE_DEVICES"}
+        return node | {THREADS: "1", "TMPDIR": str(self.home / "tmp"), MARK_ROOM: " " * MARK_ROOM_BYTES}
+
+    async def fork(self, link: socket.socket, request: dict[str, Any]) -> ForkedLauncher:
+        """Return a launcher that serves ``link``. ``request``: env, cwd, config and errors. Raises NotWarm, and then ``link`` is unused."""
+        if (reason := refusal(request["env"], self._environment())) is not None:
+            raise NotWarm(reason)
+        try:
+            await self._until_ready()
+            async with asyncio.timeout(ANSWER_S):
+                return await self._ask(link, request)
+        except FAILURES as error:
+            raise NotWarm(f"the warm launcher did not answer ({str(error) or f'within {ANSWER_S:g} s'})") from error
+
+    async def _until_ready(self) -> None:
+        """Start it if necessary. To wait for its import takes no longer than our own would, and the next job profits."""
+        self.register_node()
+        if self.process() is None:
+            await in_thread(self.start)
+        while (process := self.process()) is not None:
+            if process.status() == psutil.STATUS_STOPPED:
+                process.kill()
+                raise NotWarm("the warm launcher was frozen, so KeepStep ended it")
+            if self.is_ready:
+                return
+            if time.time() - process.create_time() > IMPORT_S:
+                raise NotWarm(f"the warm launcher has been importing for more than {IMPORT_S:g} s")
+            await asyncio.sleep(IMPORT_POLL_S)
+        raise NotWarm(f"the warm launcher exited; see {self.home / 'log'} on the node")
+
+    async def _ask(self, link: socket.socket, request: dict[str, Any]) -> ForkedLauncher:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
+            connection.setblocking(False)
+            with socket_path(self.home) as path:
+                connection.connect(path)
+            if not is_same_user(connection):
+                raise NotWarm(f"another user listens in {self.home}")
+            connection.send(json.dumps(request).encode())
+            answer = json.loads(await asyncio.get_running_loop().sock_recv(connection, MESSAGE_BYTES) or "{}")
+            if "pid" not in answer:
+                raise NotWarm(answer.get("refused", "the fork of the warm launcher exited"))
+            launcher = psutil.Process(answer["pid"])
+            for pid in (launcher.pid, answer["reaper"]):
+                copy_parent_settings(pid)
+            socket.send_fds(connection, [b"."], [link.fileno()])
+            return ForkedLauncher(launcher, socket.socket(fileno=os.dup(connection.fileno())))

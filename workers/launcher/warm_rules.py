@@ -1,0 +1,46 @@
+"""Decide whether a job's launcher may be a fork of a warm launcher, and which warm launchers a node keeps. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from workers.launcher.cold_start import READ_AT_IMPORT
+
+THREADS = "OMP_NUM_THREADS"
+# Prefixes of variables that the dynamic loader, the C library, Python or a native library may read while it loads.
+READ_EARLY = (
+    *("LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "TZ", "PYTHON", "OPENSSL_"),
+    *("CUDA_", "XLA_", "TPU_", "GRPC_", "GLOG_", "KINETO_", "GOTO_"),
+    *READ_AT_IMPORT,
+)
+# A fork applies the first two itself. CUDA reads the third when it starts, which is never before a fork.
+MAY_DIFFER = (THREADS, "TMPDIR", "CUDA_VISIBLE_DEVICES")
+QUIET_CPU_PERCENT = 50
+ROOMY_MEMORY_PERCENT, SHORT_MEMORY_PERCENT = 75, 90  # in use
+
+
+def refusal(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[str] = ()) -> str | None:
+    """Return why a job cannot use a warm launcher; None if it can. Never shows a value.
+
+    ``job``, ``warm``: the environments of the two launchers. ``read``: variables that the warm launcher saw its imports read."""
+    different = sorted(name for name in {*job, *warm} if job.get(name) != warm.get(name) and name not in MAY_DIFFER)
+    if early := [name for name in different if name.startswith(READ_EARLY) or name in read]:
+        return f"{', '.join(early[:5])} must be set before the import; to start faster, move that from the job's `env` to the nodes"
+    threads = job.get(THREADS, "")
+    if not (threads.isascii() and threads.isdecimal() and len(threads) < 5 and int(threads) > 0):
+        return f"{THREADS} is not a single number from 1 to 9999"
+    if job.get("PYTHONPATH") and not all(folder.startswith("/") for folder in job["PYTHONPATH"].split(":")):
+        return "the node's PYTHONPATH has a relative or empty entry, which depends on the job's folder"
+    return None
+
+
+def to_end(wanted: Collection[str], running: Collection[str], memory_percent: float) -> list[str]:
+    """Return the frameworks whose warm launchers must end."""
+    return [name for name in running if name not in wanted or memory_percent >= SHORT_MEMORY_PERCENT]
+
+
+def to_start(wanted: Sequence[str], ready: Mapping[str, bool], has_jobs: bool, cpu_percent: float, memory_percent: float) -> str | None:
+    """Return the framework to import before a job asks for it: one at a time, on an idle machine. ``ready``: by running launcher."""
+    if has_jobs or cpu_percent >= QUIET_CPU_PERCENT or memory_percent >= ROOMY_MEMORY_PERCENT or not all(ready.values()):
+        return None
+    return next((name for name in wanted if name not in ready), None)
