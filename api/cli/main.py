@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from importlib.metadata import version
 from itertools import takewhile
 from typing import Annotated
 
@@ -40,6 +39,8 @@ app.add_typer(server.db, name="db")
 
 def _print_version(wanted: bool) -> None:
     if wanted:
+        from importlib.metadata import version
+
         print(f"keepstep {version('keepstep')}")
         raise typer.Exit
 

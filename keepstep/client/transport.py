@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import ssl
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -49,6 +50,8 @@ class Transport:
                 headers={"Authorization": f"Bearer {token}"},
                 timeout=httpx.Timeout(30.0, connect=5.0),
                 trust_env=not local,
+                # Plain HTTP needs no certificates, which are slow to load. An empty context trusts no one.
+                verify=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if local and address.startswith("http:") else True,
             )
         except OSError as error:  # of the certificates
             names = ", ".join(_set(CERTIFICATES)) or "certificates"

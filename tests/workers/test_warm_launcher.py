@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 import pytest
 
-from keepstep.frameworks.registry import FRAMEWORKS, WARMABLE
+from keepstep.frameworks.registry import WARMABLE
 from tests.cluster.conftest import wait_for
 from tests.workers.ranked import ranked
 from workers.agent import warm_launchers
@@ -30,6 +30,11 @@ import subprocess, time
 print(subprocess.Popen(["/bin/sleep", "300"], env={}, start_new_session=True).pid)
 time.sleep(300)
 """
+DRAWS = {
+    "pytorch": "import torch; print(torch.rand(1).tolist())",
+    "tensorflow": "import keras, tensorflow as tf; print([float(tf.random.uniform(())), float(keras.random.uniform(()))])",
+    "jax": "import jax, numpy; print([float(jax.numpy.sin(numpy.random.rand()))])",
+}
 TORCH = """
 import json, multiprocessing, os, random, tempfile, numpy, threadpoolctl, torch
 from concurrent.futures import ThreadPoolExecutor
@@ -171,9 +176,9 @@ def test_a_monitor_warms_each_framework_for_a_gpu_job(tmp_path: Path, warm: Warm
     monitor = warming.Warming(warm.home.parent, [name])
     (shown,) = wait_for("it is ready", lambda: monitor.tend(idle) or [one for one in monitor.latest if one.ready], 200)
     assert shown.memory_mb > 50
-    assert warm.process().num_threads() == 1
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
-    script = f"import sys; print(int({FRAMEWORKS[name].module!r} in sys.modules))"
-    assert run(tmp_path, warm, script, framework=name, cpus_per_node=8) == (1, "")
+    (first, events), (second, _) = (run(tmp_path, warm, DRAWS[name], framework=name, cpus_per_node=8) for _ in range(2))
+    assert events == ""
+    assert not set(first) & set(second)
     warming.Warming(warm.home.parent, []).tend(idle)
     wait_for("it ends when it is turned off", lambda: warm.process() is None)

@@ -11,13 +11,13 @@ import os
 import sys
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
-from typing import Any, TextIO
-
-from rich.console import Console
-from rich.text import Text
+from typing import TYPE_CHECKING, Any, TextIO
 
 from api.cli.layout import GAP, INDENT, Table, longest_word, wrapped
 from api.cli.terminal import RESET, own, visible
+
+if TYPE_CHECKING:
+    from rich.console import Console
 
 EXIT_CODES = {"SUCCEEDED": 0, "FAILED": 1, "CANCELLED": 3}
 BAD_INPUT = 2
@@ -89,6 +89,8 @@ def facts(pairs: Iterable[tuple[str, Any]]) -> None:
 
 def console() -> Console:
     """Return stdout for KeepStep's own control characters. It does not escape text."""
+    from rich.console import Console  # slow to import
+
     return Console(file=own(sys.stdout), highlight=False)
 
 
@@ -99,6 +101,8 @@ def _print(lines: Iterable[list[tuple[str, str]]]) -> None:
         if terminal is None:
             print("".join(text for text, _ in parts).rstrip())
         else:
+            from rich.text import Text
+
             text = Text.assemble(*parts)
             text.rstrip()
             terminal.print(text, soft_wrap=True)
