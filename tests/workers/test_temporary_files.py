@@ -12,7 +12,7 @@ import pytest
 
 from tests.users import NOBODY, needs_root
 from tests.workers.led import Led, led, led_spec
-from workers.agent import actor
+from workers.agent import supervisor
 from workers.system import processes
 
 SHARES = """
@@ -64,7 +64,7 @@ def test_a_node_where_another_user_has_taken_the_folder_says_so(tmp_path: Path, 
     taken.mkdir()
     os.chown(taken, NOBODY, NOBODY)
     monkeypatch.setattr(processes, "TMP", taken)
-    monkeypatch.setattr(actor, "PREPARE_PAUSES_S", ())
+    monkeypatch.setattr(supervisor, "PREPARE_PAUSES_S", ())
 
     async def run() -> None:
         async with led(led_spec(tmp_path / "storage"), MAKES) as group:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.workers.led import led, led_spec
 from tests.workers.make import NOW, group, look, recovery, spec, status
-from workers.agent import actor as agent
+from workers.agent import supervisor
 from workers.agent.working_dir import UnusableBundle, prepare
 from workers.contract.messages import FailureClass, Outcome
 from workers.policy.group import Stage
@@ -79,8 +79,8 @@ def test_a_working_directory_that_cannot_be_made_is_tried_again(
             raise left.pop()
         return prepare(*args)
 
-    monkeypatch.setattr(agent, "PREPARE_PAUSES_S", (0.01, 0.01))
-    monkeypatch.setattr(agent, "prepare", fails_at_first)
+    monkeypatch.setattr(supervisor, "PREPARE_PAUSES_S", (0.01, 0.01))
+    monkeypatch.setattr(supervisor, "prepare", fails_at_first)
 
     async def run() -> None:
         async with led(led_spec(tmp_path / "storage")) as one:

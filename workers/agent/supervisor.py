@@ -1,0 +1,285 @@
+"""What an agent does without orders: it prepares its node, watches launcher, ranks and neighbors, and cleans up.
+
+- An agent without a coordinator ends its ranks, so that nothing leaks or trains beside its successor.
+- So does an agent that cannot reach a neighbor, and much sooner: its ranks cannot train anyway, and another node may replace it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import os
+import time
+import uuid
+from collections.abc import Awaitable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from keepstep.frameworks.registry import FRAMEWORKS
+from workers.agent.coordinator_state import StateKeeper
+from workers.agent.inbox import Inbox
+from workers.agent.leader import Leader
+from workers.agent.links import PROBE_S, Links
+from workers.agent.network_interface import interface_of
+from workers.agent.peer_transfer import PeerTransfer
+from workers.agent.peers import PeerAgent
+from workers.agent.profiling import Profiling
+from workers.agent.ranks import Ranks
+from workers.agent.ray_settings import copy_parent_settings
+from workers.agent.share_writer import ShareWriter
+from workers.agent.snapshot_survey import SnapshotSurvey
+from workers.agent.staging import Staging
+from workers.agent.warm_launchers import WarmLauncher, node_folder
+from workers.agent.working_dir import CannotPrepare, UnusableBundle, home_of, missing, prepare
+from workers.checkpoint.catalog import clear_staged
+from workers.contract.agent_messages import AgentStatus, Link
+from workers.contract.messages import FailureClass, GroupSpec, NodePlace
+from workers.contract.secrets import Secrets
+from workers.metrics.recorder import MetricRecorder
+from workers.system.background import in_thread
+from workers.system.processes import CLUSTER_MARK, SHM, adopt_orphans, end_group, make_folders, node_mark, remove_folders, temporary_folder
+
+_log = logging.getLogger(__name__)
+
+STARTUP_POLL_S = 0.02  # how often we read status pages while ranks start
+TRAINING_POLL_S = 0.1  # while they train; each reading takes a millisecond, and the launcher reports their end
+PREPARE_PAUSES_S = (1.0, 4.0)  # between attempts to create the working directory
+
+
+class Supervisor:
+    """The state and the background tasks of an agent. ``Agent`` adds the orders."""
+
+    def __init__(self, spec: GroupSpec, place: NodePlace, address: str, adopts: bool, secrets: Secrets, owner: str) -> None:
+        """``adopts``: this process runs only the agent, so it may end all orphans below it. ``secrets``: passed to the ranks, never
+        reported. ``owner``: the KeepStep installation that runs the group."""
+        index = self.index = place.index
+        self.address = address
+        self.incarnation = uuid.uuid4().hex
+        self.version = 1
+        self.leader = Leader(place.node_id)
+        self._serves_store = FRAMEWORKS[spec.framework].rendezvous_store
+        self.mark = node_mark(spec.key, index, owner)
+        self.shm, self.tmp = SHM / self.mark, temporary_folder(self.mark)
+        self.problem: str | None = None
+        self._problem_kind = FailureClass.UNKNOWN
+        self.fenced = spec.first_generation - 1  # newest generation that was told to stop; it must never start again
+        self.stuck: list[int] = []
+        self._missing: tuple[str, ...] | None = None  # of ``success.files``
+        self._change = asyncio.Event()
+        self._order = asyncio.Lock()  # serializes launch and stop
+        self._work: Path | None = None
+        self._closed = False
+        if adopts:
+            copy_parent_settings()
+        end_group(f"{spec.key}.{index}")  # remains of an earlier agent
+        clear_staged(self.shm)
+        self.keeper = StateKeeper(self.shm)
+        self.ranks = Ranks(
+            spec,
+            self.mark,
+            index,
+            self.shm,
+            self.tmp,
+            home_of(spec.storage_url, spec.job_id),
+            self._changed,
+            interface_of(address),
+            secrets,
+        )
+        if adopts:
+            self.ranks.own_children = adopt_orphans()
+        if spec.warm:
+            self.ranks.warm = WarmLauncher(node_folder(), spec.framework)
+        self.recorder = MetricRecorder(self.shm, spec.storage_url, spec.attempt, self.ranks.mask.text)
+        self.recorder.start()
+        self.profiling = Profiling(self.ranks)
+        self.inbox = Inbox(address) if spec.resources.nodes > 1 else None
+        self.links = Links(spec.timeouts.network_s)
+        self._severed: Link | None = None  # the broken link for which we ended this generation
+        self._adopt(spec if self.keeper.newest is None else replace(spec, nodes=self.keeper.newest.group.spec.nodes))
+        self._tasks = [asyncio.create_task(t) for t in (self._prepare(), self._watch(), self._exit_without_leader())]
+        if self.inbox is not None:
+            self._tasks.append(asyncio.create_task(self.inbox.serve()))
+        if self.inbox is not None and CLUSTER_MARK not in os.environ:  # an embedded cluster has no network that could fail
+            self._tasks.append(asyncio.create_task(self._watch_links()))
+
+    def _adopt(self, spec: GroupSpec) -> None:
+        """Take this node's place in the lineup of ``spec``. It does not count as stopped until it has surveyed its snapshots again."""
+        self.spec = self.ranks.spec = spec
+        self.survey = SnapshotSurvey(self.shm, self.ranks.numbers, spec.world_size, spec.first_generation - 2)
+        self.staging = Staging(self.shm, self.ranks.numbers, spec.world_size, spec.timeouts.start_s)
+        self.shares = ShareWriter(spec, self.index, self.shm)
+        self.peer_transfer = PeerTransfer(
+            self.shm,
+            self.index,
+            spec,
+            functools.cache(lambda node: PeerAgent(spec.key, node)),
+            lambda generation: self.ranks.generation == generation > self.fenced and not self._closed,
+            self._fetched,
+        )
+
+    def _changed(self) -> None:
+        self.version += 1
+        self._change.set()
+
+    async def _prepare(self) -> None:
+        """Create the working directory and start the launcher. Retry first, because disk or storage errors may be temporary."""
+        for pause in (*PREPARE_PAUSES_S, None):
+            try:
+                self._make_folders()
+                work = await in_thread(prepare, self.spec.storage_url, self.spec.job_id, self.spec.bundle_url)
+                self.ranks.start_launcher(work)
+                self._work = work
+                break
+            except Exception as error:  # storage libraries raise many types
+                user_error = isinstance(error, UnusableBundle)
+                if user_error or pause is None:
+                    self._problem_kind = FailureClass.USER if user_error else FailureClass.INFRASTRUCTURE
+                    self.problem = f"{type(error).__name__}: {error}" if not isinstance(error, CannotPrepare) else str(error)
+                    break
+            await asyncio.sleep(pause)
+        self._changed()
+
+    async def _watch(self) -> None:
+        """Read status pages and pins, and restart the launcher if it has exited."""
+        read_at = 0.0
+        while not self._closed:
+            await asyncio.sleep(STARTUP_POLL_S)
+            try:
+                if self.ranks.living and (not self.ranks.all_training or time.monotonic() - read_at >= TRAINING_POLL_S):
+                    read_at = time.monotonic()
+                    self._read_progress()
+                await self._maintain()
+            except Exception:  # this task must not end
+                _log.exception("checking the ranks failed; trying again")
+
+    async def _watch_links(self) -> None:
+        """End the ranks when a link to a neighbor breaks."""
+        while not self._closed:
+            await asyncio.sleep(PROBE_S)
+            self.links.probe(restart_is_cheap=any(r.restored_at for r in self.ranks.reports()))
+            if broken := self.links.broken():
+                if self.ranks.living and self._severed is None:
+                    self._severed = broken[0]
+                    self._run_in_background(self._stop(self.ranks.generation))  # it verifies snapshots, and probes must go on
+                self._changed()
+
+    async def _maintain(self) -> None:
+        """Check success files, save the coordinator's state, and restart the launcher, if necessary."""
+        if self.spec.success.files and self._missing is None and self.ranks.all_succeeded and self._work is not None:
+            generation = self.ranks.generation
+            missing_now = await asyncio.to_thread(missing, self._work, self.spec.success.files)
+            if self.ranks.generation == generation:
+                self._missing = missing_now
+                self._changed()
+        if self.keeper.behind and not self._closed:
+            with contextlib.suppress(OSError):
+                await asyncio.to_thread(self.keeper.write)
+        if self._work is not None and not (self.ranks.launcher_lives or self.ranks.problem or self._closed):
+            try:
+                self._make_folders()
+                self.ranks.start_launcher(self._work)
+            except OSError as error:
+                self.ranks.problem = f"cannot start its launcher: {error}"
+                self._changed()
+
+    def _read_progress(self) -> None:
+        """Read status pages before pins: if a rank is seen past a step, its pin of that step must be visible too."""
+        with contextlib.suppress(OSError, ValueError):  # a status page is being replaced; the next reading succeeds
+            self.ranks.read_boards()
+        if self.survey.read_pins():
+            self._changed()
+
+    async def _exit_without_leader(self) -> None:
+        """End everything and exit once no coordinator can reach this agent any more."""
+        await self.leader.lost()
+        if not self._closed:
+            try:
+                await self._close()
+            finally:
+                os._exit(0)
+
+    def _make_folders(self) -> None:
+        """Create the node's folders again if someone has cleaned /dev/shm or /tmp. Raises RuntimeError after ``close``."""
+        if self._closed:
+            raise RuntimeError("this agent is closed and starts nothing any more")
+        make_folders(self.mark)
+
+    def status(self) -> AgentStatus:
+        stopped = self.survey.generation >= self.ranks.generation and not self.ranks.living
+        if self.ranks.living:
+            self._read_progress()
+        status = AgentStatus(
+            index=self.index,
+            incarnation=self.incarnation,
+            version=self.version,
+            ready=self.ranks.ready,
+            problem=self.problem or self.ranks.problem,
+            problem_kind=self._problem_kind,
+            generation=self.ranks.generation,
+            stopped=stopped,
+            ranks=self.ranks.reports(),
+            holdings=self.survey.held if stopped else (),
+            staged=dict(self.staging.answers),
+            pinned=dict(self.survey.pinned),
+            metrics=self.ranks.metrics(),
+            stuck=tuple(self.stuck),
+            at=time.time(),
+            silent=self.ranks.silent(),
+            quiet=self.ranks.quiet(),
+            missing_files=self._missing,
+            stacks_of=self.ranks.evidence.asked_at,
+            stacks=self.ranks.evidence.stacks,
+            notes=tuple(self.ranks.notes),
+            copies=self.survey.copies if stopped else (),
+            unfetched=dict(self.peer_transfer.unfetched),
+            saving=self.shares.progress,
+            fenced=self.fenced,
+            lineup=self.spec.lineup if stopped else None,
+            gathered=self.peer_transfer.gathered,
+            inbox=self.inbox.address if self.inbox else None,
+            broken_links=self.links.broken(),
+            network_s=self.links.limit_s,
+            severed=self._severed,
+        )
+        return self.ranks.mask.message(status)
+
+    def _run_in_background(self, work: Awaitable[Any]) -> None:
+        """Run ``work`` without waiting for it. Ignores its errors."""
+
+        async def quietly() -> None:
+            with contextlib.suppress(Exception):
+                await work
+
+        self._tasks.append(asyncio.create_task(quietly()))
+
+    async def _stop(self, generation: int) -> None:
+        async with self._order:
+            self.fenced = max(self.fenced, generation)
+            if self.ranks.generation <= generation and (self.survey.generation < self.ranks.generation or self.ranks.living):
+                self.stuck = await self.ranks.stop(generation)
+                if not self.stuck:
+                    await self._survey()
+                self._changed()
+
+    async def _survey(self) -> None:
+        generation, saving = self.ranks.generation, self.shares.progress
+        await self.survey.verify(generation, saving.step if saving else None, self.inbox.take(generation) if self.inbox else [])
+        self.ranks.notes += [note for note in self.survey.damaged() if note not in self.ranks.notes]
+
+    async def _fetched(self, ranks: Sequence[int], step: int | None) -> None:
+        await self.survey.fetched(ranks, step)
+        self._changed()
+
+    async def _close(self) -> list[int]:
+        self._closed = True
+        self.links.connect(())
+        await self.peer_transfer.end_fetch()
+        left = self.ranks.close()
+        self.recorder.close()
+        await asyncio.to_thread(remove_folders, f"{self.spec.key}.{self.index}")  # first, because this process may be killed at any moment
+        await asyncio.to_thread(self.ranks.settle)
+        await asyncio.to_thread(self.recorder.settle)
+        return left
