@@ -99,7 +99,8 @@ def wait_for(check: Callable[[], Any], limit_s: float, what: str) -> Any:
 
 def environment() -> dict[str, str]:
     """Return this environment without variables that could point to another server or cluster."""
-    return {k: v for k, v in os.environ.items() if not k.startswith(("KEEPSTEP_", "RAY_"))} | {"OMP_NUM_THREADS": "1"}
+    left_out = ("KEEPSTEP_", "RAY_", "PYTHONDONTWRITEBYTECODE")  # installed code has bytecode, so a checkout gets it too
+    return {k: v for k, v in os.environ.items() if not k.startswith(left_out)} | {"OMP_NUM_THREADS": "1"}
 
 
 def free_port() -> int:

@@ -131,6 +131,7 @@ def test_a_broken_one_makes_the_start_cold(
     monkeypatch.setattr(warm_launchers, "ANSWER_S", 0.1)
     package.write_text(f"import gc, os, select, sys, time\nif 'warm' in sys.orig_argv: {sabotage}")
     assert reason in run(tmp_path, warm)[1]
+    wait_for("it ends", lambda: warm.process() is None)
 
 
 @pytest.mark.slow

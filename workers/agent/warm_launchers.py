@@ -121,8 +121,13 @@ class WarmLauncher:
             await self._until_ready()
             async with asyncio.timeout(ANSWER_S):
                 return await self._ask(link, request)
+        except TimeoutError:
+            with contextlib.suppress(*FAILURES):  # or every later job would wait too
+                if (process := self.process()) is not None:
+                    process.kill()
+            raise NotWarm(f"the warm launcher did not answer within {ANSWER_S:g} s, so KeepStep ended it") from None
         except FAILURES as error:
-            raise NotWarm(f"the warm launcher did not answer ({str(error) or f'within {ANSWER_S:g} s'})") from error
+            raise NotWarm(f"the warm launcher cannot be used: {error}") from error
 
     async def _until_ready(self) -> None:
         """Start it if necessary. To wait for its import takes no longer than our own would, and the next job profits."""
