@@ -42,6 +42,8 @@ class IdleWorkers:
     def _run(self) -> None:
         import ray
 
+        import workers.coordinator.preload  # noqa: F401, the driver needs the same for its first job
+
         with ThreadPoolExecutor(8, "idle-workers") as pool:
             while True:
                 time.sleep(max(CHECK_S, len(self._due_at) / NODES_PER_S))

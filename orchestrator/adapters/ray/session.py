@@ -38,7 +38,7 @@ def ray_environment(token: str | None) -> dict[str, str]:
         "RAY_worker_register_timeout_seconds": str(START_S),
         "RAY_gcs_rpc_server_connect_timeout_s": "60",
         "RAY_worker_niceness": "0",  # by default, workers have low priority, and with them our agents and ranks
-        "RAY_preload_python_modules": "workers.coordinator.actor,fsspec",  # prepares idle workers to be agents and coordinators
+        "RAY_preload_python_modules": "workers.coordinator.preload",  # prepares idle workers to be agents and coordinators
     }
     if token is None:
         return settings
