@@ -9,17 +9,16 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.cluster.conftest import KEEPSTEP, Server, agent_of, running, wait_for
-from workers.system.processes import CLUSTER_MARK
+from tests.cluster.conftest import KEEPSTEP, agent_of, running, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
-def idle_workers(server: Server) -> set[int]:
+def idle_workers(raylet: psutil.Process) -> set[int]:
     found = set()
-    for process in psutil.process_iter():
+    for process in raylet.children():
         with suppress(psutil.Error):
-            if process.name().startswith("ray::IDLE") and process.environ().get(CLUSTER_MARK) == server.cluster_id():
+            if process.name().startswith("ray::IDLE"):
                 found.add(process.pid)
     return found
 
@@ -34,8 +33,10 @@ def test_warm_nodes_and_how_to_turn_them_off(tmp_path: Path) -> None:
         wait_for("its memory is shown", lambda: (server.get("/nodes/local-1")["usage"] or {}).get("warm_launchers"))
         assert "pytorch (" in subprocess.check_output([KEEPSTEP, "node", "get", "local-1", "--state-dir", tmp_path], text=True)
 
-        def agent_takes_an_idle_worker() -> bool:  # other tasks may take it first
-            idle = wait_for("idle workers", lambda: len(found := idle_workers(server)) >= 3 and found, 90)
+        raylet, idle = agent_of(job.pid(1)).parent(), set()
+
+        def agent_takes_an_idle_worker() -> bool:  # a worker that has run a task looks idle too
+            idle.update(wait_for("another idle worker", lambda: idle_workers(raylet) - idle, 90))
             rank, incidents = job.pid(1), len(job.items("incidents"))
             agent_of(rank).kill()
             job.recovered(incidents + 1)
