@@ -37,6 +37,7 @@ def sharded(server: Server, **spec: Any) -> Job:
     return job
 
 
+@pytest.mark.soak
 def test_the_example_survives_three_kills(tmp_path: Path) -> None:
     with running(tmp_path, nodes=3) as server:
         job = example(server)
