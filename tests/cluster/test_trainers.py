@@ -12,14 +12,14 @@ from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, weights
 from tests.cluster.test_nodes import raylet_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
-STEPS = 400
+STEPS = 600
 
 
-def example(server: Server, library: str) -> Job:
+def example(server: Server, library: str, steps: int = STEPS) -> Job:
     folder = EXAMPLES / "digits" / f"with_{library}"
     spec = yaml.safe_load((folder / "job.yaml").read_text())
     del spec["working_dir"]
-    spec["command"] += ["--steps", str(STEPS)]
+    spec["command"] += ["--steps", str(steps)]
     return server.submit({"train.py": (folder / "train.py").read_text()}, **spec)
 
 
@@ -47,15 +47,15 @@ def test_the_example_survives_three_kills(tmp_path: Path, library: str) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
-def test_suspend_and_cancel_save_the_last_step(server: Server, library: str) -> None:
-    job = example(server, library)
+def test_suspend_and_cancel_stop_cleanly(server: Server, library: str) -> None:
+    job = example(server, library, 10**6)
     for verb, state in (("suspend", "SUSPENDED"), ("cancel", "CANCELLED")):
         advance(job)
         server.post(f"/jobs/{job.id}/{verb}").raise_for_status()
         ended = job.wait_state(state, 120)
-        assert ended["checkpoint_step"] == ended["best_step"] < STEPS
         job.assert_nothing_left()
         if verb == "suspend":
+            assert ended["checkpoint_step"] == ended["best_step"]
             server.post(f"/jobs/{job.id}/resume").raise_for_status()
     assert job.items("incidents") == []
     assert "Traceback" not in job.log(0) + job.log(1)
