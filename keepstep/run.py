@@ -423,6 +423,10 @@ def start(framework: str | None = None, strategy: str | None = None) -> Run:
     ``strategy`` is for a script that works with only one, also when it runs alone. In a serving rank, this call never returns.
     Raises BadEnvironment, RuntimeError, and NestedLauncher if another launcher started several processes for this rank.
     """
+    return _start(framework, strategy, may_seed=True)
+
+
+def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
     global _started
     if _started is not None:
         raise RuntimeError("keepstep.start: called twice in one process. Use the object that the first call returned")
@@ -439,7 +443,7 @@ def start(framework: str | None = None, strategy: str | None = None) -> Run:
     _started = Run(environment, adapter.join(environment))
     _started.install_handlers()
     if environment.trial:
-        prepare_trial(environment.trial)
+        prepare_trial(environment.trial, may_seed)
     return _started
 
 
@@ -460,7 +464,7 @@ exit_code = 0  # see ``mark_failed``
 
 def current_or_start(framework: str) -> Run:
     """Return this process's run, and start it unless the script has. For integrations with training loops."""
-    return _started or start(framework)
+    return _started or _start(framework, None, may_seed=False)  # by now, the script has set its own seeds
 
 
 def mark_failed(code: int) -> None:

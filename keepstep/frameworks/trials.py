@@ -45,10 +45,10 @@ SEED: dict[str, Callable[[Any, int], object]] = {
 FORCE_FP32: dict[str, Callable[[Any], None]] = {"torch": _torch_fp32, "keras": _keras_fp32, "tf_keras": _keras_fp32}
 
 
-def prepare_trial(trial: Trial) -> None:
+def prepare_trial(trial: Trial, may_seed: bool) -> None:
     """Apply ``trial`` for the rest of this process."""
     for name, seed in SEED.items():
-        if name in sys.modules:
+        if may_seed and name in sys.modules:
             seed(sys.modules[name], trial.seed)
     for name, force_fp32 in FORCE_FP32.items():
         if trial.fp32 and name in sys.modules:

@@ -241,7 +241,7 @@ def test_the_server_is_killed_while_a_job_starts_and_one_is_cancelled(server: Se
     server.post(f"/jobs/{ends.id}/cancel")
     ends.wait_state("CANCELLING")
     starts = server.counting()
-    starts.wait_state("STARTING")
+    wait_for("it starts", lambda: starts.get()["state"] != "PENDING")  # on a warm node, a poll may miss STARTING
     kill_and_restart(server)
     starts.wait_state("RUNNING")
     starts.let_finish()

@@ -146,7 +146,9 @@ def test_a_killed_monitor_harms_no_job_and_a_killed_raylet_is_replaced(hosts: Ho
     number = number_of(server, lost)
 
     def monitors() -> list[psutil.Process]:
-        return [process for process in hosts.processes(number, "ray::NodeMon") if process.children()]  # its probes have started
+        with suppress(psutil.NoSuchProcess):  # the one that we killed
+            return [process for process in hosts.processes(number, "ray::NodeMon") if process.children()]  # its probes have started
+        return []
 
     monitor = wait_for("the monitor", monitors, 120)[0]
     monitor.kill()

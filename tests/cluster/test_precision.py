@@ -49,6 +49,14 @@ def test_verdict(server: Server, tmp_path: Path, dtype: str, option: str, code: 
     assert (done.returncode, words in done.stdout) == (code, True), done.stdout + done.stderr
 
 
+def test_a_script_without_steps_is_cancelled(server: Server, tmp_path: Path) -> None:
+    call = command(server, tmp_path, "")
+    spec = {"name": "silent", "framework": "plain", "command": ["sleep", "900"], "timeouts": {"start_s": 20}}
+    (tmp_path / "job.json").write_text(json.dumps(spec))
+    assert "no metric within timeouts.start_s" in subprocess.run(call, capture_output=True, text=True, check=False).stdout
+    assert [Job(server, job["id"]).wait()["state"] for job in server.get("/jobs", limit=2)["items"]] == ["CANCELLED"] * 2
+
+
 def test_ctrl_c_cancels_both_runs(server: Server, tmp_path: Path) -> None:
     with subprocess.Popen(
         command(server, tmp_path, "bfloat16", "--steps=100000"),

@@ -41,6 +41,11 @@ def test_a_trial_is_short_seeded_and_can_force_fp32(warm: Warm) -> None:
     assert [output["step=3"].split()[1] for output in (mixed, full)] == ["torch.bfloat16", "torch.float32"]
 
 
+def test_a_callback_keeps_the_seed_of_the_script() -> None:
+    script = "import random, keepstep.run; old = random.getstate(); keepstep.run.current_or_start('plain'); assert old == random.getstate()"
+    subprocess.run([sys.executable, "-c", script], env=CLEAN | trial(False), check=True)
+
+
 KERAS = """
 import keras, tf_keras, keepstep, numpy
 keras.mixed_precision.set_global_policy("mixed_float16")

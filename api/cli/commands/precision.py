@@ -12,7 +12,7 @@ import typer
 from api.cli.commands import show
 from api.cli.commands.options import AsJson, SpecFile, StateDir, connect
 from keepstep.client.client import FINAL, Client
-from keepstep.client.errors import BadInput
+from keepstep.client.errors import BadInput, StillRunning
 from keepstep.client.precision import Comparison, Curve, compare, percent, trial_spec
 
 if TYPE_CHECKING:
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 EXIT_CODES = {"agree": 0, "differ": 1, "unknown": 3}
 ROWS = 10
+CHECK_S = 1.0
 
 
 def precision(
@@ -27,7 +28,7 @@ def precision(
     steps: Annotated[int, typer.Option(min=1, max=100_000, help="Steps of each run.")] = 200,
     tolerance: Annotated[float, typer.Option(help="Largest allowed difference between means of 10 steps, in percent.")] = 2.0,
     metric: Annotated[str, typer.Option(help="The metric of `run.step` to compare.")] = "loss",
-    seed: Annotated[int, typer.Option(min=0, max=2**32 - 1, help="Seed of both runs, unless the script sets its own.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, max=2**32 - 1, help="The seed that `keepstep.start` sets in both runs.")] = 0,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -64,7 +65,8 @@ def precision(
 def _compare_jobs(client: Client, jobs: Sequence[Job], metric: str, tolerance: float) -> Comparison:
     curves = []
     for job in jobs:
-        ended = client.wait(job, on_change=lambda now: show.remark(f"{now['name']} ({now['id']}): {now['state']}"))
+        if (ended := _wait(client, job)) is None:
+            return Comparison("unknown", f"{job['name']} reported no metric within timeouts.start_s. Call `run.step`, or add our callback.")
         if ended["state"] != "SUCCEEDED":
             return Comparison("unknown", f"{job['name']} ended as {ended['state']}. Run `keepstep get {job['id']}` to see why.")
         curves.append(_curve(client, job["id"], metric))
@@ -73,6 +75,21 @@ def _compare_jobs(client: Client, jobs: Sequence[Job], metric: str, tolerance: f
             remedy = f"Set --metric to one that it has: {known}." if known else "Pass it to `run.step`."
             return Comparison("unknown", f"{job['name']} reported no metric {metric!r}. {remedy}")
     return compare(curves[0], curves[1], tolerance)
+
+
+def _wait(client: Client, job: Job) -> Job | None:
+    """Return the ended job, or None if it reports nothing. Only ``run.step`` ends a trial, so that job would train to its end."""
+    state, silent_s = "", 0.0
+    while silent_s < job["spec"]["timeouts"]["start_s"]:
+        if job["state"] != state:
+            state = job["state"]
+            show.remark(f"{job['name']} ({job['id']}): {state}")
+        try:
+            return client.wait(job, timeout=CHECK_S)
+        except StillRunning as still:
+            job = still.job
+        silent_s = silent_s + CHECK_S if job["state"] == "RUNNING" and not job["metrics"] else 0.0
+    return None
 
 
 def _curve(client: Client, job_id: str, metric: str) -> Curve:
