@@ -288,7 +288,7 @@ def test_plan_without_a_cluster_says_so_and_changes_nothing(server: Running) -> 
 
 def test_storage_must_be_possible(server: Running, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    cases = {f"{tmp_path}/file/below": "is a file", "foo://bucket/x": "not known", "gs://bucket/x": "gcsfs"}
+    cases = {f"{tmp_path}/file/below": "is a file", "foo://bucket/x": "not known", "abfs://bucket/x": "adlfs"}
     for storage, says in cases.items():
         for path in ("/api/v1/jobs", "/api/v1/jobs/plan"):
             answer = server.http.post(path, json=server.spec(checkpoint={"storage": storage}))
