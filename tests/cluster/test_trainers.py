@@ -27,7 +27,8 @@ def advance(job: Job) -> None:
     job.wait_step((job.get()["best_step"] or 0) + 5, 180)
 
 
-@pytest.mark.parametrize("library", ["lightning", pytest.param("transformers", marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("library", ["lightning", "transformers"])
 def test_the_example_survives_three_kills(tmp_path: Path, library: str) -> None:
     with running(tmp_path, nodes=3) as server:
         plain = example(server, library)
