@@ -65,7 +65,7 @@ class Supervisor:
         self.shm, self.tmp = SHM / self.mark, temporary_folder(self.mark)
         self.problem: str | None = None
         self._problem_kind = FailureClass.UNKNOWN
-        self.fenced = spec.first_generation - 1  # newest generation that was told to stop; it must never start again
+        self.fenced = spec.first_generation - 1  # newest generation with a stop order; it must never start again
         self.stuck: list[int] = []
         self._missing: tuple[str, ...] | None = None  # of ``success.files``
         self._change = asyncio.Event()

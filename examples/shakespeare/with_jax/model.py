@@ -39,7 +39,7 @@ def initialize(seed: int, vocabulary: int, width: int, layers: int, context: int
 
 
 def transformer(parameters: Parameters, tokens: jax.Array, heads: int, key: jax.Array | None = None) -> jax.Array:
-    """Map tokens (batch, time) to logits (batch, time, vocabulary). Without ``key``, there is no dropout."""
+    """Map tokens (batch, time) to logits (batch, time, vocabulary). ``key`` turns dropout on."""
 
     def dropout(x: jax.Array, number: Any) -> jax.Array:
         return x if key is None else x * jax.random.bernoulli(jax.random.fold_in(key, number), 1 - DROPOUT, x.shape) / (1 - DROPOUT)
