@@ -37,7 +37,8 @@ from orchestrator.core.model import Attempt, Event, GroupView, Job, Node, NodeSt
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.jobs.costs import Costs
-from workers.contract.messages import GroupEvent, GroupPhase, GroupReport, GroupSpec, NodePlace, Outcome, RankReport, RankState
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import GroupEvent, GroupPhase, GroupReport, NodePlace, Outcome, RankReport, RankState
 from workers.contract.secrets import Secrets
 from workers.system.clock import SteadyClock
 

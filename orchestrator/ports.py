@@ -15,8 +15,9 @@ from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord
 from orchestrator.core.notices import Notice
 from orchestrator.core.states import JobState
+from workers.contract.group_spec import GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
-from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, GroupSpec, Incident
+from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, Incident
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 

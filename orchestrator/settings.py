@@ -21,7 +21,7 @@ from keepstep.client.errors import SettingsError
 from keepstep.client.finding import TOKEN_FILE, state_folder, stored_token
 from keepstep.frameworks.registry import WARMABLE
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.spec import NO_PASSWORD
+from orchestrator.core.spec_sections import NO_PASSWORD
 from orchestrator.state_folder import KEY_FILE
 from workers.contract.exposed_secrets import has_url_secret
 

@@ -21,7 +21,7 @@ from api.server import threads
 from api.server.errors import ApiProblem, FieldProblem, invalid
 from keepstep.client.duplicate_keys import TWICE, Pairs, doubled
 from orchestrator.core import spec_errors
-from orchestrator.core.spec import SUBMITTED
+from orchestrator.core.spec_values import SUBMITTED
 
 MAX_JSON = 1024 * 1024  # bytes
 MAX_ENTRIES = 5000  # in all lists and mappings of a body together; the largest valid job spec has half as many

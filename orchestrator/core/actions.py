@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from orchestrator.core.ledger.periods import Period
 from orchestrator.core.model import Attempt, Event, Job
 from orchestrator.core.states import JobState
-from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, GroupSpec, Incident, RunEnded
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, Incident, RunEnded
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,9 @@ from typing import TypeVar
 from keepstep.frameworks.trials import Trial
 from orchestrator.core.actions import CreateGroup
 from orchestrator.core.model import Attempt, Job
-from orchestrator.core.spec import JobSpec, Section
-from workers.contract.messages import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Success, Timeouts
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_sections import Section
+from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Success, Timeouts
 
 T = TypeVar("T")
 

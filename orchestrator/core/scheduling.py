@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from keepstep.reasons import Reason
 from orchestrator.core.model import Attempt, GroupView, Job, Node, NodeState, Presence, Wish
-from orchestrator.core.spec import Resources
+from orchestrator.core.spec_sections import Resources
 from orchestrator.core.states import AttemptState
 from workers.contract.messages import NodePlace, Outcome
 

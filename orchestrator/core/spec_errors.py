@@ -8,7 +8,8 @@ from typing import Any, get_args, get_origin
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from orchestrator.core.spec import JobSpec, is_env_name
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_values import is_env_name
 
 MAX_PROBLEMS = 100  # problems to report
 WHAT: dict[str, str] = {  # by pydantic's error type; the field's description adds the limit

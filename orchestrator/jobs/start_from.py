@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from orchestrator.core.model import Checkpoint, Job
-from orchestrator.core.spec import StartFrom
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
+from orchestrator.core.spec_sections import StartFrom
 from orchestrator.errors import NotFound, Refused
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.ports import Store

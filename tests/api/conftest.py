@@ -26,7 +26,7 @@ from orchestrator.bootstrap import Control, assemble
 from orchestrator.core.model import GroupView, Node
 from orchestrator.errors import Unavailable
 from orchestrator.settings import load, secrets_keys
-from workers.contract.messages import GroupSpec
+from workers.contract.group_spec import GroupSpec
 from workers.contract.secrets import Secrets
 from workers.system.clock import SteadyClock
 

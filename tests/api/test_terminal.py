@@ -18,7 +18,8 @@ from api.cli.commands import show
 from api.cli.main import app
 from api.cli.terminal import RESET, Log, visible
 from orchestrator.core.model import Node, NodeState
-from orchestrator.core.spec import STORED, JobSpec
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_values import STORED
 from orchestrator.core.states import AttemptState, JobState
 from tests.api.conftest import NoCluster, Running
 from tests.api.test_cli import job_file, keepstep

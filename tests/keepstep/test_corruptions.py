@@ -33,7 +33,8 @@ from workers.checkpoint import writer as writing
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share
 from workers.contract.agent_messages import CheckpointProblem, RestoreOrder
-from workers.contract.messages import GroupSpec, Outcome
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import Outcome
 from workers.coordinator.checkpoint_listing import read_catalog
 from workers.policy.actions import FetchPeers, Launch, ReadCatalog, StageCheckpoint
 from workers.policy.group import Decision, Group, Stage

@@ -20,6 +20,7 @@ from orchestrator.core.states import JobState as S
 from orchestrator.core.without_group import place
 from tests.orchestrator.looks import CANCEL, END, GONE, HALFWAY, REMOVE, SAVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, SILENT, UNKNOWN, attempt, job, seen, spec
+from workers.contract.group_spec import Success
 from workers.contract.messages import (
     CheckpointRecord,
     Failure,
@@ -31,7 +32,6 @@ from workers.contract.messages import (
     Outcome,
     RankReport,
     RankState,
-    Success,
 )
 
 PHASES = [

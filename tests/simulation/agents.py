@@ -22,7 +22,8 @@ from workers.contract.agent_messages import (
     RestoreOrder,
     WaitsFor,
 )
-from workers.contract.messages import GroupSpec, RankReport, RankState
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import RankReport, RankState
 from workers.policy.group import AgentSeen
 from workers.policy.lost_nodes import RANKS_END_S
 

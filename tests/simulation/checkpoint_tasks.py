@@ -8,7 +8,8 @@ from keepstep.snapshot.format import age_key
 from tests.simulation.agents import SimAgent
 from tests.simulation.clock import Dice
 from workers.contract.agent_messages import CheckpointFound, RestoreTestResult
-from workers.contract.messages import CheckpointRecord, GroupSpec
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import CheckpointRecord
 from workers.policy.checkpoint_actions import (
     BytesRead,
     Copied,

@@ -10,7 +10,8 @@ from orchestrator.errors import LeaseLost, Unavailable
 from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice, SimClock
 from tests.simulation.group import SimGroup
-from workers.contract.messages import Grant, GroupSpec, NodePlace
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import Grant, NodePlace
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 

@@ -14,7 +14,8 @@ from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank
 from tests.simulation.checkpoint_tasks import SimTasks, Storage
 from tests.simulation.clock import Dice
 from workers.contract.agent_messages import CheckpointFound
-from workers.contract.messages import FailureClass, Grant, GroupReport, GroupSpec, NodePlace
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import FailureClass, Grant, GroupReport, NodePlace
 from workers.policy.accounting import timesheet
 from workers.policy.actions import (
     FetchPeers,

@@ -16,7 +16,8 @@ from ray.exceptions import ActorDiedError, RayTaskError
 
 from tests.workers.led import NO_SECRETS, SCRIPT
 from workers.agent.actor import Agent
-from workers.contract.messages import GroupSpec, NodePlace
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
 from workers.coordinator import agents
 from workers.coordinator.actor import Coordinator

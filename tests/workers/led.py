@@ -14,7 +14,7 @@ from typing import Any
 from tests.workers.make import NOTHING, spec
 from workers.agent.actor import Agent
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
-from workers.contract.messages import GroupSpec
+from workers.contract.group_spec import GroupSpec
 from workers.contract.secrets import Secrets
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
 from workers.policy.actions import Action

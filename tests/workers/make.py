@@ -21,20 +21,8 @@ from workers.contract.agent_messages import (
     RestoreOrder,
     Unfit,
 )
-from workers.contract.messages import (
-    CheckpointPolicy,
-    CheckpointRecord,
-    FailureClass,
-    GroupSpec,
-    Incident,
-    NodePlace,
-    RankReport,
-    RankState,
-    Resources,
-    RestartPolicy,
-    Success,
-    Timeouts,
-)
+from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Success, Timeouts
+from workers.contract.messages import CheckpointRecord, FailureClass, Incident, NodePlace, RankReport, RankState
 from workers.policy.actions import Launch, StopRanks, TerminateRanks
 from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.group import AGENT_RETURN_S, AgentSeen, Decision, EndRequest, Group, Observation, Recovery, Stage, new_group

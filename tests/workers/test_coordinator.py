@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.workers.led import led_spec
-from workers.contract.messages import GroupPhase, GroupSpec, StaleServer
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import GroupPhase, StaleServer
 from workers.contract.secrets import Secrets
 from workers.coordinator.arguments import cut, joined
 from workers.policy.group import Stage

@@ -11,7 +11,8 @@ from tests.workers.make import rank, spec, status
 from workers.checkpoint.owner import OWNER, Fenced, FolderOwner, claim, read_owner
 from workers.checkpoint.writer import commit
 from workers.contract.agent_messages import AgentStatus, CheckpointFound
-from workers.contract.messages import CheckpointRecord, GroupSpec
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import CheckpointRecord
 from workers.coordinator.checkpoint_listing import read_catalog
 from workers.policy.checkpoint_schedule import common_pin
 

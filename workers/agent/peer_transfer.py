@@ -21,7 +21,7 @@ from keepstep.snapshot.tree import StateError
 from workers.checkpoint import peer_copies
 from workers.checkpoint.peer_copies import OWN, SHARED
 from workers.contract.agent_messages import Fetch, Offer
-from workers.contract.messages import GroupSpec
+from workers.contract.group_spec import GroupSpec
 
 UNREACHABLE_S = 30.0  # how long we retry an unreachable agent
 RETRY_S = 0.5

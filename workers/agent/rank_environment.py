@@ -14,7 +14,7 @@ from keepstep.rank.report import Source
 from keepstep.rank.roles import serves
 from workers.checkpoint.storage import local_path
 from workers.contract.agent_messages import LaunchOrder
-from workers.contract.messages import GroupSpec
+from workers.contract.group_spec import GroupSpec
 from workers.system.processes import CLUSTER_MARK, MARK
 
 # With Ray's variables, a script's ray.init() would join our cluster. The others are Ray's defaults for workers, not the user's choice.

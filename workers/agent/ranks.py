@@ -12,11 +12,11 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.rank.errors import error_path, read_error
+from keepstep.rank.errors import error_path
 from keepstep.rank.mask import Mask
 from keepstep.rank.notes import notes
 from keepstep.rank.program import parse_python
@@ -24,37 +24,27 @@ from keepstep.rank.status_page import StatusPage
 from keepstep.reasons import EventReason
 from workers.agent.launcher_link import LauncherLink
 from workers.agent.rank_environment import launcher_environment, rank_environment
-from workers.agent.rank_reports import Window, from_board, urgent
+from workers.agent.rank_reports import Window, urgent
 from workers.agent.rendezvous import RendezvousStores
 from workers.agent.tcp_ports import ReservedPorts
 from workers.agent.warm_launchers import WarmLauncher
+from workers.agent.watched_rank import WatchedRank
 from workers.agent.working_dir import saved_folder
 from workers.checkpoint.restore_test import RESULT_FILE, clear, read_result
 from workers.checkpoint.storage import local_path
 from workers.contract.agent_messages import LaunchOrder, RestoreTestResult
 from workers.contract.exposed_secrets import exposed
-from workers.contract.messages import GroupSpec, RankReport, RankState
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import RankReport, RankState
 from workers.contract.secrets import Secrets
-from workers.evidence.signs_of_life import Signs
-from workers.evidence.skipped_work import unrepeated_work
 from workers.evidence.stacks import Evidence
 from workers.launcher.drills import inject, remove_cgroup
 from workers.logs.capture import LogPump, log_name
-from workers.system.disks import describe_full_disks
-from workers.system.processes import end_group, end_orphans, os_state
+from workers.system.processes import end_group, end_orphans
 
 STOP_S = 10.0  # if the launcher has not ended its ranks by then, we kill it
 LOG_FLUSH_S = 5.0  # at shutdown, for storage to accept the last output
 MAX_EARLY_EXITS = 3
-
-
-@dataclass
-class _Rank:
-    report: RankReport
-    order: LaunchOrder
-    window: Window
-    board: StatusPage | None = None
-    signs: Signs = field(default_factory=Signs)
 
 
 class Ranks:
@@ -80,7 +70,7 @@ class Ranks:
         self._reported_notes: frozenset[str] = frozenset()  # names of the ranks' notes
         self._changed = changed
         self._interface = interface
-        self._ranks: dict[int, _Rank] = {}
+        self._ranks: dict[int, WatchedRank] = {}
         self._secrets = secrets
         self.mask = Mask(secrets.values.values(), [spec.env[name] for name in exposed(spec.env)])
         self._log_pump = LogPump(lambda rank, text: self.notes.append((rank, EventReason.LOG_PROBLEM, text)), self.mask)
@@ -212,24 +202,7 @@ class Ranks:
         current = self._ranks.get(rank)
         if current is None or (current.report.pid not in (None, pid)):
             return
-        self._read_board(current)
-        tail = self._log_pump.drain(rank)
-        current.report = replace(
-            current.report,
-            state=RankState.EXITED,
-            ended_at=at,
-            exit_code=code if code >= 0 else None,
-            signal=-code if code < 0 else None,
-            error=read_error(error_path(self.shm, rank)),
-            tail=tail if code != 0 else tail[-1000:],
-            os_state=None,
-            oom_killed=current.signs.oom_killed() if code != 0 else None,
-            disk_full=current.report.disk_full
-            or (describe_full_disks(self._folders) if code > 0 and not current.report.signaled_by_us else None),
-        )
-        if code != 0:
-            frames = self.evidence.frames_since(current.report.step_at or 0.0, rank)
-            current.report = replace(current.report, unrepeated=unrepeated_work(self.shm, current.report, frames))
+        current.record_exit(at, code, self._log_pump.drain(rank), self.evidence)
         remove_cgroup(self._drill_cgroup)
         self._changed()
 
@@ -264,7 +237,7 @@ class Ranks:
         (self.shm / f"board-{number}").unlink(missing_ok=True)
         report = RankReport(number, self.index, place.node_id, local_rank, order.generation, None, RankState.LAUNCHED, **known)
         report = replace(report, started_at=time.time(), node_name=place.name, role=self.spec.role_of(number))
-        self._ranks[number] = _Rank(report, order, Window(report.recent_times))
+        self._ranks[number] = WatchedRank(report, order, Window(report.recent_times), self.shm, self._folders)
         log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number))
         env = {**self._secrets.values, **rank_environment(self.spec, position, local_rank, order, str(self.shm), self.saved, staged)}
         secret, doubtful = list(self._secrets.values), exposed(self.spec.env)
@@ -346,7 +319,7 @@ class Ranks:
     # observation
 
     @property
-    def _training(self) -> list[_Rank]:
+    def _training(self) -> list[WatchedRank]:
         return [rank for rank in self._ranks.values() if not rank.report.serves]
 
     @property
@@ -392,7 +365,7 @@ class Ranks:
         previous = [urgent(r.report) for r in self._ranks.values()]
         for number, rank in self._ranks.items():
             if rank.report.ended_at is None:
-                self._read_board(rank)
+                rank.read_board()
                 if rank.report.pid is not None:
                     rank.signs.sample(rank.report.pid, self._log_pump.progress(number), self.spec.timeouts.silence_s is not None)
         new_notes = notes(self.shm, self._reported_notes)
@@ -415,33 +388,6 @@ class Ranks:
         for rank in self._ranks.values():
             if rank.board is not None:
                 rank.board.pause_request = step
-
-    def _read_board(self, rank: _Rank) -> None:
-        report = rank.report
-        if rank.board is None:
-            with contextlib.suppress(OSError, ValueError):
-                rank.board = StatusPage.open(self.shm / f"board-{report.rank}")
-        if rank.board is None:
-            return
-        try:
-            board = rank.board.read()
-        except ValueError:  # the script has overwritten it; a rank without a status page counts as silent
-            return
-        if board.generation != report.generation:
-            rank.board = None
-            return
-        rank.signs.show(
-            (board.generation, board.step, board.phase, board.phase_at, board.restored_at, board.reports_steps, board.failed_at)
-        )
-        rank.window = rank.window.moved(board.times)
-        failed_now = board.failed_at is not None and report.failed_at is None
-        rank.report = replace(
-            from_board(report, board, rank.order.await_step),
-            recent_times=rank.window.recent,
-            error=read_error(error_path(self.shm, report.rank)) if board.failed_at else report.error,
-            disk_full=describe_full_disks(self._folders) if failed_now else report.disk_full,
-            os_state=os_state(report.pid) if report.pid and report.ended_at is None else None,
-        )
 
     def close(self) -> list[int]:
         """End the launcher and everything below it. Returns the pids that did not end."""

@@ -12,7 +12,8 @@ from pathlib import Path
 from keepstep.snapshot.format import NodeShare
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.writer import write_share
-from workers.contract.messages import GroupSpec, SaveProgress
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import SaveProgress
 from workers.system.background import in_thread
 
 MAX_HANGING = 2  # abandoned writes that still wait for storage

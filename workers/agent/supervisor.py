@@ -36,7 +36,8 @@ from workers.agent.warm_launchers import WarmLauncher, node_folder
 from workers.agent.working_dir import CannotPrepare, UnusableBundle, home_of, missing, prepare
 from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import AgentStatus, Link
-from workers.contract.messages import FailureClass, GroupSpec, NodePlace
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import FailureClass, NodePlace
 from workers.contract.secrets import Secrets
 from workers.metrics.recorder import MetricRecorder
 from workers.system.background import in_thread

@@ -21,7 +21,8 @@ from keepstep.rank.report import Source
 from keepstep.reasons import EventReason
 from workers.agent.ray_settings import copy_parent_settings
 from workers.contract.agent_messages import LaunchOrder
-from workers.contract.messages import TERM_NUMBERS, Grant, GroupPhase, GroupReport, GroupSpec, SaveProgress, StaleServer, check_schema
+from workers.contract.group_spec import GroupSpec, check_schema
+from workers.contract.messages import TERM_NUMBERS, Grant, GroupPhase, GroupReport, SaveProgress, StaleServer
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.agents import Agents, newest_state

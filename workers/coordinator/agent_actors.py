@@ -14,7 +14,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, Place
 
 from workers.agent.actor import Agent
 from workers.agent.address import NodeGone, address_of
-from workers.contract.messages import GroupSpec, NodePlace
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import NodePlace
 from workers.contract.names import agent_name, reservation_name
 from workers.contract.secrets import Secrets
 from workers.system.processes import sweep

@@ -17,7 +17,8 @@ from keepstep.reasons import EventReason
 from workers.agent.address import NodeGone, address_of
 from workers.agent.leader import StaleLeader
 from workers.contract.agent_messages import AgentStatus
-from workers.contract.messages import GroupSpec, NodePlace
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
 from workers.coordinator.agent_actors import make_agent, release, reserved, sweep_machine
 from workers.coordinator.clock_offsets import Offset, on_our_clock

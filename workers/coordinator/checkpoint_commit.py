@@ -18,7 +18,8 @@ from keepstep.snapshot.tree import StateError
 from workers.checkpoint.catalog import committed, discard
 from workers.checkpoint.owner import FolderOwner, claim
 from workers.checkpoint.writer import Abandoned, commit
-from workers.contract.messages import CheckpointRecord, GroupSpec, SaveProgress
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import CheckpointRecord, SaveProgress
 from workers.policy.checkpoint_actions import Failed, Result, SaveCheckpoint, Saved
 from workers.system.background import Calls
 

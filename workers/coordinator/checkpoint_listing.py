@@ -16,7 +16,8 @@ from workers.checkpoint.catalog import CheckpointRef, catalog, ever_committed, g
 from workers.checkpoint.outcome import read_outcome, write_outcome
 from workers.checkpoint.owner import Fenced, FolderOwner, claim
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
-from workers.contract.messages import GroupSpec, Origin, Outcome, RunEnded
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import Origin, Outcome, RunEnded
 from workers.policy.accounting import timesheet
 from workers.policy.group import Group, Stage
 from workers.system.background import in_thread

@@ -11,7 +11,8 @@ from typing import Any
 from workers.checkpoint.catalog import catalog, remove, verify
 from workers.checkpoint.damage import corrupt_byte
 from workers.contract.agent_messages import Unfit
-from workers.contract.messages import GroupSpec, SaveProgress
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import SaveProgress
 from workers.coordinator.checkpoint_commit import STALL_S, Committer
 from workers.coordinator.checkpoint_listing import found_in
 from workers.policy.checkpoint_actions import (

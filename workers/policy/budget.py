@@ -10,7 +10,8 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from keepstep.reasons import Reason
-from workers.contract.messages import Failure, FailureClass, GroupSpec
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import Failure, FailureClass
 from workers.policy.group import Group
 from workers.policy.verdict import Verdict
 

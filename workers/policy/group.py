@@ -12,6 +12,7 @@ from typing import Any
 from keepstep.rank.report import StepTimes
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import AgentStatus, CheckpointFound, RestoreOrder
+from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import (
     CheckpointCheck,
     CheckpointRecord,
@@ -19,7 +20,6 @@ from workers.contract.messages import (
     Grant,
     GroupEvent,
     GroupPhase,
-    GroupSpec,
     Incident,
     NodePlace,
     Outcome,

@@ -16,7 +16,8 @@ from enum import StrEnum
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.rank.report import RankPhase
 from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
-from workers.contract.messages import FailureClass, GroupSpec, RankReport
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import FailureClass, RankReport
 from workers.policy.verdict import Verdict
 
 STOPPED = "T"  # in /proc

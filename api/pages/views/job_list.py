@@ -11,7 +11,7 @@ from api.pages.formats import ago, count, plural
 from orchestrator.core.estimates import estimated_end, estimated_start
 from orchestrator.core.ledger.totals import Totals
 from orchestrator.core.model import Job
-from orchestrator.core.spec import Resources
+from orchestrator.core.spec_sections import Resources
 from orchestrator.core.states import Desired, JobState
 
 FIRST_WORD = re.compile(r"^[a-z]+(?=[ :,]|$)")  # not a field or a file, whose case matters

@@ -18,7 +18,8 @@ from api.server.schemas import JobOut, Page, PlanOut
 from orchestrator.bootstrap import Control
 from orchestrator.core.drills import Fault
 from orchestrator.core.model import Job
-from orchestrator.core.spec import JobSpec, LabelName, LabelValue, refuse, without_values
+from orchestrator.core.spec import JobSpec, without_values
+from orchestrator.core.spec_values import LabelName, LabelValue, refuse
 from orchestrator.core.states import JobState
 
 router = APIRouter(prefix="/jobs", tags=["jobs"], route_class=threads.Route)

@@ -18,7 +18,7 @@ from api.server.schemas import Page
 from orchestrator.bootstrap import Control
 from orchestrator.core.model import Wish
 from orchestrator.core.nodes.records import KEEPSTEP
-from orchestrator.core.spec import Visible, refuse
+from orchestrator.core.spec_values import Visible, refuse
 from orchestrator.node_service import NodeView
 
 router = APIRouter(tags=["nodes"], route_class=threads.Route)

@@ -15,7 +15,8 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 from sqlalchemy import Table
 
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
-from orchestrator.core.spec import STORED, JobSpec
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_values import STORED
 from orchestrator.errors import Unreadable
 from workers.contract.messages import Incident
 

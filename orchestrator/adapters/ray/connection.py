@@ -18,7 +18,8 @@ from typing import Any, Protocol
 from orchestrator.adapters.ray.driver_client import ClusterAddress, Driver
 from orchestrator.core.model import GroupView, Node
 from orchestrator.errors import ClusterGone, Unavailable
-from workers.contract.messages import Grant, GroupSpec
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import Grant
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 

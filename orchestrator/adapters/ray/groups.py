@@ -21,7 +21,8 @@ from orchestrator.adapters.ray.session import answer
 from orchestrator.adapters.ray.sweeps import Sweeps
 from orchestrator.core.model import GroupView, Presence
 from orchestrator.errors import LeaseLost, Unavailable
-from workers.contract.messages import Grant, GroupSpec, NodePlace, StaleServer
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import Grant, NodePlace, StaleServer
 from workers.contract.names import JOB, group_key
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets

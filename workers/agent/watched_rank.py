@@ -1,0 +1,76 @@
+"""One rank process as its agent sees it: the report, kept up to date from the status page and the exit."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from keepstep.rank.errors import error_path, read_error
+from keepstep.rank.status_page import StatusPage
+from workers.agent.rank_reports import Window, from_board
+from workers.contract.agent_messages import LaunchOrder
+from workers.contract.messages import RankReport, RankState
+from workers.evidence.signs_of_life import Signs
+from workers.evidence.skipped_work import unrepeated_work
+from workers.evidence.stacks import Evidence
+from workers.system.disks import describe_full_disks
+from workers.system.processes import os_state
+
+
+@dataclass
+class WatchedRank:
+    report: RankReport
+    order: LaunchOrder
+    window: Window
+    shm: Path
+    folders: list[str]  # where the rank writes; checked for a full disk when it fails
+    board: StatusPage | None = None
+    signs: Signs = field(default_factory=Signs)
+
+    def read_board(self) -> None:
+        """Update the report from the status page."""
+        report = self.report
+        if self.board is None:
+            with contextlib.suppress(OSError, ValueError):
+                self.board = StatusPage.open(self.shm / f"board-{report.rank}")
+        if self.board is None:
+            return
+        try:
+            board = self.board.read()
+        except ValueError:  # the script has overwritten it; a rank without a status page counts as silent
+            return
+        if board.generation != report.generation:
+            self.board = None
+            return
+        self.signs.show(
+            (board.generation, board.step, board.phase, board.phase_at, board.restored_at, board.reports_steps, board.failed_at)
+        )
+        self.window = self.window.moved(board.times)
+        failed_now = board.failed_at is not None and report.failed_at is None
+        self.report = replace(
+            from_board(report, board, self.order.await_step),
+            recent_times=self.window.recent,
+            error=read_error(error_path(self.shm, report.rank)) if board.failed_at else report.error,
+            disk_full=describe_full_disks(self.folders) if failed_now else report.disk_full,
+            os_state=os_state(report.pid) if report.pid and report.ended_at is None else None,
+        )
+
+    def record_exit(self, at: float, code: int, tail: str, evidence: Evidence) -> None:
+        """Complete the report. ``code`` is negative for a signal; ``tail`` is the rank's last output."""
+        self.read_board()
+        self.report = replace(
+            self.report,
+            state=RankState.EXITED,
+            ended_at=at,
+            exit_code=code if code >= 0 else None,
+            signal=-code if code < 0 else None,
+            error=read_error(error_path(self.shm, self.report.rank)),
+            tail=tail if code != 0 else tail[-1000:],
+            os_state=None,
+            oom_killed=self.signs.oom_killed() if code != 0 else None,
+            disk_full=self.report.disk_full or (describe_full_disks(self.folders) if code > 0 and not self.report.signaled_by_us else None),
+        )
+        if code != 0:
+            frames = evidence.frames_since(self.report.step_at or 0.0, self.report.rank)
+            self.report = replace(self.report, unrepeated=unrepeated_work(self.shm, self.report, frames))

@@ -1,0 +1,144 @@
+"""The message that describes an attempt to its coordinator and agents. The rules of ``messages`` apply."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Literal
+
+from keepstep.frameworks.trials import Trial
+from keepstep.rank.roles import serves
+from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin
+from workers.contract.names import group_key
+
+# Sections of the job spec, with the same names and units. "auto" leaves a value to KeepStep.
+
+
+@dataclass(frozen=True)
+class Resources:
+    """Resources of an attempt on each node, and how many nodes it wants."""
+
+    processes_per_node: int
+    cpus_per_node: float
+    gpus_per_node: int
+    memory_gb: float
+    devices_per_node: int | None
+    nodes: int
+    min_nodes: int | None = None
+    spare_nodes: int = 0
+
+
+@dataclass(frozen=True)
+class CheckpointPolicy:
+    every_steps: int | Literal["auto"] | None
+    every_seconds: float | Literal["auto"] | None
+    keep_last: int
+    snapshot_every_steps: int | Literal["auto"]
+
+
+@dataclass(frozen=True)
+class RestartPolicy:
+    max_user_errors: int
+    max_infrastructure: int
+    window_s: float
+    stop_on_nan: bool = False
+
+
+@dataclass(frozen=True)
+class Timeouts:
+    start_s: float
+    hang_s: float | Literal["auto"] = "auto"
+    deadlock_s: float | Literal["auto"] = "auto"
+    silence_s: float | None = None
+    grace_s: float = 30.0
+    network_s: float | Literal["auto"] = "auto"
+    shrink_s: float = 10.0
+    replace_s: float = 900.0
+
+
+@dataclass(frozen=True)
+class Success:
+    steps: int | None = None
+    files: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class GroupSpec:
+    """All that a coordinator needs to run an attempt."""
+
+    job_id: str
+    attempt: int
+    framework: str  # a key of FRAMEWORKS
+    strategy: str | None
+    command: tuple[str, ...]
+    env: dict[str, str]
+    nodes: tuple[NodePlace, ...]  # the lineup: the nodes that train, in the order of their ranks
+    resources: Resources
+    bundle_url: str | None  # fsspec URL or path of the zip
+    storage_url: str  # fsspec URL or path of the job's own folder
+    checkpoint: CheckpointPolicy
+    restart: RestartPolicy
+    timeouts: Timeouts
+    success: Success = Success()
+    trial: Trial | None = None
+    first_generation: int = 0  # generations are numbered across all attempts of a job
+    prior_failures: tuple[Failure, ...] = ()  # failures of earlier attempts, which count towards budgets
+    prior_best_step: int | None = None
+    prior_longest_pause: float = 0.0  # longest harmless time between two steps in earlier attempts, seconds
+    committed_step: int = 0  # newest committed checkpoint of earlier attempts, else that of ``origin``; 0: none
+    origin: Origin | None = None  # used until the job has its own checkpoint
+    follows_failure: bool = False  # the job has not trained since its last incident
+    roles: tuple[str, ...] = ()  # by rank, the training ones first; empty: all ranks train
+    warm: bool = False  # its launchers may be forks of warm launchers
+    schema: int = SCHEMA
+
+    @property
+    def processes(self) -> int:
+        """Number of ranks on all nodes, including serving ones."""
+        return len(self.nodes) * self.resources.processes_per_node
+
+    @property
+    def world_size(self) -> int:
+        """Number of training ranks."""
+        return self.processes - sum(map(serves, self.roles))
+
+    @property
+    def training_nodes(self) -> int:
+        """Number of nodes with a training rank. They come first in the lineup."""
+        return math.ceil(self.world_size / self.resources.processes_per_node)
+
+    @property
+    def lineup(self) -> tuple[int, ...]:
+        """Indexes of ``nodes``."""
+        return tuple(place.index for place in self.nodes)
+
+    def ranks_on(self, index: int) -> tuple[int, ...]:
+        """Return the training ranks of a node."""
+        return tuple(rank for rank in self.processes_on(index) if not serves(self.role_of(rank)))
+
+    def role_of(self, rank: int) -> str | None:
+        return self.roles[rank] if self.roles else None
+
+    def processes_on(self, index: int) -> tuple[int, ...]:
+        """Return all ranks of a node; none if it is not in the lineup."""
+        if index not in self.lineup:
+            return ()
+        first = self.lineup.index(index) * self.resources.processes_per_node
+        return tuple(range(first, first + self.resources.processes_per_node))
+
+    def neighbor(self, index: int, side: int) -> int:
+        """Return the index of the next (``side`` = 1) or previous (-1) node. The lineup forms a ring."""
+        return self.lineup[(self.lineup.index(index) + side) % len(self.nodes)]
+
+    @property
+    def key(self) -> str:
+        """Name of the group, see ``group_key``."""
+        return group_key(self.job_id, self.attempt)
+
+
+def check_schema(message: GroupSpec) -> None:
+    """Raise ValueError for messages of a newer KeepStep."""
+    if message.schema > SCHEMA:
+        raise ValueError(
+            f"the message has schema {message.schema}, but this version only reads up to {SCHEMA}. Upgrade KeepStep on this node"
+        )
