@@ -6,6 +6,7 @@ A limit that cannot be read is ignored.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import shutil
 from pathlib import Path
@@ -24,6 +25,16 @@ _NAMES = (
 def free_bytes(shm: Path) -> int:
     """Return how many bytes can be added to ``shm`` now. Raises OSError if it does not exist."""
     return min([shutil.disk_usage(shm).free, *_of_machine(), *_of_groups()])
+
+
+def cgroup_percent() -> float:
+    """Return how much of its limit the fullest cgroup of this process uses, without cached files; 0 if there is no limit."""
+    shares = [0.0]
+    for folder, (limit, used, cached) in itertools.product(memory_groups(os.getpid()), _NAMES):
+        files = sum(counter(folder / "memory.stat", name) for name in (cached, cached.replace("inactive", "active")))
+        with contextlib.suppress(OSError, ValueError, ZeroDivisionError):
+            shares.append((int((folder / used).read_text()) - files) / int((folder / limit).read_text()))
+    return 100 * max(shares)
 
 
 def _of_machine() -> list[int]:

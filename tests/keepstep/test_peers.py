@@ -280,8 +280,9 @@ def test_room_is_what_folder_machine_and_control_groups_leave(shm: Path, tmp_pat
     monkeypatch.setattr(cgroups, "ROOT", tmp_path)
     assert room.free_bytes(shm) == 5000
     for folder in (tmp_path, tmp_path / "memory"):
-        (folder / "memory.stat").write_text("anon 3000\ninactive_file 700\n")
+        (folder / "memory.stat").write_text("anon 3000\ninactive_file 700\nactive_file 600\n")
     assert room.free_bytes(shm) == 5700
+    assert room.cgroup_percent() == 30
 
 
 @pytest.mark.parametrize("name", ["../secret", "copies-1/../snap-0-0", "launcher.json", "snap-0-0/x"])

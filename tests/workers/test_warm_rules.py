@@ -46,6 +46,9 @@ def test_what_is_imported_ahead(ready: dict[str, bool], has_jobs: bool, cpu: int
     assert to_start(["pytorch", "jax"], ready, has_jobs, cpu, memory) == started
 
 
-@pytest.mark.parametrize(("wanted", "memory", "ended"), [(["jax"], 89, []), (["jax"], 90, ["jax"]), ([], 10, ["jax"])])
-def test_what_is_ended(wanted: list[str], memory: int, ended: list[str]) -> None:
-    assert to_end(wanted, ["jax"], memory) == ended
+@pytest.mark.parametrize(
+    ("wanted", "importing_s", "memory", "ended"),
+    [(["jax"], 600, 89, []), (["jax"], 601, 10, ["jax"]), (["jax"], 0, 90, ["jax"]), ([], 0, 10, ["jax"])],
+)
+def test_what_is_ended(wanted: list[str], importing_s: int, memory: int, ended: list[str]) -> None:
+    assert to_end(wanted, {"jax": importing_s}, memory) == ended

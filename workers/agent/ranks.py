@@ -99,6 +99,7 @@ class Ranks:
     def start_launcher(self, cwd: Path) -> None:
         """Start the launcher. ``ready`` becomes true once it has imported the framework. Raises OSError."""
         command = {"framework": self.spec.framework, "command": list(self.spec.command), "cwd": str(cwd), "shm": str(self.shm)}
+        command["secrets"] = list(self._secrets.values)  # only their names
         env = launcher_environment(os.environ, self.spec, self.mark, self._interface, str(self.tmp))
         self._link.start(self.shm / "launcher.json", command, env, self.shm / "launcher.err", None if self._early_exits else self.warm)
         self._never_forked = True

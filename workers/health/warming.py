@@ -9,13 +9,14 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from keepstep.frameworks.registry import FRAMEWORKS, WARMABLE
+from keepstep.snapshot.room import cgroup_percent
 from workers.agent.warm_launchers import FAILURES, WarmLauncher
 from workers.contract.health import Usage, WarmUsage
 from workers.launcher.warm_rules import to_end, to_start
 from workers.system.processes import SHM
 
 _log = logging.getLogger(__name__)
-RETRY_S = 600.0  # after a start that never got ready
+RETRY_S = 600.0  # after a start that never got ready, or a launcher that we ended
 
 
 class Warming:
@@ -29,10 +30,11 @@ class Warming:
 
     def tend(self, usage: Usage) -> None:
         """Apply the rules once. May hang on a sick disk."""
+        memory_percent = max(usage.memory_percent or 0.0, cgroup_percent())
         try:
-            self._survey(usage.memory_percent or 0.0)
+            self._survey(memory_percent)
             if usage.cpu_percent is not None and usage.memory_percent is not None:
-                self._start_next(usage.cpu_percent, usage.memory_percent)
+                self._start_next(usage.cpu_percent, memory_percent)
         except FAILURES as error:
             _log.warning("cannot tend the warm launchers: %s", error)
 
@@ -42,8 +44,10 @@ class Warming:
             launcher.register_node()
             if (process := launcher.process()) is not None:
                 running[name] = process
-        for name in to_end(self._wanted, running, memory_percent):
+        importing_s = {name: 0.0 if self._launchers[name].is_ready else time.time() - one.create_time() for name, one in running.items()}
+        for name in to_end(self._wanted, importing_s, memory_percent):
             running.pop(name).kill()
+            self._retry_at[name] = time.monotonic() + RETRY_S
         self.latest = tuple(WarmUsage(name, self._launchers[name].is_ready, one.memory_info().rss >> 20) for name, one in running.items())
 
     def _start_next(self, cpu_percent: float, memory_percent: float) -> None:

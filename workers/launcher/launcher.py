@@ -324,7 +324,7 @@ def run_launcher(link_fd: int, config_file: Path) -> None:
     gc.disable()  # garbage collection would add a fifth to the import time
     problem = preload(config["framework"])
     program = parse_python(config["command"])
-    config["cold"] = None if program is None else preload_libraries(program)
+    config["cold"] = None if program is None else preload_libraries(program, config.get("secrets", ()))
     sys.stdout.flush()  # keep the imports' output out of the ranks' logs
     gc.collect()
     gc.freeze()  # keep the collector from writing to pages that forks share

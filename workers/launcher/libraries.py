@@ -52,8 +52,10 @@ def libraries_of(program: Program, loaded: Collection[str], environment: Mapping
     return list(dict.fromkeys(found))
 
 
-def preload_libraries(program: Program) -> str | None:
-    """Import the program's libraries. Return why its ranks need a new interpreter, like ``cold_start_reason``; None if they can fork."""
+def preload_libraries(program: Program, secrets: Collection[str]) -> str | None:
+    """Import the program's libraries. Return why its ranks need a new interpreter, like ``cold_start_reason``; None if they can fork.
+
+    ``secrets``: names of the job's secrets. Only ranks get their values."""
     reason = cold_start_reason(program, sys.modules, os.environ)
     if reason or not (modules := libraries_of(program, sys.modules, os.environ)):
         return reason
@@ -68,7 +70,7 @@ def preload_libraries(program: Program) -> str | None:
             return f"importing {module} in advance failed with {type(error).__name__}"
         if threading.active_count() > threads or _uses_cuda():  # through an optional package that it found installed
             return f"importing {module} starts a thread or CUDA, which a fork cannot inherit"
-    return cold_start_reason(program, sys.modules, os.environ)  # more modules are loaded now
+    return _missed_secret(secrets) or cold_start_reason(program, sys.modules, os.environ)  # more modules are loaded now
 
 
 def _uses_cuda() -> bool:
@@ -80,9 +82,11 @@ def _uses_cuda() -> bool:
     return False
 
 
-def missed_secret(names: Collection[str]) -> bool:
-    """Whether a preloaded library needed one of these secrets. Only ranks get secrets, the launcher does not."""
-    return any(module in sys.modules for name in names for module in SECRET_READERS.get(name, ()))
+def _missed_secret(names: Collection[str]) -> str | None:
+    for name in names:
+        for module in sys.modules.keys() & SECRET_READERS.get(name, ()):
+            return f"{module} reads the secret {name} at import; if it holds no password, move it from `secrets` to `env`"
+    return None
 
 
 def set_library_ranks() -> None:

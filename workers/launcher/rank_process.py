@@ -21,7 +21,7 @@ from keepstep.rank.program import cold_command, parse_python, run
 from keepstep.rank.report import ErrorReport
 from keepstep.rank.status_page import StatusPage
 from workers.launcher.drills import install_drill_handlers
-from workers.launcher.libraries import missed_secret, set_library_ranks
+from workers.launcher.libraries import set_library_ranks
 
 CANNOT_START = 125  # exit code of a rank whose own setup failed
 _PR_SET_PTRACER = 0x59616D61
@@ -58,7 +58,7 @@ def run_rank(config: dict[str, Any], order: dict[str, Any], log: int) -> int:
         return _execute(command, error_file)
     masked = {kind: list(order.get(kind, ())) for kind in ("secret", "doubtful")}
     facts = json.dumps({"shm": str(shm), "rank": rank, "cwd": os.getcwd(), **masked})
-    if config.get("cold") or missed_secret(masked["secret"]):
+    if config.get("cold"):
         return _execute(cold_command(program, facts), error_file)
     install_drill_handlers()
     set_library_ranks()

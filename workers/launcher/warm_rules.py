@@ -15,6 +15,7 @@ READ_EARLY = (
 )
 # A fork applies the first two itself. CUDA reads the third when it starts, which is never before a fork.
 MAY_DIFFER = (THREADS, "TMPDIR", "CUDA_VISIBLE_DEVICES")
+STUCK_S = 600.0  # for an import
 QUIET_CPU_PERCENT = 50
 ROOMY_MEMORY_PERCENT, SHORT_MEMORY_PERCENT = 75, 90  # in use
 
@@ -34,9 +35,10 @@ def refusal(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[st
     return None
 
 
-def to_end(wanted: Collection[str], running: Collection[str], memory_percent: float) -> list[str]:
-    """Return the frameworks whose warm launchers must end."""
-    return [name for name in running if name not in wanted or memory_percent >= SHORT_MEMORY_PERCENT]
+def to_end(wanted: Collection[str], importing_s: Mapping[str, float], memory_percent: float) -> list[str]:
+    """Return the frameworks whose warm launchers must end. ``importing_s``: by running launcher; 0 once it is ready."""
+    short = memory_percent >= SHORT_MEMORY_PERCENT
+    return [name for name, seconds in importing_s.items() if short or name not in wanted or seconds > STUCK_S]
 
 
 def to_start(wanted: Sequence[str], ready: Mapping[str, bool], has_jobs: bool, cpu_percent: float, memory_percent: float) -> str | None:
