@@ -8,6 +8,8 @@ FOR_TESTS := torch,tensorflow,jax,postgres,s3,tensorboard,dev
 BIN := $(VENV)/bin
 # Two cores must do for tests; libraries that take all of them only slow each other down.
 export OMP_NUM_THREADS ?= 1
+# One worker more than cores, because many tests mostly wait.
+PARALLEL := -n 3 --dist worksteal
 
 .PHONY: setup demo test slow gpu test-hosts ci sim check audit bench bench-recovery bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
@@ -18,7 +20,7 @@ demo: $(VENV)/.demo  ## a training job, a real kill -9, the recovery, and the sa
 	$(BIN)/keepstep demo $(ARGS)
 
 test: $(VENV)/.all  ## all tests but the slow ones; those with a real cluster one at a time
-	$(BIN)/python -m pytest --ignore tests/cluster -m "not slow" -n 2 $(ARGS)
+	$(BIN)/python -m pytest --ignore tests/cluster -m "not slow" $(PARALLEL) $(ARGS)
 	$(BIN)/python -m pytest tests/cluster -m "not slow" $(ARGS)
 
 slow: $(VENV)/.all  ## the tests that take minutes, random schedules and long soaks included; takes hours
@@ -36,7 +38,7 @@ CI_TESTS = $(BIN)/python -m pytest -m "not soak" $(ARGS)
 ALONE = tests/cluster tests/api/test_overload.py
 AGAIN = --last-failed --last-failed-no-failures none
 ci: check audit  ## what must pass before a change lands: everything that is deterministic
-	$(CI_TESTS) $(ALONE:%=--ignore %) -n 2 || $(CI_TESTS) $(ALONE:%=--ignore %) $(AGAIN)
+	$(CI_TESTS) $(ALONE:%=--ignore %) $(PARALLEL) || $(CI_TESTS) $(ALONE:%=--ignore %) $(AGAIN)
 	$(CI_TESTS) $(ALONE) || $(CI_TESTS) $(ALONE) $(AGAIN)
 
 sim: $(VENV)/.all  ## the simulation over many seeds: make sim SIM_SEEDS=5000, or one: make sim SIM_SEED=17

@@ -150,6 +150,7 @@ told = ray.get(Parent.options(lifetime="detached", name="parent").remote().start
 """
 
 
+@pytest.mark.slow
 def test_two_live_side_by_side_and_one_goes_with_all_that_it_started_and_alone(
     cluster: embedded_cluster.Cluster, nodes: RayCluster, state_dir: Path, tmp_path: Path
 ) -> None:

@@ -129,6 +129,7 @@ def test_a_success_says_that_interrupted_work_was_not_repeated(server: Server) -
 QUIET = "import os, time\nprint('up', flush=True)\ntime.sleep(1000 if os.environ['KEEPSTEP_GENERATION'] < '9' else 0)\n"
 
 
+@pytest.mark.slow
 def test_a_script_without_steps_that_is_silent_is_not_started_for_ever(server: Server) -> None:
     job = server.submit({"train.py": QUIET}, framework="plain", resources={"nodes": 1}, checkpoint={}, timeouts={"silence_s": 1})
     ended = job.wait()

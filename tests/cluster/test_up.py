@@ -61,6 +61,7 @@ def marked(cluster_id: str) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 def test_server_stops_and_comes_back_while_a_job_goes_on_and_down_leaves_nothing(environment: dict[str, str], tmp_path: Path) -> None:
     state = tmp_path / "state"
     spec = tmp_path / "job.json"

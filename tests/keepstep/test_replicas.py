@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.keepstep.group import alone
 
 
+@pytest.mark.slow
 def test_what_all_replicas_share_is_read_from_one(tmp_path: Path) -> None:
     assert {"equal=True", "asked=[]"} <= alone("read_replicas.py", cwd=tmp_path).keys()

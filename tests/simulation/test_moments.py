@@ -200,9 +200,9 @@ def test_every_state_has_its_moment() -> None:
     assert {moment.stage for moment in MOMENTS.values()} == set(Stage)
 
 
-# The default run takes a third of the pairs, so that every fault and every moment is in some of them.
+# The default run takes an eleventh of the pairs, so that every fault and every moment is in some of them.
 PAIRS = [
-    pytest.param(moment, fault, marks=[pytest.mark.slow] * bool((m + f) % 3))
+    pytest.param(moment, fault, marks=[pytest.mark.slow] * bool((m + f) % 11))
     for m, moment in enumerate(MOMENTS)
     for f, fault in enumerate(FAULTS)
 ]

@@ -8,11 +8,14 @@ import pytest
 
 from tests.simulation.driver import Run
 
+QUICK_SEEDS = 20  # the others are slow tests
+
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     one, many = metafunc.config.getoption("--sim-seed"), metafunc.config.getoption("--sim-seeds")
     if "seed" in metafunc.fixturenames:
-        metafunc.parametrize("seed", range(many) if one is None else [one])
+        seeds = [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= QUICK_SEEDS)) for seed in range(many)]
+        metafunc.parametrize("seed", seeds if one is None else [one])
 
 
 def test_everything_holds(seed: int, caplog: pytest.LogCaptureFixture) -> None:

@@ -142,6 +142,7 @@ def test_which_collectives_prove_a_wait(entry: dict[str, object], waits: bool) -
     assert waits_in({"profiling_name": "nccl:all_reduce", "is_p2p": False, "retired": False} | entry) is waits
 
 
+@pytest.mark.slow
 def test_the_flight_recorder_names_the_collective_that_a_rank_waits_in(tmp_path: Path) -> None:
     """It records gloo's collectives as it does NCCL's."""
 

@@ -188,7 +188,7 @@ def test_a_monitor_warms_each_framework_for_a_gpu_job(tmp_path: Path, warm: Warm
 @pytest.mark.slow
 @pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
 def test_a_secret_that_a_library_reads_at_import_reaches_it(tmp_path: Path, warm: WarmLauncher) -> None:
-    script = "import accelerate, huggingface_hub.constants as hub; print(len(hub.ENDPOINT))"
+    script = "import transformers, huggingface_hub.constants as hub; print(len(hub.ENDPOINT))"
     endpoint = "https://user:password@hub.example"
     length, events = run(tmp_path, warm, script, framework="pytorch", secrets=Secrets({"HF_ENDPOINT": endpoint}))
     assert length == len(endpoint)
