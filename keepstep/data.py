@@ -102,7 +102,7 @@ class Batches:
         """Return a tf.data.Dataset for ``fit(data.dataset(), epochs=E, initial_epoch=data.epoch)``.
 
         Each iteration runs from the current position to the end of the epoch. With ``multi_worker_mirrored``, it has the batches of all
-        ranks, because ``fit`` and ``experimental_distribute_dataset`` split them."""
+        ranks, because ``fit`` and ``experimental_distribute_dataset`` split them. Do not repeat, cache or shuffle it."""
         import tensorflow as tf
 
         from keepstep.frameworks.tensorflow import MULTI_WORKER, accept_uneven_batches
@@ -117,7 +117,9 @@ class Batches:
         specs = tuple(signature(array) for array in sample) if isinstance(sample, tuple) else signature(sample)
         options = tf.data.Options()
         options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.DATA
-        return tf.data.Dataset.from_generator(lambda: iter(self), output_signature=specs).with_options(options)
+        dataset = tf.data.Dataset.from_generator(lambda: iter(self), output_signature=specs).with_options(options)
+        dataset.keepstep_batches = self  # for the Keras callback
+        return dataset
 
     def step_finished(self) -> None:
         """Move on after a finished step. ``run.step`` calls it."""

@@ -18,6 +18,7 @@ import tensorflow as tf
 from keepstep.data import Batches
 from keepstep.frameworks import legacy_keras
 from keepstep.frameworks.callbacks import Callbacks, assign, values_of
+from keepstep.frameworks.keras_input import batches_of_fit
 from keepstep.frameworks.keras_timing import fetch_timer
 from keepstep.reasons import EventReason
 from keepstep.run import Run
@@ -28,6 +29,15 @@ _END_OF_EPOCH = "end of epoch"
 _finished_fits: WeakKeyDictionary[Run, list[Any]] = WeakKeyDictionary()  # callback state of each finished ``fit``
 _LISTS = tuple(package.callbacks.CallbackList for package in legacy_keras.PACKAGES)
 _CSV_LOGGERS = tuple(package.callbacks.CSVLogger for package in legacy_keras.PACKAGES)
+_LOST_MODEL = "The model of this fit is not saved, so a restart loses it. Pass it to run.restore(model=model)"
+_LOST_DATA = (
+    "The Batches of this fit are not saved, so every epoch has the same order and a restart repeats data. "
+    "Pass data=data to run.restore if you call it, otherwise to the first KeepStep callback"
+)
+_LATE_PART = (
+    "This callback cannot add {name} to the saved state, so a restart loses it. "
+    "Pass it to run.restore if you call it, otherwise to the first KeepStep callback"
+)
 
 
 class _Callback(keras.callbacks.Callback):  # type: ignore[misc]
@@ -47,6 +57,8 @@ class KeepStep(_Callback):
 
     ``parts`` are restored with the model, unless the script calls ``run.restore`` itself. With ``keepstep.data.Batches`` among them,
     training resumes at the next batch, otherwise at the start of the epoch. Other callbacks are restored too.
+
+    After ``fit``, ``skipped`` is true if the job had already reached a later fit, or was stopped in an earlier one.
     """
 
     def __init__(self, run: Run, **parts: Any) -> None:
@@ -60,7 +72,7 @@ class KeepStep(_Callback):
         self._saved: dict[str, Any] | None = None  # restored state, until the first batch
         self._earlier_fits = 0
         self._first_epoch: int | None = None
-        self._over = False  # there is nothing left to train
+        self.skipped = False
         self._epoch = self._batch = 0  # position of the next step
         self._last_batch_logs: dict[str, Any] | None = None  # logs of the last batch of an epoch, until it counts
         self._logs: dict[str, float] = {}  # of the last epoch
@@ -86,17 +98,18 @@ class KeepStep(_Callback):
         if executions != 1:
             raise StateError(f"steps_per_execution is {executions}, but KeepStep counts every step. Set it to 1 in model.compile")
         run, fresh = self._run, not self._run.restored
+        source = batches_of_fit(self.model)
         if fresh:
             run.restore(model=self.model, **self._named)
-        if all(part is not self.model for part in run.parts.values()):
-            text = "The model of this fit is not saved, so a restart loses it. Pass it to run.restore(model=model)"
-            run.warn(EventReason.STATE_NOT_SAVED, "model", text)
-        self._data = next((part for part in run.parts.values() if isinstance(part, Batches)), None)
+        self._warn_about_unsaved(source)
+        self._data = next((part for part in run.parts.values() if isinstance(part, Batches) and source in (None, part)), None)
         past = _finished_fits.setdefault(run, [])
-        self._earlier_fits, self._over, self._first_epoch = len(past), False, None
+        self._earlier_fits, self.skipped, self._first_epoch = len(past), False, None
         if run.should_stop:  # during an earlier fit
             self._skip()
             return
+        if past:  # the script may have compiled the model again
+            run.accept_changes()
         saved = run.attach("fit", self._state)
         if saved is None:
             if fresh and self._data is not None:
@@ -113,8 +126,16 @@ class KeepStep(_Callback):
                     os.truncate(logger.filename, saved["csv"][logger.filename])
                     logger.append = True
 
+    def _warn_about_unsaved(self, source: Batches | None) -> None:
+        parts = self._run.parts
+        expected = [(self.model, _LOST_MODEL), (source, _LOST_DATA)]
+        expected += [(part, _LATE_PART.format(name=name)) for name, part in self._named.items() if name not in (*parts, "elastic")]
+        for part, text in expected:
+            if part is not None and all(part is not saved for saved in parts.values()):
+                self._run.warn(EventReason.STATE_NOT_SAVED, text, text)
+
     def on_train_begin(self, logs: Any = None) -> None:
-        if not self._over:
+        if not self.skipped:
             self._track_callbacks()
         if self._saved is not None:
             self._restore_again(self._saved)
@@ -129,7 +150,7 @@ class KeepStep(_Callback):
         """Skip this fit, without calling any other callback."""
         self._first_epoch = self.params["epochs"]
         del self._all[1:-1]
-        self._over = True
+        self.skipped = True
 
     def _track_callbacks(self) -> None:
         parts = self._run.parts.values()

@@ -168,6 +168,11 @@ class Run:
         if isinstance(self._framework, Reapplies):
             self._framework.reapply(self.parts)
 
+    def accept_changes(self) -> None:
+        """Accept the parts as they are now, because a restart gets here and then calls ``reapply``."""
+        self._framework.begin(self.parts)
+        self._structure = self._framework.structure(self.parts)
+
     # -- steps
 
     def step(self, **values: Any) -> None:
@@ -176,7 +181,7 @@ class Run:
         ``values`` are metrics (numbers or one-element tensors), or new trees for parts passed to ``restore``. Raises StateError naming the
         path of a value that cannot be saved, and ValueError for a metric that is not a number.
         """
-        if self._wait and (stale := self._wait({name: values.get(name, part) for name, part in self.parts.items()})):
+        if self._wait and (stale := self._wait({name: values.get(name, part) for name, part in self.parts.items()}, values)):
             self.warn(EventReason.STATE_NOT_SAVED, "stale", stale)
         now = time.perf_counter()
         if self._step_ended is not None:

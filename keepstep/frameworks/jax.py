@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import sys
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -26,8 +26,8 @@ from keepstep.rank.environment import Environment
 from keepstep.snapshot.tree import MAPPINGS, StateError, are_scalars
 
 STALE = (
-    "The arrays passed to run.restore have not changed in a step, so a restart would lose the training. "
-    "Pass the new ones to each step, as in run.step({name}={name})"
+    "The arrays of {names} are still those passed to run.restore, so a restart would lose their updates. "
+    "Pass the newest ones to each step, even if they are frozen: run.step({arguments})"
 )
 
 
@@ -52,16 +52,18 @@ class Jax(Plain):
             jax_group.connect_devices()
             self._initial = {name: _references(part) for name, part in parts.items()}
 
-    def wait_for_step(self, parts: dict[str, Any]) -> str | None:
+    def wait_for_step(self, parts: dict[str, Any], passed: Collection[str]) -> str | None:
         self._finished = [(part, _references(part)) for part in parts.values()]
         for _, references in self._finished:
             for reference in references:
                 if (array := reference()) is not None and not array.is_deleted():
                     array.block_until_ready()
         initial, self._initial = self._initial, {}
-        names = [name for name, references in initial.items() if references]
-        stale = names and all(_still_has(parts[name], references) for name, references in initial.items())
-        return STALE.format(name=names[0]) if stale else None
+        stale = [name for name, references in initial.items() if _still_has(parts[name], references)]
+        if len(stale) < len(initial):  # something trains, so the rest may be frozen
+            stale = [name for name in stale if name not in passed and not _changes_in_place(parts[name])]
+        names = [name for name in stale if initial[name]]
+        return STALE.format(names=", ".join(names), arguments=", ".join(f"{name}={name}" for name in names)) if names else None
 
     def step_finished(self) -> None:
         """Do nothing, because ``wait_for_step`` has noted the arrays."""
@@ -104,6 +106,10 @@ class Jax(Plain):
 
 def _is_nnx(node: Any) -> bool:
     return "flax.nnx" in sys.modules and isinstance(node, sys.modules["flax.nnx"].Pytree)
+
+
+def _changes_in_place(part: Any) -> bool:
+    return all(map(_is_nnx, jax.tree.leaves(part, is_leaf=_is_nnx)))
 
 
 def _is_pytree(part: Any) -> bool:

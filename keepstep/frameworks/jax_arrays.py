@@ -88,6 +88,8 @@ def _sharding(facts: dict[str, Any], given: Any, meshes: Sequence[Any]) -> Any:
         meshes = [given.mesh, *meshes]
     if "spec" not in facts:
         return given or SingleDeviceSharding(jax.local_devices()[0])
+    if facts["device_count"] == jax.device_count():
+        meshes = [mesh for mesh in meshes if dict(mesh.shape) == facts["axes"]]
     mesh = next((mesh for mesh in meshes if mesh.axis_names == tuple(facts["axes"])), None) or _saved_mesh(facts)
     spec = PartitionSpec(*(tuple(axis) if isinstance(axis, list) else axis for axis in facts["spec"]))
     return NamedSharding(mesh, spec, memory_kind=facts["memory"])

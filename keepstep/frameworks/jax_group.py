@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import jax
 from jax._src import distributed
@@ -31,6 +31,8 @@ NEVER_S = 7 * 24 * 3600  # for JAX's time limits, which would abort the healthy 
 POLL_S = 0.005
 POLL_LIMIT_S = 30.0
 _jax_initialize = distributed.global_state.initialize
+_jax_shutdown = distributed.global_state.shutdown
+_sys_exit = sys.exit
 
 
 def gpus_of(local_rank: int, local_world_size: int, visible: str) -> list[int] | None:
@@ -95,6 +97,29 @@ def _initialize(*args: Any, **options: Any) -> None:
         _jax_initialize(*args, **options)
 
 
+def _shutdown() -> None:
+    """Leave the shutdown to the exit handlers if the script is failing, as in a ``finally`` block. See ``_exit_if_failed``."""
+    error = sys.exception()
+    if error is None or (isinstance(error, SystemExit) and not error.code) or not read_environment().launched:
+        _jax_shutdown()
+
+
+class _Exit(SystemExit):
+    """Records the exit code of a script that our launcher does not run itself, such as one behind a shell."""
+
+    def __getattribute__(self, name: str) -> Any:
+        value = super().__getattribute__(name)
+        if name == "code" and value and sys._getframe().f_back is None:  # the interpreter asks, so the script has not caught it
+            keepstep.run.mark_failed(value if isinstance(value, int) else 1)
+        return value
+
+
+def _exit(code: Any = None, /) -> NoReturn:
+    if code and distributed.is_initialized() and threading.current_thread() is threading.main_thread():
+        raise _Exit(code)
+    _sys_exit(code)
+
+
 def _exit_if_failed() -> None:
     """Skip JAX's exit handler after a failure. It waits for the other ranks, while they wait for this one."""
     code = keepstep.run.exit_code or int(hasattr(sys, "last_value"))
@@ -127,4 +152,6 @@ class CoordinationStore:
 
 
 distributed.global_state.initialize = _initialize
+distributed.global_state.shutdown = _shutdown
+sys.exit = _exit
 atexit.register(_exit_if_failed)  # runs after the script's handlers, and before that of JAX

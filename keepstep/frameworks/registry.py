@@ -228,8 +228,10 @@ class StepListener(Protocol):
 class Asynchronous(Protocol):
     """Optional for an ``Adapter`` whose framework returns results before it has computed them."""
 
-    def wait_for_step(self, parts: dict[str, Any]) -> str | None:
-        """Called first by each ``step``. Wait until the parts are computed. Return a warning if they are not the ones that train."""
+    def wait_for_step(self, parts: dict[str, Any], passed: Collection[str]) -> str | None:
+        """Wait until the parts are computed. Return a warning if they are not the ones that train.
+
+        Each ``step`` calls this first. ``passed`` names its arguments."""
 
 
 @runtime_checkable

@@ -15,6 +15,7 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
+import keras
 import numpy as np
 import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops as resources
@@ -31,6 +32,7 @@ from keepstep.snapshot.tree import StateError
 
 MULTI_WORKER = "multi_worker_mirrored"
 OPTIMIZER = "optimizer#"  # starts the paths of an optimizer's variables
+_UNLISTED = (keras.Layer, keras.Metric, keras.Variable, keras.random.SeedGenerator, tf.random.Generator)  # by tf.Module.variables
 
 
 class TensorFlow:
@@ -44,6 +46,8 @@ class TensorFlow:
         self.strategy: Any = None
         self._optimizers: list[Any] = []
         self._iterations: list[int] = []  # iterations of each optimizer after the last step
+        self._unsaved: list[tuple[str, Any, int]] = []  # name, optimizer and initial iterations of the others inside the parts
+        self._mismatch: StateError | None = None  # the state belongs to a later fit, and is only partly restored
         self._restored: tuple[dict[str, Any], dict[str, Any]] | None = None  # until the first step, see ``reapply``
         if strategy in (None, "mirrored"):
             self.strategy = tf.distribute.MirroredStrategy(_devices(devices))
@@ -62,6 +66,8 @@ class TensorFlow:
             refuse(name, part)
             _refuse_unbuilt(name, part, parts.values())
         self._optimizers = [optimizer for optimizer in map(_optimizer_of, parts.values()) if hasattr(optimizer, "iterations")]
+        held = [(f"{key} in {name}", optimizer) for name, part in parts.items() for key, optimizer in _held_optimizers(part)]
+        self._unsaved = [(name, one, _is_built(one) and _iterations(one)) for name, one in held if one not in self._optimizers]
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return (state that is equal on all ranks, state of this rank)."""
@@ -77,12 +83,19 @@ class TensorFlow:
 
     def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
         """Restore the parts, and build optimizers that have no variables yet. Raises StateError naming the part and the variable."""
-        self._restored = shared, own
+        # The script may still unfreeze layers or compile again before the fit that saved this state. That fit calls ``reapply``.
+        early = self._restored is None and own.get("attached", {}).get("fit", {}).get("past")
+        self._restored, self._mismatch = (shared, own), None
         loaded = {}
         for name, part in sorted(parts.items(), key=lambda item: _is_optimizer(item[1])):  # a model builds its optimizer
             state = own["parts"][name]
             if _has_variables(part):
-                self._assign(name, part, shared.get(name, {}) | state)
+                try:
+                    self._assign(name, part, shared.get(name, {}) | state)
+                except StateError as error:
+                    if not early:
+                        raise
+                    self._mismatch = error
                 loaded[name] = part
             else:
                 loaded[name] = load_into(part, state)
@@ -95,15 +108,18 @@ class TensorFlow:
             self.apply(parts, *self._restored)
 
     def step_finished(self) -> None:
+        if self._mismatch is not None:
+            raise self._mismatch
         self._restored = None
+        self.unsaved_optimizers = [name for name, one, initial in self._unsaved if _is_built(one) and _iterations(one) != initial]
         self._iterations = self._counted()
 
     def changed_since_step(self) -> bool:
-        """Whether an optimizer has stepped since the last finished step."""
-        return bool(self._iterations) and self._iterations != self._counted()
+        """Whether an optimizer has stepped since the last finished step, or that step is not fully restored."""
+        return self._mismatch is not None or (bool(self._iterations) and self._iterations != self._counted())
 
     def _counted(self) -> list[int]:
-        return [int(replicas_of(optimizer.iterations)[0].numpy()) for optimizer in self._optimizers]
+        return [_iterations(optimizer) for optimizer in self._optimizers]
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
         derive_random(names, rank)
@@ -133,24 +149,27 @@ class TensorFlow:
         """Do nothing, because nothing is open."""
 
     def _assign(self, name: str, part: Any, state: dict[str, Any]) -> None:
+        """Restore the variables. Raises StateError if they differ from the saved ones, but restores the model's weights first."""
         optimizer = getattr(part, "optimizer", None)
         if optimizer is not None and not _is_built(optimizer) and len(state) > len(_variables(part)):  # a GAN may never use it
             with self.strategy.scope() if self.strategy is not None else tf.name_scope(""):
                 build = getattr(optimizer, "_create_all_weights", None) or optimizer.build  # the first is in tf_keras.optimizers.legacy
                 build(part.trainable_variables)
         variables = _variables(part)
-        if variables.keys() != state.keys():
-            odd = sorted(variables.keys() ^ state.keys())
-            raise StateError(
-                f"restore: {name} has {len(variables)} variables, but the saved state has {len(state)}. The first difference is {odd[0]}. "
-                "Build the model the same way, with an Input or model.build, before run.restore"
-            )
+        odd = sorted(variables.keys() ^ state.keys())
         for path, variable in variables.items():
+            if path not in state or (odd and path.startswith(OPTIMIZER)):
+                continue
             values = state[path] if isinstance(state[path], list) else [state[path]]
             if tuple(variable.shape) != values[0].shape:
                 raise StateError(f"restore: {name}: {path} has shape {tuple(variable.shape)}, but was saved with {values[0].shape}")
             for replica, value in zip(replicas_of(variable), cycle(values)):
                 _write(replica, value)
+        if odd:
+            raise StateError(
+                f"restore: {name} has {len(variables)} variables, but the saved state has {len(state)}. The first difference is {odd[0]}. "
+                "Build the model the same way, with an Input or model.build, before run.restore"
+            )
 
 
 def accept_uneven_batches() -> None:
@@ -159,7 +178,6 @@ def accept_uneven_batches() -> None:
     Keras builds its metrics from the shape of the first batch. For that it averages the replicas' parts, which fails if their sizes differ.
     One part alone is enough.
     """
-    import keras
     from keras.src.backend.tensorflow.trainer import TensorFlowTrainer
 
     build = getattr(TensorFlowTrainer, "_maybe_symbolic_build", None)
@@ -208,6 +226,25 @@ def _optimizer_of(part: Any) -> Any:
     return next(filter(_is_optimizer, (part, getattr(part, "optimizer", None))), None)
 
 
+def _held_optimizers(part: Any) -> Iterator[tuple[str, Any]]:
+    """Yield (attribute, optimizer) for the Keras optimizers anywhere in a model or module, such as the two of a GAN."""
+    owners = []
+    if isinstance(part, keras.Layer) or legacy_keras.is_layer(part):
+        owners = part._flatten_layers()
+    elif isinstance(part, tf.Module):
+        owners = [part, *part.submodules, *_unlisted(part)]
+    for owner in owners:
+        for key, value in vars(owner).items():
+            if key.startswith("_self_"):  # TensorFlow's own records of the attributes
+                continue
+            items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
+            yield from ((key, item) for item in items if _is_optimizer(item) and hasattr(type(item), "iterations"))
+
+
+def _iterations(optimizer: Any) -> int:
+    return int(replicas_of(optimizer.iterations)[0].numpy())
+
+
 def _is_built(optimizer: Any) -> bool:
     inner = getattr(optimizer, "inner_optimizer", optimizer)
     return any(getattr(inner, flag, None) for flag in ("built", "_built", "_slots"))  # Keras 3, tf_keras, and its legacy optimizers
@@ -219,8 +256,10 @@ def _refuse_unbuilt(name: str, part: Any, parts: Collection[Any]) -> None:
         if hasattr(part, "build") and not _is_built(part) and all(getattr(other, "optimizer", None) is not part for other in parts):
             raise StateError(
                 f"restore: {name} has no variables yet, so a restart could not restore them. "
-                f"Call {name}.build(model.trainable_variables) in the strategy's scope first"
+                f"Call {name}.build(model.trainable_variables) in the strategy's scope first, for the model that it trains"
             )
+    elif _unlisted(part) and (optimizer := _optimizer_of(part)) is not None:  # we cannot know the order of its variables
+        _refuse_unbuilt(f"{name}.optimizer", optimizer, ())
     elif hasattr(part, "layers") and _has_variables(part) and not any(getattr(layer, "built", True) for layer in (part, *part.layers)):
         raise StateError(
             f"restore: {name} has no variables yet, so a restart could not restore them. Build it first, with an Input or {name}.build"
@@ -267,11 +306,21 @@ def _stays_equal(path: str, variable: Any) -> bool:
 
 def _model_variables(part: Any) -> list[Any]:
     """Return a part's variables without those of an optimizer."""
-    if isinstance(part, tf.random.Generator):
+    if isinstance(part, tf.random.Generator | keras.random.SeedGenerator):
         return [part.state]
     if isinstance(unwrapped(part), tf.Variable):
         return [part]
-    return [] if _is_optimizer(part) else [*part.variables, *legacy_keras.seed_variables(part)]
+    if _is_optimizer(part):
+        return []
+    found = [*part.variables, *legacy_keras.seed_variables(part), *(v for held in _unlisted(part) for v in _model_variables(held))]
+    return list({id(variable): variable for variable in found}.values())
+
+
+def _unlisted(part: Any) -> list[Any]:
+    """Return the objects in a tf.Module whose variables it does not list."""
+    if not isinstance(part, tf.Module) or legacy_keras.is_layer(part):
+        return []
+    return list(part._flatten(predicate=lambda value: isinstance(value, _UNLISTED)))
 
 
 def _variables(part: Any) -> dict[str, Any]:

@@ -95,3 +95,28 @@ def test_two_undisturbed_runs_differ(server: Server) -> None:
         assert job.items("incidents") == []
         found.add(weights(job))
     assert len(found) == 2
+
+
+@pytest.mark.soak
+def test_fit_resumes_at_its_epoch_and_a_retry_with_other_roles_starts_before_the_nan(server: Server) -> None:
+    spec: dict[str, Any] = {"framework": "tensorflow", "strategy": "parameter_server", "roles": {"chief": 1, "worker": 1, "ps": 1}}
+    spec |= {"resources": {"nodes": 1, "processes_per_node": 3}, "checkpoint": {"every_steps": 5, "snapshot_every_steps": 1}}
+    spec |= {"restart": {"stop_on_nan": True, "max_user_errors": 0}}
+    job = server.script("fits_with_servers", command=["python", "train.py", "tf_keras"], **spec)
+    job.wait_step(12, 180)
+    assert survive(job, "kill", 0) == ("signal", "restart_in_place", 0, "memory")
+    (job.home / "work" / "nan").touch()
+    assert (job.wait()["state"], job.items("incidents")[-1]["cause"]) == ("FAILED", "non_finite")
+    assert job.steps(0) == sorted(job.steps(0))
+
+    changes = {"set": {"roles": {"chief": 1, "worker": 2, "ps": 2}}}
+    retry = Job(server, server.post(f"/jobs/{job.id}/retry", changes).raise_for_status().json()["id"])
+    wait_for("an epoch", lambda: retry.steps(0) or retry.get()["state"] == "FAILED", 180)
+    assert (len(retry.items("ranks")), retry.steps(0)[:1] > [5], "loss=nan" in retry.log(0)) == (5, True, False), retry.get()
+    epochs = re.findall(r"step=(\d+) updates=(\d+) ", job.log(0) + retry.log(0))
+    assert {int(updates) / int(epoch) for epoch, updates in epochs} == {4}
+    server.post(f"/jobs/{retry.id}/cancel").raise_for_status()
+    assert retry.wait()["state"] == "CANCELLED"
+
+    refused = server.script("fits_with_servers", command=["python", "train.py", "keras"], **spec).wait(180)
+    assert (refused["state"], "import tf_keras as keras" in refused["message"]) == ("FAILED", True)

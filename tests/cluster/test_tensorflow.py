@@ -18,6 +18,7 @@ from tests.cluster.test_suspend import verb
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 
 WORKERS: dict[str, Any] = {"framework": "tensorflow", "strategy": "multi_worker_mirrored"}
+MIRRORED = WORKERS | {"strategy": "mirrored", "resources": {"nodes": 1, "processes_per_node": 1, "devices_per_node": 2}}
 
 
 def make_steps(job: Job, count: int) -> None:
@@ -67,22 +68,25 @@ def assert_local(pid: int) -> None:
 
 
 @pytest.mark.soak
-def test_blame_suspend_nan_and_cancel(server: Server) -> None:
-    job = server.script("fits", timeouts={"deadlock_s": 2, "hang_s": 15}, restart={"max_user_errors": 1}, **WORKERS)
+@pytest.mark.parametrize(("spec", "last"), [(WORKERS, 1), (MIRRORED, 0)], ids=["workers", "mirrored"])
+def test_blame_suspend_nan_and_cancel(server: Server, spec: dict[str, Any], last: int) -> None:
+    job = server.script("fits", timeouts={"deadlock_s": 2, "hang_s": 15}, restart={"max_user_errors": 1}, **spec)
     make_steps(job, 30)
-    assert_local(job.pid(0))
-    for count, (fault, rank, cause) in enumerate([("raise", 1, "exception"), ("sleep", 1, "hang"), ("stop", 0, "hang")], 1):
+    if last:
+        assert_local(job.pid(0))
+    for count, (fault, rank, cause) in enumerate([("raise", last, "exception"), ("sleep", last, "hang"), ("stop", 0, "hang")], 1):
         if fault == "stop":
             verb(server, job.id, "drills", body={"fault": fault, "rank": rank})
         else:
             (job.home / "work" / f"{fault}-{rank}").touch()
         incident = job.recovered(count)
         assert (incident["cause"], incident["blamed_rank"]) == (cause, rank)
+        assert fault != "sleep" or "after_batch" in str(incident["stacks"])
         make_steps(job, 10)
     assert "RestoreTested" in job.reasons()
 
     verb(server, job.id, "suspend")
-    assert job.wait_state("SUSPENDED")["checkpoint_step"] == job.steps(0)[-1] == job.steps(1)[-1]
+    assert job.wait_state("SUSPENDED")["checkpoint_step"] == job.steps(0)[-1] == job.steps(last)[-1]
     before = job.steps(0)
     verb(server, job.id, "resume")
     make_steps(job, 3)
@@ -90,8 +94,11 @@ def test_blame_suspend_nan_and_cancel(server: Server) -> None:
 
     (job.home / "work" / "nan").touch()
     wait_for("an event about the NaN", lambda: any("NaN" in event["message"] for event in job.items("events")))
-    verb(server, job.id, "cancel")
+    (asleep := job.home / "work" / f"sleep-{last}").touch()
+    wait_for("a rank that SIGTERM cannot end", lambda: not asleep.exists())
+    verb(server, job.id, "cancel", body={"grace_s": 2})
     assert (job.wait()["state"], len(job.items("incidents"))) == ("CANCELLED", 3)
+    assert "GraceOver" in job.reasons()
     job.assert_nothing_left()
 
 

@@ -58,3 +58,17 @@ def test_a_rank_may_be_late_for_the_first_step(shm: Path) -> None:
         group.wait([0, 0])
     finally:
         group.end()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("args", "code"), [("1/0 shutdown", 1), ("sys.exit(3) shutdown", 3), ("sys.exit('bad')", 1), ("pass", 0)])
+def test_a_rank_that_fails_does_not_wait_for_the_others(shm: Path, args: str, code: int) -> None:
+    group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
+    try:
+        group.start("jax_fails.py", *args.split())
+        if code:
+            assert group.processes[1].wait(60) == code
+        else:
+            group.wait([0, 0])
+    finally:
+        group.end()

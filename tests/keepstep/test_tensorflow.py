@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -11,6 +13,7 @@ import pytest
 from keepstep.data import Batches
 from keepstep.rank.notes import notes
 from keepstep.snapshot.reader import read_snapshot
+from tests.keepstep.group import CLEAN, PROGRAMS, QUIET
 from tests.keepstep.test_exact import complete, result, steps
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
@@ -104,3 +107,8 @@ def test_workers_stop_after_the_same_step_and_fewer_may_continue(train: Train, l
 def test_what_cannot_work_is_explained_before_the_first_step(train: Train, launcher: Warm, args: str, ranks: int, remedy: str) -> None:
     assert steps(train(args, ranks, code=1)[0]) == {}
     assert remedy in launcher.text(0)
+
+
+def test_state_in_one_process(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "pytest", "--noconftest", "--basetemp=tmp", str(PROGRAMS / "keras_state.py")]
+    subprocess.run(command, cwd=tmp_path, env=CLEAN | QUIET, check=True)

@@ -1,4 +1,4 @@
-"""tf_keras on several workers, without end. Files cause faults: ``sleep-1`` and ``raise-1`` once in that rank, ``nan`` in all."""
+"""``fit`` of tf_keras, without end. Files cause faults: ``sleep-1`` and ``raise-1`` once in that rank, ``nan`` in all."""
 
 import os
 import time

@@ -54,6 +54,11 @@ def test_an_array_returns_with_type_and_sharding(name):
         assert np.asarray(new == saved).all()
 
 
+def test_a_mesh_with_the_same_names_but_another_shape_is_not_used():
+    saved = ARRAYS["partly replicated"]
+    assert restored(saved, placed(SQUARE, jax.make_mesh((4, 1), ("a", "b")))).sharding == saved.sharding
+
+
 def test_other_leaves():
     assert restored({"losses": [1.0, 2.0]}, {"losses": []}) == {"losses": [1.0, 2.0]}
     assert restored((np.float32(2), "b", None, jax.nn.relu), (0, "a", None, jax.nn.relu)) == (2, "b", None, jax.nn.relu)
@@ -79,11 +84,14 @@ def test_errors_name_the_leaf():
 def test_it_notices_a_forgotten_state_and_a_step_that_has_begun():
     adapter, parts = Jax(), {"state": {"w": jnp.ones(2)}, "frozen": jnp.ones(2)}
     adapter.begin(parts)
-    assert "run.step(state=state)" in adapter.wait_for_step(parts)
+    assert "run.step(state=state, frozen=frozen)" in adapter.wait_for_step(parts, parts)
+    adapter = Jax()
+    adapter.begin(parts | {"key": ARRAYS["old key"]})
+    assert "run.step(key=key)" in adapter.wait_for_step(parts | {"key": ARRAYS["old key"], "state": jnp.ones(2)}, parts)
     adapter = Jax()
     adapter.begin(parts)
     parts["state"]["w"] += 1
-    assert (adapter.wait_for_step(parts), adapter.changed_since_step()) == (None, False)
+    assert (adapter.wait_for_step(parts, ["frozen"]), adapter.changed_since_step()) == (None, False)
     parts["state"]["w"].delete()
     assert adapter.changed_since_step()
 

@@ -1,0 +1,118 @@
+"""Checks in one process that TensorFlow state is saved, or that the user learns why not."""
+
+import contextlib
+import json
+import re
+from pathlib import Path
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+import tf_keras
+
+from keepstep.data import Batches
+from keepstep.frameworks.tensorflow import TensorFlow
+from keepstep.keras import KeepStep
+from keepstep.rank.environment import read_environment
+from keepstep.rank.notes import notes
+from keepstep.rank.status_page import StatusPage
+from keepstep.run import Run
+from keepstep.snapshot.tree import StateError
+
+GUIDE = Path(__file__).parents[3] / "docs" / "tensorflow.md"
+X = np.random.default_rng(0).random((8, 2), np.float32)
+both = pytest.mark.parametrize("package", [keras, tf_keras])
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def start(package, step=0):
+    """Return (run, model, data) as in a new process that resumes after ``step``."""
+    package.backend.clear_session()
+    package.utils.set_random_seed(1)
+    StatusPage.create(Path("board-0"), 0, 0)
+    restore = json.dumps({"step": step, "source": "memory"} if step else None)
+    environment = read_environment({"KEEPSTEP_SHM": str(Path.cwd()), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore})
+    model = package.Sequential([package.Input((2,)), package.layers.Dense(3), package.layers.Dense(2)])
+    model.compile("sgd", "mse")
+    return Run(environment, TensorFlow("none", None)), model, Batches((X, X), 4)
+
+
+def warnings():
+    return " ".join(text for _, _, text in notes(Path.cwd(), ()).values())
+
+
+def test_a_module_saves_the_keras_objects_in_it():
+    for step in (0, 1):
+        run, model, _ = start(keras, step)
+        module, noise, scale = tf.Module(), tf.random.Generator.from_seed(1), keras.Variable(1.0)
+        module.inner = tf.Module()
+        module.inner.held = [model, {"noise": noise, "scale": scale}]
+        run.restore(module=module)
+        for variable in (*model.variables, noise.state, scale):
+            if not step:
+                variable.assign(tf.ones_like(variable) * 7)
+            assert np.all(variable.numpy() == 7)
+        run.step()
+    module.optimizer = keras.optimizers.Adam()
+    with pytest.raises(StateError, match=r"Call module\.optimizer\.build"):
+        TensorFlow("none", None).begin({"module": module})
+
+
+@both
+def test_an_optimizer_that_trains_unsaved_is_named(package):
+    run, model, _ = start(package)
+    model.d_optimizer, model.g_optimizer, model.unused = (package.optimizers.Adam() for _ in range(3))
+    model.g_optimizer.build(model.trainable_variables)
+    run.restore(model=model, g=model.g_optimizer)
+    for optimizer in (model.d_optimizer, model.g_optimizer):
+        optimizer.apply_gradients([(tf.ones_like(variable), variable) for variable in model.trainable_variables])
+    run.step()
+    assert re.findall(r"An optimizer \((.*?)\)", warnings()) == ["d_optimizer in model"]
+
+
+@both
+def test_a_fit_that_would_lose_the_position_is_refused(package):
+    run, model, data = start(package)
+    for dataset, steps, remove in [
+        (data.dataset(), 2, "steps_per_epoch"),
+        (data.dataset().repeat().prefetch(2), 2, ".repeat() and steps_per_epoch"),
+        (data.dataset().cache().shuffle(2), None, ".cache() and .shuffle()"),
+    ]:
+        with pytest.raises(StateError, match=re.escape(f"Remove {remove}.")):
+            model.fit(dataset, steps_per_epoch=steps, callbacks=[KeepStep(run, data=data)])
+
+
+def test_forgotten_data_and_late_parts_are_named():
+    run, model, data = start(keras)
+    model.fit(X, X, steps_per_epoch=1, validation_data=data.dataset(), callbacks=[KeepStep(run)])
+    assert warnings() == ""
+    model.fit(data.dataset().prefetch(1), callbacks=[KeepStep(run, elastic=False, mean=keras.metrics.Mean())])
+    assert "every epoch has the same order" in warnings()
+    assert re.findall(r"cannot add (\w+)", warnings()) == ["mean"]
+
+
+@both
+def test_the_fine_tuning_of_the_guide_resumes_in_its_second_fit(package):
+    (recipe,) = (block for block in re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.S) if "trainable = False" in block)
+
+    def train(step, fails_after=None):
+        run, model, data = start(package, step)
+        run.strategy = tf.distribute.get_strategy()
+        run.step = lambda **metrics: 1 / 0 if run.steps == fails_after else Run.step(run, **metrics)
+        with contextlib.suppress(ZeroDivisionError):
+            exec(recipe, {"run": run, "model": model, "base": model.layers[0], "data": data, "keras": package, "KeepStep": KeepStep})
+        return [weights.tolist() for one in (model, package.models.load_model("head.keras")) for weights in one.get_weights()]
+
+    whole = train(0)
+    assert train(0, fails_after=7) != whole
+    assert (train(7), warnings()) == (whole, "")
+
+    run, model, data = start(package, 10)
+    run.restore(model=model, data=data)
+    with pytest.raises(StateError, match="but the saved state has"):  # no later fit took the saved optimizer
+        run.step()
