@@ -21,7 +21,7 @@ from types import FrameType, MethodType, SimpleNamespace
 from typing import Any, NoReturn
 
 from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, Serves, StepListener, adapter_of, framework_of
-from keepstep.frameworks.trials import prepare_trial
+from keepstep.frameworks.trials import fp32_problem, prepare_trial, switches
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.claim import claim
 from keepstep.rank.environment import Environment, read_environment
@@ -56,8 +56,7 @@ class Run:
     """This process's rank in the job. Create it with ``keepstep.start``.
 
     ``rank``, ``world_size`` and ``local_rank`` have the same meaning as in torchrun. ``device`` is a torch.device or None. ``strategy`` is
-    a tf.distribute strategy or None. ``steps`` counts finished steps, including those before a restart. ``force_fp32`` is true in
-    the fp32 run of ``keepstep precision``.
+    a tf.distribute strategy or None. ``steps`` counts finished steps, including those before a restart.
     """
 
     def __init__(self, environment: Environment, framework: Adapter) -> None:
@@ -65,7 +64,7 @@ class Run:
         self.rank, self.world_size, self.local_rank = place.rank, place.world_size, place.local_rank
         self.device, self.strategy = framework.device, framework.strategy
         self.steps = environment.restore.step if environment.restore else 0
-        self.force_fp32 = environment.trial is not None and environment.trial.fp32
+        self._fp32 = environment.trial is not None and environment.trial.fp32
         self._stepped = False  # in this process
         self._environment = environment
         self._framework = framework
@@ -103,6 +102,12 @@ class Run:
             STOPWATCH.add(COMMUNICATION, 0.0)
         if self._board:
             self._board.attach()
+
+    @property
+    def force_fp32(self) -> bool:
+        """True in the fp32 run of ``keepstep precision``."""
+        switches.add("script")
+        return self._fp32
 
     @property
     def restored(self) -> bool:
@@ -190,6 +195,8 @@ class Run:
         if not self._stepped:
             # Without ``restore``, training starts from scratch.
             self._stepped, self._restored_extras, self.steps = True, {}, self.steps if self.restored else 0
+            if self._fp32 and self.rank == 0 and (problem := fp32_problem(self.parts)):
+                self.warn(EventReason.FP32_NOT_FORCED, "", problem)
         self.steps += 1
         if not 0 < self.steps <= MAX_STEP:
             raise ValueError(f"run.steps is {self.steps}, but must be between 1 and 2**53 - 1. Do not set it; `run.step` counts the steps")

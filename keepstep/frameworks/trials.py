@@ -3,9 +3,19 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
+
+UNCHANGED = (
+    "KeepStep found no autocast or Keras policy to turn off in the first step, so both runs use the same precision. "
+    "If your script picks data types itself, pick float32 when `run.force_fp32` is true"
+)
+STILL_HALF = (
+    "In the fp32 run, {name} still uses {dtype}, so the comparison would prove nothing. "
+    "Call `run = keepstep.start()` before you build it, and pick float32 when `run.force_fp32` is true"
+)
+switches: set[str] = set()  # what has had a chance to turn off mixed precision in this process
 
 
 @dataclass(frozen=True)
@@ -21,6 +31,8 @@ def _torch_fp32(torch: Any) -> None:
     enter = torch.autocast.__enter__
 
     def enter_disabled(autocast: Any) -> Any:
+        if autocast._enabled:
+            switches.add("autocast")
         autocast._enabled = False  # not in __init__, because decorators exist already
         return enter(autocast)
 
@@ -30,7 +42,14 @@ def _torch_fp32(torch: Any) -> None:
 def _keras_fp32(keras: Any) -> None:
     policies = keras.mixed_precision
     parse = policies.Policy._parse_name
-    policies.Policy._parse_name = lambda policy, name: parse(policy, "float32" if name.endswith("float16") else name)
+
+    def parse_as_fp32(policy: Any, name: str) -> Any:
+        if name.endswith("float16"):
+            switches.add("policy")
+            name = "float32"
+        return parse(policy, name)
+
+    policies.Policy._parse_name = parse_as_fp32
     policies.set_global_policy(policies.global_policy().name)  # the script may have set it already
 
 
@@ -53,3 +72,19 @@ def prepare_trial(trial: Trial, may_seed: bool) -> None:
     for name, force_fp32 in FORCE_FP32.items():
         if trial.fp32 and name in sys.modules:
             force_fp32(sys.modules[name])
+
+
+def fp32_problem(parts: Mapping[str, Any]) -> str | None:
+    """Return why an fp32 trial is no reference for the other run, or None. Call it after a step."""
+    for name, part in parts.items():
+        if half := [dtype for dtype in _data_types(part) if dtype.endswith("float16")]:
+            return STILL_HALF.format(name=name, dtype=half[0])
+    return None if switches else UNCHANGED
+
+
+def _data_types(part: Any) -> list[str]:
+    if "torch" in sys.modules and isinstance(part, sys.modules["torch"].nn.Module):
+        return [str(parameter.dtype) for parameter in part.parameters()]
+    if hasattr(type(part), "_flatten_layers"):  # Keras
+        return [str(layer.compute_dtype) for layer in part._flatten_layers()]
+    return []

@@ -41,6 +41,7 @@ def command(server: Server, folder: Path, dtype: str, *options: str) -> list[str
         ("bfloat16", "--seed=3", 0, "agree within 2 % up to step 40"),
         ("float16", "--json", 1, '"parts_at": 1,'),
         ("bfloat16", "--metric=los", 3, "one that it has: loss"),
+        pytest.param("float32", "--steps=1", 3, "found no autocast", marks=pytest.mark.soak),
         ("mistyped", "--seed=3", 3, "small-fp32 ended as FAILED"),
     ],
 )

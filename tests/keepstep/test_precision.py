@@ -39,6 +39,14 @@ def test_a_trial_is_short_seeded_and_can_force_fp32(warm: Warm) -> None:
     assert list(mixed) == ["step=1", "step=2", "step=3"]
     assert mixed == again != other
     assert [output["step=3"].split()[1] for output in (mixed, full)] == ["torch.bfloat16", "torch.float32"]
+    assert "force_fp32" not in warm.text(0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("script", "warns"), [("run.step()", True), ("assert run.force_fp32; run.step()", False)])
+def test_a_script_without_autocast_must_read_force_fp32(script: str, warns: bool) -> None:
+    command = [sys.executable, "-c", f"import keepstep; run = keepstep.start('plain'); {script}"]
+    assert (b"same precision" in subprocess.run(command, env=CLEAN | trial(True), capture_output=True, check=True).stderr) == warns
 
 
 def test_a_callback_keeps_the_seed_of_the_script() -> None:
@@ -48,8 +56,12 @@ def test_a_callback_keeps_the_seed_of_the_script() -> None:
 
 KERAS = """
 import keras, tf_keras, keepstep, numpy
+from keepstep.frameworks.trials import fp32_problem
 keras.mixed_precision.set_global_policy("mixed_float16")
-assert keepstep.start().force_fp32
+early = keras.layers.Dense(2)
+keepstep.start()
+assert "early still uses float16" in fp32_problem({"early": early})
+assert fp32_problem({"late": keras.layers.Dense(2)}) is None
 tf_keras.mixed_precision.set_global_policy("mixed_float16")
 for library in (keras, tf_keras):
     for dtype in (None, "mixed_bfloat16"):
@@ -57,12 +69,15 @@ for library in (keras, tf_keras):
 """
 COMPILED = """
 import torch, keepstep
+from keepstep.frameworks.trials import fp32_problem
 keepstep.start()
 @torch.compile(backend="aot_eager", fullgraph=True)
 def square(x):
     with torch.autocast("cpu"):
         return x @ x
 assert square(torch.ones(2, 2)).dtype == torch.float32
+assert fp32_problem({"model": torch.nn.Linear(2, 2)}) is None
+assert "model still uses torch.bfloat16" in fp32_problem({"model": torch.nn.Linear(2, 2).bfloat16()})
 """
 
 

@@ -14,6 +14,7 @@ from api.cli.commands.options import AsJson, SpecFile, StateDir, connect
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import BadInput, StillRunning
 from keepstep.client.precision import Comparison, Curve, compare, percent, trial_spec
+from keepstep.reasons import EventReason
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Job
@@ -74,6 +75,9 @@ def _compare_jobs(client: Client, jobs: Sequence[Job], metric: str, tolerance: f
             known = ", ".join(each["name"] for each in client.metrics(job["id"])[:10])
             remedy = f"Set --metric to one that it has: {known}." if known else "Pass it to `run.step`."
             return Comparison("unknown", f"{job['name']} reported no metric {metric!r}. {remedy}")
+        for event in client.events(job["id"]):
+            if event["reason"] == EventReason.FP32_NOT_FORCED:
+                return Comparison("unknown", f"{event['message']}.")
     return compare(curves[0], curves[1], tolerance)
 
 
