@@ -80,6 +80,8 @@ class _Fit(Training):
         trainer = self.trainer
         found = {f"optimizer{i}": optimizer for i, optimizer in enumerate(trainer.optimizers)}
         found |= {f"scheduler{i}": config.scheduler for i, config in enumerate(trainer.lr_scheduler_configs)}
+        if trainer.datamodule is not None and trainer.datamodule.state_dict():
+            self.warn("what loaders copy from the data module's state", "They are built before it is restored. Use a fixed seed for them")
         scaler = getattr(trainer.precision_plugin, "scaler", None)
         self.restore(self._save, self._load, model=trainer.model, scaler=scaler, datamodule=trainer.datamodule, **found, **parts)
 
@@ -136,6 +138,7 @@ class _Fit(Training):
         self._midway, self.trainer.should_stop = state["midway"], state["stopped"]
         for callback in self.trainer.callbacks:
             if saved := state["callbacks"].get(callback.state_key):
-                if os.path.isdir(saved.get("dirpath") or ""):  # in the logger's new folder, ModelCheckpoint would forget its best model
-                    callback.dirpath = saved["dirpath"]
+                folder = saved.get("dirpath") if callback in self.trainer.checkpoint_callbacks else None
+                if folder and self.trainer.strategy.broadcast(os.path.isdir(folder)):  # other nodes may not see rank 0's folder
+                    callback.dirpath = folder  # in the logger's new folder, ModelCheckpoint would forget its best model
                 callback.load_state_dict(saved)

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 
 RELOADED = 3  # batches: one to start the loader, one that fetches ahead, and the last one that was used
 SAMPLED = 32  # values of each tensor that stand for a batch
-HOLDERS = ("base_dataloader", "batch_sampler", "sampler", "dataset", "collate_fn")  # attributes that may lead to random generators
+# Attributes that may lead to random generators.
+HOLDERS = ("base_dataloader", "batch_sampler", "sampler", "_sampler", "dataset", "collate_fn", "data_collator")
 DIFFERS = (
     "Batch {number} of epoch {epoch} differs from before the restart. Training continues, but not bit for bit. Set the random seed "
     "before you build or split the dataset, and keep no other changing state in the dataset or its sampler"
@@ -70,9 +71,12 @@ class DataPosition:
 
     def _read(self, source: Iterable[Any], loaders: Sequence[Any]) -> Iterator[tuple[int, Any]]:
         """Yield batches with their numbers, counted from 1."""
+        known = _data_generators(loaders)
         with self._skipping(loaders):
             numbered = enumerate(source, self.skipped + 1)
             first = list(islice(numbered, 1))  # some loaders only start now
+        for path in _data_generators(loaders) - known:
+            warn_lost(self._run, f"the random generator {path}", "Create it in __init__, not at the first batch")
         if first:
             yield first.pop()
             yield from numbered
@@ -83,9 +87,13 @@ class DataPosition:
         loader = loaders[0].base_dataloader if type(loaders[0]).__name__ == "DataLoaderShard" else loaders[0]  # from accelerate
         plain = len(loaders) == 1 and getattr(type(loader), "__iter__", None) is DataLoader.__iter__
         if not plain or loader.batch_sampler is None or isinstance(loader.dataset, IterableDataset):
+            if any(getattr(each, "persistent_workers", False) for each in loaders):
+                warn_lost(self._run, "the random state of persistent loader workers", "Turn off persistent workers if they use it")
             self.skipped = 0
             yield
             return
+        for path in _data_generators(loaders) if loader.num_workers else ():
+            warn_lost(self._run, f"each loader worker's copy of {path}", "Use the global random generators, and give the collator no seed")
         self.skipped, sampler = max(0, self.taken - RELOADED), loader.batch_sampler
         vars(loader)["batch_sampler"] = _Sampler(sampler, self, loader.num_workers > 0)  # DataLoader forbids an assignment
         try:
@@ -145,8 +153,12 @@ class _Sampler:
         return len(self._sampler)
 
     def __iter__(self) -> Iterator[Any]:
-        rest = islice(enumerate(self._sampler), self._position.skipped, None)
-        return (_Seeded(indices, [*self._position.seed, number]) if self._for_workers else indices for number, indices in rest)
+        return self._seeded() if self._for_workers else islice(self._sampler, self._position.skipped, None)
+
+    def _seeded(self) -> Iterator[_Seeded]:
+        """Start the sampler only at the first batch, because torch calls ``iter`` twice for new workers and once for reused ones."""
+        for number, indices in islice(enumerate(self._sampler), self._position.skipped, None):
+            yield _Seeded(indices, [*self._position.seed, number])
 
 
 class _Seeded:
@@ -184,9 +196,21 @@ def private_worker_seeds() -> AbstractContextManager[None]:
     return patched(DataLoader, "_get_iterator", wrap)
 
 
+def warn_lost(run: Run, lost: str, remedy: str) -> None:
+    run.warn(EventReason.STATE_NOT_SAVED, lost, f"A restart loses {lost}, so training may not resume bit for bit. {remedy}")
+
+
+def _data_generators(loaders: Sequence[Any]) -> set[str]:
+    """Return the paths of the random generators in datasets and collators."""
+    return {path for loader in loaders for name in ("dataset", "collate_fn") for path, _ in _generators(getattr(loader, name, None), name)}
+
+
 def _generators(owner: Any, path: str, visited: tuple[int, ...] = ()) -> Iterator[tuple[str, Any]]:
     """Yield the random generators that a loader, its samplers, its dataset and its collator hold."""
-    for name, value in getattr(owner, "__dict__", {}).items():
+    fields = getattr(owner, "__dict__", {})
+    if hasattr(type(owner), "create_rng") and fields.get("seed") is not None and fields.get("generator", False) is None:
+        owner.create_rng()  # the collators of transformers would wait for their first batch
+    for name, value in fields.items():
         if is_generator(value):
             yield f"{path}.{name}", value
         elif name in HOLDERS and id(value) not in visited:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Any
@@ -169,7 +170,8 @@ class Torch:
                 if isinstance(part, torch.nn.Module):
                     inner = unwrap(part)
                     state = shared.get(name, {}) | own["parts"].get(name, {})
-                    inner.load_state_dict(fit_module(state, inner.state_dict()))
+                    inner.load_state_dict(fit_module(state, _loadable_state(inner)))
+                    _move_metrics(inner)
                     loaded[name] = part
                 else:
                     loaded[name] = load(part, shared[name] if name in shared else own["parts"][name])
@@ -247,9 +249,27 @@ def _fetched(loader: DataLoader[Any]) -> int:
 
 
 def module_state(module: torch.nn.Module) -> dict[str, Any]:
-    """Return the same tensors as ``module.state_dict()``, in a third of the time."""
+    """Return the same tensors as ``_loadable_state``, in a third of the time."""
     state: dict[str, Any] = {}
-    return state if _collect(module, "", state) else module.state_dict()
+    return state if _collect(module, "", state) else _loadable_state(module)
+
+
+def _loadable_state(module: torch.nn.Module) -> dict[str, Any]:
+    """Return ``module.state_dict()``, plus entries that it leaves out although ``load_state_dict`` needs them, like a frozen backbone."""
+    state: dict[str, Any] = module.state_dict()
+    kind = type(module)
+    if kind.state_dict is _STATE_DICT or kind.load_state_dict is not torch.nn.Module.load_state_dict:
+        return state
+    whole: dict[str, Any] = _STATE_DICT(module)
+    return whole | state if state.keys() < whole.keys() else state
+
+
+def _move_metrics(module: torch.nn.Module) -> None:
+    """Move the state of torchmetrics back to its device. A metric keeps the loaded CPU tensors instead of copying their values."""
+    kind: Any = getattr(sys.modules.get("torchmetrics"), "Metric", ())
+    for metric in module.modules():
+        if isinstance(metric, kind) and metric.device.type != "cpu":
+            metric.to(metric.device)
 
 
 def _collect(module: torch.nn.Module, prefix: str, state: dict[str, Any]) -> bool:

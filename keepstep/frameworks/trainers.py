@@ -11,10 +11,9 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-from keepstep.frameworks.replay import DataPosition
+from keepstep.frameworks.replay import DataPosition, warn_lost
 from keepstep.frameworks.wrapping import ddp_modules
 from keepstep.rank.environment import read_environment
-from keepstep.reasons import EventReason
 from keepstep.run import current_or_start
 from keepstep.snapshot.tree import StateError
 
@@ -53,6 +52,8 @@ class Training:
 
     def restore(self, save: Callable[[], Any], load: Callable[[Any], None], **parts: Any) -> None:
         """Restore the trainer's progress with ``load``, then the parts that are not None. They overwrite whatever ``load`` changed."""
+        if "elastic" in parts:
+            raise StateError("KeepStep: the callback cannot resume with another number of ranks. Remove `elastic`, and keep that number")
         parts = {name: part for name, part in parts.items() if part is not None}
         self.run.restore(trainer=SimpleNamespace(state_dict=save, load_state_dict=load), data_position=self.data, **parts)
         self._ddp = ddp_modules(parts).get("model", self._ddp)
@@ -77,4 +78,4 @@ class Training:
             return method(*args, **options)
 
     def warn(self, lost: str, remedy: str) -> None:
-        self.run.warn(EventReason.STATE_NOT_SAVED, lost, f"A restart loses {lost}, so training may not resume bit for bit. {remedy}")
+        warn_lost(self.run, lost, remedy)

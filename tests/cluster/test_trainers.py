@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -13,14 +14,28 @@ from tests.cluster.test_nodes import raylet_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 STEPS = 600
+# Runs the example. A file in the working directory makes rank 1 sleep once, or compute NaN from then on.
+FAULTY = """
+import os, threading, time, torch, example
+def fault(module, inputs, output):
+    if os.environ["RANK"] == "1" and module.training and isinstance(module, torch.nn.Linear):
+        if os.path.exists("sleep"):
+            os.remove("sleep")
+            time.sleep(3600)
+        return output * torch.nan if os.path.exists("nan") else output
+torch.nn.modules.module.register_module_forward_hook(fault)
+threading.Thread(target=lambda: [time.sleep(0.2) for _ in range(10_000)], daemon=True).start()  # a heartbeat
+example.main()
+"""
 
 
-def example(server: Server, library: str, steps: int = STEPS) -> Job:
+def example(server: Server, library: str, steps: int = STEPS, wrapper: str = "", **changes: Any) -> Job:
     folder = EXAMPLES / "digits" / f"with_{library}"
     spec = yaml.safe_load((folder / "job.yaml").read_text())
     del spec["working_dir"]
     spec["command"] += ["--steps", str(steps)]
-    return server.submit({"train.py": (folder / "train.py").read_text()}, **spec)
+    script = (folder / "train.py").read_text()
+    return server.submit({"train.py": wrapper, "example.py": script} if wrapper else {"train.py": script}, **spec | changes)
 
 
 def advance(job: Job) -> None:
@@ -60,6 +75,27 @@ def test_suspend_and_cancel_stop_cleanly(server: Server, library: str) -> None:
             server.post(f"/jobs/{job.id}/resume").raise_for_status()
     assert job.items("incidents") == []
     assert "Traceback" not in job.log(0) + job.log(1)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("library", ["lightning", "transformers"])
+def test_a_hang_and_nan_on_one_rank(server: Server, library: str) -> None:
+    rules = {"timeouts": {"hang_s": 8}, "restart": {"stop_on_nan": True, "max_user_errors": 1}}
+    job = example(server, library, 10**6, FAULTY, checkpoint={"snapshot_every_steps": 1, "every_steps": 20}, **rules)
+    job.wait_step(60, 180)
+    (job.home / "work" / "sleep").touch()
+    hang = job.recovered(1, 180)
+    print(library, hang["message"], hang["phases_ms"])
+    assert (hang["cause"], hang["blamed_rank"], hang["lost_steps"], set(hang["stacks"])) == ("hang", 1, 0, {"0", "1"})
+    assert "fault (train.py:" in hang["stacks"]["1"]
+
+    (job.home / "work" / "nan").touch()
+    assert job.wait(180)["state"] == "FAILED"
+    _, first, second = job.items("incidents")
+    assert [(each["cause"], each["blamed_rank"]) for each in (first, second)] == [("non_finite", 1)] * 2
+    assert 0 < first["resumed_step"] < int(re.findall(r"since step (\d+)", first["message"])[0])
+    assert {"NonFinite", "RolledBack"} <= set(job.reasons())
+    assert server.get(f"/jobs/{job.id}/metrics", names="loss")["items"][0]["points"][-1][2] is None
 
 
 def accelerate(server: Server, script: str, **spec: Any) -> Job:

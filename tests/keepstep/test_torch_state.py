@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Any
 
 import pytest
 import torch
 
-from keepstep.frameworks.torch import load
+from keepstep.frameworks.torch import Torch, load
+from keepstep.rank.environment import read_environment
 from keepstep.snapshot.tree import flatten
 
 SCHEDULERS = [
@@ -60,3 +62,16 @@ def test_optimizer_state_wider_than_its_parameter_keeps_its_bits() -> None:
     found = other.state[other.param_groups[0]["params"][0]]["momentum_buffer"]
     assert found.dtype == torch.float32
     assert torch.equal(found, wide)
+
+
+@pytest.mark.slow
+def test_restored_metrics_stay_on_their_device() -> None:
+    from torchmetrics import CatMetric, SumMetric
+
+    saved, live = (torch.nn.ModuleList([SumMetric(), CatMetric()]) for _ in range(2))
+    for metric in saved:
+        metric.persistent(True)
+        metric.update(1.0)
+    with closing(Torch.join(read_environment())) as adapter:
+        adapter.apply({"model": live.to("meta")}, *adapter.capture({"model": saved}))  # "meta" stands for a GPU
+    assert (live[0].sum_value.device.type, live[1].value[0].device.type) == ("meta", "meta")

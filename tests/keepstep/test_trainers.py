@@ -12,8 +12,10 @@ import pytest
 from keepstep.rank.notes import notes
 from keepstep.rank.status_page import StatusPage
 from keepstep.snapshot.slots import pinned_steps
+from tests.keepstep.test_elastic import checkpoint
 from tests.keepstep.test_exact import steps
 from tests.keepstep.warm import Warm
+from workers.checkpoint.catalog import stage
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 both = pytest.mark.parametrize("library", ["lightning", "transformers"])
@@ -70,7 +72,7 @@ def script(launcher: Warm, shm: Path, tmp_path: Path) -> Script:
     ("options", "ranks", "kills"),
     [
         ("scaler", 1, [1, 4, 6, 7, 12]),
-        ("", 2, [3, 4, 6, 12]),
+        ("own_disk weighted backbone", 2, [3, 4, 6, 12]),
         ("max_steps generator old_name", 1, [3, 4, 7, 10]),
         ("workers persistent", 1, [4, 7, 12]),
         ("early", 1, [5, 8]),
@@ -123,16 +125,32 @@ def test_a_stopped_job_continues_to_the_result_of_the_script_alone(script: Scrip
 
 @both
 def test_a_restart_skips_used_batches_and_notices_other_data(script: Script, library: str) -> None:
-    script.run(f"{library} unseeded average kill:11", code=-9)
-    assert script.run(f"{library} unseeded average", after=11)[0]["loaded="] == "16"  # three batches again, and a new one
+    script.run(f"{library} unseeded average datamodule kill:11", code=-9)
+    assert script.run(f"{library} unseeded average datamodule", after=11)[0]["loaded="] == "16"  # three batches again, and a new one
     assert "Batch 6 of epoch 2 differs" in script.warnings()
-    assert ("average of train_loss" in script.warnings()) == (library == "lightning")
+    for words in ("average of train_loss", "data module's state"):
+        assert (words in script.warnings()) == (library == "lightning")
+
+
+@both
+@pytest.mark.soak
+def test_another_number_of_ranks_is_refused(script: Script, library: str) -> None:
+    script.run(f"{library} kill:3", 2, code=-9)
+    url = checkpoint(script.shm, script.out / "storage", 3, 2)
+    for ranks in (1, 3):
+        problem = stage(url, script.shm, "staged", list(range(ranks)), ranks)
+        assert f"written by 2 ranks, but this job has {ranks}" in problem.text
 
 
 @both
 @pytest.mark.parametrize(
     ("option", "ranks", "error"),
-    [("one_device", 2, "has 2 ranks, but the trainer uses 1"), ("twice", 1, "can train only once"), ("finder", 1, "cannot resume")],
+    [
+        ("one_device", 2, "has 2 ranks, but the trainer uses 1"),
+        ("twice", 1, "can train only once"),
+        ("finder", 1, "cannot resume"),
+        ("elastic", 1, "Remove `elastic`"),
+    ],
 )
 def test_refused(script: Script, library: str, option: str, ranks: int, error: str) -> None:
     script.run(f"{library} {option}", ranks, code=1)

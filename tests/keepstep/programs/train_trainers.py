@@ -15,7 +15,8 @@ import numpy as np
 import pytorch_lightning
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, WeightedRandomSampler
+from torchmetrics import MeanMetric
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments, set_seed
 
 import keepstep.lightning
@@ -27,6 +28,7 @@ L = pytorch_lightning if "old_name" in options else lightning.pytorch
 RANKS = int(os.environ["WORLD_SIZE"])
 WORKERS, PERSISTENT = 2 * ("workers" in options), "persistent" in options
 EPOCHS, MAX_STEPS = 3, 10 if "max_steps" in options else -1
+PARTS = {"elastic": True} if "elastic" in options else {}
 loaded, losses = 0, []
 
 
@@ -86,12 +88,19 @@ class Module(L.LightningModule):
     def __init__(self):
         super().__init__()
         self.net, self.automatic_optimization = net, "manual" not in options
+        self.backbone, self.strict_loading = nn.BatchNorm1d(4).requires_grad_(False), False  # its statistics still change
+        self.mean = MeanMetric()
+        self.mean.persistent(True)
+
+    def state_dict(self):
+        return {key: value for key, value in super().state_dict().items() if not ("backbone" in options and "backbone" in key)}
 
     def on_train_epoch_start(self):
         net.begin_epoch(self.current_epoch)
 
     def training_step(self, batch, index):
         loss = net(**batch)["loss"]
+        self.mean.update(self.backbone(batch["x"])[0] + self.backbone.running_mean)
         self.log("train_loss", loss, on_epoch="average" in options)
         if "manual" in options:
             self.optimizers().zero_grad()
@@ -110,6 +119,10 @@ class Module(L.LightningModule):
 
 
 def with_lightning():
+    if "own_disk" in options:  # each rank sees other files under the same path
+        os.makedirs(disk := os.path.join(os.environ["OUT"], os.environ["RANK"]), exist_ok=True)
+        os.chdir(disk)
+        os.environ["OUT"] = "/proc/self/cwd"
     best = L.callbacks.ModelCheckpoint(monitor="val_loss", save_last=True, dirpath=os.environ["OUT"] if "own_resume" in options else None)
     early = L.callbacks.EarlyStopping("val_loss", min_delta=100, patience=1 if "early" in options else 100)
     trainer = L.Trainer(
@@ -123,14 +136,20 @@ def with_lightning():
         plugins=[L.plugins.MixedPrecision("16-mixed", "cpu", scaler)] if scaler else [],
         default_root_dir=os.environ["OUT"],
         logger=L.loggers.CSVLogger(os.environ["OUT"]),
-        callbacks=[keepstep.lightning.KeepStep(), best, early, *[L.callbacks.LearningRateFinder()] * ("finder" in options)],
+        callbacks=[keepstep.lightning.KeepStep(**PARTS), best, early, *[L.callbacks.LearningRateFinder()] * ("finder" in options)],
     )
     generator = torch.Generator().manual_seed(5) if "generator" in options else None
     loading = {"batch_size": 4, "num_workers": WORKERS, "persistent_workers": PERSISTENT, "generator": generator}
-    loaders = DataLoader(train, shuffle="stream" not in options, **loading), DataLoader(held_out, **loading)
+    order = {"shuffle": "stream" not in options}
+    if "weighted" in options:
+        order = {"sampler": WeightedRandomSampler([1] * len(train), len(train), generator=torch.Generator().manual_seed(6))}
+    loaders = DataLoader(train, **order, **loading), DataLoader(held_out, **loading)
+    if "datamodule" in options:
+        loaders = [L.LightningDataModule.from_datasets(train, held_out, batch_size=4)]
+        loaders[0].state_dict = lambda: {"split": 1}
     for _ in range(1 + ("twice" in options)):
-        trainer.fit(Module(), *loaders, ckpt_path="last" if "own_resume" in options else None)
-    return trainer.global_step, trainer.current_epoch, float(best.best_model_score), early.wait_count
+        trainer.fit(module := Module(), *loaders, ckpt_path="last" if "own_resume" in options else None)
+    return trainer.global_step, trainer.current_epoch, float(best.best_model_score), early.wait_count, float(module.mean.mean_value)
 
 
 class EachEpoch(TrainerCallback):
@@ -160,7 +179,7 @@ def with_transformers():
     )
     early = EarlyStoppingCallback(1 if "early" in options else 100, 100)
     trainer = Trainer(net, arguments, train_dataset=train, eval_dataset=held_out, callbacks=[EachEpoch(), early])
-    trainer.add_callback(keepstep.transformers.KeepStep())
+    trainer.add_callback(keepstep.transformers.KeepStep(**PARTS))
     if scaler:  # accelerate creates one only on GPUs
         trainer.accelerator.scaler = scaler
     for _ in range(1 + ("twice" in options)):

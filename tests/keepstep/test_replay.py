@@ -1,0 +1,86 @@
+"""A DataLoader with hidden random state gives the same batches after a restart, or causes a warning."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from typing import Any
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from keepstep.frameworks.plain import Plain
+from keepstep.frameworks.replay import DataPosition, private_worker_seeds
+from keepstep.rank.environment import read_environment
+from keepstep.run import Run
+
+pytestmark = pytest.mark.slow
+ROWS = [[5 + row] * 16 for row in range(6)]
+PERSISTENT = {"num_workers": 1, "persistent_workers": True}
+
+
+class EagerSampler:
+    def __iter__(self) -> Iterator[list[int]]:
+        return iter(torch.randperm(len(ROWS)).view(-1, 1).tolist())
+
+
+class Stream(IterableDataset):
+    def __iter__(self) -> Iterator[torch.Tensor]:
+        return iter(torch.rand(6))
+
+
+class LazyCollator:
+    def __call__(self, rows: Any) -> torch.Tensor:
+        return torch.tensor(vars(self).setdefault("rng", random.Random(1)).random())
+
+
+def eager() -> DataLoader[Any]:
+    return DataLoader(ROWS, batch_sampler=EagerSampler(), **PERSISTENT)
+
+
+def masked(**options: Any) -> DataLoader[Any]:
+    from transformers import BertTokenizer, DataCollatorForLanguageModeling
+    from transformers.trainer_utils import RemoveColumnsCollator
+
+    collator = DataCollatorForLanguageModeling(BertTokenizer(), seed=3)
+    return DataLoader(ROWS, collate_fn=RemoveColumnsCollator(collator, []), **options)  # as the Trainer wraps it
+
+
+def read(loader: DataLoader[Any], saved: Any = None) -> dict[tuple[int, int], tuple[str, Any]]:
+    """Read to the end of the third epoch. Return each batch and the state after it, by epoch and number."""
+    torch.manual_seed(1)
+    position, first, found = DataPosition(Run(read_environment(), Plain())), 0, {}
+    if saved:
+        first, state, generator = saved
+        position.load_state_dict(state)
+        torch.set_rng_state(generator)
+    with private_worker_seeds():
+        for epoch in range(first, 3):
+            for batch in position.batches(loader, [loader], epoch):
+                found[epoch, position.taken] = repr(batch), (epoch, deepcopy(position.state_dict()), torch.get_rng_state())
+            position.taken = 0
+    return found
+
+
+@pytest.mark.parametrize("make", [eager, masked])
+@pytest.mark.parametrize("kill", [(0, 5), (1, 2)])
+def test_the_same_batches_follow(make: Callable[[], Any], kill: tuple[int, int], capsys: pytest.CaptureFixture[str]) -> None:
+    straight = read(make())
+    resumed = read(make(), straight[kill][1])
+    assert [batch for batch, _ in resumed.values()] == [batch for place, (batch, _) in straight.items() if place > kill]
+    assert "keepstep:" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("make", "words"),
+    [
+        (lambda: DataLoader(Stream(), **PERSISTENT), "persistent loader workers"),
+        (lambda: DataLoader(ROWS, collate_fn=LazyCollator()), "the random generator collate_fn.rng"),
+        (lambda: masked(num_workers=1), "worker's copy of collate_fn.data_collator.generator"),
+    ],
+)
+def test_the_warning_comes_before_any_restart(make: Callable[[], Any], words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    read(make())
+    assert words in capsys.readouterr().err
