@@ -56,7 +56,7 @@ class _Fit(Training):
         wrap(self.epoch_loop, reset=self._unless_midway, on_run_start=self._begin_epoch, advance=self._advance)
         wrap(trainer._signal_connector, register_signal_handlers=lambda _: None)  # they would stop the ranks at different steps
         for loop in (self.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop, trainer.predict_loop):
-            wrap(loop, run=partial(self.in_phase, "eval"))
+            wrap(loop, run=self.validate if loop is self.epoch_loop.val_loop else partial(self.in_phase, "eval"))
         wrap(trainer, save_checkpoint=partial(self.in_phase, "save"))
         for owner in (module, *trainer.callbacks):
             if not owner.on_load_checkpoint.__module__.startswith(("lightning.", "pytorch_lightning.")):

@@ -186,8 +186,9 @@ class Run:
         ``values`` are metrics (numbers or one-element tensors), or new trees for parts passed to ``restore``. Raises StateError naming the
         path of a value that cannot be saved, and ValueError for a metric that is not a number.
         """
-        if self._wait and (stale := self._wait({name: values.get(name, part) for name, part in self.parts.items()}, values)):
-            self.warn(EventReason.STATE_NOT_SAVED, "stale", stale)
+        if self._wait and (warning := self._wait({name: values.get(name, part) for name, part in self.parts.items()}, values)):
+            reason, text = warning
+            self.warn(reason, text, text)
         now = time.perf_counter()
         if self._step_ended is not None:
             self._step_seconds = now - self._step_ended

@@ -50,7 +50,7 @@ class _Train(Training):
         wrap(trainer, get_resumed_dataloader=lambda _, loader, count: loader)  # our position skips the batches
         wrap(trainer, _load_rng_state=lambda load, folder: None if self._resumed else load(folder))
         evaluating, saving = partial(self.in_phase, "eval"), partial(self.in_phase, "save")
-        wrap(trainer, evaluate=evaluating, predict=evaluating, _save_checkpoint=saving, _finalize_training=saving)
+        wrap(trainer, evaluate=self.validate, predict=evaluating, _save_checkpoint=saving, _finalize_training=saving)
 
     def _run_epochs(self, run_epoch: Any, *, epoch: int, train_dataloader: Any, **options: Any) -> None:
         """Run all remaining epochs in place of the first one, because the trainer has already chosen where its own loop starts."""

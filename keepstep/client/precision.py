@@ -70,7 +70,7 @@ def compare(fp32: Curve, mixed: Curve, tolerance: float) -> Comparison:
     elif outside[-1] is windows[-1]:
         advice = f"They end {percent(windows[-1].difference)} apart. Keep the weights in float32. With float16, use a gradient scaler."
     else:
-        advice = f"They agree again after step {outside[-1].last_step}, so this may be harmless. Try more steps."
+        advice = f"They agree again after step {outside[-1].last_step}, so this may be harmless. Try another --seed."
     text = f"The curves part by more than {limit} at steps {first.first_step} to {first.last_step}. {advice}"
     return Comparison("differ", text, windows, first.first_step)
 

@@ -23,11 +23,16 @@ from keepstep.frameworks.jax_arrays import array_of, is_on_all_ranks, node_of
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import Plain, is_generator
 from keepstep.rank.environment import Environment
+from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import MAPPINGS, StateError, are_scalars
 
 STALE = (
     "The arrays of {names} are still those passed to run.restore, so a restart would lose their updates. "
     "Pass the newest ones to each step, even if they are frozen: run.step({arguments})"
+)
+NOT_JOINED = (
+    "No array of the saved state spans the ranks. Unless your script averages them itself, each rank trains its own model. "
+    "Join their batches with jax.make_array_from_process_local_data, as in docs/jax.md"
 )
 
 
@@ -52,7 +57,7 @@ class Jax(Plain):
             jax_group.connect_devices()
             self._initial = {name: _references(part) for name, part in parts.items()}
 
-    def wait_for_step(self, parts: dict[str, Any], passed: Collection[str]) -> str | None:
+    def wait_for_step(self, parts: dict[str, Any], passed: Collection[str]) -> tuple[EventReason, str] | None:
         self._finished = [(part, _references(part)) for part in parts.values()]
         for _, references in self._finished:
             for reference in references:
@@ -62,8 +67,10 @@ class Jax(Plain):
         stale = [name for name, references in initial.items() if _still_has(parts[name], references)]
         if len(stale) < len(initial):  # something trains, so the rest may be frozen
             stale = [name for name in stale if name not in passed and not _changes_in_place(parts[name])]
-        names = [name for name in stale if initial[name]]
-        return STALE.format(names=", ".join(names), arguments=", ".join(f"{name}={name}" for name in names)) if names else None
+        if names := [name for name in stale if initial[name]]:
+            arguments = ", ".join(f"{name}={name}" for name in names)
+            return EventReason.STATE_NOT_SAVED, STALE.format(names=", ".join(names), arguments=arguments)
+        return (EventReason.RANKS_NOT_JOINED, NOT_JOINED) if initial and _trains_alone(parts) else None
 
     def step_finished(self) -> None:
         """Do nothing, because ``wait_for_step`` has noted the arrays."""
@@ -102,6 +109,12 @@ class Jax(Plain):
         wrap = partial(preceded, stop)
         with jax.profiler.trace(folder), patched(jax.profiler, "start_trace", wrap), patched(profiler, "start_trace", wrap):
             yield
+
+
+def _trains_alone(parts: dict[str, Any]) -> bool:
+    """Whether this is the first of several ranks, and all its arrays are on one device. Results of ``pmap`` have another sharding."""
+    alone = {isinstance(array.sharding, jax.sharding.SingleDeviceSharding) for part in parts.values() for array in _arrays(part)}
+    return alone == {True} and jax.process_count() > 1 and jax.process_index() == 0
 
 
 def _is_nnx(node: Any) -> bool:

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
+from keepstep.reasons import EventReason
+
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from pathlib import Path
@@ -228,8 +230,8 @@ class StepListener(Protocol):
 class Asynchronous(Protocol):
     """Optional for an ``Adapter`` whose framework returns results before it has computed them."""
 
-    def wait_for_step(self, parts: dict[str, Any], passed: Collection[str]) -> str | None:
-        """Wait until the parts are computed. Return a warning if they are not the ones that train.
+    def wait_for_step(self, parts: dict[str, Any], passed: Collection[str]) -> tuple[EventReason, str] | None:
+        """Wait until the parts are computed. Return a warning if they do not seem to train as intended.
 
         Each ``step`` calls this first. ``passed`` names its arguments."""
 

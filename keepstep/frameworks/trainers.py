@@ -6,16 +6,23 @@ before that repeats the step. Neither library has a hook at that point, so the c
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import islice
+from numbers import Real
 from types import SimpleNamespace
 from typing import Any
+
+import torch
 
 from keepstep.frameworks.replay import DataPosition, warn_lost
 from keepstep.frameworks.wrapping import ddp_modules
 from keepstep.rank.environment import read_environment
 from keepstep.run import current_or_start
 from keepstep.snapshot.tree import StateError
+
+MAX_SCORES, MAX_NAME_BYTES = 20, 64  # so that they fit on the status page
 
 
 def in_job() -> bool:
@@ -46,6 +53,7 @@ class Training:
             raise StateError(f"KeepStep: the callback cannot resume {used[0]}. Train without it, or remove the callback")
         self.data = DataPosition(run)
         self.losses: list[Any] = []
+        self._scores: dict[str, float] = {}  # from the validation after this update
         self.updated = False
         self._ddp: Any = SimpleNamespace(require_forward_param_sync=True)
         self._syncs_buffers = True
@@ -66,11 +74,24 @@ class Training:
             return
         # Validation clears this flag, which would look like an open accumulation window and delay the snapshot.
         self._syncs_buffers, self._ddp.require_forward_param_sync = self._ddp.require_forward_param_sync, True
-        self.run.step(**({"loss": sum(self.losses) / len(self.losses)} if self.losses else {}))
+        scores, self._scores = dict(islice(self._scores.items(), MAX_SCORES)), {}
+        self.run.step(**scores | ({"loss": sum(self.losses) / len(self.losses)} if self.losses else {}))
         if self.run.should_stop:
             self.run.save_last_step()
             raise SystemExit(0)  # the rest of the script would test or publish a half-trained model
         self._ddp.require_forward_param_sync, self.updated, self.losses = self._syncs_buffers, False, []
+
+    def validate(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        """Call a method that returns scores by name, or a list of those. The finite ones become metrics of this step."""
+        result = self.in_phase("eval", method, *args, **options)
+        for scores in result if isinstance(result, list) else [result]:
+            if self.updated and isinstance(scores, Mapping):
+                self._scores |= {name: float(value) for name, value in scores.items() if self._is_metric(name, value)}
+        return result
+
+    def _is_metric(self, name: str, value: Any) -> bool:
+        is_number = isinstance(value, Real) or (torch.is_tensor(value) and value.numel() == 1)
+        return is_number and math.isfinite(value) and name not in self.run.parts and len(name.encode()) <= MAX_NAME_BYTES
 
     def in_phase(self, phase: str, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call a method that may take long, so that it does not look like a hang."""

@@ -53,6 +53,20 @@ def _keras_fp32(keras: Any) -> None:
     policies.set_global_policy(policies.global_policy().name)  # the script may have set it already
 
 
+def _dropout_in_fp32(tf: Any) -> None:
+    """Give both runs the same dropout masks. TensorFlow's random numbers depend on their data type."""
+    operations: Any = sys.modules["tensorflow.python.ops.nn_ops"]
+    dropout = operations._dropout
+
+    def same_masks(x: Any, rate: Any, **options: Any) -> Any:
+        if getattr(x, "dtype", None) not in (tf.float16, tf.bfloat16):
+            return dropout(x, rate, **options)
+        rate = tf.cast(rate, tf.float32) if tf.is_tensor(rate) else rate
+        return tf.cast(dropout(tf.cast(x, tf.float32), rate, **options), x.dtype)
+
+    operations._dropout = same_masks
+
+
 # Both tables are by module name.
 SEED: dict[str, Callable[[Any, int], object]] = {
     "random": lambda random, seed: random.seed(seed),
@@ -72,6 +86,8 @@ def prepare_trial(trial: Trial, may_seed: bool) -> None:
     for name, force_fp32 in FORCE_FP32.items():
         if trial.fp32 and name in sys.modules:
             force_fp32(sys.modules[name])
+    if "tensorflow" in sys.modules:
+        _dropout_in_fp32(sys.modules["tensorflow"])
 
 
 def fp32_problem(parts: Mapping[str, Any]) -> str | None:

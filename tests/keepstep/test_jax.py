@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.rank.notes import notes
 from keepstep.snapshot.reader import read_snapshot
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, Group
 from workers.checkpoint.catalog import stage
@@ -32,6 +33,7 @@ def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path
         stack.callback(one.end)
         two.start("train_jax.py", "8")
         straight = two.wait([0, 0])
+        assert not notes(shm, ())
 
         saved = read_snapshot(shm, 1, [0, 1], 4)
         assert ".params['half']" in saved.shared["state"].keys() - saved.own["parts"]["state"].keys()
@@ -72,3 +74,14 @@ def test_a_rank_that_fails_does_not_wait_for_the_others(shm: Path, args: str, co
             group.wait([0, 0])
     finally:
         group.end()
+
+
+@pytest.mark.parametrize("way", ["alone", *(pytest.param(way, marks=pytest.mark.soak) for way in ("mesh", "pmap"))])
+def test_ranks_that_train_separate_models_get_a_warning(shm: Path, way: str) -> None:
+    group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
+    try:
+        group.start("jax_joined.py", way)
+        group.wait([0, 0])
+    finally:
+        group.end()
+    assert [reason for _, reason, _ in notes(shm, ()).values()] == ["RanksNotJoined"] * (way == "alone")

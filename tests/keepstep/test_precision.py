@@ -66,6 +66,8 @@ tf_keras.mixed_precision.set_global_policy("mixed_float16")
 for library in (keras, tf_keras):
     for dtype in (None, "mixed_bfloat16"):
         assert library.layers.Dense(2, dtype=dtype)(numpy.ones((1, 2))).dtype == "float32"
+full, half = (keras.random.dropout(keras.ops.ones(99, dtype), 0.5, seed=1) for dtype in ("float32", "bfloat16"))
+assert half.dtype == "bfloat16" and (full.numpy() == half.numpy()).all()
 """
 COMPILED = """
 import torch, keepstep

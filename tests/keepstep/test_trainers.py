@@ -42,6 +42,7 @@ class Script:
     def assert_exact(self, args: str, ranks: int, kills: list[int]) -> None:
         straight = self.run(args, ranks)
         assert len(steps(straight[0])) == kills[-1]
+        assert {"val_loss" in line for line in steps(straight[0]).values()} == {True, False}
         losses: list[tuple[str, str]] = []
         for after, kill in zip([0, *kills], kills, strict=False):
             losses += steps(self.run(f"{args} kill:{kill}", ranks, after, -9)[0]).items()

@@ -185,7 +185,8 @@ def _report_skipped(group: Group, now: float, restore: RestoreOrder) -> Group:
     rank, where = cut[0], f"step {restore.step} ({cut[0].unrepeated})"
     text = (
         f"rank {rank.rank} was interrupted after step {restore.step}, probably in the work at {rank.unrepeated}. This work is not repeated,"
-        " because it comes after run.step(). Make run.step() the last line of the loop"
+        " because it comes after run.step(). Make run.step() the last line of the loop,"
+        " and move the work at the end of an epoch before it"
     )
     return replace(group, skipped=(*group.skipped, where)[-KEPT_SKIPPED:]).say(now, EventReason.WORK_SKIPPED, text, rank.rank)
 

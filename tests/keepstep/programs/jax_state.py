@@ -84,10 +84,10 @@ def test_errors_name_the_leaf():
 def test_it_notices_a_forgotten_state_and_a_step_that_has_begun():
     adapter, parts = Jax(), {"state": {"w": jnp.ones(2)}, "frozen": jnp.ones(2)}
     adapter.begin(parts)
-    assert "run.step(state=state, frozen=frozen)" in adapter.wait_for_step(parts, parts)
+    assert "run.step(state=state, frozen=frozen)" in adapter.wait_for_step(parts, parts)[1]
     adapter = Jax()
     adapter.begin(parts | {"key": ARRAYS["old key"]})
-    assert "run.step(key=key)" in adapter.wait_for_step(parts | {"key": ARRAYS["old key"], "state": jnp.ones(2)}, parts)
+    assert "run.step(key=key)" in adapter.wait_for_step(parts | {"key": ARRAYS["old key"], "state": jnp.ones(2)}, parts)[1]
     adapter = Jax()
     adapter.begin(parts)
     parts["state"]["w"] += 1

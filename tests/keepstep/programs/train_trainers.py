@@ -36,7 +36,7 @@ def step_and_fail(run, step=keepstep.run.Run.step, **values):
     np.testing.assert_allclose(float(values["loss"]), np.mean(losses), rtol=1e-5)
     losses.clear()
     step(run, **values)
-    print(f"\nstep={run.steps} {float(values['loss'])}", flush=True)
+    print(f"\nstep={run.steps} {float(values['loss'])} {' '.join(values)}", flush=True)
     if f"kill:{run.steps}" in options:
         torch.distributed.barrier()
         os.kill(os.getpid(), signal.SIGKILL)
