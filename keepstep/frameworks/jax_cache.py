@@ -10,6 +10,7 @@ import contextlib
 import os
 import uuid
 import warnings
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -17,23 +18,28 @@ import jax
 from jax._src import compilation_cache, compiler
 
 MAX_BYTES = 2 << 30  # a script with ever new shapes must not fill the storage
+CHECKSUM_BYTES = 4
 
 
 class FileCache:
-    """One file per entry, which appears whole or not at all."""
+    """One file per entry, which appears whole or not at all. It starts with a checksum, because JAX's zstd format has none."""
 
     def __init__(self, folder: Path, max_bytes: int = MAX_BYTES) -> None:
         self._path, self._max_bytes = folder, max_bytes  # JAX reads ``_path``
         self._bytes: int | None = None  # at this process's first write, plus what it wrote since
 
     def get(self, key: str) -> bytes | None:
+        """Return an entry; None if it is missing or damaged."""
         try:
-            return (self._path / key).read_bytes()
+            stored = (self._path / key).read_bytes()
         except OSError:
             return None
+        value = stored[CHECKSUM_BYTES:]
+        return value if stored.startswith(_checksum(value)) else None
 
     def put(self, key: str, value: bytes) -> None:
         """Add or replace an entry, unless the cache is full. Raises OSError."""
+        value = _checksum(value) + value
         self._path.mkdir(exist_ok=True)
         if self._bytes is None:
             self._bytes = 0
@@ -49,6 +55,10 @@ class FileCache:
             self._bytes += len(value)
         finally:
             partial.unlink(missing_ok=True)
+
+
+def _checksum(value: bytes) -> bytes:
+    return zlib.crc32(value).to_bytes(CHECKSUM_BYTES)
 
 
 def use_job_cache() -> None:

@@ -105,8 +105,17 @@ def test_the_cache_is_bounded_and_shows_no_partial_entry():
             cache.put("a", b"ends after five bytes")
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    FileCache(Path("cache"), max_bytes=100).put("b", bytes(98))
+    FileCache(Path("cache"), max_bytes=100).put("b", bytes(90))
     assert (cache.get("a"), os.listdir("cache")) == (b"old", ["a"])
+
+
+def test_the_cache_ignores_damaged_entries(tmp_path):
+    cache = FileCache(tmp_path)
+    cache.put("a", b"code")
+    whole = (tmp_path / "a").read_bytes()
+    for damaged in (b"", whole[:-1], whole.replace(b"code", b"mode")):
+        (tmp_path / "a").write_bytes(damaged)
+        assert cache.get("a") is None
 
 
 @pytest.mark.parametrize(
