@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
@@ -58,13 +59,16 @@ def test_a_script_without_steps_is_cancelled(server: Server, tmp_path: Path) -> 
     assert [Job(server, job["id"]).wait()["state"] for job in server.get("/jobs", limit=2)["items"]] == ["CANCELLED"] * 2
 
 
-def test_ctrl_c_cancels_both_runs(server: Server, tmp_path: Path) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_cancels_both_runs(server: Server, tmp_path: Path, number: int) -> None:
     with subprocess.Popen(
         command(server, tmp_path, "bfloat16", "--steps=100000"),
         stderr=subprocess.PIPE,
-        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # a shell's background jobs ignore it
+        preexec_fn=lambda: signal.signal(number, signal.SIG_DFL),  # a shell's background jobs ignore it
     ) as process:
         process.stderr.readline()
-        process.send_signal(signal.SIGINT)
+        process.send_signal(number)
+        time.sleep(0.01)
+        process.send_signal(number)
         process.communicate()
     assert [Job(server, job["id"]).wait()["state"] for job in server.get("/jobs", limit=2)["items"]] == ["CANCELLED"] * 2

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+import signal
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -45,15 +47,10 @@ def precision(
         raise BadInput(f"--tolerance: {tolerance:g} must be a percentage above 0, up to 100; try 2")
     read, client = job_file.read(file), connect(state_dir)
     client.plan(read)  # errors then name the user's fields, not our changes
-    jobs: list[Job] = []
-    try:
+    with _temporary_jobs(client) as jobs:
         for fp32 in (True, False):
             jobs.append(client.submit(replace(read, spec=trial_spec(read.spec, steps, seed, fp32))))
         result = _compare_jobs(client, jobs, metric, tolerance / 100)
-    finally:
-        for job in jobs:
-            if client.get(job["id"])["state"] not in FINAL:
-                client.cancel(job["id"], force=True)
     if as_json:
         show.as_json(
             asdict(result) | {"metric": metric, "tolerance": tolerance / 100, "fp32_job": jobs[0]["id"], "mixed_job": jobs[1]["id"]}
@@ -61,6 +58,28 @@ def precision(
     else:
         _print(result)
     raise typer.Exit(EXIT_CODES[result.verdict])
+
+
+@contextmanager
+def _temporary_jobs(client: Client) -> Iterator[list[Job]]:
+    """Yield a list of jobs to cancel at the end. Treat SIGTERM and a closed terminal like Ctrl-C, except under nohup."""
+    jobs: list[Job] = []
+    handled = [number for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is not signal.SIG_IGN]
+
+    def interrupt_once(*_: object) -> None:
+        for number in handled:
+            signal.signal(number, signal.SIG_IGN)  # a second Ctrl-C would leave the jobs running
+        raise KeyboardInterrupt
+
+    before = {number: signal.signal(number, interrupt_once) for number in handled}
+    try:
+        yield jobs
+    finally:
+        for job in jobs:
+            if client.get(job["id"])["state"] not in FINAL:
+                client.cancel(job["id"], force=True)
+        for number, handler in before.items():
+            signal.signal(number, handler)
 
 
 def _compare_jobs(client: Client, jobs: Sequence[Job], metric: str, tolerance: float) -> Comparison:
