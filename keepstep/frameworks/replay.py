@@ -93,7 +93,9 @@ class DataPosition:
             yield
             return
         for path in _data_generators(loaders) if loader.num_workers else ():
-            warn_lost(self._run, f"each loader worker's copy of {path}", "Use the global random generators, and give the collator no seed")
+            warn_lost(
+                self._run, f"each loader worker's copy of {path}", "If batches draw from it, use the global random generators instead"
+            )
         self.skipped, sampler = max(0, self.taken - RELOADED), loader.batch_sampler
         vars(loader)["batch_sampler"] = _Sampler(sampler, self, loader.num_workers > 0)  # DataLoader forbids an assignment
         try:

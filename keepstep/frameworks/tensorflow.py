@@ -67,7 +67,8 @@ class TensorFlow:
             _refuse_unbuilt(name, part, parts.values())
         self._optimizers = [optimizer for optimizer in map(_optimizer_of, parts.values()) if hasattr(optimizer, "iterations")]
         held = [(f"{key} in {name}", optimizer) for name, part in parts.items() for key, optimizer in _held_optimizers(part)]
-        self._unsaved = [(name, one, _is_built(one) and _iterations(one)) for name, one in held if one not in self._optimizers]
+        saved = [*self._optimizers, *(getattr(one, "inner_optimizer", one) for one in self._optimizers)]  # loss scaling wraps them
+        self._unsaved = [(name, one, _is_built(one) and _iterations(one)) for name, one in held if one not in saved]
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return (state that is equal on all ranks, state of this rank)."""
@@ -258,8 +259,8 @@ def _refuse_unbuilt(name: str, part: Any, parts: Collection[Any]) -> None:
                 f"restore: {name} has no variables yet, so a restart could not restore them. "
                 f"Call {name}.build(model.trainable_variables) in the strategy's scope first, for the model that it trains"
             )
-    elif _unlisted(part) and (optimizer := _optimizer_of(part)) is not None:  # we cannot know the order of its variables
-        _refuse_unbuilt(f"{name}.optimizer", optimizer, ())
+    elif any(isinstance(one, keras.Layer | keras.Variable) for one in _unlisted(part)) and (optimizer := _optimizer_of(part)) is not None:
+        _refuse_unbuilt(f"{name}.optimizer", optimizer, ())  # we cannot know the order of its variables
     elif hasattr(part, "layers") and _has_variables(part) and not any(getattr(layer, "built", True) for layer in (part, *part.layers)):
         raise StateError(
             f"restore: {name} has no variables yet, so a restart could not restore them. Build it first, with an Input or {name}.build"

@@ -192,4 +192,4 @@ def test_a_secret_that_a_library_reads_at_import_reaches_it(tmp_path: Path, warm
     endpoint = "https://user:password@hub.example"
     length, events = run(tmp_path, warm, script, framework="pytorch", secrets=Secrets({"HF_ENDPOINT": endpoint}))
     assert length == len(endpoint)
-    assert "huggingface_hub reads the secret HF_ENDPOINT at import" in events
+    assert "huggingface_hub.constants reads the secret HF_ENDPOINT at import" in events

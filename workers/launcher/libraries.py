@@ -37,7 +37,7 @@ HARMLESS = {*READ_LATER, "TOKENIZERS_PARALLELISM", "WANDB_PROJECT", "CUBLAS_WORK
 # Modules whose ``rank_zero_only.rank`` comes from a variable at import, when the launcher does not know the rank yet.
 RANK_READERS = {"lightning_utilities.core.rank_zero": "RANK", "torchmetrics.utilities.prints": "LOCAL_RANK"}
 # Addresses that may hold a password, with modules that read them at import. HF_TOKEN is read later.
-SECRET_READERS = {"HF_ENDPOINT": ("huggingface_hub",), "MLFLOW_TRACKING_URI": ("lightning", "pytorch_lightning")}
+SECRET_READERS = {"HF_ENDPOINT": ("huggingface_hub.constants",), "MLFLOW_TRACKING_URI": ("lightning", "pytorch_lightning")}
 
 
 def libraries_of(program: Program, loaded: Collection[str], environment: Mapping[str, str]) -> list[str]:
@@ -58,7 +58,7 @@ def preload_libraries(program: Program, secrets: Collection[str]) -> str | None:
     ``secrets``: names of the job's secrets. Only ranks get their values."""
     reason = cold_start_reason(program, sys.modules, os.environ)
     if reason or not (modules := libraries_of(program, sys.modules, os.environ)):
-        return reason
+        return reason or _missed_secret(secrets)
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # otherwise torch.cuda.is_available() breaks CUDA in forks
     threads = threading.active_count()
     for module in modules:
