@@ -9,36 +9,11 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import (
-    Field,
-    SecretStr,
-    StringConstraints,
-    ValidationInfo,
-    field_validator,
-    model_validator,
-)
+from pydantic import Field, SecretStr, StringConstraints, ValidationInfo, field_validator, model_validator
 
 from keepstep.frameworks.registry import FRAMEWORKS, one_of, strategy_of
-from orchestrator.core.spec_sections import (
-    Checkpoint,
-    Resources,
-    Restart,
-    Roles,
-    Section,
-    StartFrom,
-    Success,
-    Timeouts,
-    Trial,
-)
-from orchestrator.core.spec_values import (
-    EnvName,
-    EnvValue,
-    LabelName,
-    LabelValue,
-    Secret,
-    Visible,
-    refuse,
-)
+from orchestrator.core.spec_sections import Checkpoint, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
+from orchestrator.core.spec_values import STORED, EnvName, EnvValue, LabelName, LabelValue, Secret, Visible, refuse
 from workers.contract.exposed_secrets import exposed
 from workers.contract.names import JOB
 
@@ -214,6 +189,12 @@ class JobSpec(Section):
         elif r.devices_per_node is not None:
             names = one_of([str(strategy.name) for strategy in STRATEGIES if strategy.one_process])
             raise refuse(f"works only with strategy {names}; use processes_per_node", "resources.devices_per_node")
+        return self
+
+    @model_validator(mode="after")
+    def _a_trial_can_succeed(self, info: ValidationInfo) -> JobSpec:
+        if self.trial and self.start_from is None and (self.success.steps or 0) > self.trial.steps and info.context != STORED:
+            raise refuse(f"{self.success.steps} is more than trial.steps = {self.trial.steps}; lower it or leave it out", "success.steps")
         return self
 
     @property

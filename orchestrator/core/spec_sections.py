@@ -5,21 +5,9 @@ from __future__ import annotations
 import re
 from typing import Annotated, Literal
 
-from pydantic import (
-    BaseModel,
-    ConfigDict,
-    Field,
-    StringConstraints,
-    ValidationInfo,
-    field_validator,
-)
+from pydantic import BaseModel, ConfigDict, Field, StringConstraints, ValidationInfo, field_validator
 
-from orchestrator.core.spec_values import (
-    STORED,
-    AnyNumber,
-    refuse,
-    refuse_invisible,
-)
+from orchestrator.core.spec_values import STORED, AnyNumber, refuse, refuse_invisible
 from workers.contract.exposed_secrets import has_url_secret
 
 HOUR = 3600.0
