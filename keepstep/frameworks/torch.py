@@ -20,6 +20,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
+from keepstep.frameworks import gloo_threads
 from keepstep.frameworks.accumulation import Windows, ranks_may_drift, reopen
 from keepstep.frameworks.buckets import BucketOrder, bucket_orders
 from keepstep.frameworks.changing import Form, Optimizers, Trainable, form_of_module, form_of_optimizer
@@ -219,6 +220,7 @@ class Torch:
             self.timing.close()
         if self._joined and dist.is_initialized():
             dist.destroy_process_group()
+        gloo_threads.wait_until_idle()
 
     def _equal_names(self, module: torch.nn.Module) -> frozenset[str]:
         named = unwrap(module).named_parameters(remove_duplicate=False)

@@ -1,0 +1,22 @@
+"""A rank that exits right after a collective succeeds, also on a busy machine."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.keepstep.warm import Warm
+
+
+@pytest.mark.slow
+@pytest.mark.soak
+def test_late_threads_do_not_abort_the_exit(warm: Warm) -> None:
+    """Without the wait, about a third of these runs abort."""
+    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
+        try:
+            for _ in range(20):
+                warm.run(None, 2, "late_gloo.py -", [0, 0])
+        finally:
+            busy.kill()
