@@ -22,10 +22,8 @@ def settings(tmp_path: Path) -> Settings:
 
 
 def test_nobody_else_can_listen_there_while_the_server_starts(settings: Settings) -> None:
-    with _listening(settings) as listener, socket.socket() as other:
-        other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        with pytest.raises(OSError, match="Address already in use"):
-            other.bind(listener.getsockname())
+    with _listening(settings) as listener, pytest.raises(OSError, match="Address already in use"):
+        socket.create_server(listener.getsockname()).close()  # some kernels refuse its bind, others only its listen
 
 
 async def answer_once(listener: socket.socket) -> bytes:
