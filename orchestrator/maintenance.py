@@ -30,33 +30,42 @@ log = logging.getLogger(__name__)
 
 def upgrade_database(settings: Settings) -> str | None:
     """Upgrade the schema. Return the new revision, or None if there was nothing to do. Raises SettingsError, Unavailable."""
-    from orchestrator.adapters.db.schema import WrongSchema, upgrade
+    from orchestrator.adapters.db import schema
 
-    with _database(settings) as engine:
-        try:
-            return upgrade(engine)
-        except WrongSchema as error:
-            raise SettingsError(str(error)) from error
+    with _schema_checks(settings) as engine:
+        revision = schema.upgrade(engine)
+        schema.require_columns(engine)
+    return revision
 
 
 def require_schema(settings: Settings) -> None:
     """Check the schema. Raises SettingsError with the remedy if it does not match this version, Unavailable."""
-    from orchestrator.adapters.db.schema import WrongSchema, require_current
+    from orchestrator.adapters.db import schema
 
-    with _database(settings) as engine:
-        try:
-            require_current(engine)
-        except WrongSchema as error:
-            raise SettingsError(str(error)) from error
+    with _schema_checks(settings) as engine:
+        schema.require_current(engine)
+        schema.require_columns(engine)
 
 
 def drift(settings: Settings) -> list[str]:
     """Return a sentence for each difference between the tables and what this version expects. Raises SettingsError, Unavailable."""
     from orchestrator.adapters.db import schema
 
-    require_schema(settings)
-    with _database(settings) as engine:
+    with _schema_checks(settings) as engine:
+        schema.require_current(engine)
         return schema.drift(engine)
+
+
+@contextmanager
+def _schema_checks(settings: Settings) -> Iterator[Engine]:
+    """Open the database, and report a wrong schema as a SettingsError."""
+    from orchestrator.adapters.db.schema import WrongSchema
+
+    with _database(settings) as engine:
+        try:
+            yield engine
+        except WrongSchema as error:
+            raise SettingsError(str(error)) from error
 
 
 def database_shown(settings: Settings) -> str:

@@ -14,7 +14,7 @@ from alembic.autogenerate import compare_metadata
 from alembic.config import Config
 from alembic.migration import MigrationContext
 from alembic.script import ScriptDirectory
-from sqlalchemy import Connection, Engine, delete, insert, select, text
+from sqlalchemy import Connection, Engine, delete, insert, inspect, select, text
 
 from orchestrator.adapters.db.engine import disable_timeouts, reading, writing
 from orchestrator.adapters.db.tables import META, METADATA
@@ -75,6 +75,18 @@ def require_current(engine: Engine) -> None:
     if current != head:
         found = "it has no tables yet" if current is None else f"its schema is {current}"
         raise SchemaTooOld(f"database: {found}, but this version needs {head}; run `keepstep db upgrade`")
+
+
+def require_columns(engine: Engine) -> None:
+    """Check that no column is missing, which would otherwise show only at its first use. Raises SchemaTooOld, Unavailable."""
+    with reading(engine) as connection:
+        tables = inspect(connection).get_multi_columns(filter_names=list(METADATA.tables))
+    found = {f"{table}.{column['name']}" for (_, table), columns in tables.items() for column in columns}
+    if missing := sorted({str(column) for table in METADATA.tables.values() for column in table.columns} - found):
+        raise SchemaTooOld(
+            f"database: the column {missing[0]} is missing, and no upgrade adds it. `keepstep db check` lists all differences. "
+            "Restore a backup, or start with a new database"
+        )
 
 
 def _refuse_newer(scripts: ScriptDirectory, current: str | None, connection: Connection) -> None:

@@ -10,11 +10,14 @@ import pytest
 from alembic.script import ScriptDirectory
 from sqlalchemy import Engine, inspect, text
 
+from keepstep.client.errors import SettingsError
+from orchestrator import maintenance
 from orchestrator.adapters.db.engine import open_engine, reading, writing
 from orchestrator.adapters.db.schema import SchemaTooNew, SchemaTooOld, drift, require_current, upgrade
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import METADATA
 from orchestrator.errors import Unavailable
+from orchestrator.settings import Settings
 
 from .values import new_job, submitted
 
@@ -101,6 +104,19 @@ def test_what_somebody_changed_in_the_tables_is_told(engine: Engine) -> None:
         assert expected in found
     assert any(sentence.startswith("column secrets.sealed: type is INTEGER, expected ") for sentence in found)
     assert not any("strangers" in sentence for sentence in found)
+
+
+def test_a_server_refuses_a_database_that_lacks_a_column(empty_url: str, tmp_path: Path) -> None:
+    settings = Settings(state_dir=tmp_path, database_url=empty_url)
+    maintenance.upgrade_database(settings)
+    engine = open_engine(empty_url)
+    with writing(engine) as connection:
+        connection.execute(text("ALTER TABLE secrets DROP COLUMN sealed"))
+    engine.dispose()
+    for start in (maintenance.upgrade_database, maintenance.require_schema):
+        with pytest.raises(SettingsError, match=r"the column secrets\.sealed is missing"):
+            start(settings)
+    assert maintenance.drift(settings) == ["column secrets.sealed is missing"]
 
 
 def test_an_upgrade_that_fails_leaves_the_old_schema(empty_url: str) -> None:
