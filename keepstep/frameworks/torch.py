@@ -335,6 +335,5 @@ def _keep_types(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None
 
 
 def after_fork() -> None:
-    """Repeat what ``import torch`` does once: choose the number of threads and a random seed."""
+    """Repeat what ``import torch`` does once: choose the number of threads."""
     torch.init_num_threads()
-    torch.default_generator.seed()

@@ -42,8 +42,29 @@ def test_which(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, modul
     assert libraries_of(Program("python", [], "code", [code]), {"torch"}, {"HF_HOME": "given"}) == modules
 
 
+@pytest.mark.parametrize(
+    ("kind", "start"), [("module", "project.train"), ("module", "project"), ("code", "from project.train import main")]
+)
+@pytest.mark.parametrize(("first", "modules"), [("", ["transformers"]), ("load_dotenv()", [])])
+def test_a_package_runs_before_its_modules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, start: str, first: str, modules: list[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "project").mkdir()
+    for name, code in {"__init__": first, "__main__": "from . import train", "train": "import transformers"}.items():
+        (tmp_path / "project" / f"{name}.py").write_text(code)
+    assert libraries_of(Program("python", [], kind, [start]), {"torch"}, {}) == modules
+
+
 @pytest.mark.slow
 def test_lightning_is_preloaded_and_knows_its_rank(launch: Callable[..., Launched]) -> None:
     code = "import sys; print('lightning' in sys.modules); import lightning as L; print(L.pytorch.utilities.rank_zero_only.rank)"
     launcher = launch(["python", "-c", code], framework="pytorch")
     assert [launcher.run(), launcher.run()] == [(0, "True\n0\n"), (0, "True\n1\n")]
+
+
+@pytest.mark.slow
+def test_each_rank_draws_its_own_random_numbers(launch: Callable[..., Launched]) -> None:
+    code = "import random, numpy, torch; print(random.random(), numpy.random.rand(), torch.rand(1, dtype=float).item())"
+    launcher = launch(["python", "-c", code], framework="pytorch")
+    assert len({number for _ in range(2) for number in launcher.run()[1].split()}) == 6

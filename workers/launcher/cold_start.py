@@ -12,6 +12,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from importlib.machinery import BuiltinImporter, FrozenImporter, PathFinder
+from itertools import accumulate
 from pathlib import Path
 from types import ModuleType
 
@@ -92,15 +93,13 @@ def early_acts(program: Program, folders: list[str]) -> Iterator[Act]:
     if program.kind == "code":
         yield from _acts(program.argv[0], "the command", None, folders, set())
         return
-    path: Path | None = Path(program.argv[0])
     if program.kind == "module":
-        path = _source(program.argv[0], folders)
-        if path is not None and path.name == "__init__.py":
-            path = path.with_name("__main__.py")
-    elif path is not None and path.is_dir():
-        path /= "__main__.py"
-    if path is not None:
-        yield from _acts_of_file(path, folders, set())
+        paths = _sources(f"{program.argv[0]}.__main__", folders)
+    else:
+        paths = [path / "__main__.py" if (path := Path(program.argv[0])).is_dir() else path]
+    read: set[Path] = set()
+    for path in paths:
+        yield from _acts_of_file(path, folders, read)
 
 
 def _acts_of_file(path: Path, folders: list[str], read: set[Path]) -> Iterator[Act]:
@@ -127,10 +126,9 @@ def _acts(source: str | bytes, name: str, path: Path | None, folders: list[str],
             yield "unknown", "", None, name
         for module, level in _imports(node):
             roots = [str(path.parents[level - 1])] if level and path is not None else folders
-            own = _source(module, roots)
-            if own is not None:
+            for own in (sources := _sources(module, roots)):
                 yield from _acts_of_file(own, folders, read)
-            elif not in_function:  # a function may run later than the code that follows it
+            if not sources and not in_function:  # a function may run later than the code that follows it
                 yield "import", module.partition(".")[0], module, name
 
 
@@ -188,6 +186,12 @@ def _is_environ(node: ast.AST) -> bool:
 
 def _text(node: ast.AST | None) -> str | None:
     return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else None
+
+
+def _sources(module: str, roots: list[str]) -> list[Path]:
+    """Return the program's own files that an import runs, from the outermost package to the module."""
+    names = accumulate(module.split("."), "{}.{}".format)
+    return [path for name in names if (path := _source(name, roots)) is not None]
 
 
 def _source(module: str, roots: list[str]) -> Path | None:

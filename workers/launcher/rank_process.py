@@ -62,8 +62,7 @@ def run_rank(config: dict[str, Any], order: dict[str, Any], log: int) -> int:
         return _execute(cold_command(program, facts), error_file)
     install_drill_handlers()
     set_library_ranks()
-    if "numpy" in sys.modules:  # as without a fork, every rank starts with its own random numbers
-        sys.modules["numpy"].random.seed()
+    _draw_seeds()
     environment = dict(os.environ)
     return run(program, lambda error: report_error(error, facts, environment))
 
@@ -75,6 +74,14 @@ def reset_signals() -> None:
             signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT,))  # the launcher itself must not react to it
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def _draw_seeds() -> None:
+    """Give this rank its own random numbers, as a new interpreter would. Python does that for its own generator after a fork."""
+    if "numpy" in sys.modules:
+        sys.modules["numpy"].random.seed()
+    if "torch" in sys.modules:
+        sys.modules["torch"].default_generator.seed()
 
 
 def _redirect_output(log: int) -> None:
