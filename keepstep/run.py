@@ -20,6 +20,7 @@ from functools import partial
 from types import FrameType, MethodType, SimpleNamespace
 from typing import Any, NoReturn
 
+from keepstep.frameworks.plain import replaces
 from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, Serves, StepListener, adapter_of, framework_of
 from keepstep.frameworks.trials import fp32_problem, prepare_trial, switches
 from keepstep.rank.agreement import LAG_STEPS, Agreement
@@ -186,7 +187,8 @@ class Run:
         ``values`` are metrics (numbers or one-element tensors), or new trees for parts passed to ``restore``. Raises StateError naming the
         path of a value that cannot be saved, and ValueError for a metric that is not a number.
         """
-        if self._wait and (warning := self._wait({name: values.get(name, part) for name, part in self.parts.items()}, values)):
+        fresh = {name: values.pop(name) for name, part in self.parts.items() if name in values and replaces(values[name], part)}
+        if self._wait and (warning := self._wait(self.parts | fresh, fresh)):
             reason, text = warning
             self.warn(reason, text, text)
         now = time.perf_counter()
@@ -202,7 +204,6 @@ class Run:
         if not 0 < self.steps <= MAX_STEP:
             raise ValueError(f"run.steps is {self.steps}, but must be between 1 and 2**53 - 1. Do not set it; `run.step` counts the steps")
         if self._parts is not None:
-            fresh = {name: values.pop(name) for name in self._parts.keys() & values.keys()}
             replaced = any(hasattr(part, "load_state_dict") and part is not self._parts[name] for name, part in fresh.items())
             self._parts |= fresh
             if replaced:  # trees are new at each step, other parts are not

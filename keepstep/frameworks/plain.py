@@ -5,10 +5,12 @@ All state belongs to its rank, because we cannot know whether ranks hold equal c
 
 from __future__ import annotations
 
+import math
 import random
 import struct
 import sys
 from collections.abc import Collection, Sequence
+from numbers import Real
 from typing import Any
 
 from keepstep.rank.agreement import Store
@@ -84,6 +86,16 @@ def load_into(part: Any, state: Any) -> Any:
     else:
         return state
     return part
+
+
+def replaces(value: Any, part: Any) -> bool:
+    """Return whether a value that ``run.step`` gets under a part's name is its new state. A number for an object is a metric instead."""
+    is_number = isinstance(value, Real) or (_is_array(value) and math.prod(value.shape) == 1)
+    return not is_number or _is_array(part) or isinstance(part, Real | str | list | tuple | dict | None)
+
+
+def _is_array(value: Any) -> bool:
+    return hasattr(type(value), "shape") and not hasattr(type(value), "assign")  # TensorFlow's variables change in place
 
 
 def is_generator(part: Any) -> bool:

@@ -51,6 +51,17 @@ def test_a_tree_is_returned_and_passed_on(shm: Path) -> None:
     assert StatusPage.open(shm / "board-0").read().restored == 3
 
 
+@pytest.mark.parametrize("score", [0.5, np.float32(0.5), torch.tensor([0.5])])
+def test_a_metric_may_have_the_name_of_a_part(shm: Path, score: Any) -> None:
+    run, accuracy = rank(shm), torch.nn.BatchNorm1d(1)
+    run.restore(accuracy=accuracy, best=None, history=np.empty(0))
+    accuracy.running_mean += 7
+    run.step(accuracy=score, best=0.25, history=np.ones(1))
+    assert StatusPage.open(shm / "board-0").read().metrics == {"accuracy": 0.5}
+    found = again(shm, 1).restore(accuracy=torch.nn.BatchNorm1d(1), best=None, history=np.empty(0))
+    assert (found.accuracy.running_mean.item(), found.best, found.history.tolist()) == (7, 0.25, [1])
+
+
 def test_random_generators_go_on(shm: Path) -> None:
     import random
 
