@@ -52,6 +52,7 @@ TRAINS = training()
 EXAMINED = replace(TRAINS, stacks_asked_at=NOW - 1)
 REMOTE = "Detected at node loss. Additional GRPC error information from remote target /job:{}/replica:0/task:0 grpc_status:{}"
 BAD_LABEL, PS_GONE = error("InvalidArgumentError", REMOTE.format("worker", 3)), error("UnavailableError", REMOTE.format("ps", 14))
+NO_FILE = error("NotFoundError", REMOTE.format("worker", 5))
 WAITS = rank(0, step_at=NOW - 10)
 
 
@@ -65,6 +66,7 @@ WAITS = rank(0, step_at=NOW - 10)
         (TRAINS, [killed(1), killed(3)], Stage.STOPPING, [("signal", 1, ALL)]),
         (TRAINS, [ended(0, 1, NOW - 1, error=PS_GONE), killed(3)], Stage.STOPPING, [("signal", 3, ALL)]),
         (TRAINS, [ended(0, 1, error=BAD_LABEL)], Stage.CLOSING, [("exception", 0, "stop")]),
+        (TRAINS, [ended(0, 1, error=NO_FILE)], Stage.CLOSING, [("exception", 0, "stop")]),
         (TRAINS, [rank(0, step=None), killed(1)], Stage.STOPPING, [("signal", 1, ALL)]),
         (TRAINS, [ended(0, -9)], Stage.STOPPING, [("signal", 0, ALL)]),
         (TRAINS, [killed(1, launcher_lost=True)], Stage.STOPPING, [("launcher_lost", None, ALL)]),

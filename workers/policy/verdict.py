@@ -33,7 +33,9 @@ SECONDARY = (
     "Gloo context initialization failed",
     ABORTED_BY_JAX,
 )
-BAD_REMOTE_INPUT = ("Detected at node", "grpc_status:3")  # all of them: a healthy worker reports an error in the chief's function
+# With these, a healthy worker reports an error in the chief's function. The gRPC codes mean: invalid argument, not found, permission
+# denied, out of memory, end of data, damaged data.
+REMOTE_OPERATION, REMOTE_USER_ERRORS = ("Detected at node",), tuple(f"grpc_status:{code}" for code in (3, 5, 7, 8, 11, 15))
 ADDRESS_IN_USE = ("EADDRINUSE", "Address already in use", "address already in use")
 OUT_OF_MEMORY_TYPES = ("MemoryError", "OutOfMemoryError", "ResourceExhaustedError")
 OUT_OF_MEMORY_WORDS = ("can't allocate memory", "RESOURCE_EXHAUSTED")
@@ -97,7 +99,7 @@ def secondary(rank: RankReport) -> bool:
         return False
     if rank.signal is not None:
         return rank.signal == signals.SIGABRT and ABORTED_BY_JAX in rank.tail
-    return _says(rank, SECONDARY) and not (rank.role and all(_says(rank, [words]) for words in BAD_REMOTE_INPUT))
+    return _says(rank, SECONDARY) and not (rank.role and _says(rank, REMOTE_OPERATION) and _says(rank, REMOTE_USER_ERRORS))
 
 
 def judge(ranks: Sequence[RankReport]) -> Verdict | None:
