@@ -128,7 +128,7 @@ def test_changed_packages_end_it(tmp_path: Path, warm: WarmLauncher, package: Pa
 def test_a_broken_one_makes_the_start_cold(
     tmp_path: Path, warm: WarmLauncher, package: Path, monkeypatch: pytest.MonkeyPatch, sabotage: str, reason: str
 ) -> None:
-    monkeypatch.setattr(warm_launchers, "ANSWER_S", 0.1)
+    monkeypatch.setattr(warm_launchers, "FORK_S", 0.1)
     package.write_text(f"import gc, os, select, sys, time\nif 'warm' in sys.orig_argv: {sabotage}")
     assert reason in run(tmp_path, warm)[1]
     wait_for("it ends", lambda: warm.process() is None)

@@ -33,7 +33,8 @@ from workers.system.processes import CLUSTER_MARK, not_adopting
 
 IMPORT_S = 60.0  # no job waits for a warm launcher that has imported for longer
 IMPORT_POLL_S = 0.02
-ANSWER_S = 5.0
+FORK_S = 30.0  # it first checks thousands of files, which is slow on network storage but never slower than importing them
+REAP_S = 5.0
 FAILURES = (OSError, psutil.Error, subprocess.SubprocessError)
 _FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
 
@@ -62,7 +63,7 @@ class ForkedLauncher:
         with contextlib.suppress(psutil.NoSuchProcess):
             self._process.kill()
 
-    def wait(self, timeout: float = ANSWER_S) -> int:
+    def wait(self, timeout: float = REAP_S) -> int:
         """Return the exit code once all its processes have ended. Without an answer from the reaper, assume SIGKILL."""
         if self._code is None:
             self._code = -signal.SIGKILL
@@ -119,13 +120,13 @@ class WarmLauncher:
             raise NotWarm(reason)
         try:
             await self._until_ready()
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(FORK_S):
                 return await self._ask(link, request)
         except TimeoutError:
             with contextlib.suppress(*FAILURES):  # or every later job would wait too
                 if (process := self.process()) is not None:
                     process.kill()
-            raise NotWarm(f"the warm launcher did not answer within {ANSWER_S:g} s, so KeepStep ended it") from None
+            raise NotWarm(f"the warm launcher did not answer within {FORK_S:g} s, so KeepStep ended it") from None
         except FAILURES as error:
             raise NotWarm(f"the warm launcher cannot be used: {error}") from error
 
