@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.replay import private_worker_seeds
-from keepstep.frameworks.trainers import Training, in_job, wrap
+from keepstep.frameworks.trainers import Modes, Training, in_job, wrap
 
 # Lightning comes under two names, and each accepts only its own callbacks.
 _BASES = [import_module(name).Callback for name in ("lightning.pytorch", "pytorch_lightning") if find_spec(name.partition(".")[0])]
@@ -82,8 +82,8 @@ class _Fit(Training):
         found |= {f"scheduler{i}": config.scheduler for i, config in enumerate(trainer.lr_scheduler_configs)}
         if trainer.datamodule is not None and trainer.datamodule.state_dict():
             self.warn("what loaders copy from the data module's state", "They are built before it is restored. Use a fixed seed for them")
-        scaler = getattr(trainer.precision_plugin, "scaler", None)
-        self.restore(self._save, self._load, model=trainer.model, scaler=scaler, datamodule=trainer.datamodule, **found, **parts)
+        found |= {"scaler": getattr(trainer.precision_plugin, "scaler", None), "module_modes": Modes(trainer.lightning_module)}
+        self.restore(self._save, self._load, model=trainer.model, datamodule=trainer.datamodule, **found, **parts)
 
     def _unless_midway(self, method: Any) -> None:
         if not self._midway:

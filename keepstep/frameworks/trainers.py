@@ -39,6 +39,20 @@ def wrap(owner: Any, **wrappers: Callable[..., Any]) -> None:
         setattr(owner, name, partial(wrapper, getattr(owner, name)))
 
 
+class Modes:
+    """The train or eval mode of each module whose mode has changed, as a part. Lightning never sets it again, so ``unfreeze`` lasts."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self._initial = {name: (module, module.training) for name, module in model.named_modules()}
+
+    def state_dict(self) -> dict[str, bool]:
+        return {name: module.training for name, (module, mode) in self._initial.items() if module.training != mode}
+
+    def load_state_dict(self, state: dict[str, bool]) -> None:
+        for name, (module, mode) in self._initial.items():
+            module.training = state.get(name, mode)
+
+
 class Training:
     """One call of ``fit`` or ``train``. Set ``updated`` after each update, and add the losses of its batches to ``losses``."""
 

@@ -72,7 +72,7 @@ def script(launcher: Warm, shm: Path, tmp_path: Path) -> Script:
 @pytest.mark.parametrize(
     ("options", "ranks", "kills"),
     [
-        ("scaler", 1, [1, 4, 6, 7, 12]),
+        ("scaler unfreeze", 1, [1, 4, 6, 7, 9, 12]),
         ("own_disk weighted backbone", 2, [3, 4, 6, 12]),
         ("max_steps generator old_name", 1, [3, 4, 7, 10]),
         ("workers persistent", 1, [4, 7, 12]),

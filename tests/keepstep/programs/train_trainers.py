@@ -89,6 +89,7 @@ class Module(L.LightningModule):
         super().__init__()
         self.net, self.automatic_optimization = net, "manual" not in options
         self.backbone, self.strict_loading = nn.BatchNorm1d(4).requires_grad_(False), False  # its statistics still change
+        net.layers.train("unfreeze" not in options)
         self.mean = MeanMetric()
         self.mean.persistent(True)
 
@@ -97,6 +98,8 @@ class Module(L.LightningModule):
 
     def on_train_epoch_start(self):
         net.begin_epoch(self.current_epoch)
+        if self.current_epoch == 1:
+            net.layers.train()
 
     def training_step(self, batch, index):
         loss = net(**batch)["loss"]
