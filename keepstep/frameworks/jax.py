@@ -7,6 +7,7 @@ structure is not saved, because it may hold functions: the restored leaves go in
 from __future__ import annotations
 
 import inspect
+import json
 import sys
 import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -19,7 +20,7 @@ import jax
 from jax._src import profiler, xla_bridge
 
 from keepstep.frameworks import jax_group
-from keepstep.frameworks.jax_arrays import array_of, is_on_all_ranks, node_of
+from keepstep.frameworks.jax_arrays import array_of, fingerprint, is_on_all_ranks, node_of
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import Plain, is_generator
 from keepstep.rank.environment import Environment
@@ -34,6 +35,11 @@ NOT_JOINED = (
     "No array of the saved state spans the ranks. Unless your script averages them itself, each rank trains its own model. "
     "Join their batches with jax.make_array_from_process_local_data, as in docs/jax.md"
 )
+COPIES_DIFFER = (
+    "JAX treats {path} as equal on all ranks, but it differs between ranks {rank} and {other}. A checkpoint keeps only one copy. "
+    "Use the same seed on all ranks, and join their batches with jax.make_array_from_process_local_data, as in docs/jax.md"
+)
+ROUNDING = 1e-3  # relative; two GPUs may compute the same value with different kernels
 
 
 class Jax(Plain):
@@ -43,6 +49,7 @@ class Jax(Plain):
         self.store = jax_group.CoordinationStore() if jax.distributed.is_initialized() else None
         self._initial: dict[str, list[Callable[[], Any]]] = {}  # weak references to each part's arrays, until the first step
         self._finished: list[tuple[Any, list[Callable[[], Any]]]] = []  # each part, and its arrays after the last step
+        self._resumed = False
 
     @classmethod
     def join(cls, environment: Environment) -> Jax:
@@ -70,7 +77,24 @@ class Jax(Plain):
         if names := [name for name in stale if initial[name]]:
             arguments = ", ".join(f"{name}={name}" for name in names)
             return EventReason.STATE_NOT_SAVED, STALE.format(names=", ".join(names), arguments=arguments)
-        return (EventReason.RANKS_NOT_JOINED, NOT_JOINED) if initial and _trains_alone(parts) else None
+        if initial and (text := NOT_JOINED if _trains_alone(parts) else self._compare_copies(parts)):
+            return EventReason.RANKS_NOT_JOINED, text
+        return None
+
+    def _compare_copies(self, parts: dict[str, Any]) -> str | None:
+        """Return a warning if a replicated array differs from that of a neighbor. Of two ranks the later one notices, so neither waits."""
+        if self.store is None or self._resumed:
+            return None
+        leaves = {name + path: leaf for name, part in parts.items() if _is_pytree(part) for path, leaf in _leaves(part).items()}
+        ours = {path: fingerprint(leaf) for path, leaf in leaves.items() if _is_live_replica(leaf)}
+        rank = jax.process_index()
+        self.store.set(f"keepstep/copies/{rank}", json.dumps(ours))
+        for other in (rank - 1, rank + 1):
+            theirs = json.loads(self.store.compare_set(f"keepstep/copies/{other}", "{}", "{}"))
+            for path, value in ours.items():
+                if abs(value - theirs.get(path, value)) > ROUNDING * value:
+                    return COPIES_DIFFER.format(path=path, rank=rank, other=other)
+        return None
 
     def step_finished(self) -> None:
         """Do nothing, because ``wait_for_step`` has noted the arrays."""
@@ -96,6 +120,7 @@ class Jax(Plain):
 
     def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
         """Return the restored parts. NNX objects are changed in place. Raises StateError naming the leaf."""
+        self._resumed = True
         meshes = _meshes([parts[name] for name in shared])
         trees = {name: _restored(name, parts[name], shared[name] | own["parts"][name], meshes) for name in shared}
         return parts | trees | super().apply({name: part for name, part in parts.items() if name not in trees}, {}, own)
@@ -115,6 +140,10 @@ def _trains_alone(parts: dict[str, Any]) -> bool:
     """Whether this is the first of several ranks, and all its arrays are on one device. Results of ``pmap`` have another sharding."""
     alone = {isinstance(array.sharding, jax.sharding.SingleDeviceSharding) for part in parts.values() for array in _arrays(part)}
     return alone == {True} and jax.process_count() > 1 and jax.process_index() == 0
+
+
+def _is_live_replica(leaf: Any) -> bool:
+    return isinstance(leaf, jax.Array) and not leaf.is_deleted() and is_on_all_ranks(leaf.sharding)
 
 
 def _is_nnx(node: Any) -> bool:

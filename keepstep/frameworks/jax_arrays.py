@@ -22,12 +22,19 @@ from keepstep.snapshot.shards import SHARDED, Box, boxes, is_sharded, plan_copie
 from keepstep.snapshot.tree import StateError
 
 ARRAY = "keepstep:jax"
+SAMPLED = 1024
 
 
 @lru_cache(maxsize=4096)
 def is_on_all_ranks(sharding: Any) -> bool:
-    """Whether every rank holds the whole array, and JAX keeps these copies equal."""
+    """Whether every rank holds the whole array, and JAX assumes that these copies are equal."""
     return bool(sharding.is_fully_replicated and len({device.process_index for device in sharding.device_set}) == jax.process_count())
+
+
+def fingerprint(array: Any) -> float:
+    """Return a number that differs if this rank's copy of a replicated array has other values. It looks at about SAMPLED of them."""
+    values = node_of(array)["data"].ravel()
+    return float(np.abs(values[:: values.size // SAMPLED | 1].astype(np.complex128)).sum())
 
 
 def node_of(array: Any) -> dict[str, Any]:

@@ -24,9 +24,9 @@ CHECKSUM_BYTES = 4
 class FileCache:
     """One file per entry, which appears whole or not at all. It starts with a checksum, because JAX's zstd format has none."""
 
-    def __init__(self, folder: Path, max_bytes: int = MAX_BYTES) -> None:
-        self._path, self._max_bytes = folder, max_bytes  # JAX reads ``_path``
-        self._bytes: int | None = None  # at this process's first write, plus what it wrote since
+    def __init__(self, folder: Path, max_bytes: int = MAX_BYTES, writers: int = 1) -> None:
+        self._path, self._max_bytes, self._writers = folder, max_bytes, writers  # JAX reads ``_path``
+        self._room: int | None = None  # this process's share of the bytes that were free at its first write
 
     def get(self, key: str) -> bytes | None:
         """Return an entry; None if it is missing or damaged."""
@@ -41,18 +41,19 @@ class FileCache:
         """Add or replace an entry, unless the cache is full. Raises OSError."""
         value = _checksum(value) + value
         self._path.mkdir(exist_ok=True)
-        if self._bytes is None:
-            self._bytes = 0
+        if self._room is None:
+            free = self._max_bytes
             for path in self._path.iterdir():
                 with contextlib.suppress(FileNotFoundError):  # another rank has just renamed it
-                    self._bytes += path.stat().st_size
-        if self._bytes + len(value) > self._max_bytes:
+                    free -= path.stat().st_size
+            self._room = free // self._writers
+        if len(value) > self._room:
             return
         partial = self._path / f".{uuid.uuid4().hex}"
         try:
             partial.write_bytes(value)
             partial.replace(self._path / key)
-            self._bytes += len(value)
+            self._room -= len(value)
         finally:
             partial.unlink(missing_ok=True)
 
@@ -67,8 +68,14 @@ def use_job_cache() -> None:
     if not folder or jax.config.jax_compilation_cache_dir:
         return
     open_cache, write = compilation_cache.get_file_cache, compiler._cache_write
-    # The script may still choose its own folder.
-    compilation_cache.get_file_cache = lambda path: (FileCache(Path(path)), path) if path == folder else open_cache(path)
+
+    def get_file_cache(path: str) -> Any:
+        if path != folder:  # the script has chosen its own
+            return open_cache(path)
+        # On CPUs, each rank has other entries. On GPUs, all write the same ones.
+        return FileCache(Path(path), writers=jax.process_count() if jax.default_backend() == "cpu" else 1), path
+
+    compilation_cache.get_file_cache = get_file_cache
     compiler._cache_write = lambda *args: (_write if jax.config.jax_compilation_cache_dir == folder else write)(*args)
     jax.config.update("jax_compilation_cache_dir", folder)
 

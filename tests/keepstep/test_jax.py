@@ -48,7 +48,10 @@ def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path
             assert "compiled=0" in resumed.keys() - expected.keys()
 
         assert stage(record.url, shm, "staged", [0], 1) is None
-        one.start("train_jax.py", "5", restore={"step": 4, "source": "storage", "staged": "staged"})
+        staged = {"step": 4, "source": "storage", "staged": "staged"}
+        one.start("train_jax.py", "5", "rigid", restore=staged)
+        assert "2 ranks saved the state of step 4, but this job now has 1" in one.processes[0].communicate()[1]
+        one.start("train_jax.py", "5", restore=staged)
         assert one.wait([0])[0]["step=4"].split()[0] == straight[0]["step=4"].split()[0]
 
 
@@ -76,7 +79,7 @@ def test_a_rank_that_fails_does_not_wait_for_the_others(shm: Path, args: str, co
         group.end()
 
 
-@pytest.mark.parametrize("way", ["alone", *(pytest.param(way, marks=pytest.mark.soak) for way in ("mesh", "pmap"))])
+@pytest.mark.parametrize("way", ["alone", "local_batch", *(pytest.param(way, marks=pytest.mark.soak) for way in ("mesh", "pmap"))])
 def test_ranks_that_train_separate_models_get_a_warning(shm: Path, way: str) -> None:
     group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
     try:
@@ -84,4 +87,4 @@ def test_ranks_that_train_separate_models_get_a_warning(shm: Path, way: str) -> 
         group.wait([0, 0])
     finally:
         group.end()
-    assert [reason for _, reason, _ in notes(shm, ()).values()] == ["RanksNotJoined"] * (way == "alone")
+    assert {reason for _, reason, _ in notes(shm, ()).values()} == ({"RanksNotJoined"} if way in ("alone", "local_batch") else set())

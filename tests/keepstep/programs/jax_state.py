@@ -106,6 +106,7 @@ def test_the_cache_is_bounded_and_shows_no_partial_entry():
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     FileCache(Path("cache"), max_bytes=100).put("b", bytes(90))
+    FileCache(Path("cache"), max_bytes=100, writers=2).put("b", bytes(45))
     assert (cache.get("a"), os.listdir("cache")) == (b"old", ["a"])
 
 

@@ -1,4 +1,4 @@
-"""Trains every kind of JAX state. The argument is the number of steps."""
+"""Trains every kind of JAX state. The arguments are the number of steps, and ``rigid`` to forbid another number of ranks."""
 
 import hashlib
 import sys
@@ -31,7 +31,7 @@ rngs = nnx.Rngs(0)
 model = nnx.Sequential(nnx.Linear(12, 2, rngs=rngs, kernel_init=nnx.initializers.ones), nnx.Dropout(0.5, rngs=rngs))
 optimizer = nnx.Optimizer(model, optax.adam(0.1), wrt=nnx.Param)
 data = Batches(np.random.default_rng(0).random((36, 12), np.float32), 12)
-restored = run.restore(state=state, extra=extra, model=model, optimizer=optimizer, rngs=rngs, data=data, elastic=True)
+restored = run.restore(state=state, extra=extra, model=model, optimizer=optimizer, rngs=rngs, data=data, elastic="rigid" not in sys.argv)
 state, extra = restored.state, restored.extra
 
 
