@@ -11,8 +11,9 @@ import logging
 import sys
 import types
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import cycle
 from pathlib import PosixPath
 from typing import Any
 
@@ -140,8 +141,16 @@ def values_of(variables: Iterable[Any]) -> list[list[Any]]:
 def assign(variables: Iterable[Any], values: list[list[Any]]) -> None:
     """Restore values from ``values_of``. Raises ValueError if the number of variables has changed."""
     for variable, saved in zip(variables, values, strict=True):
-        for replica, value in zip(_replicas(variable), saved, strict=True):
+        for replica, value in spread(variable, _replicas(variable), saved):
             replica.assign(value)
+
+
+def spread(variable: Any, replicas: Sequence[Any], saved: Sequence[Any]) -> Iterable[tuple[Any, Any]]:
+    """Pair each replica with a saved value. With another number of devices, partial sums keep their total, and other values repeat."""
+    inner = unwrapped(variable)
+    if len(saved) != len(replicas) and (inner.synchronization.name, inner.aggregation.name) == ("ON_READ", "SUM"):
+        saved = [sum(saved), *(np.zeros_like(saved[0]) for _ in replicas)]
+    return zip(replicas, cycle(saved))
 
 
 def _variables(value: Any) -> list[Any] | None:

@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
-from itertools import cycle
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,7 @@ import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops as resources
 
 from keepstep.frameworks import legacy_keras
-from keepstep.frameworks.callbacks import replicas_of, unwrapped
+from keepstep.frameworks.callbacks import replicas_of, spread, unwrapped
 from keepstep.frameworks.multi_worker import join_workers
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import derive_generators, derive_random, load_into, random_state, refuse, set_random_state, state_of
@@ -32,6 +31,7 @@ from keepstep.snapshot.tree import StateError
 
 MULTI_WORKER = "multi_worker_mirrored"
 OPTIMIZER = "optimizer#"  # starts the paths of an optimizer's variables
+OTHER_DEVICES = "Resuming the state of {before} devices with {now}. They take the saved batch norm statistics and seeds in turn"
 _UNLISTED = (keras.Layer, keras.Metric, keras.Variable, keras.random.SeedGenerator, tf.random.Generator)  # by tf.Module.variables
 
 
@@ -164,7 +164,10 @@ class TensorFlow:
             values = state[path] if isinstance(state[path], list) else [state[path]]
             if tuple(variable.shape) != values[0].shape:
                 raise StateError(f"restore: {name}: {path} has shape {tuple(variable.shape)}, but was saved with {values[0].shape}")
-            for replica, value in zip(replicas_of(variable), cycle(values)):
+            replicas = replicas_of(variable)
+            if isinstance(state[path], list) and len(values) != len(replicas):
+                _print_once(OTHER_DEVICES.format(before=len(values), now=len(replicas)))
+            for replica, value in spread(variable, replicas, values):
                 _write(replica, value)
         if odd:
             raise StateError(
@@ -194,6 +197,11 @@ def accept_uneven_batches() -> None:
 
     build_from_one_part.accepts_uneven = True  # type: ignore[attr-defined]
     TensorFlowTrainer._maybe_symbolic_build = build_from_one_part
+
+
+@cache
+def _print_once(text: str) -> None:
+    print(f"keepstep: {text}", flush=True)
 
 
 def _devices(count: int | None) -> list[str]:

@@ -35,7 +35,7 @@ def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
 def train(launcher: Warm, shm: Path) -> Train:
     def run(args: str, ranks: int = 2, code: int = 0, step: int = 0, staged: str | None = None, **env: str) -> list[dict[str, str]]:
         restore = {"step": step, "source": "storage" if staged else "memory", "staged": staged} if step else None
-        env |= {"KEEPSTEP_STRATEGY": "multi_worker_mirrored" if ranks > 1 or staged else "mirrored", "KEEPSTEP_DEVICES": "2"}
+        env = {"KEEPSTEP_STRATEGY": "multi_worker_mirrored" if ranks > 1 or staged else "mirrored", "KEEPSTEP_DEVICES": "2"} | env
         return launcher.run(shm, ranks, f"train_workers.py {args}", [code] * ranks, restore, **env)
 
     return run
@@ -94,6 +94,12 @@ def test_workers_stop_after_the_same_step_and_fewer_may_continue(train: Train, l
     assert "2 ranks saved the state of step 6, but this job now has 1" in launcher.text(0)
     (alone,) = train("tf_keras fit elastic", 1, step=6, staged="staged")
     assert list(steps(alone)) == [f"step={step}" for step in range(7, 13)]
+
+
+def test_another_number_of_devices_continues_at_the_same_batch_and_says_so(train: Train, launcher: Warm) -> None:
+    train("keras fit kill:10", 1, -9)
+    assert list(steps(train("keras fit", 1, step=9, KEEPSTEP_DEVICES="1")[0])) == ["step=10", "step=11", "step=12"]
+    assert launcher.text(0).count("Resuming the state of 2 devices with 1") == 1
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ import tensorflow as tf
 import tf_keras
 
 from keepstep.data import Batches
+from keepstep.frameworks.callbacks import spread
 from keepstep.frameworks.tensorflow import TensorFlow
 from keepstep.keras import KeepStep
 from keepstep.rank.environment import read_environment
@@ -116,3 +117,9 @@ def test_the_fine_tuning_of_the_guide_resumes_in_its_second_fit(package):
     run.restore(model=model, data=data)
     with pytest.raises(StateError, match="but the saved state has"):  # no later fit took the saved optimizer
         run.step()
+
+
+@pytest.mark.parametrize(("aggregation", "expected"), [("SUM", [3, 0, 0]), ("MEAN", [1, 2, 1])])
+def test_partial_sums_keep_their_total_on_more_devices(aggregation, expected):
+    variable = tf.Variable(0.0, synchronization=tf.VariableSynchronization.ON_READ, aggregation=tf.VariableAggregation[aggregation])
+    assert [value for _, value in spread(variable, "abc", [np.array(1.0), np.array(2.0)])] == expected
