@@ -226,6 +226,26 @@ class Job:
         wait_for("no process is left", lambda: not self.processes(), 10)
         wait_for("no shared memory is left", lambda: not list(SHARED.glob(f"*/{self.id}*")), 10)
 
+    def assert_nan_rolls_back_once(self) -> None:
+        """Make a script report NaN from now on. The job needs ``stop_on_nan``, and budget for one more user error."""
+        wait_for("a checkpoint", lambda: self.get()["checkpoint_step"])
+        (self.home / "work" / "nan").touch()
+        assert self.wait(180)["state"] == "FAILED"
+        *_, first, second = self.items("incidents")
+        assert (first["cause"], second["cause"]) == ("non_finite", "non_finite")
+        assert 0 < first["resumed_step"] < int(re.findall(r"since step (\d+)", first["message"])[0])
+        assert {"NonFinite", "RolledBack", "RestoreTested"} <= set(self.reasons())
+
+    def assert_cancel_ends_a_sleeper(self, file: str = "sleep") -> None:
+        """Make a rank sleep, so that SIGTERM cannot end it, and cancel the job. ``file``: tells the script to sleep."""
+        before = len(self.items("incidents"))
+        (asleep := self.home / "work" / file).touch()
+        wait_for("a rank sleeps", lambda: not asleep.exists())
+        self.server.post(f"/jobs/{self.id}/cancel", {"grace_s": 2}).raise_for_status()
+        assert (self.wait()["state"], len(self.items("incidents"))) == ("CANCELLED", before)
+        assert "GraceOver" in self.reasons()
+        self.assert_nothing_left()
+
     def actors(self, kind: str) -> list[int]:
         """Pids of Ray actors in this server's cluster: kind is Coordinator or Agent. One job runs at a time in these tests."""
         cluster = self.server.cluster_id().encode()

@@ -60,7 +60,7 @@ def test_the_example_survives_three_kills(tmp_path: Path) -> None:
 
 
 def test_blame_profile_suspend_and_nan(server: Server) -> None:
-    job = sharded(server, timeouts={"hang_s": 6}, restart={"max_user_errors": 2, "stop_on_nan": True})
+    job = sharded(server, timeouts={"hang_s": 6}, restart={"max_user_errors": 3, "stop_on_nan": True})
     ranks = {job.pid(0), job.pid(1)}
     addresses = {address for address, _, process in listening(server) if process.pid in ranks}
     assert set() < addresses <= set(LOOPBACK)
@@ -80,8 +80,12 @@ def test_blame_profile_suspend_and_nan(server: Server) -> None:
         client.resume(job.id)
     job.wait_step(step + 5)
     assert len(job.items("incidents")) == 3
-    (job.home / "work" / "nan").touch()
-    assert (job.wait()["state"], job.items("incidents")[-1]["cause"]) == ("FAILED", "non_finite")
+    job.assert_nan_rolls_back_once()
+    assert job.items("incidents")[-1]["blamed_rank"] == 1
+
+
+def test_cancel_ends_ranks_that_wait_in_a_collective(server: Server) -> None:
+    sharded(server).assert_cancel_ends_a_sleeper()
 
 
 @pytest.mark.parametrize(

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import yaml
 
@@ -19,6 +21,13 @@ EXAMPLE = EXAMPLES / "digits" / "with_parameter_servers"
 BATCHES = 8
 STEP = "        run.step(loss=loss)\n"
 UNTIL_ENOUGH = "        if tf.io.gfile.exists('enough'): args.steps = run.steps\n"
+FIT: dict[str, Any] = {
+    "framework": "tensorflow",
+    "strategy": "parameter_server",
+    "roles": {"chief": 1, "worker": 1, "ps": 1},
+    "resources": {"nodes": 1, "processes_per_node": 3},
+    "checkpoint": {"every_steps": 5, "snapshot_every_steps": 1},
+}
 
 
 def submit(server: Server, steps: int = 10**6, **changes: Any) -> Job:
@@ -99,9 +108,7 @@ def test_two_undisturbed_runs_differ(server: Server) -> None:
 
 @pytest.mark.soak
 def test_fit_resumes_at_its_epoch_and_a_retry_with_other_roles_starts_before_the_nan(server: Server) -> None:
-    spec: dict[str, Any] = {"framework": "tensorflow", "strategy": "parameter_server", "roles": {"chief": 1, "worker": 1, "ps": 1}}
-    spec |= {"resources": {"nodes": 1, "processes_per_node": 3}, "checkpoint": {"every_steps": 5, "snapshot_every_steps": 1}}
-    spec |= {"restart": {"stop_on_nan": True, "max_user_errors": 0}}
+    spec = FIT | {"restart": {"stop_on_nan": True, "max_user_errors": 0}}
     job = server.script("fits_with_servers", command=["python", "train.py", "tf_keras"], **spec)
     job.wait_step(12, 180)
     assert survive(job, "kill", 0) == ("signal", "restart_in_place", 0, "memory")
@@ -120,3 +127,20 @@ def test_fit_resumes_at_its_epoch_and_a_retry_with_other_roles_starts_before_the
 
     refused = server.script("fits_with_servers", command=["python", "train.py", "keras"], **spec).wait(180)
     assert (refused["state"], "import tf_keras as keras" in refused["message"]) == ("FAILED", True)
+
+
+@pytest.mark.soak
+def test_a_worker_that_is_stuck_in_an_operation_ends_as_a_hang_or_by_cancel(server: Server) -> None:
+    spec = FIT | {"timeouts": {"hang_s": 15}}
+    job = server.script("fits_with_servers", command=["python", "train.py", "tf_keras"], **spec)
+    job.wait_step(5, 180)
+    os.mkfifo(pipe := job.home / "work" / "sleep")
+    wait_for("the hang", lambda: job.items("incidents"))
+    pipe.unlink()
+    incident = job.recovered(1, 180)
+    assert (incident["cause"], incident["action"], incident["lost_steps"]) == ("hang", "restart_in_place", 0)
+
+    psutil.Process(job.pid(1)).suspend()
+    server.post(f"/jobs/{job.id}/cancel", {"grace_s": 2}).raise_for_status()
+    assert job.wait()["state"] == "CANCELLED"
+    job.assert_nothing_left()

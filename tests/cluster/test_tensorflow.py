@@ -69,7 +69,7 @@ def assert_local(pid: int) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("spec", "last"), [(WORKERS, 1), (MIRRORED, 0)], ids=["workers", "mirrored"])
-def test_blame_suspend_nan_and_cancel(server: Server, spec: dict[str, Any], last: int) -> None:
+def test_blame_suspend_and_cancel(server: Server, spec: dict[str, Any], last: int) -> None:
     job = server.script("fits", timeouts={"deadlock_s": 2, "hang_s": 15}, restart={"max_user_errors": 1}, **spec)
     make_steps(job, 30)
     if last:
@@ -83,7 +83,6 @@ def test_blame_suspend_nan_and_cancel(server: Server, spec: dict[str, Any], last
         assert (incident["cause"], incident["blamed_rank"]) == (cause, rank)
         assert fault != "sleep" or "after_batch" in str(incident["stacks"])
         make_steps(job, 10)
-    assert "RestoreTested" in job.reasons()
 
     verb(server, job.id, "suspend")
     assert job.wait_state("SUSPENDED")["checkpoint_step"] == job.steps(0)[-1] == job.steps(last)[-1]
@@ -91,15 +90,15 @@ def test_blame_suspend_nan_and_cancel(server: Server, spec: dict[str, Any], last
     verb(server, job.id, "resume")
     make_steps(job, 3)
     assert job.steps(0)[len(before)] == before[-1] + 1
+    job.assert_cancel_ends_a_sleeper(f"sleep-{last}")
 
-    (job.home / "work" / "nan").touch()
-    wait_for("an event about the NaN", lambda: any("NaN" in event["message"] for event in job.items("events")))
-    (asleep := job.home / "work" / f"sleep-{last}").touch()
-    wait_for("a rank that SIGTERM cannot end", lambda: not asleep.exists())
-    verb(server, job.id, "cancel", body={"grace_s": 2})
-    assert (job.wait()["state"], len(job.items("incidents"))) == ("CANCELLED", 3)
-    assert "GraceOver" in job.reasons()
-    job.assert_nothing_left()
+
+@pytest.mark.soak
+@pytest.mark.parametrize("spec", [WORKERS, MIRRORED], ids=["workers", "mirrored"])
+def test_nan(server: Server, spec: dict[str, Any]) -> None:
+    job = server.script("fits", restart={"stop_on_nan": True, "max_user_errors": 1}, **spec)
+    make_steps(job, 30)
+    job.assert_nan_rolls_back_once()
 
 
 def test_a_script_with_its_own_backup_restarts_together_on_fresh_ports(server: Server) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Any
 
@@ -89,13 +88,16 @@ def test_a_hang_and_nan_on_one_rank(server: Server, library: str) -> None:
     assert (hang["cause"], hang["blamed_rank"], hang["lost_steps"], set(hang["stacks"])) == ("hang", 1, 0, {"0", "1"})
     assert "fault (train.py:" in hang["stacks"]["1"]
 
-    (job.home / "work" / "nan").touch()
-    assert job.wait(180)["state"] == "FAILED"
-    _, first, second = job.items("incidents")
-    assert [(each["cause"], each["blamed_rank"]) for each in (first, second)] == [("non_finite", 1)] * 2
-    assert 0 < first["resumed_step"] < int(re.findall(r"since step (\d+)", first["message"])[0])
-    assert {"NonFinite", "RolledBack"} <= set(job.reasons())
+    job.assert_nan_rolls_back_once()
+    assert [each["blamed_rank"] for each in job.items("incidents")] == [1, 1, 1]
     assert server.get(f"/jobs/{job.id}/metrics", names="loss")["items"][0]["points"][-1][2] is None
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("library", ["lightning", "transformers"])
+def test_cancel_ends_ranks_that_wait_in_a_collective(server: Server, library: str) -> None:
+    advance(job := example(server, library, 10**6, FAULTY))
+    job.assert_cancel_ends_a_sleeper()
 
 
 def accelerate(server: Server, script: str, **spec: Any) -> Job:

@@ -1,4 +1,7 @@
-"""``fit`` with parameter servers, without end. The argument is the Keras package. The file ``nan`` ruins the weights."""
+"""``fit`` with parameter servers, without end. The argument is the Keras package.
+
+The file ``nan`` ruins the weights, and a named pipe called ``sleep`` blocks workers inside an operation.
+"""
 
 import importlib
 import os
@@ -15,9 +18,15 @@ def end_epoch(epoch: int, logs: dict[str, float]) -> None:
     time.sleep(0.1)
     print(f"step={epoch + 1} updates={model.optimizer.iterations.numpy()} loss={logs['loss']}", flush=True)
     run.step(**logs)
-    model.stop_training = run.should_stop
+    model.stop_training |= run.should_stop
     if os.path.exists("nan"):
         model.set_weights([weights * np.nan for weights in model.get_weights()])
+
+
+def load(x: tf.Tensor, y: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+    """Workers run no Python, so they block by reading a named pipe."""
+    with tf.control_dependencies([tf.map_fn(tf.io.read_file, tf.io.matching_files("./slee[p]"))]):
+        return tf.identity(x), y
 
 
 keras = importlib.import_module(sys.argv[1])
@@ -26,6 +35,6 @@ with run.strategy.scope():
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
     model.compile("adam", "mse")
 run.restore(model=model)
-dataset = tf.data.Dataset.from_tensors((np.ones((8, 2), "float32"), np.ones(8, "float32"))).repeat()
+dataset = tf.data.Dataset.from_tensors((np.ones((8, 2), "float32"), np.ones(8, "float32"))).repeat().map(load)
 callbacks = [keras.callbacks.LambdaCallback(on_epoch_end=end_epoch)]
 model.fit(dataset, epochs=10**6, steps_per_epoch=4, initial_epoch=run.steps, callbacks=callbacks, verbose=0)

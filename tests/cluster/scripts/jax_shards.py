@@ -24,5 +24,5 @@ while not run.should_stop:
     state, total = train(state)
     assert total.item() == 55 + 15 * run.steps
     time.sleep(0.02)
-    run.step(state=state, loss=total * np.nan if os.path.exists("nan") else total)
+    run.step(state=state, loss=np.nan if run.rank == 1 and os.path.exists("nan") else total)
 print(f"stopped={run.steps}")
