@@ -199,12 +199,15 @@ class KeepStep(_Callback):
                 # epoch Keras would take the length of the rest for the length of every epoch.
                 self.model.stop_training = _END_OF_EPOCH
             return
-        self._run.step(**_numbers(logs))
+        self._run.step(**self._batch_metrics(logs))
         if self._run.should_stop:
             # The epoch continues after the restart, so the other callbacks must not see it end now.
             self._run.save_last_step()
             self.model.stop_training = True
             self._list.callbacks = [self]
+
+    def _batch_metrics(self, logs: dict[str, Any] | None) -> dict[str, float]:
+        return legacy_keras.true_batch_logs(self.model, _numbers(logs)) if legacy_keras.is_layer(self.model) else _numbers(logs)
 
     def _ends_epoch(self) -> bool:
         if self._data is not None:
@@ -221,7 +224,7 @@ class KeepStep(_Callback):
         if self._last_batch_logs is None:
             return
         self._epoch, self._batch, self._logs = epoch + 1, 0, _numbers(logs)
-        metrics, self._last_batch_logs = _numbers(self._last_batch_logs) | self._logs, None
+        metrics, self._last_batch_logs = self._batch_metrics(self._last_batch_logs) | self._logs, None
         self._ending.close()
         self._run.step(**metrics)
         if self._run.should_stop:

@@ -67,3 +67,12 @@ def after_tracing(model: Any, action: Callable[[], None]) -> None:
 
     if hasattr(train, "get_concrete_function"):
         model.train_function = first_step
+
+
+def true_batch_logs(model: Any, logs: dict[str, float]) -> dict[str, float]:
+    """Undo a mistake of ``fit`` on several workers: each replica returns a metric's result for all of them, and it adds these up."""
+    strategy = model.distribute_strategy
+    if not isinstance(strategy, tf.distribute.MultiWorkerMirroredStrategy) or model.distribute_reduction_method not in ("auto", "sum"):
+        return logs
+    summed = {metric.name for metric in model.metrics}
+    return {name: value / strategy.num_replicas_in_sync if name in summed else value for name, value in logs.items()}

@@ -59,10 +59,8 @@ class FrameworkSpec:
     runtime: str | None = None  # part of the path of a native library that runs collectives without a Python frame
 
 
-KERAS_3_FIT = (
-    "Keras 3 cannot run `model.fit` on several workers. If your script calls it, use `import tf_keras as keras`. "
-    "Custom training loops work with both"
-)
+KERAS_3_FIT = "Keras 3 cannot run `model.fit` on several workers. Use `import tf_keras as keras`, or write your own training loop"
+FIT_CAVEAT = "On several workers, `model.fit` needs `import tf_keras as keras`. Ignore this if your script has that line, or its own loop"
 
 
 def tf_config(peers: Sequence[str], rank: int, roles: Sequence[str] = ()) -> dict[str, str]:
@@ -107,12 +105,12 @@ FRAMEWORKS = {
     "tensorflow": FrameworkSpec(
         strategies=(
             Strategy("mirrored", one_process=True),
-            Strategy("multi_worker_mirrored", peer_variables=tf_config, caveat=KERAS_3_FIT),
+            Strategy("multi_worker_mirrored", peer_variables=tf_config, caveat=FIT_CAVEAT),
             Strategy(
                 "parameter_server",
                 peer_variables=tf_config,
                 has_roles=True,
-                caveat=KERAS_3_FIT,
+                caveat=FIT_CAVEAT,
                 adapter="keepstep.frameworks.parameter_server:ParameterServer",
             ),
         ),

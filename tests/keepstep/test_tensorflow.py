@@ -67,6 +67,11 @@ def test_tf_keras_fit_resumes_with_its_metrics_rate_and_loss_scale(train: Train,
     assert (steps(ended), result(ended)) == ({}, result(first))
 
 
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_the_loss_of_tf_keras_does_not_grow_with_the_replicas(train: Train, ranks: int) -> None:
+    assert len(steps(train("tf_keras fit watched", ranks)[0])) == 12
+
+
 def test_a_custom_loop_resumes_and_the_workers_split_each_batch(train: Train) -> None:
     outputs, batches = assert_exact(train, "keras loop", 2), Batches(41, 12, seed=2).forever()
     for step in range(1, 13):
@@ -105,7 +110,7 @@ def test_another_number_of_devices_continues_at_the_same_batch_and_says_so(train
 @pytest.mark.parametrize(
     ("args", "ranks", "remedy"),
     [
-        ("keras fit", 2, "use `import tf_keras as keras`"),
+        ("keras fit", 2, "Use `import tf_keras as keras`"),
         ("tf_keras fit unbuilt", 1, "Build it first, with an Input"),
         ("keras loop unbuilt", 1, "Call optimizer.build(model.trainable_variables)"),
     ],

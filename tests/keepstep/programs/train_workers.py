@@ -1,7 +1,8 @@
 """TensorFlow with dropout, batch norm and an uneven last batch: 3 epochs of 4 steps.
 
 ARGS: the Keras package, ``fit`` or ``loop``, then any of ``float16``, ``legacy`` (the old optimizers), ``elastic``, ``unbuilt``,
-``kill:<step>`` and ``stop:<step>``. Prints ``step=N ...`` for each step and at the end ``weights=<hash> ...``.
+``watched`` (checks the reported loss), ``kill:<step>`` and ``stop:<step>``.
+Prints ``step=N ...`` for each step and at the end ``weights=<hash> ...``.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ with run.strategy.scope():
 
 
 def without_collectives(**metrics: float) -> None:
+    if "watched" in options:
+        assert np.isclose(metrics["loss"], model.get_metrics_result()["loss"])
     with patched(collective_ops, "all_reduce_v2", lambda _: None):
         keepstep.Run.step(run, **metrics)
 
