@@ -15,7 +15,7 @@ from api.cli.commands import show
 from api.cli.commands.options import AsJson, SpecFile, StateDir, connect
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import BadInput, StillRunning
-from keepstep.client.precision import Comparison, Curve, compare, percent, trial_spec
+from keepstep.client.precision import FLOOR, Comparison, Curve, compare, percent, trial_spec
 from keepstep.reasons import EventReason
 
 if TYPE_CHECKING:
@@ -121,13 +121,13 @@ def _curve(client: Client, job_id: str, metric: str) -> Curve:
 
 
 def _print(result: Comparison) -> None:
-    """Print about ROWS windows, always with the last one and the one where the curves part."""
-    every = math.ceil(len(result.windows) / ROWS)
-    rows = [
-        [f"{window.first_step}-{window.last_step}", window.fp32, window.mixed, percent(window.difference)]
-        for number, window in enumerate(result.windows, 1)
-        if number % every == 0 or window is result.windows[-1] or window.first_step == result.parts_at
-    ]
-    if rows:
+    """Print about ROWS windows, always with the last one, the worst one, and the one where the curves part."""
+    if windows := result.windows:
+        every = math.ceil(len(windows) / ROWS)
+        always = (windows[-1], max(windows, key=lambda window: window.difference or 0.0))
+        shown = [one for number, one in enumerate(windows, 1) if number % every == 0 or one in always or one.first_step == result.parts_at]
+        rows = [[f"{one.first_step}-{one.last_step}", one.fp32, one.mixed, percent(one.difference)] for one in shown]
         show.table(["STEPS", "FP32", "MIXED", "DIFFERENCE"], rows)
+        if any(abs(one.fp32) < FLOOR * abs(windows[0].fp32) for one in shown):
+            show.remark(f"Where FP32 is below {100 * FLOOR:g} % of its first mean, the difference is relative to that limit.")
     show.facts([(result.verdict, result.message)])
