@@ -73,11 +73,14 @@ class Control:
         """Return the statistics of this process's reconciler; None: it has no reconciler."""
         return None if self.reconciler is None else self.reconciler.work
 
+    def folder_of(self, job: Job) -> str:
+        return storage_url(job.id, job.spec, self.roots)
+
     def metrics_of(self, job: Job) -> MetricHistory:
-        return MetricHistory(storage_url(job.id, job.spec, self.roots))
+        return MetricHistory(self.folder_of(job))
 
     def logs_of(self, job: Job) -> LogStore:
-        return LogStore(storage_url(job.id, job.spec, self.roots))
+        return LogStore(self.folder_of(job))
 
 
 def database_failures() -> int:

@@ -98,6 +98,9 @@ class JobOut(BaseModel):
         description="Restart budget per class of failure. Failures of class `unknown` count against `infrastructure`."
     )
     world_size: int = Field(description="Number of ranks.")
+    folder: str = Field(
+        description="Path or URL of the job's checkpoints and logs. If it is a path, files that the script writes are in its `work/`."
+    )
     created_at: Time
     started_at: Time | None = Field(description="When training first began.")
     ended_at: Time | None
@@ -116,7 +119,7 @@ class JobOut(BaseModel):
     )
 
     @classmethod
-    def of(cls, job: model.Job, now: float) -> JobOut:
+    def of(cls, job: model.Job, folder: str, now: float) -> JobOut:
         return cls(
             id=job.id, name=job.name, state=job.state, reason=job.reason, message=job.message, spec=shown(job.spec),
             priority=job.spec.priority, labels=job.spec.labels, attempt=job.attempt, generation=job.generation, step=job.step,
@@ -124,7 +127,7 @@ class JobOut(BaseModel):
             budgets={kind: BudgetOut(used=used, limit=limit) for kind, (used, limit) in budgets(job, now).items()},
             world_size=job.spec.resources.world_size, created_at=utc(job.created_at), started_at=utc_or_none(job.started_at),
             ended_at=utc_or_none(job.ended_at), suspended_at=utc_or_none(job.suspended_at), checkpoint_step=job.checkpoint_step,
-            parent=job.parent, origin=OriginOut.of(job.origin),
+            parent=job.parent, origin=OriginOut.of(job.origin), folder=folder,
             unreachable_since=utc_or_none(job.unreachable_since),
             checkpoint_progress=CheckpointProgress.of(job),
             estimated_end_at=utc_or_none(estimated_end(job, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),

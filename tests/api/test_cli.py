@@ -112,6 +112,17 @@ def test_plan_and_submit_name_the_limit_of_keras_3(server: Running, tmp_path: Pa
         assert "import tf_keras as keras" in text
 
 
+def test_a_launcher_in_the_command_gets_a_hint(server: Running, tmp_path: Path) -> None:
+    for command in ("torchrun a.py", "accelerate launch a.py", "python -m torch.distributed.run a.py", "python torchrun.py"):
+        done = keepstep("plan", "-f", str(job_file(tmp_path, command=command.split())))
+        assert ("starts its own ranks" in done.stderr) == command.endswith("a.py")
+
+
+def test_a_job_names_its_folder(server: Running, tmp_path: Path) -> None:
+    job = keepstep("submit", "-d", "-f", str(job_file(tmp_path, checkpoint={"storage": str(tmp_path)}))).stdout.strip()
+    assert str(tmp_path / job) in keepstep("get", job).stdout
+
+
 def test_a_command_in_one_piece_gets_a_hint(server: Running, tmp_path: Path) -> None:
     for command, hint in ((["python train.py --lr 1"], "[python, train.py, --lr, '1']"), (["python", "a b.py"], None), (["./run"], None)):
         done = keepstep("submit", "-d", "-f", str(job_file(tmp_path, command=command)))

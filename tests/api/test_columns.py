@@ -99,7 +99,7 @@ def test_every_command_fits_and_breaks_nothing_that_is_copied(server: Running, j
     for name, arguments in calls.items():
         plain = keepstep(name, *arguments)
         shown = in_terminal(name, *arguments)
-        assert [line for line in shown.splitlines() if cell_len(line) > 80] == [], name
+        assert [line for line in shown.splitlines() if cell_len(line) > 80 and " " in line.strip()] == [], name  # a path stays whole
         for text in WHOLE.findall(plain.stdout + plain.stderr):
             assert text in shown, (name, text)
 

@@ -95,6 +95,11 @@ def _advise(read: JobFile) -> None:
         show.remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
     if caveat := strategy_of(spec["framework"], spec.get("strategy")).caveat:
         show.remark(f"strategy: {caveat}")
+    if command[0] == "torchrun" or command[:2] == ["accelerate", "launch"] or command[1:3] == ["-m", "torch.distributed.run"]:
+        show.remark(
+            "command: starts its own ranks, so KeepStep sees them as one and cannot connect nodes. "
+            "Run the script with `python`, and set `resources.processes_per_node`"
+        )
     scripts = [word for word in command if word.endswith(".py") and not word.startswith(("/", "-"))]
     if scripts and read.upload is None and spec.get("bundle") is None:
         show.remark(f"working_dir: is missing, so no files are uploaded and the job will not find {scripts[0]}; add `working_dir: .`")
@@ -177,7 +182,7 @@ def get(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> Non
 def _show(job: dict[str, Any]) -> None:
     spec, need = job["spec"], job["spec"]["resources"]
     names = ["id", "name", "state", "reason", "message", "step", "best_step", "checkpoint_step", "metrics", "restarts"]
-    names += ["attempt", "generation", "parent", "origin"]
+    names += ["attempt", "generation", "parent", "origin", "folder"]
     times = ["created_at", "started_at", "ended_at", "suspended_at", "unreachable_since", "estimated_start_at", "estimated_end_at"]
     show.facts(
         [(name, job[name]) for name in names]

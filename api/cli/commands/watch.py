@@ -46,7 +46,7 @@ def logs(
     log.end()
     if empty and tail != 0:
         show.remark(f"no output found; {found['id']} is {found['state']}: {found['message'] or found['reason']}")
-    elif found["restarts"] and generation is None:
+    elif found["restarts"] and generation is None and found["state"] != "SUCCEEDED":
         show.remark(f"this job has restarted, so errors above may be old; see `keepstep incidents {found['id']}`")
 
 

@@ -136,10 +136,14 @@ def submit(
     return _made(here, request, response, job, created)
 
 
+def _out(here: Control, job: Job) -> JobOut:
+    return JobOut.of(job, here.folder_of(job), here.clock.now())
+
+
 def _made(here: Control, request: Request, response: Response, job: Job, created: bool) -> JobOut:
     response.status_code = 201 if created else 200
     response.headers["Location"] = str(request.app.url_path_for("job", ref=job.id))
-    return JobOut.of(job, here.clock.now())
+    return _out(here, job)
 
 
 def fingerprint(spec: JobSpec) -> str:
@@ -170,7 +174,7 @@ def jobs(
 ) -> Page[JobOut]:
     """Newest first, unless you set `active_first`."""
     page, following = here.service.jobs(state, parse_labels(label or []), limit, cursor, q, active_first)
-    return Page[JobOut](items=[JobOut.of(job, here.clock.now()) for job in page], next_cursor=following)
+    return Page[JobOut](items=[_out(here, job) for job in page], next_cursor=following)
 
 
 def parse_labels(given: list[str]) -> dict[str, str]:
@@ -195,7 +199,7 @@ def _possible(name: str, value: str) -> bool:
 @router.get("/{ref}", summary="Get a job", responses=documented(404, 422))
 def job(here: ServerContext, ref: Ref) -> JobOut:
     """Returns the job with this id or name."""
-    return JobOut.of(here.service.job(ref), here.clock.now())
+    return _out(here, here.service.job(ref))
 
 
 @router.post(
@@ -204,7 +208,7 @@ def job(here: ServerContext, ref: Ref) -> JobOut:
 def cancel(here: ServerContext, ref: Ref, asked: Annotated[CancelRequest, Depends(json_body(CancelRequest, required=False))]) -> JobOut:
     """Sends SIGTERM to all ranks, and SIGKILL after the grace period. If the job is already being cancelled, you can only shorten the grace
     period. Returns 409 if the job has already succeeded or failed."""
-    return JobOut.of(here.service.cancel(ref, 0.0 if asked.force else asked.grace_s), here.clock.now())
+    return _out(here, here.service.cancel(ref, 0.0 if asked.force else asked.grace_s))
 
 
 @router.post("/{ref}/suspend", summary="Suspend a job", dependencies=[no_fields], responses=documented(404, 409, 413, 422))
@@ -212,14 +216,14 @@ def suspend(here: ServerContext, ref: Ref) -> JobOut:
     """Ends the job's ranks, saves their newest state to storage and frees the nodes until you resume the job. Until that is done, the job
     keeps its state, with the reason `SuspendRequested`. Then it is SUSPENDED, and `message` says from which step it will continue.
     Idempotent. Returns 409 if the job has ended or is being cancelled."""
-    return JobOut.of(here.service.suspend(ref), here.clock.now())
+    return _out(here, here.service.suspend(ref))
 
 
 @router.post("/{ref}/resume", summary="Resume a suspended job", dependencies=[no_fields], responses=documented(404, 409, 413, 422))
 def resume(here: ServerContext, ref: Ref) -> JobOut:
     """Puts a suspended job back into the queue. It continues from its newest checkpoint. Does nothing if the job is not suspended. Returns
     409 if the job has ended or is being cancelled."""
-    return JobOut.of(here.service.resume(ref), here.clock.now())
+    return _out(here, here.service.resume(ref))
 
 
 @router.post(

@@ -54,6 +54,7 @@ class Job(TypedDict):
     restarts: int
     budgets: dict[FailureClass, Budget]
     world_size: int
+    folder: str
     created_at: str
     started_at: str | None
     ended_at: str | None
