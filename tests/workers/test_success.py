@@ -182,6 +182,12 @@ def test_a_program_that_fails_on_poisoned_metrics_goes_back_behind_them(
     assert ("RolledBack" in said(decision)) is (restore == BACK_AT_20)
 
 
+@pytest.mark.parametrize(("in_memory", "stored", "taken"), [(37, (20,), 20), (40, (37, 20), 20), (40, (37,), 37), (36, (20,), 36)])
+def test_a_roll_back_avoids_the_step_before_the_first_nan(in_memory: int, stored: tuple[int, ...], taken: int) -> None:
+    seen = with_memory((in_memory,), (in_memory,), catalog=tuple(map(found, stored)))
+    assert decide_group(poisoned_then_stopped(), seen, NOW).group.restore.step == taken
+
+
 def test_an_infrastructure_failure_costs_no_steps_whatever_the_metrics_are() -> None:
     before = replace(POISONED, spec=spec())
     stopped = decide_group(before, ranks_seen(rank(0), replace(NAN, signal=9, ended_at=NOW, state=RankState.EXITED)), NOW).group

@@ -34,7 +34,7 @@ def locate(group: Group, seen: Observation, now: float) -> Turn:
     if any(a.status is None or not a.status.stopped or a.status.lineup not in (None, lineup) for a in asked):
         return Decision(group, (Regroup(lineup),), "Regrouping", now + REPEAT_S)
     newest = without_storage(group, seen)
-    if group.roll_back is not None and (newest.step if newest is not None else group.checkpoint_step or 0) >= group.roll_back:
+    if group.roll_back is not None and (newest.step if newest is not None else group.checkpoint_step or 0) >= group.roll_back - 1:
         return _roll_back(group, seen, now, group.roll_back)
     if newest is not None and newest.step >= (group.checkpoint_step or 0):
         return _take(group, seen, now, newest)
@@ -99,7 +99,9 @@ def _unfit(group: Group, seen: Observation, now: float, found: CheckpointFound, 
 
 
 def _roll_back(group: Group, seen: Observation, now: float, since: int) -> Turn:
-    """Go back to the newest checkpoint before step ``since``, when metrics became NaN or infinite. If there is none, restore as usual."""
+    """Go back to the newest checkpoint before step ``since``, when metrics became NaN or infinite. If there is none, restore as usual.
+
+    Avoid the state of the step just before, if possible: its update has usually ruined the weights, after its loss was computed."""
     if seen.catalog is None and seen.refused is None and now - group.since <= STORAGE_S:
         return Decision(group, (ReadCatalog(group.since),), "ReadingCatalog", now + REPEAT_S)
     barred = group.barred
@@ -107,10 +109,10 @@ def _roll_back(group: Group, seen: Observation, now: float, since: int) -> Turn:
     earlier = [c for c in left if c.problem is None and c.finite and c.step < since]
     if not earlier:
         return replace(group, roll_back=None)
-    taken = earlier[0]
+    taken = next((c for c in earlier if c.step < since - 1), earlier[0])
     text = f"metrics have been NaN or infinite since step {since}; going back to the checkpoint of step {taken.step}"
     group = group.say(now, EventReason.ROLLED_BACK, text)
-    poisoned = tuple(replace(c, problem=NONFINITE) for c in left if c.step >= since)
+    poisoned = tuple(replace(c, problem=NONFINITE) for c in left if c.step >= max(since - 1, taken.step + 1))
     restore = RestoreOrder(Source.STORAGE, taken.step, taken.url)
     return replace(group.go(Stage.STAGING, now), excluded=group.excluded + poisoned, restore=restore)
 
