@@ -134,9 +134,8 @@ def test_a_worker_that_is_stuck_in_an_operation_ends_as_a_hang_or_by_cancel(serv
     spec = FIT | {"timeouts": {"hang_s": 15}}
     job = server.script("fits_with_servers", command=["python", "train.py", "tf_keras"], **spec)
     job.wait_step(5, 180)
-    os.mkfifo(pipe := job.home / "work" / "sleep")
-    wait_for("the hang", lambda: job.items("incidents"))
-    pipe.unlink()
+    os.mkfifo(pipe := job.home / "work" / "pipe")
+    pipe.replace(pipe.with_name("rows"))
     incident = job.recovered(1, 180)
     assert (incident["cause"], incident["action"], incident["lost_steps"]) == ("hang", "restart_in_place", 0)
 

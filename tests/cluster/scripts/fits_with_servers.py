@@ -1,12 +1,13 @@
 """``fit`` with parameter servers, without end. The argument is the Keras package.
 
-The file ``nan`` ruins the weights, and a named pipe called ``sleep`` blocks workers inside an operation.
+The file ``nan`` ruins the weights, and a named pipe in place of ``rows`` blocks the workers inside an operation.
 """
 
 import importlib
 import os
 import sys
 import time
+from pathlib import Path
 
 import numpy as np
 import tensorflow as tf
@@ -23,18 +24,14 @@ def end_epoch(epoch: int, logs: dict[str, float]) -> None:
         model.set_weights([weights * np.nan for weights in model.get_weights()])
 
 
-def load(x: tf.Tensor, y: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
-    """Workers run no Python, so they block by reading a named pipe."""
-    with tf.control_dependencies([tf.map_fn(tf.io.read_file, tf.io.matching_files("./slee[p]"))]):
-        return tf.identity(x), y
-
-
 keras = importlib.import_module(sys.argv[1])
 run = keepstep.start(strategy="parameter_server")
 with run.strategy.scope():
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
     model.compile("adam", "mse")
 run.restore(model=model)
-dataset = tf.data.Dataset.from_tensors((np.ones((8, 2), "float32"), np.ones(8, "float32"))).repeat().map(load)
+(rows := Path("rows").absolute()).unlink(missing_ok=True)
+rows.write_text("one batch")
+dataset = tf.data.TextLineDataset(str(rows)).repeat().map(lambda _: (tf.ones((8, 2)), tf.ones(8)))
 callbacks = [keras.callbacks.LambdaCallback(on_epoch_end=end_epoch)]
 model.fit(dataset, epochs=10**6, steps_per_epoch=4, initial_epoch=run.steps, callbacks=callbacks, verbose=0)
