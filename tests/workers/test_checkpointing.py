@@ -197,6 +197,11 @@ def test_results(result: Result, actions: Any, told: list[str]) -> None:
     assert [f"{e.reason}: {e.message}" for e in decision.group.events] == told
 
 
+def test_a_copy_that_the_end_interrupts_is_no_event() -> None:
+    decision = decide_group(trains().go(Stage.FINISHING, NOW), pins(None, None, results=(Copied(COPY, "no such file"),)), NOW)
+    assert "MemoryCheckpointSkipped" not in [event.reason for event in decision.group.events]
+
+
 def test_what_results_leave_in_the_group() -> None:
     results = (Saved(AT_40), Saved(AT_40), Copied(GUARD, None), trial(problem="x", damaged=True), Pruned(("old",), ()))
     after = decide_group(trains(), pins(None, None, results=results), NOW).group

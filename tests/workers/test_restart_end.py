@@ -167,6 +167,13 @@ def test_grace(seen: Observation, since: float, grace_s: float, stage: Stage, ac
     assert told == (set() if stage == Stage.ENDING else {"RanksEnded"} if by_themselves else {"GraceOver"})
 
 
+@pytest.mark.parametrize(("code", "remark"), [(-9, "died of signal 9"), (3, "exited with code 3"), (-15, None), (0, None)])
+def test_the_end_of_the_grace_names_a_rank_that_crashed(code: int, remark: str | None) -> None:
+    decision = decide_group(group(Stage.ENDING, NOW - 30, end=EndRequest(NOW - 30, 30)), ranks_seen(rank(0), ended(1, code)), NOW)
+    (message,) = (event.message for event in decision.group.events if event.reason == "GraceOver")
+    assert message.endswith(f"rank 1, which had {remark}" if remark else "sent SIGKILL")
+
+
 def test_no_grace_is_none() -> None:
     """SIGKILL follows SIGTERM at once, whatever the ranks are at."""
     seen = ranks_seen(rank(0), rank(1), end=EndRequest(NOW, 0.0))

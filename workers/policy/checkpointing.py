@@ -177,7 +177,7 @@ def _take_copied(group: Group, result: Copied, now: float) -> Follow:
     if task.generation != group.generation:
         return group, ()
     if result.problem is not None:
-        if group.checkpointing.copies_fail:
+        if group.checkpointing.copies_fail or group.stage is not Stage.TRAINING:  # ending the ranks interrupts copies
             return group, ()
         text = f"step {task.step}: {result.problem}"
         return _note(group, copies_fail=True).say(now, EventReason.MEMORY_CHECKPOINT_SKIPPED, text), ()

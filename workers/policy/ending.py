@@ -5,6 +5,7 @@ An outcome never changes. A group is ENDED only when none of its ranks runs on a
 
 from __future__ import annotations
 
+import signal
 from dataclasses import replace
 
 from keepstep.rank.report import RankPhase
@@ -103,11 +104,21 @@ def end(group: Group, seen: Observation, now: float) -> Decision:
         if all_ended:
             group = group.say(now, EventReason.RANKS_ENDED, f"all ranks exited within the grace period of {asked.grace_s:g} s")
         else:
-            group = group.say(now, EventReason.GRACE_OVER, f"ranks still ran after the grace period of {asked.grace_s:g} s; sent SIGKILL")
+            text = f"ranks still ran after the grace period of {asked.grace_s:g} s; sent SIGKILL"
+            group = group.say(now, EventReason.GRACE_OVER, text + _dead_rank_remark(ranks))
         if asked.save:
             return saving(group.go(Stage.SAVING, now), seen, now)
         return close_group(_report_unsaved(group, ranks, now), now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
     return Decision(group, (TerminateRanks(group.generation),), "GraceRunning", min(now + REPEAT_S, group.since + asked.grace_s))
+
+
+def _dead_rank_remark(ranks: tuple[RankReport, ...]) -> str:
+    """Name a rank that crashed during the grace period. That is no incident, but it explains why the others did not end."""
+    crashed = (r for r in ranks if r.ended_at is not None and r.exit_code != 0 and r.signal != signal.SIGTERM)
+    if (first := next(crashed, None)) is None:
+        return ""
+    how = f"exited with code {first.exit_code}" if first.signal is None else f"died of signal {first.signal}"
+    return f". They may have waited for rank {first.rank}, which had {how}"
 
 
 def _report_unsaved(group: Group, ranks: tuple[RankReport, ...], now: float) -> Group:
