@@ -84,6 +84,11 @@ def test_a_rank_sees_the_same_as_after_a_cold_start_and_nothing_of_the_job_befor
     assert warm.home.parent.stat().st_mode & 0o077 == 0
 
 
+def test_strings_have_the_same_hash_in_every_launcher(tmp_path: Path, warm: WarmLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    assert run(tmp_path, warm, "print(hash('a'))") == run(tmp_path, None, "print(hash('a'))")
+
+
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_job_needs_no_warm_launcher_and_all_its_processes_end(tmp_path: Path, warm: WarmLauncher, fault: int) -> None:
     async def job() -> None:

@@ -28,6 +28,7 @@ def node_environment(base: Mapping[str, str]) -> dict[str, str]:
         env[CLUSTER_MARK] = base[CLUSTER_MARK]
     env["PYTHONUNBUFFERED"] = "1"  # the log shows what a rank printed just before a crash
     env["PYTHONFAULTHANDLER"] = "1"  # and the Python stack when a signal such as SIGSEGV ends it
+    env.setdefault("PYTHONHASHSEED", "0")  # so that a set of strings has the same order on every node and after every restart
     for row in FRAMEWORKS.values():
         env.update(row.environment)
     env["PATH"] = _with_folder(env.get("PATH", os.defpath), os.path.dirname(sys.executable))
