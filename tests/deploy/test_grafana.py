@@ -234,6 +234,7 @@ def test_every_panel_shows_data_in_a_real_prometheus(tmp_path: Path, monkeypatch
             assert answer["status"] == "success", answer
             return list(answer["data"]["result"])
 
+        wait_for(lambda: client.get("/rules").is_success)  # it answers 503 while it starts
         wait_for(lambda: results("keepstep_checkpoints"))
         time.sleep(3)  # so that Prometheus knows the time before the first failure
         server.work()
