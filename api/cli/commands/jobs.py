@@ -95,7 +95,7 @@ def _advise(read: JobFile) -> None:
         show.remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
     if caveat := strategy_of(spec["framework"], spec.get("strategy")).caveat:
         show.remark(f"strategy: {caveat}")
-    if command[0] == "torchrun" or command[:2] == ["accelerate", "launch"] or command[1:3] == ["-m", "torch.distributed.run"]:
+    if command[0] == "torchrun" or command[:2] == ["accelerate", "launch"] or "torch.distributed.run" in command[:4]:
         show.remark(
             "command: starts its own ranks, so KeepStep sees them as one and cannot connect nodes. "
             "Run the script with `python`, and set `resources.processes_per_node`"
