@@ -14,7 +14,7 @@ import typer
 from api.cli.commands import show
 from api.cli.commands.options import AsJson, SpecFile, StateDir, connect
 from keepstep.client.client import FINAL, Client
-from keepstep.client.errors import BadInput, StillRunning
+from keepstep.client.errors import ApiError, BadInput, StillRunning
 from keepstep.client.precision import FLOOR, Comparison, Curve, compare, percent, trial_spec
 from keepstep.reasons import EventReason
 
@@ -76,8 +76,11 @@ def _temporary_jobs(client: Client) -> Iterator[list[Job]]:
         yield jobs
     finally:
         for job in jobs:
-            if client.get(job["id"])["state"] not in FINAL:
+            try:
                 client.cancel(job["id"], force=True)
+            except ApiError:
+                if client.get(job["id"])["state"] not in FINAL:  # asking first would race with its end
+                    raise
         for number, handler in before.items():
             signal.signal(number, handler)
 
