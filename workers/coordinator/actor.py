@@ -14,7 +14,7 @@ import os
 from dataclasses import replace
 from typing import Any
 
-from ray.exceptions import RayTaskError
+from ray.exceptions import RayActorError, RayTaskError
 
 from keepstep.frameworks.registry import strategy_of
 from keepstep.rank.report import Source
@@ -330,7 +330,12 @@ class Coordinator:
         """Inject a fault and return what was done. Raises ValueError if that is not possible now."""
         if fault == "corrupt_checkpoint":
             return await self.checkpoints.corrupt_newest(self.group.damaged)
-        index, (message, status) = await self._ask_agent_of(rank, "drill", fault, rank)
+        try:
+            index, (message, status) = await self._ask_agent_of(rank, "drill", fault, rank)
+        except RayActorError:
+            if fault != "agent":
+                raise
+            return f"the agent of rank {rank} has died"  # on a busy node, it kills itself before its answer is sent
         self.agents.heard(index, status)
         return str(message)
 
