@@ -40,7 +40,7 @@ def wrap(owner: Any, **wrappers: Callable[..., Any]) -> None:
 
 
 class Modes:
-    """The train or eval mode of each module whose mode has changed, as a part. Lightning never sets it again, so ``unfreeze`` lasts."""
+    """A part that saves which modules have switched between train and eval mode. Lightning keeps such a switch for all later epochs."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         self._initial = {name: (module, module.training) for name, module in model.named_modules()}

@@ -113,7 +113,7 @@ def end(group: Group, seen: Observation, now: float) -> Decision:
 
 
 def _dead_rank_remark(ranks: tuple[RankReport, ...]) -> str:
-    """Name a rank that crashed during the grace period. That is no incident, but it explains why the others did not end."""
+    """Name a rank that crashed during the grace period, because the others may have waited for it."""
     crashed = (r for r in ranks if r.ended_at is not None and r.exit_code != 0 and r.signal != signal.SIGTERM)
     if (first := next(crashed, None)) is None:
         return ""
