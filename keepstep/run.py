@@ -22,7 +22,6 @@ from typing import Any, NoReturn
 
 from keepstep.frameworks.plain import replaces
 from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, Serves, StepListener, adapter_of, framework_of
-from keepstep.frameworks.trials import fp32_problem, prepare_trial, switches
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.claim import claim
 from keepstep.rank.environment import Environment, read_environment
@@ -65,7 +64,6 @@ class Run:
         self.rank, self.world_size, self.local_rank = place.rank, place.world_size, place.local_rank
         self.device, self.strategy = framework.device, framework.strategy
         self.steps = environment.restore.step if environment.restore else 0
-        self._fp32 = environment.trial is not None and environment.trial.fp32
         self._stepped = False  # in this process
         self._environment = environment
         self._framework = framework
@@ -106,9 +104,8 @@ class Run:
 
     @property
     def force_fp32(self) -> bool:
-        """True in the fp32 run of ``keepstep precision``."""
-        switches.add("script")
-        return self._fp32
+        """True in the fp32 run of ``keepstep study precision``."""
+        return False
 
     @property
     def restored(self) -> bool:
@@ -198,8 +195,6 @@ class Run:
         if not self._stepped:
             # Without ``restore``, training starts from scratch.
             self._stepped, self._restored_extras, self.steps = True, {}, self.steps if self.restored else 0
-            if self._fp32 and self.rank == 0 and (problem := fp32_problem(self.parts)):
-                self.warn(EventReason.FP32_NOT_FORCED, "", problem)
         self.steps += 1
         if not 0 < self.steps <= MAX_STEP:
             raise ValueError(f"run.steps is {self.steps}, but must be between 1 and 2**53 - 1. Do not set it; `run.step` counts the steps")
@@ -232,8 +227,6 @@ class Run:
             self._pause(self._board.pause_request)
         if self._tracer:
             self._tracer.step_finished()
-        if self._environment.trial and self.steps >= self._environment.trial.last_step:
-            raise SystemExit(0)  # the rest of the script might publish a model that is barely trained
         self._step_ended = time.perf_counter()
 
     def _pause(self, requested_step: int) -> None:
@@ -454,10 +447,13 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
     adapter = adapter_of(framework or environment.framework, environment.strategy)
     if serves(environment.role) and issubclass(adapter, Serves):
         _serve(adapter, environment)
-    _started = Run(environment, adapter.join(environment))
-    _started.install_handlers()
     if environment.trial:
-        prepare_trial(environment.trial, may_seed)
+        from keepstep.trial_run import TrialRun  # it imports this module
+
+        _started = TrialRun(environment, adapter.join(environment), may_seed)
+    else:
+        _started = Run(environment, adapter.join(environment))
+    _started.install_handlers()
     return _started
 
 
