@@ -5,7 +5,7 @@ Invariant: these values are public API, and the user guide explains each one.
 
 from __future__ import annotations
 
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 
 
 class Reason(StrEnum):
@@ -131,3 +131,22 @@ class EventReason(StrEnum):
     EVENTS_MISSED = "EventsMissed"  # more events than a coordinator keeps occurred while the server was away
     METRICS_NOT_RECORDED = "MetricsNotRecorded"
     LOG_PROBLEM = "LogProblem"  # output was dropped, or could not be stored
+
+
+class Affects(Enum):
+    """Which resumes a warning puts in doubt."""
+
+    EVERY_RESUME = auto()
+    ONE_RESUME = auto()  # the one that follows the event's generation
+    NO_RESUME = auto()  # a resume is right, but may repeat many steps
+
+
+# Events that stay visible on the job and its incidents, also after it has succeeded.
+WARNINGS: dict[str, Affects] = {
+    EventReason.STATE_NOT_SAVED: Affects.EVERY_RESUME,
+    EventReason.STATE_CHANGED: Affects.EVERY_RESUME,
+    EventReason.LOOP_STARTS_OVER: Affects.EVERY_RESUME,
+    EventReason.RANKS_NOT_JOINED: Affects.EVERY_RESUME,
+    EventReason.WORK_SKIPPED: Affects.ONE_RESUME,
+    EventReason.SNAPSHOTS_DEGRADED: Affects.NO_RESUME,
+}

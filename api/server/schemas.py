@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Annotated, Any, Generic, TypeVar
 
@@ -10,7 +11,7 @@ from pydantic import BaseModel, Field
 
 from keepstep.rank.report import RankPhase, Source, StepTimes
 from keepstep.reasons import Reason
-from orchestrator.core import model
+from orchestrator.core import job_warnings, model
 from orchestrator.core.bottleneck import mean_step
 from orchestrator.core.estimates import estimated_end, estimated_start
 from orchestrator.core.lost_attempts import budgets
@@ -19,6 +20,7 @@ from orchestrator.core.spec import shown
 from orchestrator.core.states import AttemptState, JobState
 from workers.contract import messages
 from workers.contract.messages import FailureClass, Outcome, RankState
+from workers.policy.incidents import doubt
 
 Item = TypeVar("Item")
 Time = Annotated[str, Field(json_schema_extra={"format": "date-time"}, examples=["2026-01-31T12:00:00.123Z"])]
@@ -74,6 +76,26 @@ class OriginOut(BaseModel):
         return None if origin is None else cls(job_id=origin.job_id, step=origin.step, url=origin.url)
 
 
+class EventOut(BaseModel):
+    """One event in a job's history."""
+
+    id: int | None
+    at: Time
+    reason: str = Field(description="What happened, as a stable code for programs.")
+    message: str
+    source: str
+    attempt: int | None
+    generation: int | None
+    rank: int | None
+
+    @classmethod
+    def of(cls, event: model.Event) -> EventOut:
+        return cls(
+            id=event.id, at=utc(event.at), reason=event.reason, message=event.message, source=event.source, attempt=event.attempt,
+            generation=event.generation, rank=event.rank,
+        )  # fmt: skip
+
+
 class JobOut(BaseModel):
     """A job."""
 
@@ -82,6 +104,10 @@ class JobOut(BaseModel):
     state: JobState
     reason: str = Field(description="Why the job is in this state, as a stable code for programs.")
     message: str = Field(description="Why the job is in this state, as a sentence.")
+    warnings: list[EventOut] = Field(
+        description="Events that say that a resume of this job is or will be wrong, or will lose many steps. Oldest first, up to 10 per "
+        "reason. They stay after the job has ended, so check them before you trust the results of a job that SUCCEEDED."
+    )
     spec: dict[str, Any] = Field(
         description="The accepted job spec, including defaults. Values of `secrets` are null, and so are values in `env` that look secret: "
         "those with names that end in TOKEN, PASSWORD, PASSWD, SECRET or KEY, and URLs with a password."
@@ -119,7 +145,7 @@ class JobOut(BaseModel):
     )
 
     @classmethod
-    def of(cls, job: model.Job, folder: str, now: float) -> JobOut:
+    def of(cls, job: model.Job, warnings: Sequence[model.Event], folder: str, now: float) -> JobOut:
         return cls(
             id=job.id, name=job.name, state=job.state, reason=job.reason, message=job.message, spec=shown(job.spec),
             priority=job.spec.priority, labels=job.spec.labels, attempt=job.attempt, generation=job.generation, step=job.step,
@@ -128,6 +154,7 @@ class JobOut(BaseModel):
             world_size=job.spec.resources.world_size, created_at=utc(job.created_at), started_at=utc_or_none(job.started_at),
             ended_at=utc_or_none(job.ended_at), suspended_at=utc_or_none(job.suspended_at), checkpoint_step=job.checkpoint_step,
             parent=job.parent, origin=OriginOut.of(job.origin), folder=folder,
+            warnings=[EventOut.of(warning) for warning in job_warnings.distinct(warnings)],
             unreachable_since=utc_or_none(job.unreachable_since),
             checkpoint_progress=CheckpointProgress.of(job),
             estimated_end_at=utc_or_none(estimated_end(job, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),
@@ -252,7 +279,8 @@ class IncidentOut(BaseModel):
     drill: str | None = Field(description="The drill that caused this incident. null for a real failure.")
     last_step: int | None = Field(description="The last step before the failure.")
     resumed_step: int | None = Field(description="The step from which training resumed.")
-    lost_steps: int | None = Field(description="Finished steps that had to be repeated.")
+    lost_steps: int | None = Field(description="Finished steps that had to be repeated. If there are `warnings`, more may be lost.")
+    warnings: list[EventOut] = Field(description="The job's warnings that say that this resume may be wrong. `message` names them too.")
     restored_from: Source = Field(description="Where the training state was restored from.")
     phases_ms: dict[str, float] = Field(description="Duration of each phase in milliseconds: detect, stop, launch, restore, first_step.")
     recovery_seconds: float | None = Field(
@@ -262,9 +290,13 @@ class IncidentOut(BaseModel):
     recovered_at: Time | None
 
     @classmethod
-    def of(cls, incident: messages.Incident) -> IncidentOut:
+    def of(cls, incident: messages.Incident, warnings: Sequence[model.Event]) -> IncidentOut:
+        """``warnings``: all those of the job."""
+        doubts = job_warnings.of_incident(incident, warnings)
+        message = "; ".join(filter(None, (incident.message, doubt(warning.reason for warning in doubts))))
         times = {"at": utc(incident.at), "recovered_at": utc_or_none(incident.recovered_at)}
-        return cls.model_validate(messages.to_json(incident) | times | {"class": incident.kind, "message": incident.message})
+        more = {"class": incident.kind, "message": message, "warnings": [EventOut.of(warning) for warning in doubts]}
+        return cls.model_validate(messages.to_json(incident) | times | more)
 
 
 class IncidentCostOut(IncidentOut):
@@ -272,26 +304,6 @@ class IncidentCostOut(IncidentOut):
 
     cost: float | None = Field(description="Of the nodes that the job held until its next new step or failure. null without prices.")
     currency: str | None
-
-
-class EventOut(BaseModel):
-    """One event in a job's history."""
-
-    id: int | None
-    at: Time
-    reason: str = Field(description="What happened, as a stable code for programs.")
-    message: str
-    source: str
-    attempt: int | None
-    generation: int | None
-    rank: int | None
-
-    @classmethod
-    def of(cls, event: model.Event) -> EventOut:
-        return cls(
-            id=event.id, at=utc(event.at), reason=event.reason, message=event.message, source=event.source, attempt=event.attempt,
-            generation=event.generation, rank=event.rank,
-        )  # fmt: skip
 
 
 class CheckpointOut(BaseModel):

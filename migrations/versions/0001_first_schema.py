@@ -159,6 +159,7 @@ def upgrade() -> None:
         sqlite_autoincrement=True,
     )
     op.create_index("ix_events_job_id_id", "events", ["job_id", "id"], unique=False)
+    op.create_index("ix_events_reason_job_id", "events", ["reason", "job_id"], unique=False)
     op.create_table(
         "idempotency_keys",
         sa.Column("key", sa.Text(), nullable=False),

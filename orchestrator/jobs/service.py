@@ -288,6 +288,10 @@ class Service:
         """Return up to ``limit`` events with an id above ``event_id``, oldest first."""
         return self._store.events_after(job_id, event_id, limit)
 
+    def warnings(self, job_ids: Collection[str]) -> dict[str, list[Event]]:
+        """Return by job id the events that say that a resume is or will be wrong, oldest first."""
+        return self._store.warnings(job_ids)
+
     def checkpoints(self, ref: str, limit: int, cursor: str | None) -> tuple[list[Checkpoint], str | None]:
         return self._store.checkpoints(self.job(ref).id, limit, cursor)
 

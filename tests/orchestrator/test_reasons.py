@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.reasons import WARNINGS, EventReason, Reason
 from tests.orchestrator.test_verbs import GUIDE
 
 STATES, EVENTS, INCIDENTS = "## States and reasons", "### Events", "## Incidents"
@@ -21,3 +21,7 @@ def test_the_guide_tells_every_reason_and_no_other() -> None:
 
 def test_the_guide_tells_every_event_and_no_other() -> None:
     assert tokens(EVENTS, INCIDENTS) == {*EventReason}
+
+
+def test_the_guide_lists_every_warning_and_no_other() -> None:
+    assert tokens("| warning | puts in doubt |", "\n\n") == {*WARNINGS}

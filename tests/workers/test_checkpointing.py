@@ -55,6 +55,7 @@ TRY, READ, DRILL = TryRestore(AT_40.url, 40), ReadBack(AT_40.url, 8), ReadBack(A
 UNPIN = Unpin((40,))
 TESTED = CheckpointState(restores=True, tried=AT_40.url)
 KEPT = replace(TESTED, read_back=AT_40.url)
+ONLY_FILES = "This tests the files, not whether your script saves all that it needs"
 
 
 def pins(*steps: int | None, **changes: Any) -> Observation:
@@ -144,12 +145,15 @@ OLD = Prune((found(10).url,))
         pytest.param(Copied(replace(COPY, generation=2), None), (), [], id="copied too late"),
         pytest.param(Failed(GUARD, "its agent is gone"), (), [], id="the agent is told elsewhere"),
         pytest.param(
-            trial(compared=True), (), ["RestoreTested: step 40: read back in 0.20 s, identical to the snapshot"], id="restore tested"
+            trial(compared=True),
+            (),
+            [f"RestoreTested: step 40: read back in 0.20 s, identical to the snapshot. {ONLY_FILES}"],
+            id="restore tested",
         ),
         pytest.param(
             trial(),
             (),
-            ["RestoreTested: step 40: read back in 0.20 s, checksums match (the snapshot was gone)"],
+            [f"RestoreTested: step 40: read back in 0.20 s, checksums match (the snapshot was gone). {ONLY_FILES}"],
             id="only checksums",
         ),
         pytest.param(trial(skipped="no room"), (), ["RestoreNotTested: step 40: node 1: no room"], id="skipped"),

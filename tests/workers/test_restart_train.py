@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.rank.report import Source
+from keepstep.reasons import EventReason
 from tests.workers.make import (
     DIED,
     END,
@@ -197,6 +198,8 @@ def test_first_new_step_ends_the_recovery() -> None:
     assert (decision.reason, decision.group.recovery, said(decision)) == ("Training", None, ["Recovered"])
     assert decision.group.incidents[-1].recovery_seconds == pytest.approx(0.5)
     assert decision.group.events[-1].message == "signal: recovered in 0.500 s from memory, 0 steps lost"
+    warned = decide_group(before.say(NOW - 9, EventReason.STATE_NOT_SAVED, "an average"), ranks_seen(*ranks), NOW)
+    assert warned.group.events[-1].message.endswith("0 steps repeated, but the resume may be wrong: see StateNotSaved")
 
 
 def test_a_finished_job_that_reported_no_step_has_still_run() -> None:

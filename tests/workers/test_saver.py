@@ -40,7 +40,7 @@ def test_a_checkpoint_is_committed_tried_and_checked(tmp_path: Path) -> None:
             await group.until(lambda: len(group.group.checkpoints) >= 4 and group.group.pruned)
             (tried,) = group.heard("RestoreTested")
             assert tried.startswith("step 20: read back in ")
-            assert tried.endswith("identical to the snapshot")
+            assert "identical to the snapshot" in tried
             assert group.group.checks
             assert {c.problem for c in group.group.checks} == {None}
             assert 2 <= len(catalog(str(tmp_path))) <= 4

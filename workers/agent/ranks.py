@@ -204,6 +204,7 @@ class Ranks:
         if current is None or (current.report.pid not in (None, pid)):
             return
         current.record_exit(at, code, self._log_pump.drain(rank), self.evidence)
+        self._read_notes()  # status pages are read only while ranks run
         remove_cgroup(self._drill_cgroup)
         self._changed()
 
@@ -369,11 +370,15 @@ class Ranks:
                 rank.read_board()
                 if rank.report.pid is not None:
                     rank.signs.sample(rank.report.pid, self._log_pump.progress(number), self.spec.timeouts.silence_s is not None)
+        if self._read_notes() or previous != [urgent(r.report) for r in self._ranks.values()]:
+            self._changed()
+
+    def _read_notes(self) -> bool:
+        """Collect the notes of the ranks. Returns whether there are new ones."""
         new_notes = notes(self.shm, self._reported_notes)
         self._reported_notes |= new_notes.keys()
         self.notes += [(rank, reason, self.mask.text(text)) for rank, reason, text in new_notes.values()]
-        if new_notes or previous != [urgent(r.report) for r in self._ranks.values()]:
-            self._changed()
+        return bool(new_notes)
 
     def training_board(self, number: int) -> StatusPage | None:
         """Return the status page of a rank that is running and has finished a step."""

@@ -205,7 +205,8 @@ def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
         return group.say(now, EventReason.RESTORE_NOT_TESTED, f"step {step}: {'; '.join(skipped)}")
     found = "identical to the snapshot" if all(trial.compared for trial in trials) else "checksums match (the snapshot was gone)"
     seconds = max(trial.seconds for trial in trials)
-    return group.say(now, EventReason.RESTORE_TESTED, f"step {step}: read back in {seconds:.2f} s, {found}")
+    text = f"step {step}: read back in {seconds:.2f} s, {found}. This tests the files, not whether your script saves all that it needs"
+    return group.say(now, EventReason.RESTORE_TESTED, text)
 
 
 def _take_read(group: Group, result: BytesRead, now: float) -> Follow:

@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Any
 
 from keepstep.rank.report import StepTimes
-from keepstep.reasons import EventReason, Reason
+from keepstep.reasons import WARNINGS, Affects, EventReason, Reason
 from workers.contract.agent_messages import AgentStatus, CheckpointFound, RestoreOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import (
@@ -188,6 +188,7 @@ class Group:
     roll_back: int | None = None  # metrics were NaN or infinite from this step on, so restore an earlier state
     stacks_asked_at: float | None = None  # when the stacks of silent ranks were requested
     skipped: tuple[str, ...] = ()  # work that a restart did not repeat, as "step 20 (train.py:16)"
+    doubts: tuple[str, ...] = ()  # reasons of this attempt's warnings about every resume
     pauses: tuple[str, ...] = ()  # places whose long pauses were reported
     not_before: float | None = None  # earliest next start, after repeated failures
     restore: RestoreOrder | None = None
@@ -233,7 +234,8 @@ class Group:
 
     def say(self, now: float, reason: Reason | EventReason, message: str, rank: int | None = None) -> Group:
         event = GroupEvent(self.next_seq, now, str(reason), message, self.generation if self.generation >= 0 else None, rank)
-        return replace(self, events=(*self.events, event)[-KEPT_EVENTS:], next_seq=self.next_seq + 1)
+        new = (event.reason,) if WARNINGS.get(reason) is Affects.EVERY_RESUME and reason not in self.doubts else ()
+        return replace(self, events=(*self.events, event)[-KEPT_EVENTS:], next_seq=self.next_seq + 1, doubts=self.doubts + new)
 
     def close(self, now: float, outcome: Outcome, reason: Reason, message: str) -> Group:
         """Set the outcome. Remaining processes must still be stopped."""

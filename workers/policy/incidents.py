@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -70,6 +71,18 @@ def resumed(incident: Incident, step: int | None, source: Source) -> Incident:
     return replace(incident, resumed_step=step, lost_steps=lost, restored_from=source)
 
 
+def doubt(reasons: Iterable[str]) -> str:
+    """Return the words for a resume with warnings of these reasons. Empty if there are none."""
+    names = ", ".join(dict.fromkeys(reasons))
+    return f"the resume may be wrong: see {names}" if names else ""
+
+
+def lost_text(group: Group, steps: int) -> str:
+    """Return what a restart cost that repeats ``steps``. If the job has warnings, it may have lost more than these."""
+    count = f"{steps} step{'' if steps == 1 else 's'}"
+    return f"{count} repeated, but {doubt(group.doubts)}" if group.doubts else f"{count} lost"
+
+
 def recovered(incident: Incident, at: float) -> Incident:
     """Return the incident, closed at ``at`` (Unix seconds)."""
     return replace(incident, recovered_at=at, recovery_seconds=round(max(0.0, at - incident.at), 6))
@@ -99,7 +112,7 @@ def now_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gro
     group, incident = _close_all(group, ranks, now)
     if incident is not None:
         lost = incident.lost_steps
-        steps = "" if lost is None else f", {lost} step{'' if lost == 1 else 's'} lost"
+        steps = "" if lost is None else f", {lost_text(group, lost)}"
         how = f"recovered in {incident.recovery_seconds:.3f} s from {incident.restored_from}"
         if "first_step" not in incident.phases_ms:
             silent = "the script has made no new step" if group.reports_steps else "the script reports no steps"

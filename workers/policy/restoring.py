@@ -15,7 +15,7 @@ from workers.policy.actions import Action, FetchPeers, ReadCatalog, Regroup, Sta
 from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.failing import disturbance, fail, stop_ranks
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, all_stopped, holders
-from workers.policy.incidents import put, resumed
+from workers.policy.incidents import lost_text, put, resumed
 from workers.policy.locating import NONFINITE, from_peers, newest_generation, skip_damaged, skip_nonfinite, whole_in_memory, without_storage
 from workers.policy.verdict import Verdict
 
@@ -222,7 +222,7 @@ def _moved_text(group: Group, restore: RestoreOrder) -> str:
     if group.best_step is None:
         return "the script starts again, and continues from whatever it saved itself"
     lost = max(0, group.best_step - restore.step)
-    return f"training continues after step {restore.step}, from {restore.source}; {lost} step{'' if lost == 1 else 's'} lost"
+    return f"training continues after step {restore.step}, from {restore.source}; {lost_text(group, lost)}"
 
 
 def _disturbed(group: Group, seen: Observation, now: float) -> Turn | None:

@@ -11,9 +11,9 @@ import typer
 from api.cli.commands import show
 from api.cli.terminal import Log, own
 from api.rank_lines import labelled
-from keepstep.client.answers import Job
+from keepstep.client.answers import Event, Job
 from keepstep.client.client import Client
-from keepstep.client.errors import ServerDown
+from keepstep.client.errors import ClientError, ServerDown
 from keepstep.client.transport import StreamEvent
 
 ERASE = "\x1b[K"  # clears the rest of the line
@@ -33,7 +33,7 @@ def follow(
     state = ""
     with _detachable("logs", job):
         for event in client.follow_logs(job, rank, generation, tail, _remark_outage):
-            _print(event, screen, as_json)
+            _print(event, screen, as_json, _warnings(client, job) if event.kind == "end" else [])
             state = event.data.get("state", state)
     return state
 
@@ -43,6 +43,14 @@ def follow_events(client: Client, job: Job, as_json: bool = False) -> None:
     with _detachable("events", job):
         for event in client.follow_events(job, _remark_outage):
             _print_event(event, as_json)
+
+
+def _warnings(client: Client, job: Job) -> list[Event]:
+    try:
+        return client.get(job["id"])["warnings"]
+    except ClientError as error:  # the exit code must still be that of the job
+        show.remark(f"could not check the job for warnings; run `keepstep get {job['id']}`: {error}")
+        return []
 
 
 def _remark_outage(error: ServerDown) -> None:
@@ -81,9 +89,9 @@ class _Screen:
         self._log.end()
 
 
-def _print(event: StreamEvent, screen: _Screen, as_json: bool) -> None:
+def _print(event: StreamEvent, screen: _Screen, as_json: bool, warnings: list[Event]) -> None:
     if as_json:
-        show.as_json({"event": event.kind, **event.data})
+        show.as_json({"event": event.kind, **event.data, **({"warnings": warnings} if warnings else {})})
         sys.stdout.flush()
     elif event.kind == "log":
         screen.show(event.data["rank"], event.data["generation"], event.data["text"])
@@ -91,6 +99,7 @@ def _print(event: StreamEvent, screen: _Screen, as_json: bool) -> None:
         show.remark(f"--- {event.data['id']} {event.data['state']}: {event.data['message'] or event.data['reason']}")
     elif event.kind == "end":
         screen.end()
+        show.warnings(warnings)
 
 
 def _print_event(event: StreamEvent, as_json: bool) -> None:

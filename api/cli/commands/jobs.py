@@ -181,11 +181,12 @@ def get(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> Non
 
 def _show(job: dict[str, Any]) -> None:
     spec, need = job["spec"], job["spec"]["resources"]
-    names = ["id", "name", "state", "reason", "message", "step", "best_step", "checkpoint_step", "metrics", "restarts"]
-    names += ["attempt", "generation", "parent", "origin", "folder"]
+    names = ["step", "best_step", "checkpoint_step", "metrics", "restarts", "attempt", "generation", "parent", "origin", "folder"]
     times = ["created_at", "started_at", "ended_at", "suspended_at", "unreachable_since", "estimated_start_at", "estimated_end_at"]
     show.facts(
-        [(name, job[name]) for name in names]
+        [(name, job[name]) for name in ("id", "name", "state", "reason", "message")]
+        + [("warning", f"{warning['reason']}: {warning['message']}") for warning in job["warnings"]]
+        + [(name, job[name]) for name in names]
         + [("budgets", ", ".join(f"{kind} {b['used']} of {b['limit']}" for kind, b in job["budgets"].items()))]
         + [("checkpoint_progress", job["checkpoint_progress"])]
         + [("command", f"`{shlex.join(spec['command'])}`"), ("framework", spec["framework"]), ("strategy", spec["strategy"])]
@@ -264,8 +265,9 @@ def _wait(client: Client, job: str | Job, timeout: float | None, as_json: bool, 
     found = client.wait(job, timeout, _remark_suspended)
     if as_json:
         show.as_json(found)
-    elif not quiet or found["state"] != "SUCCEEDED":
+    elif not quiet or found["state"] != "SUCCEEDED" or found["warnings"]:
         show.line(f"{found['id']} {found['state']}: {found['message']}")
+        show.warnings(found["warnings"])
     raise typer.Exit(show.EXIT_CODES[found["state"]])
 
 

@@ -19,6 +19,8 @@ from api.cli.terminal import RESET, own, visible
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from keepstep.client.answers import Event
+
 EXIT_CODES = {"SUCCEEDED": 0, "FAILED": 1, "CANCELLED": 3}
 BAD_INPUT = 2
 TIMED_OUT = 4
@@ -166,6 +168,12 @@ def size(count: int) -> str:
             return f"{amount:.4g} {unit}"
         amount /= 1024
     return f"{amount:.4g} TiB"
+
+
+def warnings(found: Iterable[Event]) -> None:
+    """Print the warnings of a job to stderr."""
+    for warning in found:
+        remark(f"warning: {warning['reason']}: {warning['message']}")
 
 
 def upload(summary: dict[str, Any]) -> None:

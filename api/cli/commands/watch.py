@@ -83,11 +83,13 @@ def incidents(job: JobRef, stacks: Stacks = False, as_json: AsJson = False, stat
         show.table(
             ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "SECONDS", "MESSAGE"],
             [
-                [show.when(i["at"]), i["cause"], i["class"], i["blamed_rank"], i["action"], i["lost_steps"], i["restored_from"],
-                 i["recovery_seconds"], i["message"]]
+                [show.when(i["at"]), i["cause"], i["class"], i["blamed_rank"], i["action"], "unknown" if i["warnings"] else i["lost_steps"],
+                 i["restored_from"], i["recovery_seconds"], i["message"]]
                 for i in items
             ],
         )  # fmt: skip
+        for text in dict.fromkeys(f"{warning['reason']}: {warning['message']}" for i in items for warning in i["warnings"]):
+            show.line(text)
         for incident in items if stacks else []:
             for rank, text in incident["stacks"].items():
                 print(f"\ngeneration {incident['generation']}, rank {rank}:\n{text}")

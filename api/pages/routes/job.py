@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import Annotated, Any
@@ -21,7 +22,8 @@ from api.server import threads
 from api.server.context import Cursor, Number, Ref, ServerContext
 from api.server.pagination import page_of
 from orchestrator.bootstrap import Control
-from orchestrator.core.model import Job
+from orchestrator.core import job_warnings
+from orchestrator.core.model import Event, Job
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.costs import Ledger
 from orchestrator.jobs.metric_history import MetricHistory
@@ -57,7 +59,9 @@ async def job_page(
 @router.get("/incidents")
 def incidents_page(request: Request, here: ServerContext, ref: Ref, cursor: Cursor = None) -> Response:
     job = here.service.job(ref)
-    return _list(request, here, job, "incidents", *_priced(here, job, here.service.brief_incidents(job.id), PAGE, cursor))
+    return _list(
+        request, here, job, "incidents", *_views(here, job, here.service.brief_incidents(job.id), _warnings(here, job), PAGE, cursor)
+    )
 
 
 @router.get("/attempts")
@@ -92,13 +96,17 @@ def incident_page(
 ) -> Response:
     job = here.service.job(ref)
     incident = here.service.incident(job.id, attempt, generation, number)
-    view = IncidentView(incident, here.costs.of_incident(incident).cost())
+    view = IncidentView(incident, here.costs.of_incident(incident).cost(), job_warnings.of_incident(incident, _warnings(here, job)))
     return _page(request, "job/incident.html", job=job, incident=incident, view=view, currency=here.costs.currency)
 
 
 def _records(here: Control, ref: str) -> tuple[Job, Ledger, list[Incident]]:
     job = here.service.job(ref)
     return job, here.costs.ledger(job), here.service.brief_incidents(job.id)
+
+
+def _warnings(here: Control, job: Job) -> list[Event]:
+    return here.service.warnings([job.id])[job.id]
 
 
 def _curve(history: MetricHistory, wanted: str, since: float | None) -> Curve:
@@ -133,25 +141,29 @@ def _overview(
     ranks = performance.rank_rows(reports)
     checkpoints, _ = here.service.checkpoints(job.id, CHECKPOINTS, None)
     events, _ = here.service.events(job.id, FEW + 1, None, newest_first=True)
+    warnings = _warnings(here, job)
     return _page(
         request, "job/page.html", job=job, ledger=ledger, newest=ledger.newest, currency=here.costs.currency,
         headline=headline(job, ledger.totals, reports, now), rail=strips.rail, main_metric=main_metric(job.metrics),
         run=timeline(offered[span][1], attempts, incidents, checkpoints, curve, now) if attempts else None,
         draw=draw, curve=curve, ranges=offered, span=span,
-        incidents=incidents, latest=_priced(here, job, incidents, FEW, None)[0],
+        incidents=incidents, latest=_views(here, job, incidents, warnings, FEW, None)[0], warnings=job_warnings.distinct(warnings),
         frequent_node=frequent_node(incidents), longest=longest(incidents),
         ranks=ranks, deviations={row.report.rank: row.deviation for row in ranks if row.deviation is not None},
         checkpoints=checkpoints, events=events,
     )  # fmt: skip
 
 
-def _priced(here: Control, job: Job, incidents: list[Incident], limit: int, cursor: str | None) -> tuple[list[IncidentView], str | None]:
-    """Return a page of incidents with their costs, newest first, and the next cursor."""
+def _views(
+    here: Control, job: Job, incidents: list[Incident], warnings: list[Event], limit: int, cursor: str | None
+) -> tuple[list[IncidentView], str | None]:
+    """Return a page of incidents with their costs and warnings, newest first, and the next cursor."""
     indexes, following = page_of(range(len(incidents))[::-1], limit, cursor)
+    views = {index: IncidentView(incidents[index], warnings=job_warnings.of_incident(incidents[index], warnings)) for index in indexes}
     if not indexes or here.costs.currency is None:
-        return [IncidentView(incidents[index]) for index in indexes], following
+        return [*views.values()], following
     costs = here.costs.of_incidents(job.id, incidents[indexes[-1] : indexes[0] + 2])  # the next failure ends the cost of the one before
-    return [IncidentView(incidents[index], costs[index - indexes[-1]].cost()) for index in indexes], following
+    return [replace(view, cost=costs[index - indexes[-1]].cost()) for index, view in views.items()], following
 
 
 def _list(request: Request, here: Control, job: Job, kind: str, rows: Sequence[object], following: str | None, **more: Any) -> Response:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from keepstep.rank.report import Source
+from orchestrator.core.model import Event
 from workers.contract.messages import FailureClass, FollowUp, Incident
 
 TITLES = {
@@ -78,6 +79,7 @@ class Phase(NamedTuple):
 class IncidentView:
     record: Incident
     cost: float | None = None
+    warnings: Sequence[Event] = ()  # about its resume
 
     @property
     def href(self) -> str:

@@ -34,15 +34,17 @@ def ranks(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = Non
 @router.get("/incidents", summary="List a job's incidents")
 def incidents(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[IncidentOut]:
     """Each incident is one failure and its recovery. Oldest first."""
-    items, following = here.service.incidents(ref, limit, cursor)
-    return Page[IncidentOut](items=[IncidentOut.of(incident) for incident in items], next_cursor=following)
+    job_id = here.service.job(ref).id
+    items, following = here.service.incidents(job_id, limit, cursor)
+    warnings = here.service.warnings([job_id])[job_id]
+    return Page[IncidentOut](items=[IncidentOut.of(incident, warnings) for incident in items], next_cursor=following)
 
 
 @router.get("/incidents/{attempt}/{generation}", summary="Get one incident")
 def incident(here: ServerContext, ref: Ref, attempt: Number, generation: Number) -> IncidentCostOut:
     """The incident in which this generation of this attempt failed, and what it cost."""
     found = here.service.incident(here.service.job(ref).id, attempt, generation)
-    fields = IncidentOut.of(found).model_dump(by_alias=True)
+    fields = IncidentOut.of(found, here.service.warnings([found.job_id])[found.job_id]).model_dump(by_alias=True)
     return IncidentCostOut(**fields, cost=here.costs.of_incident(found).cost(), currency=here.costs.currency)
 
 

@@ -137,7 +137,12 @@ def submit(
 
 
 def _out(here: Control, job: Job) -> JobOut:
-    return JobOut.of(job, here.folder_of(job), here.clock.now())
+    return _all_out(here, [job])[0]
+
+
+def _all_out(here: Control, jobs: list[Job]) -> list[JobOut]:
+    warnings = here.service.warnings([job.id for job in jobs])
+    return [JobOut.of(job, warnings[job.id], here.folder_of(job), here.clock.now()) for job in jobs]
 
 
 def _made(here: Control, request: Request, response: Response, job: Job, created: bool) -> JobOut:
@@ -174,7 +179,7 @@ def jobs(
 ) -> Page[JobOut]:
     """Newest first, unless you set `active_first`."""
     page, following = here.service.jobs(state, parse_labels(label or []), limit, cursor, q, active_first)
-    return Page[JobOut](items=[_out(here, job) for job in page], next_cursor=following)
+    return Page[JobOut](items=_all_out(here, page), next_cursor=following)
 
 
 def parse_labels(given: list[str]) -> dict[str, str]:

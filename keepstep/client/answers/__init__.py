@@ -6,7 +6,6 @@ The description of each field is in the OpenAPI document of the server, at /docs
 from keepstep.client.answers.costs import AttemptTotals, Ledger, Totals, UsageGroup, UsageReport, Verdict
 from keepstep.client.answers.history import (
     Checkpoint,
-    Event,
     Incident,
     IncidentCost,
     LogLine,
@@ -22,6 +21,7 @@ from keepstep.client.answers.jobs import (
     Budget,
     CheckpointProgress,
     Drill,
+    Event,
     FailureClass,
     Job,
     JobState,

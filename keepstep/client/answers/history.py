@@ -1,10 +1,10 @@
-"""Answers about a job's history: incidents, events, metrics, checkpoints, profiles and logs."""
+"""Answers about a job's history: incidents, metrics, checkpoints, profiles and logs."""
 
 from __future__ import annotations
 
 from typing import Literal, TypedDict
 
-from keepstep.client.answers.jobs import FailureClass
+from keepstep.client.answers.jobs import Event, FailureClass
 
 Source = Literal["memory", "peer", "storage", "none"]
 _Blame = TypedDict("_Blame", {"class": FailureClass})  # no class can have a field of this name
@@ -30,6 +30,7 @@ class Incident(_Blame):
     last_step: int | None
     resumed_step: int | None
     lost_steps: int | None
+    warnings: list[Event]
     restored_from: Source
     phases_ms: dict[str, float]
     recovery_seconds: float | None
@@ -41,19 +42,6 @@ class IncidentCost(Incident):
 
     cost: float | None
     currency: str | None
-
-
-class Event(TypedDict):
-    """One line of a job's history."""
-
-    id: int | None
-    at: str
-    reason: str
-    message: str
-    source: str
-    attempt: int | None
-    generation: int | None
-    rank: int | None
 
 
 MetricPoint = tuple[int, str, float | None, float | None, float | None]  # step, time, value, min, max; a list in JSON

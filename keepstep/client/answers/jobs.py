@@ -1,4 +1,4 @@
-"""Answers about jobs, their attempts and their ranks."""
+"""Answers about jobs and their events, attempts and ranks."""
 
 from __future__ import annotations
 
@@ -35,6 +35,19 @@ class Origin(TypedDict):
     url: str
 
 
+class Event(TypedDict):
+    """One line of a job's history."""
+
+    id: int | None
+    at: str
+    reason: str
+    message: str
+    source: str
+    attempt: int | None
+    generation: int | None
+    rank: int | None
+
+
 class Job(TypedDict):
     """A job."""
 
@@ -43,6 +56,7 @@ class Job(TypedDict):
     state: JobState
     reason: str
     message: str
+    warnings: list[Event]
     spec: dict[str, Any]
     priority: int
     labels: dict[str, str]

@@ -32,6 +32,7 @@ from sqlalchemy import (
     update,
 )
 
+from keepstep.reasons import WARNINGS
 from orchestrator.adapters.db import cursors, tickets
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.job_lists import matching, page_of_jobs
@@ -71,6 +72,7 @@ _BY_NAME = select(JOBS).where(JOBS.c.name == bindparam("ref")).order_by(_FINAL_L
 _RUNS = JOBS.c.id.in_(select(ATTEMPTS.c.job_id).where(ATTEMPTS.c.state.in_(_ATTEMPT_OPEN)))
 _BRIEF_ATTEMPTS = select_without(ATTEMPTS, nodes="[]", ranks="[]", meter="null")
 _BRIEF_INCIDENTS = select_without(INCIDENTS, excerpt="", stacks="{}")
+_WARNINGS = select(EVENTS).where(EVENTS.c.reason.in_([*map(str, WARNINGS)]), EVENTS.c.job_id.in_(bindparam("ids", expanding=True)))
 _UNFINISHED = (
     select(JOBS, ATTEMPTS)
     .join(ATTEMPTS, and_(ATTEMPTS.c.job_id == JOBS.c.id, ATTEMPTS.c.number == JOBS.c.attempt), isouter=True)
@@ -309,6 +311,16 @@ class SqlStore:
         with reading(self._engine) as connection:
             found = connection.execute(newer.order_by(EVENTS.c.id).limit(limit)).all()
         return readable(Event, EVENTS, found)
+
+    def warnings(self, job_ids: Collection[str]) -> dict[str, list[Event]]:
+        """Return the warnings of each job, oldest first."""
+        by_job: dict[str, list[Event]] = {job_id: [] for job_id in job_ids}
+        with reading(self._engine) as connection:
+            found = connection.execute(_WARNINGS, {"ids": [*by_job]}).all()
+        # With ORDER BY, the database may prefer the index that reads all events of a job.
+        for event in sorted(readable(Event, EVENTS, found), key=lambda event: event.id or 0):
+            by_job[event.job_id].append(event)
+        return by_job
 
     def checkpoints(self, job_id: str, limit: int, after: str | None) -> tuple[list[Checkpoint], str | None]:
         """Return a page of checkpoints, newest first, and the next cursor. Raises BadCursor."""

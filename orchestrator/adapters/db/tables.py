@@ -155,6 +155,7 @@ EVENTS = Table(
     _number("rank", null=True),
     UniqueConstraint("job_id", "source", "source_seq"),
     Index(None, "job_id", "id"),
+    Index(None, "reason", "job_id"),  # for warnings
     sqlite_autoincrement=True,
 )
 

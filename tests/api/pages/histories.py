@@ -72,3 +72,9 @@ def _attempt(job: Job, number: int, ranks: tuple[RankReport, ...], text: str) ->
     periods = stretch([Period(0, start, (Share(GPUS, 0),))], start + LENGTH_S, STEPS)
     booked = tuple(replace(period, buckets=scaled(SHARES, period.seconds)) for period in periods)
     return JobStep(job, attempt, (Event(job.id, start, "Placed", f"attempt {number} on {text}"),), (failure,), (saved,), periods=booked)
+
+
+def warn(server: Running, job: Job, *events: tuple[str, str, int]) -> Job:
+    """Save events, given as (reason, message, generation)."""
+    saved = tuple(Event(job.id, server.control.clock.now(), reason, text, generation=generation) for reason, text, generation in events)
+    return server.control.store.save_step(JobStep(job, None, saved), server.control.leadership.require())

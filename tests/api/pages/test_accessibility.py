@@ -17,7 +17,7 @@ from playwright.sync_api import Page, expect
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
 from orchestrator.core.states import JobState
 from tests.api.conftest import TOKEN, Running
-from tests.api.pages.histories import trained
+from tests.api.pages.histories import trained, warn
 from tests.browser import NARROW, WIDE, browser, log_in, screenshots
 from tests.orchestrator import make
 from tests.orchestrator.nodes.fleet import fault
@@ -74,7 +74,7 @@ def ugly_pages(server: Running) -> dict[str, str]:
     waiting = server.submit(name="never-started", resources={"nodes": 99})["id"]
     server.control.reconciler.once()
     add_nodes(server)
-    job = trained(server, 300, text=LONG, metrics={"loss": math.nan}).id
+    job = warn(server, trained(server, 300, text=LONG, metrics={"loss": math.nan}), ("StateNotSaved", f"A restart loses `{LONG}`", 0)).id
     failed = trained(server, state=JobState.FAILED, message=LONG, ended_at=server.control.clock.now()).id
     return {
         **{name: f"/{name}" for name in ("jobs", "nodes", "submit")},

@@ -1,0 +1,35 @@
+"""Selects the warnings that a job and its incidents show. PURE. A warning is an event with a reason in WARNINGS."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+from keepstep.reasons import WARNINGS, Affects
+from orchestrator.core.model import Event
+from workers.contract.messages import FollowUp, Incident
+
+MAX_PER_REASON = 10
+
+
+def distinct(warnings: Iterable[Event]) -> list[Event]:
+    """Return the first warnings of each reason, in their order. A text that several nodes or attempts reported appears once."""
+    texts, found = defaultdict[str, set[str]](set), []
+    for warning in warnings:
+        known = texts[warning.reason]
+        if warning.message not in known and len(known) < MAX_PER_REASON:
+            known.add(warning.message)
+            found.append(warning)
+    return found
+
+
+def of_incident(incident: Incident, warnings: Iterable[Event]) -> list[Event]:
+    """Return those of a job's warnings that put the resume after ``incident`` in doubt."""
+    if incident.action in (FollowUp.STOP, FollowUp.RESTART_RANK):  # nothing was restored
+        return []
+    return distinct(
+        warning
+        for warning in warnings
+        if WARNINGS[warning.reason] is Affects.EVERY_RESUME
+        or (WARNINGS[warning.reason] is Affects.ONE_RESUME and warning.generation == incident.generation)
+    )
