@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import secrets
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from typer.testing import CliRunner
@@ -32,13 +34,22 @@ from tests.users import AS_NOBODY, needs_root
 from workers.system.processes import CLUSTER_MARK
 
 
+def like_a_head(cluster_id: str, **options: Any) -> list[subprocess.Popen[bytes]]:
+    """Wait for their first output: Popen returns during the exec, when /proc shows neither arguments nor environment yet."""
+    commands = (["/ray/gcs_server", "-c", "echo; read _"], ["/ray/raylet", "-c", "echo; read _", "/ray/sockets/raylet"])
+    options |= {"executable": "/bin/sh", "stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "env": {CLUSTER_MARK: cluster_id}}
+    started: list[subprocess.Popen[bytes]] = [subprocess.Popen(command, **options) for command in commands]
+    assert all(process.stdout and process.stdout.readline() for process in started)
+    return started
+
+
 @pytest.fixture
 def head(tmp_path: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
     """Lives, but nobody listens at its address."""
-    record = {"id": "aa11", "address": "127.0.0.1:1", "token": "t", "temp_dir": str(tmp_path / "ray"), "nodes": 1}
+    cluster_id = secrets.token_hex(8)  # tests that run at the same time must not find, and end, each other's processes
+    record = {"id": cluster_id, "address": "127.0.0.1:1", "token": "t", "temp_dir": str(tmp_path / "ray"), "nodes": 1}
     (tmp_path / "cluster.json").write_text(json.dumps(record))
-    commands = (["/ray/gcs_server", "-c", "read _"], ["/ray/raylet", "-c", "read _", "/ray/sockets/raylet"])
-    living = [subprocess.Popen(c, executable="/bin/sh", stdin=subprocess.PIPE, env={CLUSTER_MARK: "aa11"}) for c in commands]
+    living = like_a_head(cluster_id)
     yield living
     for process in living:
         process.kill()
@@ -48,7 +59,7 @@ def head(tmp_path: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
 def test_a_cluster_that_takes_no_connection_is_not_lost_as_long_as_its_head_runs(
     head: list[subprocess.Popen[bytes]], tmp_path: Path
 ) -> None:
-    assert embedded_cluster.start(tmp_path).id == "aa11"
+    assert embedded_cluster.start(tmp_path).address == "127.0.0.1:1"
     assert [process.poll() for process in head] == [None, None]
     head[0].kill()
     head[0].wait()
@@ -58,13 +69,10 @@ def test_a_cluster_that_takes_no_connection_is_not_lost_as_long_as_its_head_runs
 @needs_root
 def test_processes_of_another_user_are_not_taken_for_the_head(tmp_path: Path) -> None:
     """The id of a cluster is in the names of its folders."""
-    cluster = embedded_cluster.Cluster("aa12", "127.0.0.1:1", "t", str(tmp_path), 1)
-    commands = (["/ray/gcs_server", "-c", "read _"], ["/ray/raylet", "-c", "read _", "/ray/sockets/raylet"])
-    theirs = [
-        subprocess.Popen(c, executable="/bin/sh", stdin=subprocess.PIPE, env={CLUSTER_MARK: "aa12"}, cwd="/", **AS_NOBODY) for c in commands
-    ]
+    cluster = embedded_cluster.Cluster(secrets.token_hex(8), "127.0.0.1:1", "t", str(tmp_path), 1)
+    theirs = like_a_head(cluster.id, cwd="/", **AS_NOBODY)
     try:
-        assert len(embedded_cluster._processes("aa12")) == 2
+        assert len(embedded_cluster._processes(cluster.id)) == 2
         assert embedded_cluster.head(cluster) == {}
     finally:
         for process in theirs:

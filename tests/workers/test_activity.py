@@ -102,7 +102,7 @@ import torch, torch.distributed as dist
 from keepstep.frameworks.collectives import answer_questions
 answer_questions(Path(os.environ["KEEPSTEP_SHM"]), int(os.environ["RANK"]))
 dist.init_process_group("gloo", store=dist.FileStore("store", 2), rank=int(os.environ["RANK"]), world_size=2)
-other = dist.new_group([0, 1])
+other, *unused = (dist.new_group([0, 1]) for _ in range(24))  # their threads poll, and together cost what one does on a slow CPU
 dist.barrier()
 print("up", flush=True)
 if dist.get_rank() == 0:

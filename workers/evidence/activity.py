@@ -18,6 +18,7 @@ from workers.contract.agent_messages import WaitsFor
 BUSY_SHARE = 0.02  # of one core; idle background threads of frameworks use less
 BUSY_BYTES = 64 << 10  # through system calls; heartbeats need less
 SLICE_NS = 500_000  # a thread with work runs at least this long each time it is scheduled
+POLLS_PER_S = 150  # each gloo group has a thread that wakes 100 times a second, also when there is nothing to do
 
 MACHINE_KB_PER_S = 1024  # above this rate of disk and network traffic, the machine may be serving the file that a rank waits for
 
@@ -61,19 +62,24 @@ def read_counters(pid: int, at: float) -> Counters | None:
         return None
 
 
-def was_busy(before: Counters | None, after: Counters | None) -> bool | None:
+def was_busy(pid: int, before: Counters | None, after: Counters | None) -> bool | None:
     """Return whether the process ran, waited for a processor, or moved data between two readings. None if unknown."""
     if before is None or after is None:
         return None
-    used = sum(_cpu_demand(before.threads.get(tid, (0, 0, 0)), now) for tid, now in after.threads.items())
-    return used > BUSY_SHARE * 1e9 * (after.at - before.at) or after.io_bytes - before.io_bytes > BUSY_BYTES
+    seconds = after.at - before.at
+    polls = POLLS_PER_S * seconds
+    used = sum(_cpu_demand(before.threads.get(tid, (0, 0, 0)), now, 0 if tid == pid else polls) for tid, now in after.threads.items())
+    return used > BUSY_SHARE * 1e9 * seconds or after.io_bytes - before.io_bytes > BUSY_BYTES
 
 
-def _cpu_demand(before: tuple[int, int, int], now: tuple[int, int, int]) -> int:
-    """Return the nanoseconds that a thread ran or would have run. Time in the queue counts only for a thread with real work, not for mere
-    polling."""
+def _cpu_demand(before: tuple[int, int, int], now: tuple[int, int, int], polls: float) -> int:
+    """Return the nanoseconds that a thread ran or would have run. Time in the queue counts only for a thread with real work.
+
+    Up to ``polls`` brief runs count as nothing. Their cost adds up on a slow machine, or with many threads, but they are not work."""
     on, queued, times = (b - a for a, b in zip(before, now, strict=True))
-    return on + queued if on > SLICE_NS * times else on
+    if on > SLICE_NS * times:
+        return on + queued
+    return on if times > polls else 0
 
 
 def waits_for(pid: int, tid: int, before: Counters | None, after: Counters | None) -> WaitsFor:

@@ -127,7 +127,7 @@ def _process(pid: int, observed: _Observed) -> ProcessStack:
         os_state(pid),
         tuple(map(_line, _frames(main))) if main is not None else (),
         _place(main) if main is not None else None,
-        was_busy(observed.before, observed.after),
+        was_busy(pid, observed.before, observed.after),
         _own_lock(pid, main, waits_for(pid, pid, observed.before, observed.after)),
         next((helper for t in observed.threads if t is not main and (helper := _busy_place(pid, t)) is not None), None),
         waits_for_native_thread(pid, _RUNTIMES) and _may_be_in_extension(pid, main),
