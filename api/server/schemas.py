@@ -322,6 +322,7 @@ class CheckpointOut(BaseModel):
     problem: str | None = Field(description="The damage that the last verification found. null if there was none.")
     pinned: bool = Field(description="Pinned checkpoints are never removed automatically.")
     finite: bool = Field(description="false if metrics were NaN or infinite in the last three reports before this checkpoint.")
+    ruined: bool = Field(description="true if NaN has spread through the saved arrays. A retry skips it, unless you name its step.")
 
     @classmethod
     def of(cls, record: model.Checkpoint) -> CheckpointOut:
@@ -329,7 +330,7 @@ class CheckpointOut(BaseModel):
             step=record.step, attempt=record.attempt, generation=record.generation, url=record.url, bytes=record.bytes,
             files=record.files, world_size=record.world_size, committed_at=utc(record.committed_at), write_seconds=record.write_seconds,
             verified_at=utc_or_none(record.verified_at), problem=record.problem, pinned=record.pinned_at is not None,
-            finite=record.finite,
+            finite=record.finite, ruined=record.ruined,
         )  # fmt: skip
 
 

@@ -66,7 +66,7 @@ class _Server:
         finally:
             if (ended := self._client.get(job))["state"] == "FAILED":
                 raise RuntimeError(f"the job failed: {ended['message']}")
-            self._client.cancel(job, grace_s=0)
+            self._client.cancel(job, force=True)
             wait_for(lambda: self._client.get(job)["state"] == "CANCELLED", START_LIMIT_S, "the end of the job")
 
     def _spec(self, folder: Path, ranks: int) -> dict[str, Any]:

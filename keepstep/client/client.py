@@ -258,7 +258,8 @@ class Client(NodeClient):
     def cancel(self, job: str, grace_s: float | None = None, force: bool = False) -> Job:
         """Request cancellation and return the job. ``wait`` returns once all its processes have ended.
 
-        ``grace_s``: seconds between SIGTERM and SIGKILL, 0 to 3600; None: the spec's. ``force``: send SIGKILL at once.
+        ``grace_s``: seconds between SIGTERM and SIGKILL, 0 to 3600; None: the spec's. ``force``: send SIGKILL at once, and do not
+        save the newest state as a checkpoint.
         """
         asked = ({} if grace_s is None else {"grace_s": grace_s}) | ({"force": True} if force else {})
         return self._ask(job, "cancel", asked)

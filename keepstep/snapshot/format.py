@@ -63,6 +63,7 @@ class NodeShare:
     shared: SavedTree
     own: dict[str, SavedTree]
     where: dict[str, str]
+    nan_bytes: int = 0  # size of its arrays that contain NaN
 
 
 @dataclass(frozen=True)
@@ -82,6 +83,7 @@ class Manifest:
     own: dict[str, SavedTree]
     where: dict[str, str]
     finite: bool = True  # False if a rank's metrics had stayed NaN or infinite
+    ruined: bool = False  # True if NaN has spread through the arrays
     format: int = FORMAT
 
 
@@ -179,6 +181,7 @@ def _is_plausible(manifest: Manifest) -> bool:
         and 0 <= manifest.started_at <= _LATEST
         and 0 <= manifest.committed_at <= _LATEST
         and isinstance(manifest.finite, bool)
+        and isinstance(manifest.ruined, bool)
     )
 
 

@@ -25,6 +25,7 @@ from orchestrator.core.missing_files import explained
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
 from orchestrator.core.reports import learn
 from orchestrator.core.states import AttemptState, Desired, JobState
+from orchestrator.core.unsaved_work import unsaved_remark
 from orchestrator.core.without_group import resume, run_limit, run_timeout_text, suspend, without_group
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
 from workers.policy.ending import FINAL_SAVE_S
@@ -166,7 +167,7 @@ def _cancel(d: JobDecision, seen: ObservedGroup) -> bool:
         _remove(d)
     else:
         grace = d.job.grace_s if d.job.grace_s is not None else d.job.spec.timeouts.grace_s
-        _end(d, seen, grace)
+        _end(d, seen, grace, save=not d.job.forced)
     return True
 
 
@@ -204,7 +205,7 @@ def _run_timeout(d: JobDecision, seen: ObservedGroup) -> bool:
     if d.attempt.reason != Reason.RUN_TIMEOUT:
         d.tell(Reason.RUN_TIMEOUT, run_timeout_text(d.job))
         d.learn_attempt(reason=str(Reason.RUN_TIMEOUT), message=run_timeout_text(d.job))
-    _end(d, seen, d.job.spec.timeouts.grace_s)
+    _end(d, seen, d.job.spec.timeouts.grace_s, save=True)
     return True
 
 
@@ -278,15 +279,17 @@ RULES: tuple[Callable[[JobDecision, ObservedGroup], bool], ...] = (
 )
 
 
-def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool = False) -> None:
+def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool) -> None:
     """Ask the group to end, and repeat that until its outcome is known or the time limit is reached."""
     if d.attempt.state is not AttemptState.ENDING:
         d.attempt_is(AttemptState.ENDING)
         seen = replace(seen, view=replace(seen.view, in_state_s=0.0))
     # If all ranks have finished, the last checkpoint is being written. A group that never answered has nothing to save.
     answered = d.attempt.report_version > 0
-    saves = (save or d.attempt.all_left) and answered
-    limit_s = grace_s + (FINAL_SAVE_S if saves else 0.0) + END_MARGIN_S if answered or save else NEVER_ANSWERED_S
+    # A cancel is also how users give up a silent group.
+    responds = d.job.unreachable_since is None or d.now - d.job.unreachable_since < END_MARGIN_S
+    saves = answered and (_suspending(d) or d.attempt.all_left or (save and responds))
+    limit_s = grace_s + (FINAL_SAVE_S if saves else 0.0) + END_MARGIN_S if answered or _suspending(d) else NEVER_ANSWERED_S
     left_s = limit_s - seen.view.in_state_s
     if _is_over(d, seen.view):
         _remove(d, message="its group disappeared before it reported an outcome")
@@ -339,7 +342,9 @@ def _settle(d: JobDecision) -> None:
     if attempt.outcome is Outcome.SUCCEEDED:
         d.job_is(JobState.SUCCEEDED, Reason.COMPLETED, attempt.message, ended_at=attempt.ended_at)
     elif job.state is JobState.CANCELLING:
-        d.job_is(JobState.CANCELLED, Reason.CANCELLED, "cancelled; all its processes have ended", ended_at=d.now)
+        d.job_is(
+            JobState.CANCELLED, Reason.CANCELLED, f"cancelled; all its processes have ended{unsaved_remark(job, attempt)}", ended_at=d.now
+        )
     elif attempt.outcome is Outcome.FAILED or attempt.reason == Reason.RUN_TIMEOUT:
         d.job_is(JobState.FAILED, attempt.reason, attempt.message, ended_at=attempt.ended_at)
     elif attempt.outcome is Outcome.LOST and (verdict := give_up(job, attempt, d.now)) is not None:

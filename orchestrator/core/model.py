@@ -15,8 +15,8 @@ from workers.contract.messages import CheckpointRecord, Failure, GroupReport, In
 
 @dataclass(frozen=True)
 class Job:
-    """A job. After creation, the service writes ``desired``, ``grace_s`` and ``deleting_at``, and the reconciler everything else.
-    ``version`` detects conflicts.
+    """A job. After creation, the service writes ``desired``, ``grace_s``, ``forced`` and ``deleting_at``, and the reconciler everything
+    else. ``version`` detects conflicts.
 
     Times are Unix seconds. ``attempt`` is the number of the newest attempt, 0 before the first.
     """
@@ -31,6 +31,7 @@ class Job:
     version: int = 1
     desired: Desired = Desired.RUN
     grace_s: float | None = None  # from the cancel request; None: the spec's
+    forced: bool = False  # the cancel request skips the final checkpoint
     suspended_at: float | None = None  # start of the current suspension
     suspended_s: float = 0.0  # total length of earlier suspensions since it first ran
     resumed_at: float | None = None  # when it was last put back into the queue

@@ -142,14 +142,17 @@ class Service:
         """Return the steps at which each job had incidents."""
         return self._store.incident_steps(job_ids)
 
-    def cancel(self, ref: str, grace_s: float | None = None) -> Job:
-        """Cancel a job. If it is already being cancelled, this can only shorten the grace period.
+    def cancel(self, ref: str, grace_s: float | None = None, force: bool = False) -> Job:
+        """Cancel a job. ``force``: kill its ranks at once, and skip the final checkpoint. If it is already being cancelled, this can only
+        shorten the grace period or add ``force``.
 
         Raises NotFound, Refused ``job_is_final`` (SUCCEEDED, FAILED) or ``ambiguous_name``.
         """
 
         def wanted(job: Job) -> tuple[Job, str]:
             asked = job.desired is Desired.CANCEL
+            if force and not job.state.final:
+                return replace(job, desired=Desired.CANCEL, grace_s=0.0, forced=True), "a user cancelled the job without a final checkpoint"
             known_s = job.grace_s if job.grace_s is not None else job.spec.timeouts.grace_s
             if asked and (job.state.final or grace_s is None or grace_s >= known_s):
                 return job, ""
@@ -190,6 +193,8 @@ class Service:
             self._check_bundle(spec)
         job = _new_job(self._new_id(), spec, now, parent=parent.id, origin=origin)
         where = "from zero" if origin is None else _from(origin)
+        if step is None and (ruined := self._origins.skipped_by_retry(parent)) is not None:
+            where += f", because NaN has ruined the newest state, of step {ruined}"
         changed = f"; changed: {', '.join(sorted(changes))[:300]}" if changes else ""
         event = Event(job.id, now, str(Reason.SUBMITTED), f"submitted as a retry of job {parent.id}; starts {where}{changed}")
         asked = hashlib.sha256(json.dumps(["retry", parent.id, step, dump(spec)], sort_keys=True).encode()).hexdigest()

@@ -18,7 +18,8 @@ class Origins:
         self._store, self._inventory = store, inventory
 
     def of_retry(self, parent: Job, step: int | None) -> Origin | None:
-        """Return the checkpoint of ``step``, or the newest intact one. If ``parent`` has none, return the one that ``parent`` started from.
+        """Return the checkpoint of ``step``, or the newest intact one that NaN has not ruined. If there is none, return the one that
+        ``parent`` started from.
 
         Raises NotFound ``checkpoint_not_found``, Refused ``checkpoint_damaged``, ``no_sound_checkpoint``.
         """
@@ -31,11 +32,16 @@ class Origins:
                 raise Refused("checkpoint_damaged", f"step: {_damaged(known)}")
             return _origin(known)
         found = self._newest(parent)
-        intact = next((checkpoint for checkpoint in found if checkpoint.problem is None), None)
-        if intact is None and (found or parent.checkpoint_step is not None):
+        intact = [checkpoint for checkpoint in found if checkpoint.problem is None]
+        if not intact and (found or parent.checkpoint_step is not None):
             text = f"all checkpoints of job {parent.id} are damaged or unreadable; to start from step 0, submit the job as a new one"
             raise Refused("no_sound_checkpoint", text)
-        return parent.origin if intact is None else _origin(intact)
+        return next((_origin(checkpoint) for checkpoint in intact if not _ruined(parent, checkpoint)), parent.origin)
+
+    def skipped_by_retry(self, parent: Job) -> int | None:
+        """Return the step of the newest intact checkpoint if a retry skips it because of NaN."""
+        newest = next((checkpoint for checkpoint in self._newest(parent) if checkpoint.problem is None), None)
+        return newest.step if newest is not None and _ruined(parent, newest) else None
 
     def named(self, wanted: StartFrom) -> Origin:
         """Return the checkpoint that ``start_from`` of a job spec refers to. Raises InvalidSpec."""
@@ -52,7 +58,7 @@ class Origins:
             if not _stays(source, known):
                 raise _refusal("step", _not_kept(source, known.step))
             return _origin(known)
-        intact = [checkpoint for checkpoint in self._newest(source) if checkpoint.problem is None]
+        intact = [checkpoint for checkpoint in self._newest(source) if checkpoint.problem is None and not _ruined(source, checkpoint)]
         if not intact:
             other = f"; it started from step {source.origin.step} of job {source.origin.job_id}" if source.origin is not None else ""
             raise _refusal("job", f"job {source.id} has no intact checkpoint{other}; choose another job, or leave start_from out")
@@ -67,6 +73,11 @@ class Origins:
 
 def _origin(checkpoint: Checkpoint) -> Origin:
     return Origin(checkpoint.job_id, checkpoint.url, checkpoint.step)
+
+
+def _ruined(job: Job, checkpoint: Checkpoint) -> bool:
+    """Return whether it is useless to train on from this checkpoint. Metrics alone count only if the job has declared NaN an error."""
+    return checkpoint.ruined or (job.spec.restart.stop_on_nan and not checkpoint.finite)
 
 
 def _stays(source: Job, checkpoint: Checkpoint) -> bool:

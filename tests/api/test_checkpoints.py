@@ -165,7 +165,7 @@ def test_the_command(job: tuple[str, list[CheckpointRecord]], tmp_path: Path) ->
 
 @pytest.mark.parametrize(("finite", "said"), [(True, "not verified yet"), (False, "not verified yet, with NaN or infinite metrics")])
 def test_the_list_tells_of_metrics_that_were_not_finite(finite: bool, said: str) -> None:
-    assert condition({"problem": None, "verified_at": None, "finite": finite}) == said
+    assert condition({"problem": None, "verified_at": None, "finite": finite, "ruined": False}) == said
 
 
 def test_one_that_retention_removed_while_it_was_read_is_gone_and_not_damaged(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:

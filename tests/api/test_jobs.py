@@ -137,7 +137,8 @@ def test_a_cancel_by_force_is_one_without_grace(server: Running) -> None:
     assert "use either force or grace_s" in both.json()["errors"][0]["message"]
     assert server.control.service.job(job).desired is Desired.RUN
     assert server.http.post(f"/api/v1/jobs/{job}/cancel", json={"force": True}).status_code == 200
-    assert server.control.service.job(job).grace_s == 0
+    forced = server.control.service.job(job)
+    assert (forced.grace_s, forced.forced) == (0, True)
 
 
 def test_argv_comes_back_byte_for_byte(server: Running) -> None:

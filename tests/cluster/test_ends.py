@@ -70,7 +70,7 @@ def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer
     pid = job.pid(0)
     (freezer / "cgroup.procs").write_text(str(pid))
     (freezer / "freezer.state").write_text("FROZEN")
-    server.post(f"/jobs/{job.id}/cancel", {"grace_s": 0})
+    server.post(f"/jobs/{job.id}/cancel", {"force": True})
     told = wait_for("it is told", lambda: (now := job.get())["reason"] == "NotRemoved" and now, 120)
     assert told["state"] == "CANCELLING"
     assert f"processes [{pid}] on node" in told["message"]

@@ -111,7 +111,7 @@ def test_a_night_with_a_kill_and_a_server_restart(site: Server) -> None:
         assert steps == list(range(int(steps[0]), int(steps[-1]) + 1)), "the log neither lost nor repeated a line"
 
         page.get_by_role("link", name="Cancel…").click()
-        expect(page.get_by_role("dialog")).to_contain_text("writes no checkpoint")
+        expect(page.get_by_role("dialog")).to_contain_text("saves the newest snapshot")
         page.keyboard.press("Enter")
         expect(page.get_by_role("dialog")).to_be_hidden()
         assert "CancelRequested" not in job.reasons(), "Enter picks the safe choice"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 from orchestrator.core.actions import Action, CreateGroup, EndGroup, JobStep, RemoveGroup
@@ -16,9 +15,8 @@ from workers.contract.messages import GroupPhase, Outcome
 
 CANCEL = {"desired": Desired.CANCEL, "attempt": 1}
 GONE = absent(for_s=3.0)
-REMOVE, END = RemoveGroup("job-aaaaaaaaaaaa", 1), EndGroup("job-aaaaaaaaaaaa", 1, 30)
+REMOVE, END = RemoveGroup("job-aaaaaaaaaaaa", 1), EndGroup("job-aaaaaaaaaaaa", 1, 30, save=True)
 SUSPEND = {"desired": Desired.SUSPEND, "attempt": 1}
-SAVE = replace(END, save=True)
 HALFWAY = attempt(A.ENDING, reason="SuspendRequested")
 
 

@@ -13,7 +13,7 @@ from orchestrator.core.states import AttemptState as A
 from orchestrator.core.states import Desired
 from orchestrator.core.states import JobState as S
 from orchestrator.core.without_group import waiting_since
-from tests.orchestrator.looks import CANCEL, END, GONE, HALFWAY, REMOVE, SAVE, SUSPEND, ended, look, running, short
+from tests.orchestrator.looks import CANCEL, END, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, SILENT, attempt, job, seen, spec
 from workers.contract.messages import Origin, Outcome, RankReport, RankState
 from workers.policy.ending import FINAL_SAVE_S
@@ -23,23 +23,23 @@ from workers.policy.ending import FINAL_SAVE_S
     ("answered", "limit_s"), [(5, 5 + END_MARGIN_S), pytest.param(0, NEVER_ANSWERED_S, id="its coordinator is still starting")]
 )
 def test_a_group_that_does_not_end_is_removed_after_grace_and_margin(answered: int, limit_s: float) -> None:
-    before = job(S.CANCELLING, grace_s=5.0, **CANCEL)
+    before = job(S.CANCELLING, grace_s=5.0, unreachable_since=NOW - END_MARGIN_S, **CANCEL)
     ending, view = attempt(A.ENDING, report_version=answered), replace(SILENT, in_state_s=limit_s - 1)
-    assert short(look(before, ending, view))[2:] == (A.ENDING, EndGroup("job-aaaaaaaaaaaa", 1, 5))
+    assert short(look(before, ending, view))[2:] == (A.ENDING, EndGroup("job-aaaaaaaaaaaa", 1, 5, save=True))
     assert short(look(before, ending, replace(view, in_state_s=limit_s)))[2:] == (A.REMOVING, REMOVE)
 
 
 def test_a_group_that_is_told_to_end_has_its_time_from_then_on() -> None:
     """Ray was away for an hour when the cancel was asked for."""
     step = look(running(**CANCEL), attempt(), replace(seen(), in_state_s=3600.0))
-    assert short(step)[2:] == (A.ENDING, EndGroup("job-aaaaaaaaaaaa", 1, 30))
+    assert short(step)[2:] == (A.ENDING, END)
 
 
 @pytest.mark.parametrize(("answered", "saves_s"), [(5, FINAL_SAVE_S), (0, 0)])
 def test_a_group_that_cannot_be_saved_in_its_time_is_removed_and_that_is_told(answered: int, saves_s: float) -> None:
     ending, view = replace(HALFWAY, report_version=answered), replace(SILENT, in_state_s=30 + saves_s + END_MARGIN_S)
     before = running(**SUSPEND, reason="SuspendRequested", best_step=47, checkpoint_step=40)
-    assert short(look(before, ending, replace(view, in_state_s=view.in_state_s - 1)))[2:] == (A.ENDING, SAVE)
+    assert short(look(before, ending, replace(view, in_state_s=view.in_state_s - 1)))[2:] == (A.ENDING, END)
     step = look(before, ending, view)
     assert short(step)[2:] == (A.REMOVING, REMOVE)
     assert [e.reason for e in step.events] == ["NotEnded"]
@@ -106,3 +106,23 @@ def test_a_cancel_leaves_the_last_checkpoint_of_a_run_that_was_over_its_time() -
     late = replace(SILENT, in_state_s=30 + FINAL_SAVE_S + END_MARGIN_S)
     assert short(look(step.job, step.attempt, replace(late, in_state_s=late.in_state_s - 1)))[2:] == (A.ENDING, END)
     assert short(look(step.job, step.attempt, late))[2:] == (A.REMOVING, REMOVE)
+
+
+@pytest.mark.parametrize(("forced", "state", "action"), [(False, A.ENDING, END), (True, A.REMOVING, REMOVE)])
+def test_a_cancel_waits_for_the_final_checkpoint_unless_it_is_forced(forced: bool, state: A, action: object) -> None:
+    step = look(running(**CANCEL, forced=forced), attempt(report_version=5), seen())
+    assert step.actions == (replace(END, save=not forced),)
+    assert short(look(step.job, step.attempt, replace(seen(), in_state_s=30 + END_MARGIN_S)))[2:] == (state, action)
+
+
+@pytest.mark.parametrize(
+    ("facts", "remark"),
+    [
+        ({"best_step": 47, "checkpoint_step": 40}, "; its newest checkpoint has step 40, so a retry repeats 7 steps"),
+        ({"best_step": 40, "checkpoint_step": 40}, ""),
+        pytest.param({"best_step": 47}, "", id="the script saves its own state"),
+    ],
+)
+def test_a_cancelled_job_names_the_steps_that_it_did_not_save(facts: dict[str, Any], remark: str) -> None:
+    step = look(job(S.CANCELLING, **CANCEL, **facts), attempt(A.REMOVING, outcome=Outcome.STOPPED), ABSENT, removed=True)
+    assert step.job.message == f"cancelled; all its processes have ended{remark}"

@@ -145,7 +145,7 @@ def test_resume_while_it_is_being_suspended_makes_no_second_group(place: Place, 
 
 
 def failed(place: Place, **changes: Any) -> Job:
-    """A job that has made checkpoints of steps 20 and 40, and ended as failed since a rank was killed."""
+    """A job that has made checkpoints of steps 20 and 40, and a final one after a killed rank made it fail."""
     job = place.submit(command=["train", "100"], restart={"max_infrastructure": 0}, **changes)
     while (place.service.job(job.id).checkpoint_step or 0) < 40:
         place.look()
@@ -178,6 +178,44 @@ def test_a_retry_is_a_new_job_that_goes_on_from_the_newest_checkpoint(place: Pla
     place.look(3)
     place.service.delete(parent.id)
     assert place.service.job(child.id).parent == parent.id
+
+
+@pytest.mark.parametrize("ending", ["bug", "budget", "timeout", "cancel", "cancel in a restart", "force", "force after cancel"])
+def test_a_retry_continues_at_the_last_step_unless_the_cancel_was_forced(place: Place, ending: str) -> None:
+    timeouts = {"grace_s": 2} | ({"run_hours": 0.004} if ending == "timeout" else {})
+    job = place.submit(command=["train", "1000"], timeouts=timeouts, restart={"max_infrastructure": int(ending != "budget")})
+    while (place.service.job(job.id).step or 0) < 5:
+        place.look()
+    if how := {"bug": "bug", "budget": "kill", "cancel in a restart": "kill"}.get(ending):
+        place.cluster.groups[job.id, 1].rank_fails(how, place.clock.now())
+    if "cancel" in ending:
+        place.service.cancel(job.id)
+    if "force" in ending:
+        place.service.cancel(job.id, force=True)
+    place.look(40)
+    ended, origin = place.service.job(job.id), place.service.retry(job.id)[0].origin
+    assert (origin and origin.step) == (None if "force" in ending else ended.best_step)
+
+
+@pytest.mark.parametrize(
+    ("marks", "stop_on_nan", "step"),
+    [
+        ([{}, {"ruined": True}], False, 10),
+        ([{"ruined": True}, {"ruined": True}], False, None),
+        pytest.param([{}, {"finite": False}], False, 20, id="a metric alone proves nothing"),
+        ([{}, {"finite": False}], True, 10),
+    ],
+)
+def test_a_retry_skips_states_that_nan_has_ruined(place: Place, marks: list[dict[str, bool]], stop_on_nan: bool, step: int | None) -> None:
+    job = place.submit(restart={"stop_on_nan": stop_on_nan})
+    place.service.cancel(job.id)
+    place.look()
+    records = [CheckpointRecord(job.id, 1, 0, at, f"/c/{at}", 1, 1, 1, at, 0.1, **mark) for at, mark in zip((10, 20), marks, strict=True)]
+    place.cluster.storage.commits[job.id] = {record.url: record for record in records}
+    child = place.service.retry(job.id)[0]
+    assert (child.origin and child.origin.step) == step
+    assert ("NaN has ruined the newest state, of step 20" in place.service.events(child.id, 9, None)[0][0].message) == (step != 20)
+    assert place.service.retry_starts_from(place.service.job(job.id), 20) is not None
 
 
 def test_a_retry_starts_where_it_is_told(place: Place) -> None:

@@ -99,10 +99,10 @@ class Group:
 
 
 @contextlib.asynccontextmanager
-async def coordinated(spec: GroupSpec, patch: pytest.MonkeyPatch) -> AsyncIterator[Group]:
+async def coordinated(spec: GroupSpec, patch: pytest.MonkeyPatch, script: str = SCRIPT) -> AsyncIterator[Group]:
     work = Path(spec.storage_url) / "work"
     work.mkdir(parents=True, exist_ok=True)
-    (work / "train.py").write_text(SCRIPT)
+    (work / "train.py").write_text(script)
     group = Group(spec, patch)
     try:
         yield group

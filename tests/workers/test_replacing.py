@@ -189,7 +189,7 @@ def test_ranks_do_not_restart_on_a_sick_node_that_failed(roster: dict[str, Any],
     assert decide_group(before, look(status(0), status(1)), NOW).group.stage is stage
 
 
-@pytest.mark.parametrize(("last_trained_size", "stage", "cause"), [(3, Stage.STOPPING, "cannot_resize"), (2, Stage.CLOSING, "exception")])
+@pytest.mark.parametrize(("last_trained_size", "stage", "cause"), [(3, Stage.STOPPING, "cannot_resize"), (2, Stage.SAVING, "exception")])
 def test_an_error_right_after_a_resize_does_not_fail_the_job(last_trained_size: int, stage: Stage, cause: str) -> None:
     shrunk = replace(spec(3, min_nodes=1), nodes=tuple(PLACES[:2]))
     before = trained(Stage.TRAINING, (), {"elastic": True, "last_trained_size": last_trained_size}, given=shrunk)
@@ -229,7 +229,7 @@ def test_a_job_grows_only_if_it_can_take_a_snapshot(notes: tuple[Any, ...], even
     assert said(decide_group(before, look(status(0, rank(0), notes=notes), others=(SPARE,)), NOW)) == events
 
 
-@pytest.mark.parametrize(("roster", "stage", "cause"), [(SICK, Stage.STOPPING, "hardware"), (DRAIN, Stage.CLOSING, "exception")])
+@pytest.mark.parametrize(("roster", "stage", "cause"), [(SICK, Stage.STOPPING, "hardware"), (DRAIN, Stage.SAVING, "exception")])
 def test_an_error_on_a_sick_node_does_not_fail_the_job(roster: dict[str, Any], stage: Stage, cause: str) -> None:
     after = decide_group(trained(Stage.TRAINING, (), roster), look(status(0, rank(0)), status(1, RAISED)), NOW).group
     assert (after.stage, after.incidents[-1].cause) == (stage, cause)

@@ -36,6 +36,7 @@ from tests.workers.make import (
     recovery,
     said,
     short,
+    silent,
     spec,
     status,
 )
@@ -222,6 +223,36 @@ def test_why_the_last_state_is_not_in_storage_is_told(checkpoints: tuple[Checkpo
     assert said(decision) == (["FinalCheckpointFailed"] if problem else [])
 
 
+FAILS = decide_group(TRAINS, ranks_seen(rank(0), RAISED), NOW).group
+
+
+@pytest.mark.parametrize(
+    ("before", "seen", "stage", "actions", "unsaved"),
+    [
+        pytest.param(FAILS, ranks_seen(rank(0), RAISED), Stage.SAVING, STOP, None, id="ranks end first"),
+        pytest.param(FAILS, look(*LEFT_40), Stage.SAVING, SAVE, None, id="then it saves"),
+        pytest.param(FAILS, look(*LEFT_40, end=KEEP), Stage.SAVING, SAVE, None, id="a cancel changes nothing"),
+        pytest.param(FAILS, look(*LEFT_40, end=END), Stage.CLOSING, STOP, None, id="a forced cancel skips it"),
+        pytest.param(replace(FAILS, checkpointing=FULL), look(*LEFT_40), Stage.CLOSING, STOP, "full", id="storage fails"),
+        pytest.param(replace(FAILS, since=NOW - FINAL_SAVE_S - 1), look(*LEFT_40), Stage.CLOSING, STOP, "not written", id="storage hangs"),
+        pytest.param(replace(FAILS, since=LATE), look(status(0), STUCK), Stage.CLOSING, STOP, "processes", id="a rank cannot be killed"),
+        pytest.param(
+            replace(TRAINS, reports_steps=False),
+            ranks_seen(silent(0), ended(1, 1, reports_steps=False)),
+            Stage.CLOSING,
+            STOP,
+            None,
+            id="no steps",
+        ),
+    ],
+)
+def test_a_failed_group_saves_its_state(before: Group, seen: Observation, stage: Stage, actions: Any, unsaved: str | None) -> None:
+    decision = decide_group(before, seen, NOW)
+    after = decision.group
+    assert (after.stage, decision.actions, after.outcome, after.reason) == (stage, actions, Outcome.FAILED, "UserError")
+    assert after.unsaved is None if unsaved is None else (after.unsaved or "").startswith(unsaved)
+
+
 def test_a_later_request_shortens_and_one_that_saves_nothing_stays() -> None:
     asked = KEEP.asked_again(60, save=True)
     assert asked == KEEP
@@ -311,7 +342,7 @@ def test_a_coordinator_that_takes_over_decides_the_same(before: Group, seen: Obs
 def test_a_spent_budget_ends_the_group() -> None:
     before = replace(TRAINS, spec=spec(max_infrastructure=0))
     decision = decide_group(before, ranks_seen(rank(0), KILLED), NOW)
-    assert short(decision) == (Stage.CLOSING, STOP, "BudgetSpent")
+    assert short(decision) == (Stage.SAVING, STOP, "BudgetSpent")
     assert (decision.group.outcome, decision.group.incidents[-1].action) == (Outcome.FAILED, "stop")
 
 

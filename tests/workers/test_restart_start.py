@@ -78,7 +78,7 @@ def warming(since: float = NOW - 10, **changes: Any) -> Group:
             id="a dead agent does not return",
         ),
         pytest.param(
-            warming(NOW - 601), look(status(0), status(1, ready=False)), Stage.CLOSING, STOP, "StartTimeout", NOW + 1, id="never warm"
+            warming(NOW - 601), look(status(0), status(1, ready=False)), Stage.SAVING, STOP, "StartTimeout", NOW + 1, id="never warm"
         ),
         pytest.param(warming(), look(status(0), SILENT), Stage.WARMING, (), "Warming", NOW + 1, id="no word yet"),
         pytest.param(

@@ -51,7 +51,7 @@ def missing(seconds: float, **changes: Any) -> Observation:
         pytest.param(ranks_seen(ended(0), ended(1)), Stage.FINISHING, STOP, "WritingFinalCheckpoint", id="all ended with 0"),
         pytest.param(ranks_seen(rank(0), KILLED), Stage.STOPPING, STOP, "Failure", id="a signal"),
         pytest.param(ranks_seen(ended(0), KILLED), Stage.STOPPING, STOP, "Failure", id="0 and a signal is no success"),
-        pytest.param(ranks_seen(rank(0), RAISED), Stage.CLOSING, STOP, "UserError", id="an exception of the user's code"),
+        pytest.param(ranks_seen(rank(0), RAISED), Stage.SAVING, STOP, "UserError", id="an exception of the user's code"),
         pytest.param(ranks_seen(VICTIM, rank(1)), Stage.TRAINING, (), "WaitingForCulprit", id="only a consequence yet"),
         pytest.param(ranks_seen(VICTIM, KILLED), Stage.STOPPING, STOP, "Failure", id="consequence and cause"),
         pytest.param(look(status(0, rank(0)), DIED), Stage.STOPPING, STOP, "Failure", id="an agent died"),

@@ -290,4 +290,5 @@ def record_of(manifest: Manifest, url: str, size: int) -> CheckpointRecord:
         committed_at=manifest.committed_at,
         write_seconds=manifest.committed_at - manifest.started_at,
         finite=manifest.finite,
+        ruined=manifest.ruined,
     )

@@ -29,6 +29,7 @@ from keepstep.snapshot.layout import lay_out, partition, specs_from_json
 from keepstep.snapshot.slots import open_slot
 from keepstep.snapshot.tree import LeafSpec, StateError
 from workers.checkpoint.catalog import record_of
+from workers.checkpoint.nan_check import is_ruined, nan_bytes
 from workers.checkpoint.owner import FolderOwner, check
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, open_folder
 from workers.contract.messages import CheckpointRecord
@@ -69,8 +70,9 @@ def write_share(
         meter = _ProgressMeter(sum(s.size for s in [*own_share, *(s for specs in own_specs.values() for s in specs)]), progress)
         files = [_write(folder, shared_file(node_index), own_share, shared, meter)] if own_share else []
         files += [_write(folder, rank_file(rank), specs, slots[rank].own.arrays, meter) for rank, specs in own_specs.items() if specs]
+        nan = nan_bytes(own_share, shared) + sum(nan_bytes(specs, slots[rank].own.arrays) for rank, specs in own_specs.items())
     where = {s.path: shared_file(node_index) for s in own_share}
-    return NodeShare(node_index, list(ranks), files, tree, own, where)
+    return NodeShare(node_index, list(ranks), files, tree, own, where, nan)
 
 
 def commit(
@@ -97,7 +99,8 @@ def commit(
         if found != file.bytes:
             raise StateError(f"{folder.url}/{file.name} has {found} bytes, but its writer reported {file.bytes}; not committed")
     nodes = [share.ranks for share in sorted(shares, key=lambda s: s.node_index)]
-    manifest = Manifest(job_id, attempt, generation, step, world_size, nodes, started_at, now, files, shared, own, where, is_finite(own))
+    finite, ruined = is_finite(own), is_ruined(shares)
+    manifest = Manifest(job_id, attempt, generation, step, world_size, nodes, started_at, now, files, shared, own, where, finite, ruined)
     data = manifest_bytes(manifest)
     if len(data) > LARGEST_MANIFEST:
         raise StateError(f"its manifest has {len(data)} bytes, the limit is {LARGEST_MANIFEST}; use fewer ranks or larger arrays")

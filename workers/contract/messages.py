@@ -274,6 +274,7 @@ class CheckpointRecord:
     committed_at: float
     write_seconds: float
     finite: bool = True  # False: metrics were NaN or infinite at this step
+    ruined: bool = False  # NaN has spread through its arrays
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,7 @@
 """PURE: ends a group: grace period after SIGTERM, final checkpoint, SIGKILL for the rest.
 
-An outcome never changes. A group is ENDED only when none of its ranks runs on a reachable node.
+Every ending saves the newest snapshot, unless a request forbids it. An outcome never changes.
+A group is ENDED only when none of its ranks runs on a reachable node.
 """
 
 from __future__ import annotations
@@ -71,13 +72,15 @@ def _cannot_save(group: Group, seen: Observation, now: float) -> str | None:
     """Return why the final checkpoint can no longer be written, or None."""
     if any(a.node_lost for a in seen.agents) or (gone_agents(seen, now) and now - group.since > AGENT_RETURN_S):
         return "a node that held part of the final state is gone"
+    if now - group.since > AGENT_RETURN_S and any(a.status and a.status.stuck for a in seen.agents):
+        return "processes that hold the final state survived SIGKILL"
     return f"not written within {FINAL_SAVE_S:.0f} s" if now - group.since > FINAL_SAVE_S else None
 
 
 def end_idle(group: Group, now: float) -> Group:
     """End a group that is not training. Save the snapshots of the last generation if requested, unless the group was rolling back."""
     assert group.end is not None
-    if group.end.save and group.generation >= group.spec.first_generation and group.roll_back is None:
+    if group.end.save and group.may_hold_state:
         return group.say(now, EventReason.END_REQUESTED, "the job was not training; its newest state is being saved").go(Stage.SAVING, now)
     group = group.say(now, EventReason.END_REQUESTED, "the job was not training, so it ends at once")
     return group.close(now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
@@ -85,14 +88,20 @@ def end_idle(group: Group, now: float) -> Group:
 
 def saving(group: Group, seen: Observation, now: float) -> Decision:
     """End the ranks, then write their newest snapshots to storage."""
-    asked = group.end
-    assert asked is not None
-    last = _save_last(group, seen, now) if asked.save else None
+    last = _save_last(group, seen, now) if group.end is None or group.end.save else None
     if isinstance(last, tuple):
         return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
     if last is not None:
         group = _unsaved(group, now, last)
+    if group.outcome is not None:
+        return close_group(group, now, group.outcome, Reason(group.reason), group.message)
     return close_group(group, now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
+
+
+def give_up(group: Group, now: float, outcome: Outcome, reason: Reason, message: str) -> Decision:
+    """End the group after a failure, and save its newest state first."""
+    closed = close_group(group, now, outcome, reason, message)
+    return replace(closed, group=closed.group.go(Stage.SAVING, now)) if group.may_hold_state else closed
 
 
 def end(group: Group, seen: Observation, now: float) -> Decision:
@@ -106,7 +115,7 @@ def end(group: Group, seen: Observation, now: float) -> Decision:
         else:
             text = f"ranks still ran after the grace period of {asked.grace_s:g} s; sent SIGKILL"
             group = group.say(now, EventReason.GRACE_OVER, text + _dead_rank_remark(ranks))
-        if asked.save:
+        if asked.save and group.may_hold_state:
             return saving(group.go(Stage.SAVING, now), seen, now)
         return close_group(_report_unsaved(group, ranks, now), now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
     return Decision(group, (TerminateRanks(group.generation),), "GraceRunning", min(now + REPEAT_S, group.since + asked.grace_s))
@@ -140,7 +149,8 @@ def _report_unsaved(group: Group, ranks: tuple[RankReport, ...], now: float) -> 
 def lose_group(group: Group, now: float, reason: Reason, message: str) -> Decision:
     if group.recovery is not None:
         group = put(group, replace(group.recovery.incident, action=FollowUp.RELAUNCH, action_reason=message))
-    return close_group(group.say(now, reason, message), now, Outcome.LOST, reason, message)
+    saves = reason in (Reason.CANNOT_START, Reason.START_TIMEOUT)  # otherwise a node is missing, or storage has the newest state
+    return (give_up if saves else close_group)(group.say(now, reason, message), now, Outcome.LOST, reason, message)
 
 
 def close_group(group: Group, now: float, outcome: Outcome, reason: Reason, message: str) -> Decision:
@@ -150,7 +160,7 @@ def close_group(group: Group, now: float, outcome: Outcome, reason: Reason, mess
 
 def closing(group: Group, seen: Observation, now: float) -> Decision:
     present = [a for a in seen.agents if a.status is not None and a not in gone_agents(seen, now)]
-    patient = now - group.since <= AGENT_RETURN_S
+    patient = now - group.since <= AGENT_RETURN_S and group.unsaved is None  # else the final checkpoint has waited already
     late = now - group.since > STOP_LIMIT_S
     if late or all(a.status and (a.status.stopped or (a.status.stuck and not patient)) for a in present):
         outcome = group.outcome

@@ -53,7 +53,7 @@ class Stage(StrEnum):
     REPLACING = "REPLACING"  # waiting for other nodes, and for the ranks on lost ones to end
     FINISHING = "FINISHING"  # all ranks exited with code 0; the final checkpoint is being written
     ENDING = "ENDING"  # on request: SIGTERM was sent, the grace period is running
-    SAVING = "SAVING"  # on request: ranks are stopped, then the newest snapshot is written
+    SAVING = "SAVING"  # on request or after the last failure: ranks are stopped, then the newest snapshot is written
     CLOSING = "CLOSING"  # the outcome is known, remaining processes are being stopped
     ENDED = "ENDED"
 
@@ -261,6 +261,11 @@ class Group:
     def barred(self) -> frozenset[str]:
         """URLs of ``excluded``."""
         return frozenset(c.url for c in self.excluded)
+
+    @property
+    def may_hold_state(self) -> bool:
+        """Whether the nodes' memory may hold snapshots that are worth a final checkpoint. During a rollback, they are not."""
+        return self.reports_steps and self.generation >= self.spec.first_generation and self.roll_back is None
 
     @property
     def backing_off(self) -> bool:

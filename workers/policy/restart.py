@@ -53,7 +53,7 @@ REAL_CAUSE_S = 0.3  # wait this long for the real cause while all failures are s
 PLACING_S = 600.0  # for agents to start; generous, because Ray reports dead ones at once
 PROBLEM_REPORTS_S = 60.0  # after one node reports a problem, wait this long for the others
 FILES_S = 60.0  # for nodes to report which of ``success.files`` exist
-SETTLE_S = 300.0  # a suspension waits this long for the first snapshots of a new lineup
+SETTLE_S = 300.0  # a request to save and end waits this long for the first snapshots of a new lineup
 
 
 def decide_group(group: Group, seen: Observation, now: float) -> Decision:
@@ -74,7 +74,7 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
         seen.end is not None
         and group.end != seen.end
         and group.stage not in (Stage.CLOSING, Stage.ENDED)
-        and not _suspension_must_wait(group, seen, now)
+        and not _end_must_wait(group, seen, now)
     ):
         group = replace(group, end=seen.end)
     if group.end is not None and group.stage in _ENDS_AT_ONCE:
@@ -84,7 +84,7 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
     return _HANDLERS[group.stage](group, seen, now)
 
 
-def _suspension_must_wait(group: Group, seen: Observation, now: float) -> bool:
+def _end_must_wait(group: Group, seen: Observation, now: float) -> bool:
     """Return whether a request to save and end must wait, because the state is still on its way to a new lineup."""
     changing = group.roster.untried or bool(group.roster.lost and group.roster.spares)
     return seen.end is not None and seen.end.save and changing and now - seen.end.at < SETTLE_S

@@ -73,6 +73,8 @@ def _condition(checkpoint: Checkpoint) -> str:
     if checkpoint["problem"]:
         return f"damaged: {checkpoint['problem']}"
     read = "not verified yet" if checkpoint["verified_at"] is None else f"verified {show.when(checkpoint['verified_at'])}"
+    if checkpoint["ruined"]:
+        return f"{read}, ruined by NaN"
     return read if checkpoint["finite"] else f"{read}, with NaN or infinite metrics"
 
 

@@ -203,11 +203,11 @@ def _show(job: dict[str, Any]) -> None:
 def cancel(
     job: JobRef,
     grace: Annotated[float | None, typer.Option(min=0, max=3600, help="Seconds between SIGTERM and SIGKILL. Default: the spec's.")] = None,
-    force: Annotated[bool, typer.Option("--force", help="Send SIGKILL at once.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Send SIGKILL at once, and write no final checkpoint.")] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Request that a job is cancelled. `keepstep wait` returns when it has stopped.
+    """Cancel a job, and keep its newest state as a checkpoint. `keepstep wait` returns when it has stopped.
 
     To shorten the grace period, run it again with a smaller `--grace` or with `--force`.
     """

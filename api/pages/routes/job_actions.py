@@ -38,8 +38,8 @@ for _action in ("cancel", "suspend", "resume", "drill", "delete"):
 
 
 @router.post("/cancel")
-def cancel(here: ServerContext, ref: Ref) -> Response:
-    return redirect(f"/jobs/{here.service.cancel(ref).id}")
+def cancel(here: ServerContext, ref: Ref, form: Form) -> Response:
+    return redirect(f"/jobs/{here.service.cancel(ref, force='force' in form).id}")
 
 
 @router.post("/suspend")

@@ -33,7 +33,7 @@ class CancelRequest(BaseModel):
     grace_s: float | None = Field(
         None, ge=0, le=3600, allow_inf_nan=False, description="Seconds between SIGTERM and SIGKILL, 0 to 3600. Default: as in the job spec."
     )
-    force: bool = Field(False, description="Send SIGKILL at once, like `grace_s: 0`.")
+    force: bool = Field(False, description="Send SIGKILL at once, and write no final checkpoint.")
 
     @model_validator(mode="after")
     def _one_of_both(self) -> CancelRequest:
@@ -211,9 +211,9 @@ def job(here: ServerContext, ref: Ref) -> JobOut:
     "/{ref}/cancel", summary="Cancel a job", responses=documented(404, 409, 413, 422), openapi_extra=body(CancelRequest, required=False)
 )
 def cancel(here: ServerContext, ref: Ref, asked: Annotated[CancelRequest, Depends(json_body(CancelRequest, required=False))]) -> JobOut:
-    """Sends SIGTERM to all ranks, and SIGKILL after the grace period. If the job is already being cancelled, you can only shorten the grace
-    period. Returns 409 if the job has already succeeded or failed."""
-    return _out(here, here.service.cancel(ref, 0.0 if asked.force else asked.grace_s))
+    """Sends SIGTERM to all ranks, and SIGKILL after the grace period. Then saves the newest snapshot as a checkpoint. If the job is already
+    being cancelled, you can only shorten the grace period or add `force`. Returns 409 if the job has already succeeded or failed."""
+    return _out(here, here.service.cancel(ref, asked.grace_s, asked.force))
 
 
 @router.post("/{ref}/suspend", summary="Suspend a job", dependencies=[no_fields], responses=documented(404, 409, 413, 422))

@@ -70,6 +70,7 @@ class Checkpoint(TypedDict):
     problem: str | None
     pinned: bool
     finite: bool
+    ruined: bool
 
 
 class Profile(TypedDict):

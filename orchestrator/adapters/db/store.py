@@ -61,7 +61,7 @@ _BUNDLE = re.compile(r'"bundle":"([0-9a-f]{64})"')
 _FINAL = sorted(state.value for state in FINAL)
 _OPEN = sorted(state.value for state in JobState if not state.final)
 _ATTEMPT_OPEN = sorted(state.value for state in AttemptState if state != AttemptState.ENDED)
-_INTENT = ("desired", "grace_s")
+_INTENT = ("desired", "grace_s", "forced")
 _EXPLANATION = ("reason", "message", "estimated_start_at", "look_again_at")
 _FIXED = ("id", "name", "spec", "created_at", "version", "parent", "origin", "deleting_at")
 
@@ -132,7 +132,7 @@ class SqlStore:
         return value(Job, JOBS, named(JOBS, found[1:]))
 
     def save_intent(self, job: Job, event: Event) -> Job:
-        """Save ``desired`` and ``grace_s``. Raises Conflict if the job has changed since ``job.version``."""
+        """Save ``desired``, ``grace_s`` and ``forced``. Raises Conflict if the job has changed since ``job.version``."""
         with writing(self._engine) as connection:
             saved = guarded_update(connection, job, _INTENT)
             insert_new(connection, EVENTS, [row(EVENTS, event)], ("job_id", "source", "source_seq"))

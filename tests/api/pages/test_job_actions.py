@@ -77,6 +77,13 @@ def test_actions_act_only_with_the_csrf_value(server: Running, visitor: Visitor)
     assert server.control.store.job(job) is None
 
 
+@pytest.mark.parametrize("fields", [{}, {"force": "on"}])
+def test_a_cancel_can_be_forced(server: Running, visitor: Visitor, fields: dict[str, str]) -> None:
+    job = server.submit()["id"]
+    visitor.submit(f"/jobs/{job}/cancel", **fields)
+    assert server.control.service.job(job).forced is bool(fields)
+
+
 def test_a_double_click_injects_one_fault(server: Running, visitor: Visitor, cluster: NoCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     job, faults = server.submit()["id"], []
     monkeypatch.setattr(cluster, "drill", lambda *fault: faults.append(fault) or "done")

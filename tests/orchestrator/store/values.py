@@ -93,7 +93,7 @@ def checkpoint(job: Job, step: int, **fields: Any) -> CheckpointRecord:
     url = f"file:///store/{job.id}/step-{step}"
     return CheckpointRecord(
         **{"job_id": job.id, "attempt": 2, "generation": 3, "step": step, "url": url, "bytes": 2**45, "files": 7, "world_size": 4}
-        | {"committed_at": T0 + 2.5, "write_seconds": 0.75, "finite": False}
+        | {"committed_at": T0 + 2.5, "write_seconds": 0.75, "finite": False, "ruined": True}
         | fields
     )
 
@@ -192,4 +192,4 @@ def full_step(job: Job) -> JobStep:
 
 def ordered(job: Job) -> Job:
     """The job after its user asked for its end."""
-    return replace(job, desired=Desired.CANCEL, grace_s=12.5)
+    return replace(job, desired=Desired.CANCEL, grace_s=12.5, forced=True)
