@@ -40,7 +40,7 @@ def adapt(owns: Sequence[dict[str, Any]], rank: int, generators: Collection[str]
             f"it was saved in the middle of an accumulation window, whose gradients belong to {len(owns)} ranks. "
             "Use a checkpoint from the end of a window, or the same number of ranks"
         )
-    known = {"parts", "random", "buckets", "lead", "attached", "requires_grad", CONSENT}
+    known = {"parts", "random", "buckets", "lead", "attached", "requires_grad", "nonfinite_since", CONSENT}
     unknown = sorted({key for own in owns for key in own} - known)
     if unknown:
         raise StateError(f"state at {unknown[0]} cannot be used with another number of ranks")
