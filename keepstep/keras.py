@@ -20,6 +20,7 @@ from keepstep.frameworks import legacy_keras
 from keepstep.frameworks.callbacks import Callbacks, assign, values_of
 from keepstep.frameworks.keras_input import batches_of_fit
 from keepstep.frameworks.keras_timing import fetch_timer
+from keepstep.frameworks.plain import refuse_keras_backend
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 from keepstep.snapshot.tree import StateError
@@ -63,6 +64,7 @@ class KeepStep(_Callback):
 
     def __init__(self, run: Run, **parts: Any) -> None:
         super().__init__()
+        refuse_keras_backend("KeepStep callback")
         self._run = run
         self._named = parts
         self._data: Batches | None = None

@@ -89,6 +89,7 @@ class EventReason(StrEnum):
     MOVED = "Moved"
     NODE_REPLACED = "NodeReplaced"
     RESIZED = "Resized"  # the job continues on fewer or more nodes
+    RESIZE_REFUSED = "ResizeRefused"  # the script is elastic, but its data position is not
 
     # Checkpoints
     CHECKPOINT_COMMITTED = "CheckpointCommitted"
@@ -138,7 +139,7 @@ class Affects(Enum):
 
     EVERY_RESUME = auto()
     ONE_RESUME = auto()  # the one that follows the event's generation
-    NO_RESUME = auto()  # a resume is right, but may repeat many steps
+    NO_RESUME = auto()  # a resume is right, but may repeat many steps or wait for a node
 
 
 # Events that stay visible on the job and its incidents, also after it has succeeded.
@@ -149,4 +150,5 @@ WARNINGS: dict[str, Affects] = {
     EventReason.RANKS_NOT_JOINED: Affects.EVERY_RESUME,
     EventReason.WORK_SKIPPED: Affects.ONE_RESUME,
     EventReason.SNAPSHOTS_DEGRADED: Affects.NO_RESUME,
+    EventReason.RESIZE_REFUSED: Affects.NO_RESUME,
 }

@@ -29,7 +29,7 @@ from keepstep.rank.metric_buffer import MetricBuffer
 from keepstep.rank.metrics import Metrics
 from keepstep.rank.notes import leave_note
 from keepstep.rank.report import RankPhase, Source
-from keepstep.rank.restoring import read_state
+from keepstep.rank.restoring import KEEPS_SIZE, indivisible, read_state
 from keepstep.rank.roles import serves
 from keepstep.rank.status_page import MAX_STEP, StatusPage, unix_time
 from keepstep.rank.step_calls import note_calls, repeated_loop
@@ -150,6 +150,9 @@ class Run:
             if self._environment.shm:
                 self._writer = SnapshotWriter(self._environment.shm, self._environment.place, self.steps, self._environment.neighbor)
         if self._board:
+            if elastic and (problem := indivisible(parts)):
+                self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
+                elastic = False
             self._board.restored(self.steps, elastic)
         self._step_ended = time.perf_counter()
         return SimpleNamespace(step=self.steps, source=str(source), **parts)

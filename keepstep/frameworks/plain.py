@@ -134,12 +134,23 @@ def derive_generators(names: Collection[str], parts: dict[str, Any], rank: int) 
 
 
 def refuse(name: str, part: Any) -> None:
-    """Raise StateError for a DataLoader that cannot save its position."""
+    """Raise StateError for a DataLoader that cannot save its position, and for Keras objects that we cannot save."""
+    if any(kind.__module__.startswith("keras.") for kind in type(part).__mro__):
+        refuse_keras_backend(f"restore: {name}")
     data = sys.modules.get("torch.utils.data")
     if data is not None and isinstance(part, data.DataLoader) and not hasattr(part, "state_dict"):
         raise StateError(
             f"restore: {name} is a torch DataLoader, whose position cannot be saved. Use data = keepstep.data.Batches(len(dataset), "
             "batch_size) and iterate over data.loader(dataset, num_workers=...), or use torchdata's StatefulDataLoader"
+        )
+
+
+def refuse_keras_backend(subject: str) -> None:
+    """Raise StateError unless Keras 3 runs on TensorFlow."""
+    if (backend := sys.modules["keras"].backend.backend()) != "tensorflow":
+        raise StateError(
+            f"{subject}: KeepStep cannot resume Keras on the {backend} backend, because a restart would lose the optimizer's state. "
+            "Set `framework: tensorflow` and `env: {KERAS_BACKEND: tensorflow}` in the job spec"
         )
 
 

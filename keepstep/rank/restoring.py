@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -11,6 +12,24 @@ from keepstep.rank.environment import Environment, RestoreFrom
 from keepstep.snapshot.elastic import adapt
 from keepstep.snapshot.reader import Restored, read_gathered, read_snapshot, read_staged
 from keepstep.snapshot.tree import StateError, StateUnavailable
+
+KEEPS_SIZE = (
+    "Although the script says elastic=True, this job will wait for a lost node instead of shrinking: {problem}. "
+    "To let it shrink, use data = keepstep.data.Batches(len(dataset), batch_size) and data.loader(dataset)"
+)
+
+
+def indivisible(parts: Mapping[str, Any]) -> str | None:
+    """Describe the first part that is or holds a position among one rank's samples. Return None if there is none."""
+    data = sys.modules.get("torch.utils.data")
+    if data is None:
+        return None
+    for name, part in parts.items():
+        held = {f"{name}.{key}": value for key, value in getattr(part, "__dict__", {}).items()}
+        for path, value in ({name: part} | held).items():
+            if isinstance(value, data.DataLoader | data.DistributedSampler) and hasattr(value, "state_dict"):
+                return f"{path} is a {type(value).__name__}, so another number of ranks would skip or repeat samples"
+    return None
 
 
 def read_state(environment: Environment, parts: Mapping[str, Any], elastic: bool) -> tuple[Restored, tuple[str, ...]]:
@@ -52,6 +71,8 @@ def _adapted(environment: Environment, state: Restored, parts: Mapping[str, Any]
             f"Run it with {before} ranks, or call run.restore(..., elastic=True)"
         )
     try:
+        if problem := indivisible(parts):
+            raise StateError(f"{problem}. Run the job with {before} ranks")
         adapted = adapt(state.ranks, rank, [name for name, part in parts.items() if is_generator(part)])
     except StateError as error:
         raise StateError(f"restore: cannot resume step {state.step} of {before} ranks with {world_size}: {error}") from error

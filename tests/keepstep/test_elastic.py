@@ -8,6 +8,9 @@ from typing import Any
 
 import pytest
 
+from keepstep.rank.notes import notes
+from keepstep.rank.status_page import StatusPage
+from keepstep.reasons import EventReason
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share
@@ -112,3 +115,15 @@ def test_an_infinite_metric_does_not_block_another_number_of_ranks(warm: Warm, s
     warm.run(shm, 2, "resized.py infinite", [0, 0])
     folder, restore = staged(shm, checkpoint(shm, tmp_path, 3, 2), 1)
     assert "restored=3" in warm.run(folder, 1, "resized.py infinite", [0], restore)[0]
+    assert StatusPage.open(folder / "board-0").read().elastic
+
+
+def test_a_position_that_cannot_be_divided_again_refuses_a_resize(warm: Warm, shm: Path, tmp_path: Path) -> None:
+    warm.run(shm, 2, "resized.py loader", [0, 0])
+    assert not StatusPage.open(shm / "board-0").read().elastic  # so the job waits for a node
+    ((_, reason, text),) = notes(shm, ()).values()
+    assert reason is EventReason.RESIZE_REFUSED
+    assert "reader is a StatefulDataLoader" in text
+    folder, restore = staged(shm, checkpoint(shm, tmp_path, 3, 2), 1)
+    warm.run(folder, 1, "resized.py loader", [1], restore)
+    assert "cannot resume step 3 of 2 ranks with 1: reader is a StatefulDataLoader" in warm.text(0)

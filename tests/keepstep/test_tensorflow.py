@@ -13,7 +13,7 @@ import pytest
 from keepstep.data import Batches
 from keepstep.rank.notes import notes
 from keepstep.snapshot.reader import read_snapshot
-from tests.keepstep.group import CLEAN, PROGRAMS, QUIET
+from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, alone
 from tests.keepstep.test_exact import complete, result, steps
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
@@ -123,3 +123,7 @@ def test_what_cannot_work_is_explained_before_the_first_step(train: Train, launc
 def test_state_in_one_process(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "pytest", "--noconftest", "--basetemp=tmp", str(PROGRAMS / "keras_state.py")]
     subprocess.run(command, cwd=tmp_path, env=CLEAN | QUIET, check=True)
+
+
+def test_keras_on_another_backend_is_refused(tmp_path: Path) -> None:
+    alone("keras_backend.py", cwd=tmp_path)
