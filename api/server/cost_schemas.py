@@ -89,7 +89,8 @@ class LedgerOut(TotalsOut):
 
     @classmethod
     def of_job(cls, ledger: Ledger, currency: str | None) -> Self:
-        return cls.of(
+        waste = ledger.largest_waste
+        figures = cls.of(
             ledger.totals,
             currency,
             queued_seconds=round(ledger.waits.queued_s, DIGITS),
@@ -101,6 +102,7 @@ class LedgerOut(TotalsOut):
                 for attempt, totals in ledger.attempts
             ],
         )
+        return figures.model_copy(update={"largest_waste": waste and VerdictOut(**vars(waste))})
 
 
 class UsageGroupOut(TotalsOut):

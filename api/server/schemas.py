@@ -279,7 +279,7 @@ class IncidentOut(BaseModel):
     drill: str | None = Field(description="The drill that caused this incident. null for a real failure.")
     last_step: int | None = Field(description="The last step before the failure.")
     resumed_step: int | None = Field(description="The step from which training resumed.")
-    lost_steps: int | None = Field(description="Finished steps that had to be repeated. If there are `warnings`, more may be lost.")
+    lost_steps: int | None = Field(description="Finished steps that were repeated or never saved. With `warnings`, more may be lost.")
     warnings: list[EventOut] = Field(description="The job's warnings that say that this resume may be wrong. `message` names them too.")
     restored_from: Source = Field(description="Where the training state was restored from.")
     phases_ms: dict[str, float] = Field(description="Duration of each phase in milliseconds: detect, stop, launch, restore, first_step.")

@@ -42,7 +42,7 @@ def grant_nodes(decided: Mapping[str, JobStep], world: World, now: float, roots:
         grant = Grant(
             nodes=_unacknowledged(attempt, report),
             draining=frozenset(place.index for place in attempt.nodes if wishes.get(place.node_id) is Wish.DRAINING),
-            sick=frozenset(place.index for place in attempt.nodes if place.node_id in world.sick),
+            sick={place.index: world.sick[place.node_id] for place in attempt.nodes if place.node_id in world.sick},
             recalled=frozenset(index for owner, index in recalled if owner == job_id),
         )
         if grant != Grant(draining=report.draining, sick=report.sick):

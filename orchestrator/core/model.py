@@ -194,4 +194,4 @@ class World:
     locked: dict[str, str] = field(default_factory=dict)  # waiting job -> why its secrets cannot be decrypted, with the remedy
     orphaned_groups: frozenset[tuple[str, int]] = frozenset()  # groups that exist although their attempt has ENDED or is unknown
     in_check: frozenset[str] = frozenset()  # ids of nodes whose health check new jobs wait for
-    sick: frozenset[str] = frozenset()  # ids of nodes that KeepStep drains because of a fault
+    sick: dict[str, str] = field(default_factory=dict)  # id of a node that KeepStep drains -> its fault

@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 
-from orchestrator.core.bottleneck import Bottleneck, find_bottleneck
+from orchestrator.core.bottleneck import Bottleneck, BottleneckKind, find_bottleneck
 from orchestrator.core.ledger.booking import waits_until
 from orchestrator.core.ledger.periods import HOUR, Waits, overlap
 from orchestrator.core.ledger.prices import Price, Rate, rate
-from orchestrator.core.ledger.totals import Entry, Selection, Totals, total
+from orchestrator.core.ledger.totals import Entry, Selection, Totals, Waste, total
 from orchestrator.core.model import Attempt, Job
 from orchestrator.ports import Clock, Store
 from workers.contract.messages import Incident
@@ -21,6 +21,13 @@ from workers.contract.timesheet import Bucket
 
 SLOW_S = 0.1  # a sum over all jobs that takes longer is reused
 REUSE_S = 300.0
+# The kind of waste that each bottleneck causes.
+WASTE_OF = {
+    BottleneckKind.DATA: "data_wait",
+    BottleneckKind.COMMUNICATION: "communication",
+    BottleneckKind.SLOW_RANK: "communication",
+    BottleneckKind.CHECKPOINT: "checkpoint",
+}
 Priced = list[tuple[Entry, Rate]]
 
 
@@ -31,6 +38,18 @@ class Ledger:
     waits: Waits
     verdict: Bottleneck
     newest: Attempt | None
+
+    @property
+    def explained(self) -> bool:
+        """Whether the verdict on the steps' speed is about the largest waste, or no waste is notable."""
+        waste = self.totals.largest_waste
+        return waste is None or waste.kind == WASTE_OF.get(self.verdict.kind)
+
+    @property
+    def largest_waste(self) -> Waste | None:
+        """The largest waste. If the verdict explains it, it has the verdict's more specific advice."""
+        waste = self.totals.largest_waste
+        return replace(waste, next_step=self.verdict.next_step) if waste is not None and self.explained else waste
 
 
 @dataclass(frozen=True)

@@ -34,6 +34,8 @@ class Audit:
             self._wrong_clock.add(key)
         if attempt.meter.sheet is not None:
             self._reported[key] = attempt.meter.sheet.age_s
+        if step.lost_steps:
+            self._write_off(attempt.job_id)
         for period in step.periods:
             if min(period.buckets.values(), default=0) < 0 or abs(sum(period.buckets.values()) - period.seconds) > 1e-3:
                 raise Violation(f"buckets are never negative, and fill their period: {period}")
@@ -43,6 +45,12 @@ class Audit:
             self.exact += least == most > 0
             if not least - TOLERANCE_S <= held <= most + TOLERANCE_S:
                 raise Violation(f"buckets add up to the held time: {key} has {held} s, not {least} to {most} s: {attempt.meter}")
+
+    def _write_off(self, job_id: str) -> None:
+        for key in (key for key in self._final if key[0] == job_id):
+            before, self._final[key] = self._final[key], self._booked(key)
+            if abs(sum(before.values()) - sum(self._final[key].values())) > 1e-3:
+                raise Violation(f"a write-off only moves time: {key} had {before}, and has {self._final[key]}")
 
     def finish(self) -> None:
         for key, buckets in self._final.items():

@@ -19,6 +19,7 @@ from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
 from orchestrator.loop.leadership import Leadership
+from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler
 from tests.simulation.audit import Audit
 from tests.simulation.checks import CheckedStore, Violation, check_verdict
@@ -69,12 +70,12 @@ class Run:
         self.jobs: list[str] = []
         self.user_errors: set[str] = set()
 
-    def new_server(self, which: int) -> tuple[Leadership, Reconciler]:
+    def new_server(self, which: int, node_pass: NodePass | None = None) -> tuple[Leadership, Reconciler]:
         lease = Leadership(self.leases, f"server {which}", "cluster", self.wake, monotonic=self.clock.now)
         reconciler = Reconciler(
             self.store, self.cluster, self.cluster, self.clocks[which], ROOTS, self.wake, lease, self.secrets,
             self.inventory.settle, submit=at_once,
-            ranks_may_outlive_ray=self.cluster.cuts_off, monotonic=self.clock.now,
+            ranks_may_outlive_ray=self.cluster.cuts_off, monotonic=self.clock.now, node_pass=node_pass,
         )  # fmt: skip
         return lease, reconciler
 

@@ -6,16 +6,22 @@ from dataclasses import replace
 
 import pytest
 
+from api.pages.charts.axes import Scale
+from api.pages.views.timeline import Curve, timeline
 from orchestrator.core.ledger import booking
 from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import FAILURES
+from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
 from orchestrator.core.states import JobState
 from orchestrator.jobs.costs import Costs, Ledger
+from orchestrator.loop.node_pass import NodePass
+from tests.orchestrator.nodes.fleet import fault
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.test_nodes import run as run  # a fixture
-from tests.simulation.test_nodes import submit, training, until
+from tests.simulation.test_nodes import submit, training, trains_again, until
+from workers.contract.health import HealthReport
 from workers.contract.timesheet import Bucket
 
 
@@ -84,6 +90,63 @@ def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
     (granted,) = (event.at for event in run.store.events(job_id, 100, None)[0] if event.reason == "NodeGranted")
     ((attempt, totals),) = ledger(run).attempts
     assert totals.cost() == pytest.approx(2 * totals.held_s - (granted - attempt.created_at))
+
+
+def test_a_lost_node_costs_nothing_while_the_job_waits_for_another(run: Run) -> None:
+    group = training(run, nodes=4)
+    run.cluster.down = {"node1"}
+    until(run, lambda: group.group.roster.lost)
+    lost_at = run.clock.now()
+    wait(run, 40)
+    cancel(run)
+    ((attempt, totals),) = ledger(run).attempts
+    assert totals.cost() == pytest.approx(3 * totals.held_s + lost_at - attempt.created_at, abs=1)
+
+
+def test_a_node_that_comes_back_costs_again(run: Run) -> None:
+    group = training(run, nodes=4)
+    run.cluster.unplugged["node1"] = run.clock.now()
+    until(run, lambda: group.group.roster.lost)
+    run.cluster.unplugged.clear()
+    trains_again(run, group)
+    before = ledger(run).totals
+    wait(run, 20)
+    after = ledger(run).totals
+    assert after.cost() - before.cost() == pytest.approx(4 * (after.held_s - before.held_s))
+
+
+def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failures(run: Run) -> None:
+    run.servers[0] = run.new_server(0, NodePass(run.store.nodes, None, run.clock, run.wake))
+    group = training(run, nodes=2)
+    reports = {"node1": HealthReport((replace(fault(), message="GPU 3 has an uncorrectable error (XID 48)."),), "", 0)}
+    run.store.nodes.save(plan_nodes(NodeWorld(run.store.nodes.records(), run.cluster.nodes(), reports=reports), run.clock.now()), None)
+    trains_again(run, group)
+    job, (incident,), totals = run.job(run.jobs[0]), run.store.incidents(run.jobs[0], 10, None)[0], ledger(run).totals
+    assert (incident.cause, incident.blamed_node, incident.action, incident.lost_steps) == ("sick_node", "node1", "replace_node", 0)
+    assert (incident.evidence, incident.hint) == ("node node1 has a fault: GPU 3 has an uncorrectable error (XID 48)", "")
+    assert (job.failures, Bucket.MOVING in totals.seconds) == ((), False)
+    assert totals.cost(FAILURES) > 0 < costs(run).of_incident(incident).cost()
+    (mark,) = timeline(Scale(job.created_at, run.clock.now()), run.store.attempts(job.id), [incident], [], Curve(), run.clock.now()).marks
+    assert (mark.shape, "The job left a sick node" in mark.text) == ("move", True)
+    assert "Moved" in [event.reason for event in group.group.events]
+
+
+@pytest.mark.parametrize("ending", ["a killed rank", "a lost node"])
+def test_steps_that_a_failed_job_could_not_save_count_as_lost(run: Run, ending: str) -> None:
+    resources = {"nodes": 2, "cpus_per_node": 4}
+    run.submit(
+        {"name": "a", "framework": "plain", "command": ["train", "999"], "resources": resources, "restart": {"max_infrastructure": 0}}
+    )
+    until(run, lambda: (run.job(run.jobs[0]).step or 0) > 30)
+    if ending == "a lost node":
+        run.cluster.down = {"node1"}
+    else:
+        run.cluster.groups[run.jobs[0], 1].rank_fails("kill", run.clock.now())
+    until(run, lambda: not run.unfinished())
+    job, (incident,), totals = run.job(run.jobs[0]), run.store.incidents(run.jobs[0], 10, None)[0], ledger(run).totals
+    assert job.checkpoint_step == (20 if ending == "a lost node" else job.best_step)
+    assert (incident.lost_steps, totals.steps) == (job.best_step - job.checkpoint_step, pytest.approx(job.checkpoint_step))
+    assert (Bucket.REPEATED_STEPS in totals.seconds) == (ending == "a lost node")
 
 
 def test_a_cancel_while_unreachable_counts_until_the_group_is_removed(run: Run) -> None:

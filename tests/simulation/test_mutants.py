@@ -79,7 +79,7 @@ def every_job_may_shrink(patch: pytest.MonkeyPatch) -> None:
 
 TWO_COPIES = "one live group|nothing is left behind|a suspended job has no group"
 MUTANTS: dict[Patch, str] = {
-    removal_is_not_awaited: "one live group|nothing is left behind|no group is left",
+    removal_is_not_awaited: "one live group|nothing is left behind|no group is left|has no group",
     silence_is_death: "a group is lost when it is gone",
     budgets_have_no_end: "budgets hold|every job ends",
     the_database_takes_an_old_fence: "who lost the lease writes nothing",

@@ -150,7 +150,7 @@ def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None
 
 
 DRAIN = {"draining": frozenset({1})}
-SICK = DRAIN | {"sick": frozenset({1})}
+SICK = DRAIN | {"sick": {1: "GPU 0 stopped working (XID 79)"}}
 
 
 def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
@@ -165,6 +165,12 @@ def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
     moved = decide_group(stopping.group, look(status(0), status(1), others=(SPARE,)), NOW)
     assert (moved.group.spec.lineup, moved.group.roster.leaving, moved.actions) == ((0, 2), (PLACES[1],), ())
     assert moved.group.failures == moved.group.incidents == ()
+
+
+def test_a_crash_on_a_sick_node_names_the_fault_once_the_node_is_replaced() -> None:
+    before = trained(Stage.REPLACING, roster=SICK, recovery=recovery(blamed_node="n1"))
+    (incident,) = decide_group(before, look(status(0), status(1), others=(SPARE,)), NOW).group.incidents
+    assert incident.hint == "node n1 has a fault: GPU 0 stopped working (XID 79)"
 
 
 def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_no_success() -> None:

@@ -100,7 +100,7 @@ class Grant:
 
     nodes: tuple[NodePlace, ...] = ()
     draining: frozenset[int] = frozenset()
-    sick: frozenset[int] = frozenset()  # draining because of a fault
+    sick: dict[int, str] = field(default_factory=dict)  # draining because of this fault
     recalled: frozenset[int] = frozenset()  # only if they are still idle spares
 
 
@@ -111,11 +111,12 @@ class NodeReport:
     held: frozenset[int]  # indexes; the group has released all others below ``next_index``
     next_index: int  # it has not heard of nodes from this index on
     draining: frozenset[int] = frozenset()  # as in the last grant
-    sick: frozenset[int] = frozenset()  # likewise
+    sick: dict[int, str] = field(default_factory=dict)  # likewise
     idle: frozenset[int] = frozenset()  # spares that it does not need now
     missing: int = 0  # nodes that it lacks to train at full size
     wanted: int = 0  # the same, plus spares
     shunned: frozenset[str] = frozenset()  # ids of nodes that it cannot use
+    gone: frozenset[int] = frozenset()  # held ones that are lost or have left the job; they cost nothing
 
 
 @dataclass(frozen=True)

@@ -126,7 +126,7 @@ class Roster:
     retired: tuple[NodePlace, ...] = ()  # their agents and reservations are being removed
     lost: frozenset[int] = frozenset()  # indexes in the lineup; a node that is cut off may come back
     draining: frozenset[int] = frozenset()  # indexes
-    sick: frozenset[int] = frozenset()  # those that are drained because of a fault
+    sick: dict[int, str] = field(default_factory=dict)  # index of a draining node -> its fault
     short_since: float | None = None  # since when the lineup has a lost or draining node
     shunned: dict[str, float] = field(default_factory=dict)  # node id -> until when the job does not want it
     elastic: bool = False  # the script allows another number of ranks

@@ -12,6 +12,8 @@ from workers.contract.messages import FollowUp, Incident, RankReport
 from workers.policy.group import KEPT_INCIDENTS, Group, Recovery
 from workers.policy.verdict import Verdict
 
+SICK_NODE = "sick_node"  # the cause of a move off a node with a fault
+
 
 def put(group: Group, incident: Incident) -> Group:
     """Add or replace an incident."""

@@ -110,6 +110,7 @@ def node_report(group: Group) -> NodeReport:
         missing=0 if ending else max(0, lacking),
         wanted=0 if ending else max(0, lacking + group.spec.resources.spare_nodes),
         shunned=frozenset(roster.shunned),
+        gone=roster.lost | {place.index for place in roster.retired},
     )
 
 

@@ -19,8 +19,8 @@ from workers.policy.checkpoint_schedule import common_pin, step_ahead
 from workers.policy.checkpointing import busy
 from workers.policy.ending import STOP_LIMIT_S, lose_group
 from workers.policy.failing import fail, lose_for, node_names, node_verdict
-from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, Stage, Turn
-from workers.policy.incidents import amend
+from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, Recovery, Stage, Turn
+from workers.policy.incidents import SICK_NODE, amend, new_incident, put
 from workers.policy.lineup import Lineup, best_lineup, shun, sizes
 from workers.policy.lost_nodes import losses
 from workers.policy.verdict import Verdict
@@ -105,7 +105,9 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
     else:
         action, reason, text = FollowUp.RESIZE, EventReason.RESIZED, f"from {len(before)} to {len(lineup)} nodes; {changes}"
     if group.recovery is not None:
-        group = amend(group, action=action, action_reason=text)
+        incident = group.recovery.incident
+        faults = [fault for fault in _faults(group, out) if fault not in incident.message]  # the monitor may be slower than a rank's crash
+        group = amend(group, action=action, action_reason=text, hint="; ".join(filter(None, (incident.hint, *faults))))
     group = group.with_roster(
         spares=tuple(spare for spare in roster.spares if spare.place not in lineup),
         leaving=(*roster.leaving, *(place for place in out if place.index not in roster.lost)),
@@ -114,6 +116,11 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
         last_trained_size=roster.last_trained_size or len(before),
     )
     return replace(group, spec=replace(group.spec, nodes=lineup), unfetched=()).say(now, reason, text)
+
+
+def _faults(group: Group, places: list[NodePlace]) -> list[str]:
+    sick = group.roster.sick
+    return [f"node {place.label} has a fault: {sick[place.index].rstrip('.')}" for place in places if place.index in sick]
 
 
 def _names(places: list[NodePlace]) -> str:
@@ -178,7 +185,19 @@ def finish_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], 
         return None
     elif move is not None and move.save and (busy(seen) or common_pin([a.status for a in seen.agents if a.status], len(ranks))[0]):
         return Decision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
+    group = _blame_sick_nodes(group, move.at if move is not None and move.step is None else now, now)
     return replace(group.go(Stage.STOPPING, now), training=False, stacks_asked_at=None)
+
+
+def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:
+    """Open an incident if the move leaves a sick node. It costs no restart budget, because no rank has failed."""
+    lineup = best_lineup(group, now) or ()
+    sick = [place for place in group.spec.nodes if place.index in group.roster.sick and place not in lineup]
+    if not sick:
+        return group
+    verdict = Verdict(FailureClass.INFRASTRUCTURE, SICK_NODE, None, "; ".join(_faults(group, sick)), SICK_NODE, stopped_at)
+    incident = replace(new_incident(group, verdict, sick[0].node_id, stopped_at), action=FollowUp.REPLACE)
+    return replace(put(group, incident), recovery=Recovery(incident, stopped_at)).say(now, EventReason.FAILURE, incident.message)
 
 
 def _have_paused(ranks: tuple[RankReport, ...], now: float) -> bool:

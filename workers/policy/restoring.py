@@ -15,7 +15,7 @@ from workers.policy.actions import Action, FetchPeers, ReadCatalog, Regroup, Sta
 from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.failing import disturbance, fail, stop_ranks
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, all_stopped, holders
-from workers.policy.incidents import lost_text, put, resumed
+from workers.policy.incidents import SICK_NODE, lost_text, put, resumed
 from workers.policy.locating import NONFINITE, from_peers, newest_generation, skip_damaged, skip_nonfinite, whole_in_memory, without_storage
 from workers.policy.verdict import Verdict
 
@@ -200,9 +200,9 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
         if recovery.incident.last_step is not None:  # else the script reports no steps, and restores nothing
             recovery = replace(recovery, incident=resumed(recovery.incident, restore.step, restore.source))
         group = put(group, recovery.incident)
-    elif group.move is not None:
+    if group.move is not None and (recovery is None or recovery.incident.cause == SICK_NODE):
         group = group.say(now, EventReason.MOVED, _moved_text(group, restore))
-    elif restore.source == Source.STORAGE:
+    elif recovery is None and restore.source == Source.STORAGE:
         group = group.say(now, EventReason.RESTORING, f"resuming from the checkpoint of step {restore.step}")
     return replace(
         group.go(Stage.LAUNCHING, now).with_roster(leaving=(), retired=(*group.roster.retired, *group.roster.leaving)),

@@ -44,7 +44,7 @@ def ledger(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> 
     elif not found["held_seconds"]:
         show.facts([("cost", "nothing: the job has not held any nodes"), _waits(found)])
     else:
-        show.facts([*_summary(found, _next_step(found)), *_job_facts(found)])
+        show.facts([*_summary(found), *_job_facts(found)])
         unit = _unit(found)
         _buckets(found, unit)
         if len(found["attempts"]) > 1:
@@ -91,7 +91,7 @@ def _csv_row(group: Mapping[str, Any]) -> list[Any]:
     return [*(group[name] for name in CSV_FIELDS), *(group["buckets"][name] for name in BUCKETS), "; ".join(group["missing_prices"])]
 
 
-def _summary(totals: Totals, next_step: str = "") -> Iterator[tuple[str, str]]:
+def _summary(totals: Totals) -> Iterator[tuple[str, str]]:
     unit, waste = _unit(totals), totals["largest_waste"]
     amounts = _amounts(totals, unit)
     whole, failures = sum(amounts.values()), sum(amounts[name] for name in FAILURES)
@@ -107,19 +107,14 @@ def _summary(totals: Totals, next_step: str = "") -> Iterator[tuple[str, str]]:
     goodput = _percent(totals["goodput"])
     yield "goodput", f"{goodput} of the measured time went into new steps" if goodput else "unknown, because no steps were reported"
     yield "largest waste", waste["message"] if waste else "nothing notable"
-    if change := next_step or (waste and waste["next_step"]):
-        yield "what to change", change
-
-
-def _next_step(found: Ledger) -> str:
-    """Return the verdict's advice if it has found a bottleneck. It is more specific than the advice for a bucket, unless failures lead."""
-    waste, verdict = found["largest_waste"], found["verdict"]
-    return "" if verdict["kind"] in ("compute", "unknown") or (waste and waste["kind"] in FAILURES) else verdict["next_step"]
+    if waste:
+        yield "what to change", waste["next_step"]
 
 
 def _job_facts(found: Ledger) -> Iterator[tuple[str, str]]:
-    verdict = found["verdict"]
-    yield "speed of steps", verdict["message"] if _next_step(found) else f"{verdict['message']} {verdict['next_step']}"
+    verdict, waste = found["verdict"], found["largest_waste"]
+    advised = waste is not None and waste["next_step"] == verdict["next_step"]
+    yield "speed of steps", verdict["message"] if advised else f"{verdict['message']} {verdict['next_step']}"
     if steps := found["steps"]:
         unit = _unit(found)
         yield "steps", f"{steps:,}, at {_number(1000 * sum(_amounts(found, unit).values()) / steps)} {unit} per 1,000"

@@ -28,6 +28,7 @@ TITLES = {
     "node_lost": "A node was lost",
     "network": "Nodes could not reach each other",
     "hardware": "Hardware failed",
+    "sick_node": "The job left a sick node",
     "cannot_resize": "The script failed at its new size",
     "cannot_start": "The script could not start",
     "launch_timeout": "Ranks did not start in time",

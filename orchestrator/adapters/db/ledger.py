@@ -16,12 +16,13 @@ from orchestrator.adapters.db.statements import upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, LABELS, PAST_LABELS, PERIODS
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.booking import book_late
-from orchestrator.core.ledger.periods import Period, Share
+from orchestrator.core.ledger.periods import Period, Share, write_off
 from orchestrator.core.ledger.totals import Entry, Selection
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.nodes.records import DAY
 from workers.contract.timesheet import Bucket
 
+TINY_STEPS = 1e-6  # above the rounding error of steps that are spread over periods
 _SHARES = TypeAdapter(tuple[Share, ...])
 _BUCKETS = tuple(Bucket)
 _KEYS = {"job": PERIODS.c.job_id, "attempt": PERIODS.c.attempt, "period": PERIODS.c.start, "day": PERIODS.c.day}
@@ -63,6 +64,8 @@ def save_bookings(connection: Connection, step: JobStep) -> None:
     if step.attempt is None:
         return
     _save(connection, step.job, step.attempt.number, step.periods)
+    if step.lost_steps:
+        _write_off(connection, step.job, step.lost_steps)
     ended = step.run_ended
     if ended is not None and ended.timesheet is not None and 0 < ended.attempt < step.attempt.number:
         found = connection.execute(select(ATTEMPTS).where(ATTEMPTS.c.job_id == step.job.id, ATTEMPTS.c.number == ended.attempt)).all()
@@ -70,6 +73,17 @@ def save_bookings(connection: Connection, step: JobStep) -> None:
             corrected, periods = book_late(earlier, ended.timesheet, step.attempt.created_at)
             upsert(connection, ATTEMPTS, [row(ATTEMPTS, corrected)], ("job_id", "number"))
             _save(connection, step.job, ended.attempt, periods)
+
+
+def _write_off(connection: Connection, job: Job, steps: float) -> None:
+    """Book the job's newest ``steps`` as lost. They may reach back over several hours and attempts."""
+    newest_first = select(PERIODS).where(PERIODS.c.job_id == job.id).order_by(PERIODS.c.attempt.desc(), PERIODS.c.number.desc())
+    for found in connection.execute(newest_first).mappings().all():
+        buckets = {bucket: found[bucket.value] for bucket in _BUCKETS}
+        period = Period(found["number"], found["start"], _parsed(found["shares"]), sum(buckets.values()), buckets, found["steps"])
+        _save(connection, job, found["attempt"], [write_off(period, steps)])
+        if (steps := steps - period.steps) <= TINY_STEPS:
+            return
 
 
 def keep_labels(connection: Connection, job_id: str) -> None:

@@ -17,6 +17,7 @@ from orchestrator.core.ledger.periods import HOUR, TINY_S, Meter, Period, Share,
 from orchestrator.core.lost_attempts import ON_PURPOSE
 from orchestrator.core.model import Attempt, GroupView, Job, Node
 from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.unsaved_work import with_lost_work
 from orchestrator.core.without_group import waiting_since
 from workers.contract.messages import Outcome
 from workers.contract.timesheet import Bucket, Timesheet
@@ -38,21 +39,24 @@ def book(
     ``at_once``: postpone nothing."""
     if step.job.state is not job.state:
         step = replace(step, job=replace(step.job, waits=waits_until(job, before, now)))
+        step = with_lost_work(step) if step.job.state is JobState.FAILED else step
     attempt = step.attempt
     if attempt is None:
         return step
     if before is None or before.number != attempt.number:
-        first = Period(0, attempt.created_at, _shares(attempt, nodes, ()))
+        first = Period(0, attempt.created_at, _shares(attempt, (), nodes, ()))
         return replace(step, attempt=replace(attempt, meter=Meter(now, (first,))))
     meter = before.meter
     if meter is None or view is None or before.state not in HOLDING or not (at_once or step.changed or abs(now - meter.read_at) >= EVERY_S):
         return step
-    meter, shares = _read(meter, before, view, now), meter.open[-1].shares
-    routine = not step.events and (attempt.state, attempt.nodes) == (before.state, before.nodes)
+    gone = _gone(attempt, view, meter)
+    same_nodes = (attempt.nodes, gone) == (before.nodes, meter.gone)
+    meter, shares = replace(_read(meter, before, view, now), gone=gone), meter.open[-1].shares
+    routine = not step.events and attempt.state is before.state and same_nodes
     if routine and not at_once and abs(attempt.created_at + meter.held_s - meter.open[-1].end) < POST_S:
         return replace(step, attempt=replace(attempt, meter=meter), changed=True)
-    if attempt.nodes != before.nodes:
-        shares = _shares(attempt, nodes, shares)
+    if not same_nodes:
+        shares = _shares(attempt, gone, nodes, shares)
     attempt, periods = _post(attempt, meter, shares)
     run_ended = view.report.run_ended if view.report is not None else None
     return replace(step, attempt=attempt, periods=periods, run_ended=run_ended, changed=True)
@@ -81,10 +85,19 @@ def waits_until(job: Job, attempt: Attempt | None, now: float) -> Waits:
     return job.waits
 
 
-def _shares(attempt: Attempt, nodes: Mapping[str, Node], earlier: tuple[Share, ...]) -> tuple[Share, ...]:
-    """Sum up the attempt's nodes by their labels. A node that Ray does not list now counts as the most common kind so far."""
+def _gone(attempt: Attempt, view: GroupView, meter: Meter) -> tuple[int, ...]:
+    """Return the indexes of the nodes that the attempt no longer pays for. It holds them until they are replaced and cleaned up."""
+    report = view.report
+    if report is None or report.nodes is None or report.version < attempt.report_version:
+        return meter.gone
+    return tuple(sorted(report.nodes.gone))
+
+
+def _shares(attempt: Attempt, gone: tuple[int, ...], nodes: Mapping[str, Node], earlier: tuple[Share, ...]) -> tuple[Share, ...]:
+    """Sum up the attempt's nodes that are not ``gone`` by their labels. One that Ray does not list now counts as the most common kind."""
     usual = max(earlier, key=lambda share: share.cpus).labels if earlier else ()
-    kinds = Counter(tuple(sorted(nodes[p.node_id].labels.items())) if p.node_id in nodes else usual for p in attempt.nodes)
+    billed = (place for place in attempt.nodes if place.index not in gone)
+    kinds = Counter(tuple(sorted(nodes[p.node_id].labels.items())) if p.node_id in nodes else usual for p in billed)
     return tuple(Share(count * attempt.gpus_per_node, count * attempt.cpus_per_node, labels) for labels, count in sorted(kinds.items()))
 
 

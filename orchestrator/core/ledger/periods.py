@@ -3,7 +3,7 @@
 Invariants
 - Periods follow each other without gaps, and the buckets of each add up to its length.
 - A period has one set of nodes and lies within one UTC hour. So it has one price and belongs to one day.
-- A closed period never changes. Later corrections go into the open ones.
+- A closed period never changes. Later corrections go into the open ones. The one exception is ``write_off``, when a job fails.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from workers.contract.timesheet import Bucket, Timesheet
 
 HOUR = 3600.0
+STEPPING = (Bucket.PRODUCTIVE, Bucket.DATA_WAIT, Bucket.COMMUNICATION, Bucket.CHECKPOINT, Bucket.BETWEEN_STEPS)  # the time of new steps
 TINY_S = 1e-5  # above the rounding error of Unix times
 Buckets = dict[Bucket, float]
 
@@ -58,6 +59,7 @@ class Meter:
     unreported_s: float = 0.0
     steps: int = 0  # the timesheet's count up to which steps are in periods
     watched_s: float = 0.0  # of the GroupView at ``read_at``
+    gone: tuple[int, ...] = ()  # indexes of the attempt's nodes that are lost or have left it
 
     @property
     def held_s(self) -> float:
@@ -123,6 +125,14 @@ def fill(periods: Sequence[Period], settled: Buckets, settled_until: float, gues
             at += seconds
         result.append(replace(period, buckets=added(*parts)))
     return result
+
+
+def write_off(period: Period, steps: float) -> Period:
+    """Book the period's last ``steps`` as lost, with their share of its time. More steps than it has take all of that time."""
+    share = 1.0 if steps >= period.steps else steps / period.steps
+    lost = scaled({bucket: period.buckets.get(bucket, 0.0) for bucket in STEPPING}, share)
+    buckets = added(without(period.buckets, lost), {Bucket.REPEATED_STEPS: sum(lost.values())})
+    return replace(period, buckets=buckets, steps=period.steps * (1 - share))
 
 
 def overlap(start: float, end: float, other_start: float, other_end: float) -> float:

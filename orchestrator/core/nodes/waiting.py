@@ -21,7 +21,7 @@ def apply_cordons(world: World, records: Mapping[str, NodeRecord], now: float, m
     known = [(node, records.get(node.name)) for node in world.nodes]
     nodes = tuple(replace(node, wish=record.wish) if record and record.cordon else node for node, record in known)
     in_check = frozenset(node.id for node, r in known if r and (jobs_wait(r, now) or (monitored and awaits_first_check(r, now))))
-    sick = frozenset(node.id for node, record in known if record and record.automatic and record.automatic.wish is Wish.DRAINING)
+    sick = {node.id: r.automatic.reason for node, r in known if r and r.automatic and r.automatic.wish is Wish.DRAINING}
     return replace(world, nodes=nodes, in_check=in_check, sick=sick)
 
 

@@ -47,6 +47,7 @@ def test_a_running_job_and_its_incident(server: Running) -> None:
     set_prices(server, Price(gpu_hour=3))
     expected = ("Running at step 2,000 of 4,000", "in 2 h", "$600 of about $1,200", "72.0%", "Rank 22 slows", "Rank 1 hung", "$3.00")
     assert not missing(words(server, job.id), *expected)
+    assert not missing(words(server, job.id), "Waiting for data took 14% of the cost", "Use more data loader workers")
     expected = ("back after 36 s and lost 3 steps", "$3.00", "26,471 ms", "36,000 ms", "Rank 1, blamed", "Rank 0, like 2 others")
     assert not missing(words(server, f"{job.id}/incidents/1/1"), *expected)
     assert server.http.get(f"/jobs/{job.id}/incidents/1/2").status_code == 404

@@ -76,6 +76,32 @@ def test_the_verdict_comes_from_the_last_attempt_that_trained(job: Placed) -> No
     assert job.costs().ledger(job.store.job(job.id)).verdict.kind == "data"
 
 
+@pytest.mark.parametrize(
+    ("spent", "kind", "advice"),
+    [
+        ({"data_wait": 300, "between_steps": 200}, "data_wait", "Load the next batch in the background"),
+        ({"data_wait": 200, "between_steps": 300}, "between_steps", "Evaluate less often"),
+        ({"data_wait": 200, "startup": 300}, "startup", "Run fewer, longer jobs"),
+    ],
+)
+def test_the_advice_is_about_the_largest_waste(job: Placed, spent: dict[str, Any], kind: str, advice: str) -> None:
+    ranks = (RankReport(0, 0, "n0", 0, 0, 1, RankState.RUNNING, recent_times=StepTimes(100, 100, data_wait=50)),)
+    job.report(sheet(productive=500, **spent), ranks=ranks)
+    ledger = job.costs().ledger(job.store.job(job.id))
+    assert (ledger.verdict.kind, ledger.largest_waste.kind, ledger.largest_waste.next_step[: len(advice)]) == ("data", kind, advice)
+
+
+@pytest.mark.parametrize(("restored", "lost_hours"), [(0, 2.25), pytest.param(None, 0, id="the script saves its own state")])
+def test_the_unsaved_steps_of_a_failed_job_are_written_off_over_several_hours(job: Placed, restored: int | None, lost_hours: float) -> None:
+    ranks = (RankReport(0, 0, "n0", 0, 0, 1, RankState.EXITED, restored=restored),)
+    facts = {"best_step": 400, "checkpoint_step": 100 if restored == 0 else None, "ranks": ranks}
+    job.report(sheet(productive=2 * HOUR, data_wait=HOUR, steps=400), outcome=Outcome.FAILED, reason="UserError", **facts)
+    job.look(3 * HOUR + 1, make.ABSENT)
+    totals = job.totals()
+    assert (totals.held_s, totals.seconds.get(Bucket.REPEATED_STEPS, 0)) == pytest.approx((3 * HOUR, lost_hours * HOUR))
+    assert totals.goodput() == pytest.approx(2 / 3 * (3 - lost_hours) / 3)
+
+
 def test_the_next_failure_ends_the_cost_of_an_incident(job: Placed) -> None:
     job.report(sheet(productive=3 * HOUR))
     first = Incident(job.id, 1, 0, START + 2 * HOUR, "hang", FailureClass.USER, "", FollowUp.RESTART, stacks={0: "main"})
