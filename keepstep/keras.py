@@ -17,9 +17,10 @@ import tensorflow as tf
 
 from keepstep.data import Batches
 from keepstep.frameworks import legacy_keras
-from keepstep.frameworks.callbacks import Callbacks, assign, values_of
+from keepstep.frameworks.attributes import Attributes, by_class
 from keepstep.frameworks.keras_input import batches_of_fit
 from keepstep.frameworks.keras_timing import fetch_timer
+from keepstep.frameworks.keras_variables import assign, values_of
 from keepstep.frameworks.plain import refuse_keras_backend
 from keepstep.reasons import EventReason
 from keepstep.run import Run
@@ -70,7 +71,7 @@ class KeepStep(_Callback):
         self._data: Batches | None = None
         self._list: Any = None  # keras.callbacks.CallbackList of this fit
         self._all: list[Any] = []  # its callbacks
-        self._others = Callbacks([], [])
+        self._others = Attributes({}, {}, run.warn)
         self._saved: dict[str, Any] | None = None  # restored state, until the first batch
         self._earlier_fits = 0
         self._first_epoch: int | None = None
@@ -155,8 +156,8 @@ class KeepStep(_Callback):
         self.skipped = True
 
     def _track_callbacks(self) -> None:
-        parts = self._run.parts.values()
-        self._others = Callbacks(self._all[1:-1], [*parts, self._run, self.model, getattr(self.model, "optimizer", None)])
+        parts = self._run.parts | {"fit.model": self.model, "fit.optimizer": getattr(self.model, "optimizer", None)}
+        self._others = Attributes(by_class(self._all[1:-1]), parts, self._run.warn)
 
     def _restore_again(self, saved: dict[str, Any]) -> None:
         """Restore again: callbacks may have changed the state in ``on_train_begin`` or ``on_epoch_begin``."""
@@ -258,11 +259,6 @@ class KeepStep(_Callback):
             logs.update(self._logs)
 
     def _state(self) -> dict[str, Any]:
-        callbacks = self._others.state_dict()
-        for name, kind in self._others.unsaved.items():
-            text = f"The callback attribute {name} is a {kind}, which cannot be saved, so it starts over after a restart. Use "
-            text += "numbers, strings, arrays, lists and dicts, or add state_dict and load_state_dict"
-            self._run.warn(EventReason.STATE_NOT_SAVED, name, text)
         return {
             "past": _finished_fits[self._run][: self._earlier_fits],
             "epoch": self._epoch,
@@ -270,7 +266,7 @@ class KeepStep(_Callback):
             "stopped": bool(self.model.stop_training),
             "logs": self._logs,
             "metrics": values_of(self._metric_variables()),
-            "callbacks": callbacks,
+            "callbacks": self._others.state_dict(),
             "csv": {logger.filename: os.path.getsize(logger.filename) for logger in self._csv_loggers()},
         }
 

@@ -40,6 +40,14 @@ class KeepStep(*_BASES):  # type: ignore[misc]
                 self._fit.losses.append(outputs["loss"].detach().mean() * trainer.accumulate_grad_batches)
 
 
+def _loads_elsewhere(owner: Any) -> bool:
+    """Whether ``on_load_checkpoint`` is the user's, and uses none of the owner's attributes, which we save."""
+    hook = owner.on_load_checkpoint
+    if hook.__module__.startswith(("lightning.", "pytorch_lightning.")):
+        return False
+    return not vars(owner).keys() & set(getattr(getattr(hook, "__code__", None), "co_names", ()))
+
+
 class _Fit(Training):
     """Follows Lightning's loops, and hands them batches in place of their data fetcher."""
 
@@ -57,12 +65,15 @@ class _Fit(Training):
         wrap(trainer._signal_connector, register_signal_handlers=lambda _: None)  # they would stop the ranks at different steps
         for loop in (self.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop, trainer.predict_loop):
             wrap(loop, run=self.validate if loop is self.epoch_loop.val_loop else partial(self.in_phase, "eval"))
-        wrap(trainer, save_checkpoint=partial(self.in_phase, "save"))
-        for owner in (module, *trainer.callbacks):
-            if not owner.on_load_checkpoint.__module__.startswith(("lightning.", "pytorch_lightning.")):
-                self.warn(f"what {type(owner).__name__}.on_load_checkpoint loads", "Keep it in a buffer or in a callback's state_dict")
+        wrap(trainer, save_checkpoint=partial(self.in_phase, "save"), _run_sanity_check=self.validate_first)
+        for owner in filter(_loads_elsewhere, (module, *trainer.callbacks)):
+            self.warn(f"what {type(owner).__name__}.on_load_checkpoint loads", "Keep it in an attribute or in a callback's state_dict")
         if trainer.reload_dataloaders_every_n_epochs:
             self.warn("the loaders of reload_dataloaders_every_n_epochs", "Build them from the number of the epoch alone")
+
+    def owners(self) -> list[Any]:
+        trainer = self.trainer
+        return [owner for owner in (trainer.lightning_module, trainer.datamodule, trainer, *trainer.callbacks) if owner is not None]
 
     def _run(self, run: Any) -> None:
         with private_worker_seeds():
@@ -83,7 +94,9 @@ class _Fit(Training):
         if trainer.datamodule is not None and trainer.datamodule.state_dict():
             self.warn("what loaders copy from the data module's state", "They are built before it is restored. Use a fixed seed for them")
         found |= {"scaler": getattr(trainer.precision_plugin, "scaler", None), "module_modes": Modes(trainer.lightning_module)}
-        self.restore(self._save, self._load, model=trainer.model, datamodule=trainer.datamodule, **found, **parts)
+        found = {"model": trainer.model, "datamodule": trainer.datamodule, **found}
+        self.track_attributes(found | parts)
+        self.restore(self._save, self._load, **found, **parts)
 
     def _unless_midway(self, method: Any) -> None:
         if not self._midway:
@@ -131,7 +144,7 @@ class _Fit(Training):
             loop.on_iteration_done()  # turns off Lightning's own rules for resuming
         if state["midway"]:
             self.loop._restarting, self.loop._restart_stage = state["restarting"]
-            self.loop.on_advance_start()  # its hooks may set attributes that are in no snapshot
+            self.loop.on_advance_start()  # its hooks may set what is in no snapshot
             self.loop.epoch_progress.load_state_dict(state["epochs"])
             if names := ", ".join(state["averaged"]):
                 self.warn(f"this epoch's average of {names}", "This matters only if a scheduler or a callback monitors it")

@@ -14,6 +14,7 @@ from transformers.trainer_callback import ExportableState
 
 from keepstep.frameworks.replay import private_worker_seeds
 from keepstep.frameworks.trainers import Training, in_job, wrap
+from keepstep.frameworks.wrapping import unwrap
 
 _STATE = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step", "best_model_checkpoint")
 _TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")  # of the Trainer, for its logs
@@ -51,14 +52,29 @@ class _Train(Training):
         wrap(trainer, _load_rng_state=lambda load, folder: None if self._resumed else load(folder))
         evaluating, saving = partial(self.in_phase, "eval"), partial(self.in_phase, "save")
         wrap(trainer, evaluate=self.validate, predict=evaluating, _save_checkpoint=saving, _finalize_training=saving)
+        wrap(trainer, _evaluate=self._evaluate)
+        wrap(trainer.callback_handler, on_epoch_begin=self._track_from_first_epoch)
+
+    def owners(self) -> list[Any]:
+        return [unwrap(self.trainer.model), self.trainer, *self.trainer.callback_handler.callbacks]
+
+    def _found(self) -> dict[str, Any]:
+        optimizer = getattr(self.trainer.optimizer, "optimizer", self.trainer.optimizer)  # inside accelerate's wrapper
+        return {"optimizer": optimizer, "scheduler": self.trainer.lr_scheduler, "scaler": self.trainer.accelerator.scaler}
+
+    def _evaluate(self, evaluate: Any, *args: Any, **options: Any) -> Any:
+        return evaluate(*args, **options) if self.attributes else self.validate_first(evaluate, *args, **options)
+
+    def _track_from_first_epoch(self, begin: Any, *args: Any, **options: Any) -> Any:
+        if self.attributes is None:
+            self.track_attributes(self._found() | self._parts)
+        return begin(*args, **options)
 
     def _run_epochs(self, run_epoch: Any, *, epoch: int, train_dataloader: Any, **options: Any) -> None:
         """Run all remaining epochs in place of the first one, because the trainer has already chosen where its own loop starts."""
         trainer = self.trainer
         self._epoch, self.data.taken = epoch, options["steps_trained_in_current_epoch"]
-        optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)  # inside accelerate's wrapper
-        found = {"optimizer": optimizer, "scheduler": trainer.lr_scheduler, "scaler": trainer.accelerator.scaler}
-        self.restore(self._save, self._load, model=options["model"], **found, **self._parts)
+        self.restore(self._save, self._load, model=options["model"], **self._found(), **self._parts)
         if self._resumed:
             options |= {"resume_from_checkpoint": "", "epochs_trained": self._epoch, "steps_trained_in_current_epoch": self.data.taken}
         begun = not self._resumed or self.data.taken > 0
@@ -112,7 +128,7 @@ class _Train(Training):
         vars(trainer.state).update(saved["state"], log_history=[json.loads(line) for line in saved["history"].splitlines()])
         vars(trainer).update(saved["totals"])
         trainer._tr_loss.copy_(saved["loss"])
-        if saved["midway"]:  # its hooks may set attributes that are in no snapshot
+        if saved["midway"]:  # its hooks may set what is in no snapshot
             trainer.state.epoch = saved["began_at"]
             self._begin_epoch()
             trainer.state.epoch = saved["state"]["epoch"]

@@ -20,7 +20,7 @@ import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops as resources
 
 from keepstep.frameworks import legacy_keras
-from keepstep.frameworks.callbacks import replicas_of, spread, unwrapped
+from keepstep.frameworks.keras_variables import replicas_of, spread, unwrapped
 from keepstep.frameworks.multi_worker import join_workers
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import derive_generators, derive_random, load_into, random_state, refuse, set_random_state, state_of

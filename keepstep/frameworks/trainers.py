@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from keepstep.frameworks.attributes import Attributes, by_class
 from keepstep.frameworks.replay import DataPosition, warn_lost
 from keepstep.frameworks.wrapping import ddp_modules
 from keepstep.rank.environment import read_environment
@@ -71,12 +72,32 @@ class Training:
         self.updated = False
         self._ddp: Any = SimpleNamespace(require_forward_param_sync=True)
         self._syncs_buffers = True
+        self.attributes: Attributes | None = None
+        self._first_validation: tuple[Attributes, Any] | None = None  # and the attributes that it changed
+
+    def owners(self) -> list[Any]:
+        """Return the objects whose plain attributes are saved."""
+        raise NotImplementedError
+
+    def validate_first(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> None:
+        """Call the validation that precedes training, except after a restart: a callback would take the untrained model for the best."""
+        if not self.run.steps:
+            attributes = Attributes(by_class(self.owners()), {}, lambda *_: None)
+            method(*args, **options)
+            self._first_validation = attributes, attributes.state_dict()
+
+    def track_attributes(self, parts: Mapping[str, Any]) -> None:
+        """Save the attributes that change from now on. Call it after the hooks for the start of training, and before ``restore``."""
+        self.attributes = Attributes(by_class(self.owners()), parts, self.run.warn)
+        if self._first_validation:
+            self.attributes.keep_changes(*self._first_validation)
+        self._first_validation = None
 
     def restore(self, save: Callable[[], Any], load: Callable[[Any], None], **parts: Any) -> None:
         """Restore the trainer's progress with ``load``, then the parts that are not None. They overwrite whatever ``load`` changed."""
         if "elastic" in parts:
             raise StateError("KeepStep: the callback cannot resume with another number of ranks. Remove `elastic`, and keep that number")
-        parts = {name: part for name, part in parts.items() if part is not None}
+        parts = {name: part for name, part in parts.items() if part is not None} | {"plain_attributes": self.attributes}
         self.run.restore(trainer=SimpleNamespace(state_dict=save, load_state_dict=load), data_position=self.data, **parts)
         self._ddp = ddp_modules(parts).get("model", self._ddp)
         if (saved := self.run.attach("syncs_buffers", lambda: self._syncs_buffers)) is not None:

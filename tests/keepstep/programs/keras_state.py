@@ -12,7 +12,7 @@ import tensorflow as tf
 import tf_keras
 
 from keepstep.data import Batches
-from keepstep.frameworks.callbacks import spread
+from keepstep.frameworks.keras_variables import spread
 from keepstep.frameworks.tensorflow import TensorFlow
 from keepstep.keras import KeepStep
 from keepstep.rank.environment import read_environment

@@ -3,6 +3,7 @@
 ARGS: the library, then options. ``kill:N`` kills the ranks right after step N, and ``term:N`` sends them SIGTERM.
 """
 
+import copy
 import hashlib
 import os
 import random
@@ -80,8 +81,36 @@ class Net(nn.Module):
         return {"loss": loss}
 
     def begin_epoch(self, epoch):
-        self.weight_of_loss = 1 / (1 + epoch)  # is not saved
+        self.weight_of_loss = 1 / (1 + epoch)
         self.layers[0].bias.data *= 0.9  # must not happen twice
+
+
+class Diary:
+    """Plain attributes, as users keep them in their callbacks."""
+
+    def __init__(self):
+        self.average, self.weights, self.validations, self.epochs = None, [], 0, 0
+
+    def note_step(self):
+        self.weights.append(net.layers[3].bias.detach().clone())
+        if len(self.weights) == 2:
+            self.average = copy.deepcopy(net)
+        for averaged, weight in zip(self.average.parameters() if self.average else (), net.parameters(), strict=False):
+            averaged.data.lerp_(weight.data, 0.3)
+
+    def facts(self):
+        return self.average and self.average.layers[3].bias.item(), float(sum(self.weights)), self.validations, self.epochs
+
+
+class LightningDiary(Diary, L.Callback):
+    def on_train_epoch_start(self, *_):
+        self.epochs += 1
+
+    def on_train_batch_end(self, *_):
+        self.note_step()
+
+    def on_validation_end(self, *_):
+        self.validations += 1
 
 
 class Module(L.LightningModule):
@@ -91,7 +120,6 @@ class Module(L.LightningModule):
         self.backbone, self.strict_loading = nn.BatchNorm1d(4).requires_grad_(False), False  # its statistics still change
         net.layers.train("unfreeze" not in options)
         self.mean = MeanMetric()
-        self.mean.persistent(True)
 
     def state_dict(self):
         return {key: value for key, value in super().state_dict().items() if not ("backbone" in options and "backbone" in key)}
@@ -141,6 +169,7 @@ def with_lightning():
         logger=L.loggers.CSVLogger(os.environ["OUT"]),
         callbacks=[keepstep.lightning.KeepStep(**PARTS), best, early, *[L.callbacks.LearningRateFinder()] * ("finder" in options)],
     )
+    trainer.callbacks.append(diary := LightningDiary())
     generator = torch.Generator().manual_seed(5) if "generator" in options else None
     loading = {"batch_size": 4, "num_workers": WORKERS, "persistent_workers": PERSISTENT, "generator": generator}
     order = {"shuffle": "stream" not in options}
@@ -152,12 +181,28 @@ def with_lightning():
         loaders[0].state_dict = lambda: {"split": 1}
     for _ in range(1 + ("twice" in options)):
         trainer.fit(module := Module(), *loaders, ckpt_path="last" if "own_resume" in options else None)
-    return trainer.global_step, trainer.current_epoch, float(best.best_model_score), early.wait_count, float(module.mean.mean_value)
+    mean = float(module.mean.mean_value)
+    return trainer.global_step, trainer.current_epoch, float(best.best_model_score), early.wait_count, mean, diary.facts()
 
 
-class EachEpoch(TrainerCallback):
+class EachEpoch(Diary, TrainerCallback):
     def on_epoch_begin(self, args, state, control, **rest):
         net.begin_epoch(state.epoch)
+        self.epochs += 1
+
+    def on_step_end(self, *_, **__):
+        self.note_step()
+
+    def on_evaluate(self, *_, **__):
+        self.validations += 1
+
+
+class Counting(Trainer):
+    batches = 0
+
+    def compute_loss(self, *args, **options):
+        self.batches += 1
+        return super().compute_loss(*args, **options)
 
 
 def with_transformers():
@@ -173,6 +218,7 @@ def with_transformers():
         eval_strategy=when,
         save_strategy=when,
         logging_steps=3,
+        eval_on_start="scaler" in options,
         save_steps=3,
         metric_for_best_model="loss",
         load_best_model_at_end="early" in options,
@@ -181,14 +227,15 @@ def with_transformers():
         auto_find_batch_size="finder" in options,
     )
     early = EarlyStoppingCallback(1 if "early" in options else 100, 100)
-    trainer = Trainer(net, arguments, train_dataset=train, eval_dataset=held_out, callbacks=[EachEpoch(), early])
+    trainer = Counting(net, arguments, train_dataset=train, eval_dataset=held_out, callbacks=[diary := EachEpoch(), early])
     trainer.add_callback(keepstep.transformers.KeepStep(**PARTS))
     if scaler:  # accelerate creates one only on GPUs
         trainer.accelerator.scaler = scaler
     for _ in range(1 + ("twice" in options)):
         result = trainer.train(resume_from_checkpoint="own_resume" in options and bool(os.listdir(os.environ["OUT"])))
     logged = [entry.get("loss", entry.get("eval_loss")) for entry in trainer.state.log_history]
-    return result.global_step, result.training_loss, trainer.state.best_metric, early.early_stopping_patience_counter, logged
+    counts = early.early_stopping_patience_counter, trainer.batches
+    return result.global_step, result.training_loss, trainer.state.best_metric, counts, logged, diary.facts()
 
 
 keepstep.run.Run.step = step_and_fail

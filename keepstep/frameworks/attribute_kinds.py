@@ -1,0 +1,137 @@
+"""Sorts the objects that attributes hold: helpers whose fields are state, and tools such as loggers that have none to save."""
+
+from __future__ import annotations
+
+import io
+import linecache
+import re
+import sys
+import types
+import weakref
+from collections import deque
+from collections.abc import Collection
+from functools import cache, partial
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+
+from keepstep.snapshot.tree import SCALARS, is_array
+
+CONTAINERS = (list, tuple, dict, set, frozenset, deque)
+TRAINERS = frozenset({"lightning", "pytorch_lightning", "lightning_fabric", "transformers", "accelerate"})
+KERAS = frozenset({"keras", "tf_keras"})
+# Objects of these packages are connections, displays or settings. The script or its hooks create them again.
+_TOOLS = TRAINERS | {
+    "keepstep", "logging", "threading", "_thread", "concurrent", "multiprocessing", "queue", "socket", "csv", "_csv", "tempfile", "re",
+    "tqdm", "rich", "loguru", "matplotlib", "psutil", "fsspec", "tokenizers", "datasets", "omegaconf",
+    "wandb", "mlflow", "tensorboard", "tensorboardX", "comet_ml", "neptune", "clearml", "aim", "dvclive", "trackio", "swanlab",
+}  # fmt: skip
+_TOOL_MODULES = ("torch.utils.", "torch.cuda", "torch.profiler", "torch.distributed.", "tensorflow.python.ops.summary")
+FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, type)
+_TOOL_TYPES = (*FUNCTIONS, types.MethodType, types.ModuleType, io.IOBase, np.ufunc, partial, weakref.ref)
+_ASSIGNED = re.compile(r"\bself\.(\w+)(?:: [^=\n]+)? = ")
+
+
+def package_of(kind: type) -> str:
+    return str(kind.__module__).partition(".")[0]
+
+
+def is_module(value: Any) -> bool:
+    """Whether it is a torch module."""
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(value, torch.nn.Module)
+
+
+def has_state_dict(value: Any) -> bool:
+    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict") and not is_module(value)
+
+
+def is_tool(value: Any) -> bool:
+    """Whether the value is no training state, such as a function, a file, a tracker or a dataset."""
+    kind: type = type(value)
+    return isinstance(value, _TOOL_TYPES) or (not is_module(value) and not isinstance(value, CONTAINERS) and _is_tool_type(kind))
+
+
+@cache
+def _is_tool_type(kind: type) -> bool:
+    if package_of(kind) not in _TOOLS and any(base.__name__.endswith("Callback") for base in kind.__mro__):
+        return False  # the user's own, inside another one
+    return any(package_of(base) in _TOOLS or str(base.__module__).startswith(_TOOL_MODULES) for base in kind.__mro__)
+
+
+def is_helper(value: Any, packages: Collection[str]) -> bool:
+    """Whether the fields of an object are its state. ``packages`` count as the user's code even if they are installed.
+
+    An object of another package qualifies only if it holds nothing but data, as a meter does. It may be a client or a cache otherwise."""
+    kind: Any = type(value)
+    if is_module(value) or kind is types.SimpleNamespace:
+        return True
+    if kind.__new__ is not object.__new__ or kind is object or is_tool(value):
+        return False
+    if package_of(kind) in packages or not _is_installed(kind):
+        return True
+    return all(map(_is_data, fields_of(value).values()))
+
+
+def _is_data(value: Any) -> bool:
+    return type(value) in SCALARS or isinstance(value, (*CONTAINERS, PurePath)) or is_array(value, type(value)) or is_module(value)
+
+
+@cache
+def _is_installed(kind: type) -> bool:
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
+    return "-packages/" in file or (package_of(kind) in sys.stdlib_module_names and (not file or file.startswith(sys.base_prefix)))
+
+
+def fields_of(value: Any, weights: bool = True) -> dict[Any, Any]:
+    """Return the attributes of an object, or the items of a dict, list or tuple.
+
+    ``weights=False`` leaves out the children and the mode of a torch module, and all that its ``state_dict`` has."""
+    if isinstance(value, dict):
+        return dict(value)
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    kind: type = type(value)
+    found = getattr(value, "__dict__", {})
+    if not is_module(value):
+        return found | {name: getattr(value, name) for name in _slots(kind) if hasattr(value, name)}
+    internal = _module_internals()
+    plain = {name: item for name, item in found.items() if name not in internal}
+    if weights:
+        return {**plain, "training": value.training, **value._parameters, **value._buffers, **value._modules}
+    return plain | {name: value._buffers[name] for name in value._non_persistent_buffers_set if name in value._buffers}
+
+
+def set_field(owner: Any, name: Any, value: Any) -> None:
+    if isinstance(owner, dict | list):
+        owner[name] = value
+    elif is_module(owner):
+        setattr(owner, name, value)
+    else:
+        object.__setattr__(owner, name, value)  # a dataclass may be frozen
+
+
+@cache
+def _slots(kind: type) -> list[str]:
+    members = (member for base in kind.__mro__ for member in vars(base).values() if isinstance(member, types.MemberDescriptorType))
+    return [member.__name__ for member in members if not member.__name__.startswith("__")]
+
+
+@cache
+def _module_internals() -> frozenset[str]:
+    return frozenset(vars(sys.modules["torch"].nn.Module())) | {"_compiled_call_impl"}
+
+
+def assigned_by(packages: frozenset[str], owner: Any) -> frozenset[str]:
+    """Return the attributes that the base classes from ``packages`` assign. That tells a library's attributes from those of a subclass."""
+    bases: list[type] = [base for base in type(owner).__mro__ if package_of(base) in packages]
+    return frozenset().union(*(_assigned(base) for base in bases if not base.__module__.startswith("transformers.models.")))
+
+
+@cache
+def _assigned(kind: type) -> frozenset[str]:
+    # Parsing the source or its bytecode would slow down every restart.
+    source = "".join(linecache.getlines(getattr(sys.modules.get(kind.__module__), "__file__", None) or ""))
+    body = source.partition(f"\nclass {kind.__name__}(")[2] or source.partition(f"\nclass {kind.__name__}:")[2]
+    return frozenset(_ASSIGNED.findall(body.partition("\nclass ")[0]))

@@ -1,0 +1,282 @@
+"""Converts the value of an attribute to a state tree, and back. Each node is ``{kind: body}``.
+
+Nothing is pickled. Classes and functions are saved by name, and must be imported when they are restored. An object that is saved
+elsewhere, such as the model or one of its weights, becomes a reference.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import sys
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterator, Mapping
+from datetime import datetime, timedelta
+from enum import Enum
+from pathlib import PosixPath
+from typing import Any
+
+import numpy as np
+
+from keepstep.frameworks.attribute_kinds import CONTAINERS, FUNCTIONS, fields_of, is_helper, is_module, set_field
+from keepstep.frameworks.plain import is_generator, load_into, state_of
+from keepstep.snapshot.elastic import copied
+from keepstep.snapshot.tree import SCALARS, StateError, is_array, is_torch, spec_of
+
+Node = dict[str, Any]
+MAX_DEPTH = 16  # of values inside each other; each takes up to three of a snapshot's levels
+STACKED = 16  # a longer list of single values is saved as one array
+# Type -> (how to save it, how to rebuild it).
+_SIMPLE: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+    PosixPath: (str, PosixPath),
+    bytes: (bytes.hex, bytes.fromhex),
+    complex: (repr, complex),
+    datetime: (datetime.isoformat, datetime.fromisoformat),
+    timedelta: (lambda value: [value.days, value.seconds, value.microseconds], lambda saved: timedelta(*saved)),
+    range: (lambda value: [value.start, value.stop, value.step], lambda saved: range(*saved)),
+}
+_REBUILD = {kind.__name__: rebuild for kind, (_, rebuild) in _SIMPLE.items()}
+
+
+class Unsaved(Exception):
+    """``value`` cannot be saved."""
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+
+
+class Known:
+    """The objects that are saved elsewhere, by name. Those inside torch modules are included."""
+
+    def __init__(self, objects: Mapping[str, Any]) -> None:
+        self.objects = dict(objects)
+        for name, part in objects.items():
+            if is_module(part):
+                for key, module in part.named_modules(prefix=name):
+                    weights = module._parameters | {k: v for k, v in module._buffers.items() if k not in module._non_persistent_buffers_set}
+                    self.objects |= {key: module} | {f"{key}.{k}": weight for k, weight in weights.items() if weight is not None}
+        self._names = {id(value): name for name, value in self.objects.items() if type(value) not in SCALARS}
+        self._views = {place: name for name, value in self.objects.items() if (place := _place(value))}
+        self._modules = {name: value for name, value in self.objects.items() if is_module(value)}
+
+    def reference(self, value: Any) -> Node | None:
+        """Return a node if the value is one of the objects, or shares the memory of a weight as the entries of a ``state_dict`` do."""
+        if id(value) in self._names:
+            return {"known": self._names[id(value)]}
+        name = self._views.get(place := _place(value))
+        return {"view": name} if name and _place(self.objects[name]) == place else None
+
+    def original_of(self, module: Any) -> str | None:
+        """Return the name of a module of which this one may be a deep copy."""
+        alike = (name for name, other in self._modules.items() if type(other) is type(module) and _form(other) == _form(module))
+        return next(alike, None)
+
+
+def _place(value: Any) -> tuple[Any, ...]:
+    torch = sys.modules.get("torch")
+    if torch is None or type(value) not in (torch.Tensor, torch.nn.Parameter) or value.layout is not torch.strided or not value.numel():
+        return ()
+    return value.data_ptr(), value.shape, value.stride(), value.dtype
+
+
+def _form(module: Any) -> list[Any]:
+    return [(name, type(child), [getattr(p, "shape", None) for p in child._parameters.values()]) for name, child in module.named_modules()]
+
+
+class Saver:
+    """Saves the values of one snapshot. ``seen`` has (path, object) by id, so that two attributes keep sharing an object."""
+
+    def __init__(self, known: Known, packages: Collection[str]) -> None:
+        self._known, self._packages = known, packages
+        self.seen: dict[int, tuple[str, Any]] = {}
+
+    def save(self, value: Any, path: str, depth: int = 0, in_copy: bool = False) -> Node:
+        """Return a node that shares only arrays with ``value``. Raises Unsaved."""
+        kind = type(value)
+        if kind in SCALARS:
+            return {"value": value}
+        if reference := self._known.reference(value):
+            return reference
+        if id(value) in self.seen:
+            return {"again": self.seen[id(value)][0]}
+        if is_array(value, kind):
+            return _array(value)
+        if depth > MAX_DEPTH:
+            raise Unsaved(value)
+        if kind in _SIMPLE:
+            return {kind.__name__: _SIMPLE[kind][0](value)}
+        if isinstance(value, Enum):
+            return {"named": [kind.__module__, f"{_name(kind)[1]}.{value.name}"]}
+        if kind.__module__ == "torch" and kind.__name__ in ("dtype", "device"):
+            return {"named": str(value).split(".")} if kind.__name__ == "dtype" else {"device": value.type}
+        if isinstance(value, FUNCTIONS):
+            return _function(value)
+        if isinstance(value, CONTAINERS):
+            return self._container(value, path, depth + 1)
+        if is_generator(value) and not is_module(value) and kind.__module__.partition(".")[0] in ("random", "numpy", "torch"):
+            made_of = _name(type(value.bit_generator)) if hasattr(value, "bit_generator") else None
+            return {"generator": [_name(kind), made_of, state_of(value)]}
+        if not is_helper(value, self._packages):
+            raise Unsaved(value)
+        return self._object(value, path, depth + 1, in_copy)
+
+    def items(self, value: Any, path: str, depth: int = 0) -> Node:
+        """Return the contents of a container; for a dict, its keys and then its values. Raises Unsaved."""
+        if isinstance(value, dict):
+            return {"pairs": [self.items(list(value), f"{path}#", depth), self.items(list(value.values()), path, depth)]}
+        items, kinds = list(value), set(map(type, value))
+        if kinds <= SCALARS:
+            return {"values": items}
+        if len(items) > STACKED and len(kinds) == 1 and is_array(items[0], type(items[0])):
+            if isinstance(items[0], np.number):
+                return {"stack": _array(np.array(items))}
+            if is_torch(items[0]) and {(item.shape, item.dtype, item.device) for item in items} == {((), items[0].dtype, items[0].device)}:
+                return {"stack": _array(sys.modules["torch"].stack(items).detach())}
+        return {"nodes": [self.save(item, f"{path}.{i}", depth) for i, item in enumerate(items)]}
+
+    def _container(self, value: Any, path: str, depth: int) -> Node:
+        option = value.maxlen if isinstance(value, deque) else value.default_factory if isinstance(value, defaultdict) else None
+        return {"container": self.items(value, path, depth) | {"class": _name(type(value)), "option": self.save(option, path, depth)}}
+
+    def _object(self, value: Any, path: str, depth: int, in_copy: bool) -> Node:
+        """Save an object by its fields. The copy of a known module needs only its weights and numbers: the original has the rest."""
+        self.seen[id(value)] = path, value
+        original = self._known.original_of(value) if is_module(value) and not in_copy else None
+        fields, in_copy = fields_of(value), in_copy or original is not None
+        if in_copy:
+            fields = {key: item for key, item in fields.items() if type(item) in SCALARS or is_torch(item) or is_module(item)}
+        body: Node = {
+            "fields": {key: self.save(item, f"{path}.{key}", depth, in_copy) for key, item in fields.items()},
+            "original": original,
+        }
+        if not in_copy:
+            body["class"] = _name(type(value))
+        if is_module(value) and not in_copy:
+            body["buffers"] = {key: key not in value._non_persistent_buffers_set for key in value._buffers}
+        return {"object": body}
+
+
+def _array(value: Any) -> Node:
+    try:
+        spec_of("", value)
+    except StateError:
+        raise Unsaved(value) from None
+    if not is_torch(value):
+        return {"value": value}
+    if value.is_meta:
+        raise Unsaved(value)
+    is_parameter = isinstance(value, sys.modules["torch"].nn.Parameter)
+    return {"tensor": [value.detach(), value.device.type, is_parameter, value.requires_grad and value.is_leaf]}
+
+
+def _function(value: Any) -> Node:
+    maker, local, _ = value.__qualname__.partition(".<locals>")
+    if local and value.__module__ == "torch.optim.swa_utils":  # the rule of an AveragedModel
+        return {"made": [[value.__module__, maker], dict(inspect.getclosurevars(inspect.unwrap(value)).nonlocals)]}
+    return {"named": _name(value)}
+
+
+def _name(value: Any) -> list[str]:
+    name = [value.__module__, value.__qualname__]
+    try:
+        if (isinstance(value, type) and "<locals>" in name[1]) or _find(name) is value:
+            return name
+    except (KeyError, AttributeError):
+        pass
+    raise Unsaved(value)
+
+
+def _find(name: list[str]) -> Any:
+    if "<locals>" in name[1]:
+        return [kind for kind in _subclasses(object) if [kind.__module__, kind.__qualname__] == name][-1]
+    found = sys.modules[name[0]]
+    for part in name[1].split("."):
+        found = getattr(found, part)
+    return found
+
+
+def _subclasses(kind: type) -> Iterator[type]:
+    subclasses: list[type] = type.__subclasses__(kind)
+    for subclass in subclasses:
+        yield subclass
+        yield from _subclasses(subclass)
+
+
+class Loader:
+    """Rebuilds the values of one snapshot, in the order in which they were saved. ``seen`` has the objects by path."""
+
+    def __init__(self, known: Known) -> None:
+        self._known = known
+        self.seen: dict[str, Any] = {}
+
+    def load(self, node: Node, path: str, inside_copy: Any = None) -> Any:
+        """Return a new value. Raises LookupError or AttributeError if the script no longer has what the node names."""
+        ((kind, body),) = node.items()
+        match kind:
+            case "value":
+                return copied(body)
+            case "known":
+                return self._known.objects[body]
+            case "view":
+                return self._known.objects[body].detach()
+            case "again":
+                return self.seen[body]
+            case "named":
+                return _find(body)
+            case "made":
+                return _find(body[0])(**body[1])
+            case "device":
+                return sys.modules["torch"].empty(0, device=body).device
+            case "tensor":
+                tensor, device, is_parameter, trains = body
+                tensor = tensor.to(device, copy=True)
+                return sys.modules["torch"].nn.Parameter(tensor, trains) if is_parameter else tensor.requires_grad_(trains)
+            case "generator":
+                return load_into(_find(body[0])(*([_find(body[1])()] if body[1] else [])), body[2])
+            case "container":
+                return self._container(body, path)
+            case "object":
+                return self._object(body, path, inside_copy)
+        return _REBUILD[kind](body)
+
+    def items(self, node: Node, path: str) -> list[Any]:
+        """Return the contents of a container; for a dict, its pairs."""
+        if "pairs" in node:
+            return list(zip(self.items(node["pairs"][0], f"{path}#"), self.items(node["pairs"][1], path), strict=True))
+        if "stack" in node:
+            return list(map(copied, self.load(node["stack"], path)))
+        return list(node["values"]) if "values" in node else [self.load(item, f"{path}.{i}") for i, item in enumerate(node["nodes"])]
+
+    def _container(self, body: Node, path: str) -> Any:
+        kind, items, option = _find(body["class"]), self.items(body, path), self.load(body["option"], path)
+        if not issubclass(kind, CONTAINERS):
+            raise LookupError(f"{kind} is not a container")
+        if issubclass(kind, tuple | frozenset):
+            return kind(*items) if hasattr(kind, "_fields") else kind(items)
+        return fill(deque(maxlen=option) if kind is deque else defaultdict(option) if kind is defaultdict else kind.__new__(kind), items)
+
+    def _object(self, body: Node, path: str, made: Any) -> Any:
+        if body["original"] is not None:
+            made = copy.deepcopy(self._known.objects[body["original"]])
+        elif "class" in body:
+            kind = _find(body["class"])
+            made = kind.__new__(kind)
+        if "buffers" in body:
+            sys.modules["torch"].nn.Module.__init__(made)
+            for key, persistent in body["buffers"].items():
+                made.register_buffer(key, None, persistent)
+        self.seen[path], present = made, fields_of(made)
+        for key, node in body["fields"].items():
+            set_field(made, key, self.load(node, f"{path}.{key}", present.get(key)))
+        return made
+
+
+def fill(container: Any, items: list[Any]) -> Any:
+    """Replace the contents of a container with the result of ``Loader.items``, and return it."""
+    container.clear()
+    if isinstance(container, dict):
+        for key, item in items:
+            container[key] = item
+    else:
+        (container.update if isinstance(container, set) else container.extend)(items)
+    return container

@@ -1,0 +1,233 @@
+"""Notices whether the value of an attribute has changed in place, at a cost that does not grow with its size.
+
+A large constant, such as a dataset or a frozen teacher, is never copied or read in full. Of a large array or container we compare a sample.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator
+from itertools import islice
+from operator import is_
+from typing import Any
+
+import numpy as np
+import xxhash
+
+from keepstep.frameworks.attribute_kinds import CONTAINERS, fields_of, has_state_dict, is_helper, is_module, is_tool
+from keepstep.frameworks.attribute_values import MAX_DEPTH, Known, Loader, Node, Saver, Unsaved, fill
+from keepstep.frameworks.keras_variables import assign, values_of, variables_of
+from keepstep.frameworks.plain import is_generator, load_into, state_of
+from keepstep.snapshot.elastic import copied, same
+from keepstep.snapshot.tree import SCALARS, is_array, is_torch
+
+SAMPLED_VALUES = 1024  # of an array
+WHOLE_BYTES = 1 << 20  # NumPy does not count writes as torch does, so we read more of its arrays
+COMPARED_ITEMS = 65536  # of a container, by identity
+WATCHED_ITEMS, WATCHED_ARRAYS, SAMPLED_ITEMS = 256, 2048, 32  # we look inside all items up to these numbers, and else inside a sample
+
+
+class Watch:
+    """A value as it was when training began. This base class is for values that cannot change in place, or whose changes are no state.
+
+    Once ``dirty``, the attribute is saved even if it changes back."""
+
+    def __init__(self, value: Any) -> None:
+        self.value, self.dirty = value, False
+
+    def changed(self) -> bool:
+        return False
+
+    def save(self, saver: Saver, path: str) -> Any:
+        """Return what ``load`` needs to change the value in place. Raises Unsaved."""
+
+    def load(self, saved: Any, loader: Loader, path: str) -> None:
+        """Change the value in place."""
+
+
+class _Iterator(Watch):
+    """We can neither see nor set its position."""
+
+    def changed(self) -> bool:
+        return True
+
+    def save(self, saver: Saver, path: str) -> Any:
+        raise Unsaved(self.value)
+
+
+class _Array(Watch):
+    def __init__(self, value: Any) -> None:
+        super().__init__(value)
+        whole = not is_torch(value) and value.nbytes <= WHOLE_BYTES
+        per_axis = SAMPLED_VALUES ** (1 / max(1, sum(size > 1 for size in value.shape)))
+        self._shape, self._sample = (
+            value.shape,
+            (*(slice(None, None, 1 if whole else math.ceil(size / per_axis) or 1) for size in value.shape), ...),
+        )
+        self._initial = self._fingerprint()
+
+    def _fingerprint(self) -> tuple[int, int]:
+        value = self.value
+        if not is_torch(value):
+            return 0, xxhash.xxh3_64_intdigest(value[self._sample].tobytes())
+        import torch
+
+        writes = 0 if value.is_inference() else value._version  # misses those through ``.data``
+        if (
+            type(value) not in (torch.Tensor, torch.nn.Parameter)
+            or value.layout is not torch.strided
+            or value.is_quantized
+            or value.is_meta
+        ):
+            return writes, 0
+        sample = value.detach()[self._sample].cpu().clone(memory_format=torch.contiguous_format)
+        return writes, xxhash.xxh3_64_intdigest(sample.reshape(-1).view(torch.uint8).numpy())
+
+    def changed(self) -> bool:
+        return bool(self.value.shape != self._shape or self._fingerprint() != self._initial)
+
+    def save(self, saver: Saver, path: str) -> Any:
+        return saver.save(np.asarray(self.value) if isinstance(self.value, np.ndarray) else self.value, path)
+
+    def load(self, saved: Any, loader: Loader, path: str) -> None:
+        if not is_torch(self.value):
+            self.value[...] = saved["value"]
+            return
+        import torch
+
+        tensor = saved["tensor"][0]
+        with torch.inference_mode(self.value.is_inference()), torch.no_grad():
+            if (tensor.shape, tensor.dtype) == (self.value.shape, self.value.dtype):
+                self.value.copy_(tensor)
+            else:
+                self.value.data = tensor.to(self.value.device)
+
+
+class _Stateful(Watch):
+    """A random generator, or an object with a ``state_dict``. The latter may be large, so it is saved without a comparison."""
+
+    def __init__(self, value: Any) -> None:
+        super().__init__(value)
+        self._initial = None if has_state_dict(value) else copied(state_of(value))
+
+    def changed(self) -> bool:
+        return self._initial is None or not same(self._initial, state_of(self.value))
+
+    def save(self, saver: Saver, path: str) -> Any:
+        return saver.save(state_of(self.value), path)
+
+    def load(self, saved: Any, loader: Loader, path: str) -> None:
+        load_into(self.value, loader.load(saved, path))
+
+
+class _Variables(Watch):
+    """A Keras object. Its variables can only be read whole, so we compare the small ones, and the smallest of the others."""
+
+    def __init__(self, value: Any) -> None:
+        super().__init__(value)
+        ordered = sorted(variables_of(value) or [], key=lambda variable: math.prod(variable.shape))
+        self._compared = ordered[: 1 + sum(math.prod(variable.shape) <= SAMPLED_VALUES for variable in ordered)]
+        self._count, self._initial = len(ordered), copied(values_of(self._compared))
+
+    def changed(self) -> bool:
+        return len(variables_of(self.value) or []) != self._count or not same(self._initial, values_of(self._compared))
+
+    def save(self, saver: Saver, path: str) -> Any:
+        return values_of(variables_of(self.value) or [])
+
+    def load(self, saved: Any, loader: Loader, path: str) -> None:
+        assign(variables_of(self.value) or [], saved)
+
+
+class Items(Watch):
+    """A container that is saved whole."""
+
+    def __init__(self, value: Any, inner: Collection[Watch]) -> None:
+        super().__init__(value)
+        self._inner, self._length, self._initial = inner, len(value), self._sample()
+
+    def _sample(self) -> list[Any]:
+        value = self.value
+        if isinstance(value, list | tuple):
+            return list(value[:: len(value) // COMPARED_ITEMS + 1])
+        return [*islice(value, COMPARED_ITEMS), *islice(value.values() if isinstance(value, dict) else (), COMPARED_ITEMS)]
+
+    def changed(self) -> bool:
+        if len(self.value) != self._length or not all(map(is_, self._sample(), self._initial)):
+            return True
+        return any(watch.changed() for watch in self._inner)
+
+    def save(self, saver: Saver, path: str) -> Any:
+        if isinstance(self.value, tuple | frozenset):
+            raise Unsaved(self.value)
+        return saver.items(self.value, path)
+
+    def load(self, saved: Any, loader: Loader, path: str) -> None:
+        fill(self.value, loader.items(saved, path))
+
+
+class Fields(Watch):
+    """An object or a short container whose fields are saved one by one. ``skipped`` names those that are not ours to save."""
+
+    def __init__(self, value: Any, watcher: Watcher, depth: int, weights: bool = True, skipped: Collection[str] = ()) -> None:
+        super().__init__(value)
+        self._weights, self._skipped = weights, skipped
+        self.watches = {key: watcher.watch(item, depth + 1) for key, item in self.fields().items()}
+
+    def fields(self) -> dict[Any, Any]:
+        found = fields_of(self.value, self._weights)
+        return {key: item for key, item in found.items() if key not in self._skipped} if self._skipped else found
+
+    @property
+    def by_field(self) -> bool:
+        """False once a container has gained, lost or moved items. It is saved whole from then on."""
+        if isinstance(self.value, dict | list):
+            return not self.dirty and list(self.fields()) == list(self.watches)
+        return True
+
+    def changed(self) -> bool:
+        now = self.fields()
+        return list(now) != list(self.watches) or any(now[key] is not watch.value or watch.changed() for key, watch in self.watches.items())
+
+    def save(self, saver: Saver, path: str) -> Node:
+        return saver.items(self.value, path)
+
+    def load(self, saved: Any, loader: Loader, path: str) -> None:
+        fill(self.value, loader.items(saved, path))
+
+
+class Watcher:
+    """Creates watches. An object that several attributes hold is watched at the first of them."""
+
+    def __init__(self, known: Known, packages: Collection[str]) -> None:
+        self._known, self._packages = known, packages
+        self._watched: set[int] = set()
+
+    def watch(self, value: Any, depth: int = 0) -> Watch:
+        if type(value) in SCALARS or depth > MAX_DEPTH or id(value) in self._watched or self._known.reference(value) or is_tool(value):
+            return Watch(value)
+        self._watched.add(id(value))
+        if isinstance(value, np.ndarray) or is_torch(value):
+            return Watch(value) if type(value).__name__.startswith("Uninitialized") else _Array(value)
+        if isinstance(value, CONTAINERS):
+            return self._container(value, depth)
+        if variables_of(value) is not None:
+            return _Variables(value)
+        if has_state_dict(value) or (not is_module(value) and is_generator(value)):
+            return _Stateful(value)
+        if is_helper(value, self._packages):
+            return Fields(value, self, depth)
+        return _Iterator(value) if isinstance(value, Iterator) else Watch(value)
+
+    def _container(self, value: Any, depth: int) -> Watch:
+        items = value.values() if isinstance(value, dict) else value
+        first = next(iter(items), None)
+        short = len(value) <= (WATCHED_ARRAYS if is_array(first, type(first)) else WATCHED_ITEMS)
+        if short and isinstance(value, dict) and value and {str, int}.issuperset(map(type, value)):
+            return Fields(value, self, depth)
+        if short and isinstance(value, list | tuple) and not SCALARS.issuperset(map(type, value)):
+            return Fields(value, self, depth)
+        sample = items if short else islice(items, 0, COMPARED_ITEMS, min(len(value), COMPARED_ITEMS) // SAMPLED_ITEMS | 1)
+        if not short or type(value) not in (tuple, frozenset):
+            return Items(value, [self.watch(item, depth + 1) for item in sample if type(item) not in SCALARS])
+        return Watch(value)

@@ -1,0 +1,202 @@
+"""Saves the plain attributes of callbacks, trainers and models: those that changed since training began.
+
+All other attributes keep the values from the script, so you can change ``patience``, for example, before a restart. Whatever training
+changed in place is restored in place, because the script may hold references to it.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from keepstep.frameworks.attribute_kinds import KERAS, TRAINERS, assigned_by, has_state_dict, is_module, is_tool, package_of, set_field
+from keepstep.frameworks.attribute_values import Known, Loader, Node, Saver, Unsaved
+from keepstep.frameworks.attribute_watches import Fields, Watch, Watcher
+from keepstep.reasons import EventReason
+from keepstep.snapshot.elastic import same
+from keepstep.snapshot.tree import SCALARS
+
+UNSAVED = (
+    "The attribute {path} holds {what}, which cannot be saved, so it starts over after a restart. Use numbers, strings, arrays and "
+    "containers. Or create an object with state_dict and load_state_dict before training begins"
+)
+UNRESTORED = "The saved value of {path} does not fit your script ({error}), so it starts over. Create this attribute before training begins"
+OWN_STATE = "state_dict()"  # key beside the attributes
+SMALL = 65536  # values; a larger attribute is left to its owner's state_dict, so that snapshots do not have it twice
+_SET_BY_KERAS = frozenset({"params", "model", "_model", "progbar"})
+_SETUP_FLAG = re.compile("init|setup|set_up|ready|started|opened|created")
+
+
+def by_class(objects: Iterable[Any]) -> dict[str, Any]:
+    """Name objects by their class, with a number from the second of a class on."""
+    named, counts = {}, Counter[str]()
+    for each in objects:
+        name = type(each).__qualname__
+        counts[name] += 1
+        named[name if counts[name] == 1 else f"{name}#{counts[name]}"] = each
+    return named
+
+
+class Attributes:
+    """A part with the attributes of ``owners``. Create it after the hooks for the start of training have run.
+
+    ``parts`` are objects that are saved elsewhere. For a torch module among the owners, that must include its weights. An owner's own
+    ``state_dict`` is saved too, unless it is a part or belongs to Lightning. ``warn`` is ``Run.warn``.
+    """
+
+    def __init__(self, owners: Mapping[str, Any], parts: Mapping[str, Any], warn: Callable[[EventReason, str, str], None]) -> None:
+        self._warn = warn
+        self._known = Known({**parts, **owners})
+        self._packages = {package_of(type(owner)) for owner in owners.values()} - TRAINERS - KERAS - {"torch"}
+        self._owners: dict[str, Fields] = {}
+        watcher = Watcher(self._known, self._packages)
+        for name, owner in owners.items():
+            for key, each in owner.named_modules(prefix=name) if is_module(owner) else [(name, owner)]:
+                if is_module(each) or package_of(type(each)) not in (*TRAINERS, "keepstep"):
+                    self._owners[key] = Fields(each, watcher, 0, weights=False, skipped=_skipped(each))
+        stateful = {name: owner for name, owner in owners.items() if has_state_dict(owner)}
+        self._with_state = {name for name, owner in stateful.items() if package_of(type(owner).state_dict) not in TRAINERS}
+        in_parts = set(map(id, parts.values()))
+        saved_elsewhere = {name for name, owner in stateful.items() if id(owner) in in_parts or hasattr(owner, "state_key")}
+        self._asked = self._with_state - saved_elsewhere
+
+    def keep_changes(self, earlier: Attributes, changes: Mapping[str, Any]) -> None:
+        """Also save ``changes``, a result of ``earlier.state_dict()``. Use it for work before training that a restart leaves out."""
+        for name in changes.keys() & self._owners.keys():
+            watches, before = self._owners[name].watches, earlier._owners[name].watches
+            for key in changes[name]:
+                watches.pop(key, None)
+                watches |= {key: before[key]} if key in before else {}
+
+    # -- saving
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the attributes that changed since training began, by owner. Warn about those that cannot be saved."""
+        saver, state = Saver(self._known, self._packages), {}
+        for name, owner in self._owners.items():
+            unsaved: dict[str, Any] = {}
+            changes = self._changes(owner, name, saver, unsaved)
+            if name in self._with_state:
+                changes, unsaved = {key: node for key, node in changes.items() if _size(node) <= SMALL}, {}
+            if name in self._asked:
+                changes[OWN_STATE] = owner.value.state_dict()
+            for path, value in unsaved.items():
+                if path.removeprefix(f"{name}.").partition(".")[0] not in assigned_by(KERAS, owner.value):  # Keras creates it again
+                    self._warn(EventReason.STATE_NOT_SAVED, path, UNSAVED.format(path=path, what=_describe(value)))
+            if changes:
+                state[name] = changes
+        return state
+
+    def _changes(self, parent: Fields, path: str, saver: Saver, unsaved: dict[str, Any]) -> dict[Any, Node]:
+        now, found = parent.fields(), {}
+        for key in parent.watches | now:
+            watch = parent.watches.get(key)
+            if key not in now:
+                found[key] = {"deleted": True}
+            elif type(watch) is not Watch or now[key] is not watch.value or watch.dirty:
+                seen = len(saver.seen)
+                try:
+                    if node := self._change(watch, now[key], f"{path}.{key}", saver, unsaved):
+                        found[key] = node
+                except Unsaved as error:
+                    while len(saver.seen) > seen:  # nothing may refer to the parts of this value
+                        saver.seen.popitem()
+                    found[key] = {"lost": True}
+                    if not _only_tools(now[key]):
+                        unsaved[f"{path}.{key}"] = error.value
+        return found
+
+    def _change(self, watch: Watch | None, value: Any, path: str, saver: Saver, unsaved: dict[str, Any]) -> Node | None:
+        if watch is not None and type(value) in SCALARS and not watch.dirty and same(value, watch.value):
+            return None
+        if watch is None or value is not watch.value or type(value) in SCALARS:
+            if watch is not None and type(watch.value) in SCALARS:
+                watch.dirty = True
+            return saver.save(value, path)
+        if isinstance(watch, Fields) and watch.by_field:
+            saver.seen[id(value)] = path, value
+            return {"fields": changes} if (changes := self._changes(watch, path, saver, unsaved)) else None
+        watch.dirty = watch.dirty or watch.changed()
+        return {"in_place": watch.save(saver, path)} if watch.dirty else None
+
+    # -- restoring
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the saved attributes. Warn about those that do not fit."""
+        loader = Loader(self._known)
+        for name, owner in self._owners.items():
+            changes = dict(state.get(name, {}))
+            own_state = changes.pop(OWN_STATE, None)
+            if own_state is not None and name in self._asked:
+                owner.value.load_state_dict(own_state)
+            self._restore(owner, changes, name, loader, resets=name not in self._with_state)
+
+    def _restore(self, parent: Fields, changes: dict[Any, Node], path: str, loader: Loader, resets: bool) -> None:
+        """``resets``: undo what hooks that ran again have done to numbers that training had left alone."""
+        now = parent.fields()
+        # A flag must not claim that a file or a tracker is set up when it is not.
+        not_set_up = any("lost" in node and now.get(key) is None for key, node in changes.items())
+        for key in parent.watches | changes:
+            watch, node, inner = parent.watches.get(key), changes.get(key, {}), f"{path}.{key}"
+            if "lost" in node or (not_set_up and node.get("value") is True and _SETUP_FLAG.search(str(key))):
+                continue
+            try:
+                if "deleted" in node:
+                    if key in now:
+                        delattr(parent.value, key)
+                elif node or isinstance(watch, Fields):
+                    value = self._restored(watch, node, inner, loader, resets)
+                    if node and (key not in now or now[key] is not value):
+                        set_field(parent.value, key, value)
+                elif resets and watch and key in now and now[key] is not watch.value and {type(now[key]), type(watch.value)} <= SCALARS:
+                    set_field(parent.value, key, watch.value)
+            except (LookupError, AttributeError, TypeError, ValueError, RuntimeError) as error:
+                self._warn(EventReason.STATE_NOT_SAVED, inner, UNRESTORED.format(path=inner, error=error))
+
+    def _restored(self, watch: Watch | None, node: Node, path: str, loader: Loader, resets: bool) -> Any:
+        if not node or "fields" in node:
+            if not isinstance(watch, Fields):
+                raise LookupError("it has another type")
+            loader.seen[path] = watch.value
+            self._restore(watch, node.get("fields", {}), path, loader, resets)
+            return watch.value
+        if "in_place" in node:
+            if watch is None or type(watch) is Watch:
+                raise LookupError("it has another type")
+            watch.dirty = True
+            watch.load(node["in_place"], loader, path)
+            return watch.value
+        if watch is not None and type(watch.value) in SCALARS:
+            watch.dirty = True
+        return loader.load(node, path)
+
+
+def _skipped(owner: Any) -> frozenset[str]:
+    """Return the attributes that the owner's library manages. Only Keras keeps the state of its callbacks in plain attributes."""
+    if any(package_of(base) in KERAS for base in type(owner).__mro__):
+        return _SET_BY_KERAS
+    return assigned_by(TRAINERS, owner) - {"_hparams"}
+
+
+def _only_tools(value: Any) -> bool:
+    if isinstance(value, dict | list | tuple):
+        items = value.values() if isinstance(value, dict) else value
+        return bool(items) and all(item is None or is_tool(item) for item in items)
+    return is_tool(value)
+
+
+def _size(node: Any) -> int:
+    """Return the number of values in the arrays of a tree."""
+    if isinstance(node, dict | list):
+        return sum(map(_size, node.values() if isinstance(node, dict) else node))
+    return math.prod(getattr(node, "shape", (0,)))
+
+
+def _describe(value: Any) -> str:
+    if inspect.isfunction(value):
+        return f"the local function {value.__qualname__}"
+    return f"an object of type {type(value).__qualname__}"

@@ -1,0 +1,211 @@
+"""Plain attributes: what training changed is saved, constants are not, and what cannot be saved is named."""
+
+from __future__ import annotations
+
+import copy
+import enum
+import itertools
+import logging
+import operator
+import sys
+from collections import defaultdict, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+
+from keepstep.frameworks.attributes import Attributes, by_class
+from keepstep.snapshot.tree import flatten, unflatten
+from tests.keepstep.group import alone
+
+
+class Mode(enum.Enum):
+    WARM, HOT = 1, 2
+
+
+class Record(NamedTuple):
+    score: float
+    mode: Mode
+
+
+@dataclass(slots=True)
+class Meter:
+    total: float = 0.0
+    recent: deque[float] = field(default_factory=lambda: deque(maxlen=2))
+
+
+class Callback:
+    """Has whatever attributes a test gives it."""
+
+    def __init__(self, **attributes: Any) -> None:
+        vars(self).update(attributes)
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(name)
+
+
+class Tracked:
+    def __init__(self, *owners: Any, **parts: Any) -> None:
+        self.warnings: dict[str, str] = {}
+        self.attributes = Attributes(by_class(owners), parts, lambda _, key, text: self.warnings.update({key: text}))
+
+    def snapshot(self) -> Any:
+        skeleton, leaves = flatten(self.attributes.state_dict())
+        return unflatten(skeleton, [copy.deepcopy(leaf) for _, leaf in leaves])
+
+
+def network() -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3), nn.Dropout(0.1))
+
+
+def keep_numbers(own: Any, model: Any, step: int) -> Any:
+    own.best, own.better, own.file = min(own.best, 1 / step), operator.lt, Path(f"{step}.pt")
+    own.seen.add((step, "a"))
+    own.grid[step % 2] += own.draw.random()
+    own.scores.extend(np.float32(step + i) for i in range(9))
+    own.top = sorted([*own.top, Record(-step, Mode.HOT)])[:2]
+    return own.best, own.better, own.file, sorted(own.seen), own.grid.tolist(), own.scores, own.top
+
+
+def keep_meters(own: Any, model: Any, step: int) -> Any:
+    if step == 1:
+        own.new = own.alias = Meter()
+    for meter in (own.meter, own.by_name[step % 3], own.new, own.pair[0]):
+        meter.total += step
+        meter.recent.append(step)
+    return own.meter, own.by_name, own.alias, own.pair[0]
+
+
+def keep_tensors(own: Any, model: Any, step: int) -> Any:
+    own.losses.extend(torch.tensor(step / i) for i in range(1, 9))
+    own.shadow["big"].data.mul_(0.9).add_(step)
+    if step == 1:
+        own.copied, own.shared = copy.deepcopy(model.state_dict()), model.state_dict()
+    return own.losses, own.shadow["big"].sum(), own.copied, own.shared
+
+
+def average_a_copy(own: Any, model: Any, step: int) -> Any:
+    own.ema = own.ema or copy.deepcopy(model).eval().requires_grad_(False)
+    for averaged, weight in zip(own.ema.parameters(), model.parameters(), strict=True):
+        averaged.data.lerp_(weight.data, 0.25)
+    return own.ema.state_dict(), own.ema.training, [weight.requires_grad for weight in own.ema.parameters()]
+
+
+def average_with_torch(own: Any, model: Any, step: int) -> Any:
+    own.ema = own.ema or AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.7))
+    own.ema.update_parameters(model)
+    return own.ema.state_dict()
+
+
+def anneal_a_layer(own: Any, model: Any, step: int) -> Any:
+    model[2].p *= 0.5
+    return model[2].p
+
+
+def numbers(model: Any) -> Callback:
+    return Callback(best=np.inf, seen=set(), grid=np.zeros(2), draw=np.random.default_rng(1), scores=[], top=[])
+
+
+@pytest.mark.parametrize(
+    ("make", "hook"),
+    [
+        (numbers, keep_numbers),
+        (lambda model: Callback(meter=Meter(), by_name=defaultdict(Meter), pair=(Meter(), sys.stdout)), keep_meters),
+        (lambda model: Callback(losses=[], shadow={"big": torch.zeros(300, 300)}), keep_tensors),
+        (lambda model: Callback(ema=None), average_a_copy),
+        (lambda model: Callback(ema=copy.deepcopy(model)), average_a_copy),
+        (lambda model: Callback(ema=None), average_with_torch),
+        (lambda model: Callback(ema=AveragedModel(model, avg_fn=lambda old, new, _: old / 2 + new)), average_with_torch),
+        (lambda model: Callback(), anneal_a_layer),
+    ],
+)
+def test_a_restart_after_every_step_changes_nothing(make: Callable[[Any], Any], hook: Callable[[Any, Any, int], Any]) -> None:
+    results = []
+    for restarts in (False, True):
+        model = network()
+        tracked = Tracked(own := make(model), model)
+        for step in range(1, 6):
+            model[0].weight.data += step
+            result, state = repr(hook(own, model, step)), tracked.snapshot()
+            assert not tracked.warnings
+            if restarts:
+                weights, model = model.state_dict(), network()
+                tracked = Tracked(own := make(model), model)
+                model.load_state_dict(weights)
+                tracked.attributes.load_state_dict(state)
+        results.append(result)
+    assert results[0] == results[1]
+
+
+def test_the_script_decides_what_training_left_alone_and_keeps_its_references() -> None:
+    before, after = (Callback(options={"patience": patience, "waited": 0}, waits=[0]) for patience in (3, 9))
+    tracked, waits = Tracked(before), after.waits
+    before.waits.append(1)
+    before.options["waited"] = 2
+    Tracked(after).attributes.load_state_dict(tracked.snapshot())
+    assert (after.options, waits) == ({"patience": 9, "waited": 2}, [0, 1])
+
+
+def test_a_hook_that_runs_again_leaves_no_trace() -> None:
+    before, after = Callback(first_batch=False), Callback(first_batch=False)
+    state, tracked = Tracked(before).snapshot(), Tracked(after)
+    after.first_batch = True
+    tracked.attributes.load_state_dict(state)
+    assert after.first_batch is False
+
+
+def test_constants_parts_and_tools_are_neither_saved_nor_named() -> None:
+    model, table = network(), np.zeros((2000, 2000))
+    rows = [{"x": torch.ones(2)} for _ in range(5000)]
+    one = Callback(teacher=network(), table=table, rows=rows, model=model, layer=model[0], file=None, token=object())
+    tracked = Tracked(one, two := Callback(best=None, other=one), model=model)
+    model(torch.randn(4, 2))
+    assert tracked.snapshot() == {}
+    two.best, one.file = 2, logging.getLogger("training")
+    assert tracked.snapshot() == {"Callback": {"file": {"lost": True}}, "Callback#2": {"best": {"value": 2}}}
+    assert not tracked.warnings
+
+
+def test_a_flag_does_not_claim_that_a_lost_file_is_open() -> None:
+    before, after = (Callback(file=None, is_ready=False, improved=False) for _ in range(2))
+    tracked = Tracked(before)
+    before.file, before.is_ready, before.improved = sys.stdout, True, True
+    Tracked(after).attributes.load_state_dict(tracked.snapshot())
+    assert (after.is_ready, after.improved) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("value", "words"),
+    [
+        (object(), "type object"),
+        ({"a": [Meter(), itertools.count()]}, "type count"),
+        (np.array(["text"]), "type ndarray"),
+        (torch.ones(2).to_sparse(), "type Tensor"),
+        (Callback(rule=lambda: 1), "local function"),
+    ],
+)
+def test_what_cannot_be_saved_is_named(value: Any, words: str) -> None:
+    tracked = Tracked(callback := Callback(inner=Callback(count=0), order=itertools.cycle("ab")))
+    callback.inner.extra, callback.inner.count = value, 1
+    assert tracked.snapshot()["Callback"]["inner"]["fields"]["count"] == {"value": 1}
+    assert tracked.warnings.keys() == {"Callback.inner.extra", "Callback.order"}
+    assert words in tracked.warnings["Callback.inner.extra"]
+
+
+def test_a_saved_value_that_no_longer_fits_is_named() -> None:
+    tracked = Tracked(before := Callback(counts=np.zeros(2)))
+    before.counts += 1
+    changed = Tracked(Callback(counts=np.zeros(3)))
+    changed.attributes.load_state_dict(tracked.snapshot())
+    assert "does not fit your script" in changed.warnings["Callback.counts"]
+
+
+def test_a_fit_may_begin_with_a_batch_that_replicas_cannot_share_evenly(tmp_path: Path) -> None:
+    assert alone("fit_uneven.py", cwd=tmp_path) == {"batches=[4]": "epoch=1"}
