@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import ExitStack
+from dataclasses import dataclass, field
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import keras
 import tensorflow as tf
@@ -28,7 +28,6 @@ from keepstep.snapshot.tree import StateError
 
 # Stops Keras's loop over batches like True does, but differs from a True that another callback set.
 _END_OF_EPOCH = "end of epoch"
-_finished_fits: WeakKeyDictionary[Run, list[Any]] = WeakKeyDictionary()  # callback state of each finished ``fit``
 _LISTS = tuple(package.callbacks.CallbackList for package in legacy_keras.PACKAGES)
 _CSV_LOGGERS = tuple(package.callbacks.CSVLogger for package in legacy_keras.PACKAGES)
 _LOST_MODEL = "The model of this fit is not saved, so a restart loses it. Pass it to run.restore(model=model)"
@@ -40,6 +39,19 @@ _LATE_PART = (
     "This callback cannot add {name} to the saved state, so a restart loses it. "
     "Pass it to run.restore if you call it, otherwise to the first KeepStep callback"
 )
+
+
+@dataclass
+class _Fits:
+    """The fits of one stage."""
+
+    finished: list[Any] = field(default_factory=list)  # the callback state of each
+    restored: bool = False  # the callback has called ``run.restore``, not the script
+
+
+def _fits_of(run: Run) -> _Fits:
+    fits: _Fits = run.stage_memory.setdefault("fits", _Fits())
+    return fits
 
 
 class _Callback(keras.callbacks.Callback):  # type: ignore[misc]
@@ -100,13 +112,16 @@ class KeepStep(_Callback):
         executions = int(tf.convert_to_tensor(getattr(self.model, "steps_per_execution", 1)))  # a variable in tf_keras
         if executions != 1:
             raise StateError(f"steps_per_execution is {executions}, but KeepStep counts every step. Set it to 1 in model.compile")
-        run, fresh = self._run, not self._run.restored
-        source = batches_of_fit(self.model)
+        run, source = self._run, batches_of_fit(self.model)
+        if _fits_of(run).restored and self.model is not run.parts["model"]:  # another model, such as that of the next fold
+            run.end_stage()
+        fresh = not run.restored
         if fresh:
             run.restore(model=self.model, **self._named)
+            _fits_of(run).restored = True
         self._warn_about_unsaved(source)
         self._data = next((part for part in run.parts.values() if isinstance(part, Batches) and source in (None, part)), None)
-        past = _finished_fits.setdefault(run, [])
+        past = _fits_of(run).finished
         self._earlier_fits, self.skipped, self._first_epoch = len(past), False, None
         if run.should_stop:  # during an earlier fit
             self._skip()
@@ -251,7 +266,7 @@ class KeepStep(_Callback):
         ended = self._others.state_dict()
         for state in ended.values():
             state.pop("best_weights", None)  # as large as the model, and no longer needed
-        _finished_fits[self._run].append(ended)
+        _fits_of(self._run).finished.append(ended)
 
     def fill_logs(self, logs: dict[str, Any]) -> None:
         """Fill in the logs for ``on_train_end`` if there was no epoch left to train."""
@@ -260,7 +275,7 @@ class KeepStep(_Callback):
 
     def _state(self) -> dict[str, Any]:
         return {
-            "past": _finished_fits[self._run][: self._earlier_fits],
+            "past": _fits_of(self._run).finished[: self._earlier_fits],
             "epoch": self._epoch,
             "batch": self._batch,
             "stopped": bool(self.model.stop_training),

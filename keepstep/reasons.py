@@ -127,6 +127,7 @@ class EventReason(StrEnum):
     LOST = "Lost"
 
     # Other
+    STAGE_STARTED = "StageStarted"  # the script begins another training
     COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one
     REACHABLE = "Reachable"  # the group responds again
     EVENTS_MISSED = "EventsMissed"  # more events than a coordinator keeps occurred while the server was away

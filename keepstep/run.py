@@ -1,6 +1,7 @@
 """The API inside a training script: ``run = keepstep.start()``, ``run.restore``, ``run.step`` and ``run.should_stop``.
 
 - Steps count from 1, across restarts. A snapshot holds the state right after a finished step.
+- Each ``restore`` begins a stage with its own state and steps. See ``keepstep.stages``.
 - A snapshot that fails never ends training. State that cannot be saved raises an error at the first snapshot.
 - Without KeepStep's launcher, the same script runs alone and leaves no files behind.
 """
@@ -29,9 +30,9 @@ from keepstep.rank.metric_buffer import MetricBuffer
 from keepstep.rank.metrics import Metrics
 from keepstep.rank.notes import leave_note
 from keepstep.rank.report import RankPhase, Source
-from keepstep.rank.restoring import KEEPS_SIZE, indivisible, read_state
+from keepstep.rank.restoring import KEEPS_SIZE, indivisible
 from keepstep.rank.roles import serves
-from keepstep.rank.status_page import MAX_STEP, StatusPage, unix_time
+from keepstep.rank.status_page import StatusPage, unix_time
 from keepstep.rank.step_calls import note_calls, repeated_loop
 from keepstep.rank.stopwatch import CHECKPOINT, COMMUNICATION, STOPWATCH
 from keepstep.rank.tracing import Tracer, trace_link
@@ -43,6 +44,8 @@ from keepstep.snapshot.slots import SLOTS
 from keepstep.snapshot.structure import CHANGED, LOST_OPTIMIZER, differences
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import SnapshotWriter
+from keepstep.stages.sequence import Stages
+from keepstep.stages.weights_watch import WeightsWatch
 
 _RESERVED = ("step", "source")
 LONGEST_WINDOW = 1024  # steps by which an open accumulation window may delay a pause
@@ -56,26 +59,49 @@ class Run:
     """This process's rank in the job. Create it with ``keepstep.start``.
 
     ``rank``, ``world_size`` and ``local_rank`` have the same meaning as in torchrun. ``device`` is a torch.device or None. ``strategy`` is
-    a tf.distribute strategy or None. ``steps`` counts finished steps, including those before a restart.
+    a tf.distribute strategy or None. ``job_steps`` counts the finished steps of all stages.
     """
 
     def __init__(self, environment: Environment, framework: Adapter) -> None:
         place = environment.place
         self.rank, self.world_size, self.local_rank = place.rank, place.world_size, place.local_rank
         self.device, self.strategy = framework.device, framework.strategy
-        self.steps = environment.restore.step if environment.restore else 0
-        self._stepped = False  # in this process
         self._environment = environment
         self._framework = framework
         self._wait = framework.wait_for_step if isinstance(framework, Asynchronous) else None
         self._board = StatusPage.open(environment.shm / f"board-{place.rank}") if environment.shm else None
+        status = self._board.read() if self._board else None  # an earlier process of this rank may have run a stage
+        self._stages = Stages(environment, status.started_at if status else 0.0, self.warn)
+        self.job_steps = self._stages.job_steps
+        self._reported_restore = bool(status and status.restored_at)
         warn = partial(self.warn, EventReason.METRICS_NOT_RECORDED)
-        history = MetricBuffer(environment.shm, place.generation, warn) if environment.shm and place.rank == 0 else None
+        history = MetricBuffer(environment.shm, place.generation, warn, self.job_steps > 0) if environment.shm and place.rank == 0 else None
         self._metrics = Metrics(self._board, history) if self._board else None
         self._tracer = Tracer(framework, self._board, trace_link(environment.shm, self.rank)) if self._board and environment.shm else None
         key = f"{environment.store_secret}/{place.generation}"
         self._agreement = Agreement(framework.store, place.rank, place.world_size, key)
-        self._interval = SnapshotInterval(environment.snapshot_every, agreed=self._agreement.common)
+        self._phase = RankPhase.START
+        self._step_seconds = 0.0
+        self._phases_s = 0.0  # time in announced phases since the last step
+        self._reported: set[tuple[EventReason, str]] = set()
+        self._stop_requested = False
+        self._stop_seen = False  # should_stop returned True
+        self._failed = False
+        self._clear_stage()
+        STOPWATCH.reset(status.times if status else None)
+        if self.world_size == 1 and environment.role is None and getattr(self.strategy, "num_replicas_in_sync", 1) == 1:
+            STOPWATCH.add(COMMUNICATION, 0.0)
+        if self._board:
+            self._board.attach()
+            if status and status.phase is RankPhase.DONE:
+                self._board.phase(RankPhase.START)
+
+    def _clear_stage(self) -> None:
+        """Set everything that belongs to one stage."""
+        self._steps_elsewhere: int | None = None  # of the other stages; None until this one begins
+        self._stepped = False  # in this process
+        self.stage_memory: dict[str, Any] = {}  # for integrations with training loops; not saved
+        self._interval = SnapshotInterval(self._environment.snapshot_every, agreed=self._agreement.common)
         self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
         self._parts: dict[str, Any] | None = None
         self._elastic = False
@@ -84,23 +110,18 @@ class Run:
         self._extras: dict[str, Callable[[], Any]] = {}
         self._restored_extras: dict[str, Any] = {}  # attached state from before the restart; dropped at the first step
         self._counters: list[StepListener] = []
+        self._weights = WeightsWatch({})
         self._writer: SnapshotWriter | None = None
+        self._snapshot_step: int | None = None  # of the newest snapshot that holds this stage's state
         self._slots = SLOTS  # number that fit into memory, as last reported
-        self._phase = RankPhase.START
         self._overdue = False  # a snapshot was due while ranks were out of step
         self._step_ended: float | None = None
-        self._step_seconds = 0.0
         self._calls_noted = False
-        self._phases_s = 0.0  # time in announced phases since the last step
-        self._reported: set[tuple[EventReason, str]] = set()
-        self._stop_requested = False
-        self._stop_seen = False  # should_stop returned True
-        self._failed = False
-        STOPWATCH.reset()
-        if self.world_size == 1 and environment.role is None and getattr(self.strategy, "num_replicas_in_sync", 1) == 1:
-            STOPWATCH.add(COMMUNICATION, 0.0)
-        if self._board:
-            self._board.attach()
+
+    @property
+    def steps(self) -> int:
+        """The finished steps of this stage, including those before a restart. Before ``restore``, the step that it will load."""
+        return self._stages.expected_steps() if self._steps_elsewhere is None else self.job_steps - self._steps_elsewhere
 
     @property
     def force_fp32(self) -> bool:
@@ -122,45 +143,68 @@ class Run:
         """Restore the newest valid state into the given parts, bit for bit, and save these parts from now on.
 
         A part can be any object with ``state_dict`` and ``load_state_dict``, a Keras model, a random generator, or a tree of arrays. Trees
-        are not changed in place: use the returned one, and pass the new tree to each ``step``. Call ``restore`` once, after creating
-        everything and before the first step. With ``elastic=True``, the job may resume with a different number of ranks.
+        are not changed in place: use the returned one, and pass the new tree to each ``step``. Call ``restore`` after creating
+        everything and before the first step. Calling it again begins the next stage, with its own state and steps. With ``elastic=True``,
+        the job may resume with a different number of ranks.
 
         Returns an object with ``step`` (0 if nothing was restored), ``source`` and one attribute per part. Raises StateError.
         """
-        if self._parts is not None:
-            raise StateError("restore: called twice. Pass all parts in one call")
-        if self._stepped:
+        if self._parts is not None and not self.steps and not parts.keys() & self._parts.keys():
+            raise StateError("restore: called twice before the first step. Pass all parts in one call")
+        if self._stepped and self._parts is None:
             raise StateError(f"restore: called after step {self.steps}. Call it before the first step")
         if not isinstance(elastic, bool):
             raise StateError("restore: `elastic` is an option and takes True or False. Choose another name for this part")
         clash = sorted(set(parts) & set(_RESERVED))
         if clash:
             raise StateError(f"restore: a part cannot be named {clash[0]!r}, because the result uses that name. Choose another name")
+        self.end_stage()
         self._framework.begin(parts)
-        begin, source = self._environment.restore, Source.NONE
         with self.phase(RankPhase.RESTORE):
-            if begin is not None:
-                state, reseed = read_state(self._environment, parts, elastic)
-                parts = self._framework.apply(parts, state.shared, state.own)
-                self._framework.reseed(reseed, parts, self.rank)
-                self.steps, source, self._restored_extras = state.step, Source(begin.source), state.own.get("attached", {})
-            self._parts, self._elastic = parts, elastic
+            saved = self._stages.begin(parts, elastic)
+            if saved is not None:
+                parts = self._framework.apply(parts, saved.shared, saved.own)
+                self._framework.reseed(saved.reseed, parts, self.rank)
+                self._restored_extras = saved.own.get("attached", {})
+            self.job_steps = self._stages.job_steps
+            self._steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
+            self._parts, self._elastic = parts, elastic and self._stages.others_are_elastic
             self._structure = self._framework.structure(parts)
             self._find_counters()
             if self._environment.shm:
-                self._writer = SnapshotWriter(self._environment.shm, self._environment.place, self.steps, self._environment.neighbor)
-        if self._board:
-            if elastic and (problem := indivisible(parts)):
-                self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
-                elastic = False
-            self._board.restored(self.steps, elastic)
+                self._writer = SnapshotWriter(self._environment.shm, self._environment.place, self.job_steps, self._environment.neighbor)
+        if self._board and self._elastic and (problem := indivisible(parts)):
+            self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
+            self._elastic = False
+        if not self._stages.is_replayed:
+            self._report_restore()
         self._step_ended = time.perf_counter()
+        source = self._environment.restore.source if saved and self._environment.restore else Source.NONE
         return SimpleNamespace(step=self.steps, source=str(source), **parts)
+
+    def _report_restore(self) -> None:
+        """Show the agent that this rank no longer needs the state that it resumed from."""
+        if self._board and not self._reported_restore:
+            self._board.restored(self._environment.restore.step if self._environment.restore else 0)
+        if self._board:
+            self._board.allow_resize(self._elastic)
+        self._reported_restore = True
+
+    def end_stage(self) -> None:
+        """End the current stage, if there is one. ``keepstep.start`` and ``restore`` call it."""
+        if self._parts is None:
+            return
+        if not self._weights.changed_since_step():
+            self.save_last_step()
+        self._stages.end(self.job_steps, self._snapshot_step, self._stop_requested)
+        self._clear_stage()
+        self._set_phase(RankPhase.START)
 
     def _find_counters(self) -> None:
         known = (self._framework, *(self._parts or {}).values())
         methods = ("step_finished", "changed_since_step")  # not hasattr: Flax's Rngs has an attribute for every name
         self._counters = [part for part in known if all(isinstance(getattr(part, name, None), MethodType) for name in methods)]
+        self._weights = WeightsWatch(self._parts or {})
 
     def attach(self, name: str, state: Callable[[], Any]) -> Any:
         """Save the result of ``state()`` with every snapshot. For integrations with training loops.
@@ -196,11 +240,8 @@ class Run:
             self._step_seconds = now - self._step_ended
             self._interval.observe_step(self._step_seconds)
         if not self._stepped:
-            # Without ``restore``, training starts from scratch.
-            self._stepped, self._restored_extras, self.steps = True, {}, self.steps if self.restored else 0
-        self.steps += 1
-        if not 0 < self.steps <= MAX_STEP:
-            raise ValueError(f"run.steps is {self.steps}, but must be between 1 and 2**53 - 1. Do not set it; `run.step` counts the steps")
+            self._first_step()
+        self.job_steps += 1
         if self._parts is not None:
             replaced = any(hasattr(part, "load_state_dict") and part is not self._parts[name] for name, part in fresh.items())
             self._parts |= fresh
@@ -209,6 +250,7 @@ class Run:
                 self._find_counters()
         for part in self._counters:
             part.step_finished()
+        self._weights.step_finished()
         if self._writer is not None:
             for kind in self._framework.unsaved_optimizers:
                 self.warn(EventReason.STATE_NOT_SAVED, kind, LOST_OPTIMIZER.format(kind=kind, step=self.steps))
@@ -217,20 +259,29 @@ class Run:
             if self._phase is not RankPhase.STEP:
                 self._set_phase(RankPhase.STEP)
             if self._metrics and (values or not self._calls_noted):  # the first step marks where the history continues
-                self._metrics.publish(self.steps, values)
-            self._board.times(self.steps, STOPWATCH.finish_step())
-            self._board.finish_step(self.steps, unix_time(), self._phases_s)
+                self._metrics.publish(self.job_steps, values if self._stages.number == 1 else {"stage": self._stages.number} | values)
+            self._board.times(self.job_steps, STOPWATCH.finish_step())
+            self._board.finish_step(self.job_steps, unix_time(), self._phases_s)
             if not self._calls_noted and self._environment.shm:
                 self._calls_noted = True
                 self._warn_if_loop_restarts(note_calls(self._environment.shm, self.rank, sys._getframe(1)))
             self._phases_s = 0.0
         if self._writer is not None:
             self._snapshot_if_due()
-        if self._board and 0 < self._board.pause_request <= self.steps:
+        if self._board and 0 < self._board.pause_request <= self.job_steps:
             self._pause(self._board.pause_request)
         if self._tracer:
             self._tracer.step_finished()
         self._step_ended = time.perf_counter()
+
+    def _first_step(self) -> None:
+        self._stepped, self._restored_extras = True, {}
+        self._overdue = self._stages.has_others  # their restored state is about to be freed
+        self._stages.first_step()
+        if self._parts is None:  # training starts from scratch
+            self._steps_elsewhere = self.job_steps
+        else:
+            self._report_restore()
 
     def _pause(self, requested_step: int) -> None:
         """Take a snapshot and wait until KeepStep ends this process to move the job. Continue only if the job is being stopped."""
@@ -238,9 +289,9 @@ class Run:
             return
         if self._writer is not None:
             # Gradients of an open accumulation window cannot be divided among another number of ranks.
-            if "window" in self._framework.capture(self.parts)[1] and self.steps < requested_step + LONGEST_WINDOW:
+            if "window" in self._framework.capture(self.parts)[1] and self.job_steps < requested_step + LONGEST_WINDOW:
                 return
-            if self._writer.newest < self.steps:
+            if self._writer.newest < self.job_steps:
                 self._snapshot(pin=True)
             else:
                 self._writer.pin_newest()
@@ -249,11 +300,11 @@ class Run:
                 time.sleep(0.05)
 
     def _warn_if_loop_restarts(self, calls: list[tuple[str, int]]) -> None:
-        if self.steps > 1 and self.rank == 0 and (loop := repeated_loop(calls)) is not None:
+        if self.steps > 1 and self.rank == 0 and (loop := repeated_loop(calls, self._stages.caller.loops)) is not None:
             self.warn(EventReason.LOOP_STARTS_OVER, loop, RESTARTED_LOOP.format(loop=loop, step=self.steps - 1))
 
     def _agree(self) -> None:
-        step = self.steps
+        step = self.job_steps
         if self._interval.auto and self._writer is not None:
             if decides_at(step):
                 self._agreement.post_interval(step, self._interval.decide())
@@ -267,10 +318,10 @@ class Run:
     def _snapshot_if_due(self) -> None:
         assert self._board is not None
         every = self._environment.every_steps
-        pin = (every is not None and self.steps % every == 0) or self._board.checkpoint_request == self.steps
-        self._overdue = self._overdue or self._interval.due(self.steps)
+        pin = (every is not None and self.job_steps % every == 0) or self._board.checkpoint_request == self.job_steps
+        self._overdue = self._overdue or self._interval.due(self.job_steps)
         # Ranks that do not wait for each other may be steps apart, and no step would be complete on all. Then only pinned snapshots help.
-        if pin or self._agreement.stop_at == self.steps or (self._overdue and not self._framework.ranks_may_drift(self._parts or {})):
+        if pin or self._agreement.stop_at == self.job_steps or (self._overdue and not self._framework.ranks_may_drift(self._parts or {})):
             self._overdue = False
             self._snapshot(pin)
 
@@ -290,7 +341,7 @@ class Run:
                 own["attached"] = {name: state() for name, state in self._extras.items()}
             if self._metrics and self._metrics.nonfinite_since:
                 own["nonfinite_since"] = self._metrics.nonfinite_since
-            written = self._writer.write(self.steps, shared, own, pin)
+            written = self._writer.write(self.job_steps, *self._stages.pack(shared, own, self.steps), pin)
         except OSError as error:
             self._writer = None
             self._slots = 0
@@ -304,8 +355,10 @@ class Run:
         if self._writer.limit < self._slots:
             slots = self._slots = self._writer.limit
             self.warn(EventReason.SNAPSHOTS_DEGRADED, str(slots), shortage_warning(slots, self._writer.size, self._environment.shm))
-        if written is not None and not written.cold:
-            self._interval.observe_stall(time.perf_counter() - begun)
+        if written is not None:
+            self._snapshot_step = self.job_steps
+            if not written.cold:
+                self._interval.observe_stall(time.perf_counter() - begun)
 
     def _compare_forms(self) -> None:
         form = self._framework.structure(self._parts or {})
@@ -330,7 +383,7 @@ class Run:
         if not self._stop_requested:
             return False
         alone = self.world_size == 1 or self._framework.store is None
-        self._stop_seen = alone or (self._agreement.stop_at is not None and self.steps >= self._agreement.stop_at)
+        self._stop_seen = alone or (self._agreement.stop_at is not None and self.job_steps >= self._agreement.stop_at)
         return self._stop_seen
 
     @contextlib.contextmanager
@@ -360,19 +413,20 @@ class Run:
             self._tracer.stop()
         if self._failed:
             return
-        saved = True
+        saved, before = True, self._snapshot_step
         self.save_last_step()
         if self._writer is not None:  # None if the snapshot has just failed
             self._writer.pin_newest()
-            saved = self._writer.newest >= self.steps
+            saved = self._writer.newest >= self.job_steps or self._stages.is_replayed
         self._writer = None
+        self._stages.end(self.job_steps, before if self._weights.changed_since_step() else self._snapshot_step, self._stop_requested)
         if saved or not self._stop_requested:
             self._set_phase(RankPhase.DONE)
         self._framework.close()
 
     def save_last_step(self) -> None:
         """Take a snapshot of the last step now, unless the next step has begun."""
-        if self._writer is not None and self._writer.newest < self.steps and self._between_steps():
+        if self._writer is not None and self._writer.newest < self.job_steps and not self._stages.is_replayed and self._between_steps():
             with self.phase(RankPhase.SAVE):
                 self._snapshot(pin=True)
 
@@ -427,10 +481,11 @@ class Run:
 
 
 def start(framework: str | None = None, strategy: str | None = None) -> Run:
-    """Join the job's process group, or run alone if there is no job. Call it once, before creating the model.
+    """Join the job's process group, or run alone if there is no job. Call it before creating the model.
 
     ``framework`` is "pytorch", "tensorflow", "jax" or "plain". It defaults to the job's framework, then to the one that is imported.
     ``strategy`` is for a script that works with only one, also when it runs alone. In a serving rank, this call never returns.
+    Further calls end the current stage, and return the same object.
     Raises BadEnvironment, RuntimeError, and NestedLauncher if another launcher started several processes for this rank.
     """
     return _start(framework, strategy, may_seed=True)
@@ -439,7 +494,8 @@ def start(framework: str | None = None, strategy: str | None = None) -> Run:
 def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
     global _started
     if _started is not None:
-        raise RuntimeError("keepstep.start: called twice in one process. Use the object that the first call returned")
+        _started.end_stage()
+        return _started
     environment = read_environment()
     claim(environment)
     if strategy is not None:

@@ -39,6 +39,7 @@ class _Train(Training):
         unsupported = {
             "DeepSpeed": trainer.is_deepspeed_enabled,
             "FSDP": trainer.is_fsdp_enabled,
+            "hyperparameter_search": trainer.hp_search_backend is not None,  # a restart would draw other values
             "a model that transformers shards": getattr(trainer, "is_distributed_loading_by_transformers", False),
             "one process with several GPUs": trainer.args.n_gpu > 1,
         } | {name: getattr(trainer.args, name, False) for name in ("auto_find_batch_size", "ignore_data_skip", "enable_jit_checkpoint")}

@@ -31,5 +31,5 @@ class TrialRun(Run):
         if self._checks_fp32 and (problem := fp32_problem(self.parts)):
             self.warn(EventReason.FP32_NOT_FORCED, "", problem)
         self._checks_fp32 = False
-        if self.steps >= self._trial.last_step:
+        if self.job_steps >= self._trial.last_step:
             raise SystemExit(0)  # the rest of the script might publish a model that is barely trained

@@ -85,7 +85,8 @@ class TensorFlow:
     def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
         """Restore the parts, and build optimizers that have no variables yet. Raises StateError naming the part and the variable."""
         # The script may still unfreeze layers or compile again before the fit that saved this state. That fit calls ``reapply``.
-        early = self._restored is None and own.get("attached", {}).get("fit", {}).get("past")
+        first = self._restored is None or self._restored[1] is not own
+        early = first and own.get("attached", {}).get("fit", {}).get("past")
         self._restored, self._mismatch = (shared, own), None
         loaded = {}
         for name, part in sorted(parts.items(), key=lambda item: _is_optimizer(item[1])):  # a model builds its optimizer

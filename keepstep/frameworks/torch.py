@@ -62,7 +62,7 @@ class Torch:
     strategy: Any = None
 
     def __init__(self, place: RankPosition, launched: bool) -> None:
-        self._alone = place.world_size == 1
+        self._alone, self._world_size = place.world_size == 1, place.world_size
         self.device = torch.device("cpu")
         if torch.cuda.is_available():
             self.device = torch.device("cuda", place.local_rank % torch.cuda.device_count())
@@ -218,6 +218,8 @@ class Torch:
     def close(self) -> None:
         if self.timing:
             self.timing.close()
+        if self.store is not None and not self._alone and os.getsid(0) != os.getpid():  # the job's shell script may start another stage
+            _clear_store(self.store, self._world_size)
         if self._joined and dist.is_initialized():
             dist.destroy_process_group()
         gloo_threads.wait_until_idle()
@@ -248,6 +250,15 @@ class Torch:
 def _fetched(loader: DataLoader[Any]) -> int:
     """Return the number of batches taken in the current iteration of a DataLoader with a position."""
     return getattr(getattr(loader, "_iterator", None), "_num_yielded", 0)
+
+
+def _clear_store(store: Any, world_size: int) -> None:
+    """Remove the addresses of this process group, because the next one would connect to them. The first rank to leave does it."""
+    with contextlib.suppress(RuntimeError):  # the store is gone
+        if store.add("keepstep/left", 1) % world_size == 1:
+            for key in store.list_keys():
+                if "keepstep/" not in key:
+                    store.delete_key(key)
 
 
 def module_state(module: torch.nn.Module) -> dict[str, Any]:

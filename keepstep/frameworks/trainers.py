@@ -30,14 +30,21 @@ def in_job() -> bool:
     return read_environment().shm is not None
 
 
+class _Wrapped(partial[Any]):
+    """A method that ``wrap`` has replaced."""
+
+
 def wrap(owner: Any, **wrappers: Callable[..., Any]) -> None:
-    """Replace methods of one object. Each wrapper gets the original method as its first argument."""
+    """Replace methods of one object. Each wrapper gets the original method as its first argument.
+
+    The wrappers replace those of an earlier training."""
     for name, wrapper in wrappers.items():
         if not hasattr(owner, name):
             raise StateError(
                 f"KeepStep: this version of {type(owner).__module__} has no {name}. Install Lightning 2.6 or transformers 5.27"
             )
-        setattr(owner, name, partial(wrapper, getattr(owner, name)))
+        method = getattr(owner, name)
+        setattr(owner, name, _Wrapped(wrapper, method.args[-1] if isinstance(method, _Wrapped) else method))
 
 
 class Modes:
@@ -55,13 +62,14 @@ class Modes:
 
 
 class Training:
-    """One call of ``fit`` or ``train``. Set ``updated`` after each update, and add the losses of its batches to ``losses``."""
+    """One call of ``fit`` or ``train``: a stage. Set ``updated`` after each update, and add the losses of its batches to ``losses``."""
 
     def __init__(self, world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
         """Raise StateError if the trainer's ``world_size`` is not the job's, or if a value in ``unsupported`` is true."""
         self.run = run = current_or_start("pytorch")
-        if run.restored:
-            raise StateError("KeepStep: a job can train only once, and must not call run.restore itself. Use one job for each training")
+        if run.restored and not run.steps and "trainer" not in run.parts:
+            raise StateError("KeepStep: the callback restores the training itself. Remove run.restore, and pass its parts to KeepStep(...)")
+        run.end_stage()
         if world_size != run.world_size:
             raise StateError(f"KeepStep: the job has {run.world_size} ranks, but the trainer uses {world_size}. {remedy}")
         if used := [name for name, value in unsupported.items() if value]:

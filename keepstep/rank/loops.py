@@ -1,9 +1,10 @@
-"""Analyzes a script's training loop: is there work after ``run.step()``, and does a restart repeat the whole loop? PURE."""
+"""Analyzes a script's loops: is there work after ``run.step()``, does a restart repeat the whole loop, which loops make stages? PURE."""
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from functools import lru_cache
 
 Lines = tuple[int, int]  # first and last line
 NEGLIGIBLE_CALLS = frozenset({
@@ -11,6 +12,7 @@ NEGLIGIBLE_CALLS = frozenset({
     "update", "debug", "info", "warning", "error", "log", "set_postfix", "set_description", "time", "perf_counter", "monotonic", "sleep",
 })  # fmt: skip  # calls that may be lost in a failure
 POSITION_NAMES = frozenset({"steps", "step", "epoch"})  # attributes of run, data and the result of restore
+_parse = lru_cache(maxsize=8)(ast.parse)  # a restart asks twice
 
 
 def work_after(source: str, line: int) -> tuple[list[Lines], bool]:
@@ -18,13 +20,30 @@ def work_after(source: str, line: int) -> tuple[list[Lines], bool]:
 
     Loop conditions do not count, nor does anything after the outermost loop, because a restart still runs it.
     """
-    path = _path(ast.parse(source), line)
-    function = max((i for i, node in enumerate(path) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)), default=0)
-    inside = path[function:]
+    inside = _path_in_function(source, line)
     loops = [i for i, node in enumerate(inside) if isinstance(node, ast.For | ast.AsyncFor | ast.While)]
     outermost = loops[0] if loops else 0
     after = (s for i in range(len(inside) - 1, outermost, -1) for s in _siblings_after(inside[i - 1], inside[i]))
     return [(s.lineno, s.end_lineno or s.lineno) for s in after if s.lineno > line and _does_work(s)], bool(loops)
+
+
+def surroundings(source: str, line: int) -> tuple[int, dict[int, list[str]]]:
+    """Return (a line that stands for the statement at ``line``, the variables of each loop around it by the loop's line).
+
+    The branches of an ``if`` with ``else``, or of a ``try``, share one line, because a restart may take the other branch.
+    """
+    inside = _path_in_function(source, line)
+    choices = (
+        node.lineno for node in inside if (isinstance(node, ast.If) and node.orelse) or (isinstance(node, ast.Try) and node.handlers)
+    )
+    loops = [node for node in inside if isinstance(node, ast.For) and not _uses_position(node.iter, set())]
+    return next(choices, line), {loop.lineno: [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)] for loop in loops}
+
+
+def _path_in_function(source: str, line: int) -> list[ast.AST]:
+    path = _path(_parse(source), line)
+    function = max((i for i, node in enumerate(path) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)), default=0)
+    return path[function:]
 
 
 def _path(tree: ast.Module, line: int) -> list[ast.AST]:
@@ -58,13 +77,14 @@ def _does_work(statement: ast.stmt) -> bool:
     return any(isinstance(node, ast.Call) and _name(node) not in NEGLIGIBLE_CALLS for node in ast.walk(statement))
 
 
-def repeats_fully(source: str, line: int) -> int | None:
+def repeats_fully(source: str, line: int, over_stages: Collection[int] = ()) -> int | None:
     """Return the line of the outermost loop around ``line`` if a restart runs all of it again, else None.
 
     A loop takes the restored step into account if ``run.steps``, or a variable computed from it, is in its ``range`` or ends the loop.
+    ``over_stages`` has the lines of loops that are meant to run again.
     """
-    tree = ast.parse(source)
-    outermost = next((node for node in _path(tree, line) if isinstance(node, ast.For | ast.While)), None)
+    tree = _parse(source)
+    outermost = next((node for node in _path(tree, line) if isinstance(node, ast.For | ast.While) and node.lineno not in over_stages), None)
     if not isinstance(outermost, ast.For) or not any(_name(node) == "range" for node in ast.walk(outermost.iter)):
         return None
     assignments = [node for node in ast.walk(tree) if isinstance(node, ast.Assign) and _uses_position(node.value, set())]

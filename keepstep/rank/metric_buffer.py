@@ -32,12 +32,13 @@ WARNINGS = {
 
 
 class MetricBuffer:
-    """The rank's side. ``warn`` takes a key and a text from WARNINGS."""
+    """The rank's side. ``warn`` takes a key and a text from WARNINGS. ``continues``: an earlier process of the rank has made steps."""
 
-    def __init__(self, shm: Path, generation: int, warn: Callable[[str, str], None]) -> None:
+    def __init__(self, shm: Path, generation: int, warn: Callable[[str, str], None], continues: bool = False) -> None:
         self._path, self._warn = shm / f"{PREFIX}{generation}", warn
         self._numbers: dict[str, int] = {}
         self._reserved = self._step = 0
+        self._continues = continues and self._path.exists()
 
     def append(self, step: int, at: float, values: Mapping[str, float]) -> None:
         """Record the metrics of a step that ended at Unix time ``at``. Pass the first step even if it has none."""
@@ -61,13 +62,15 @@ class MetricBuffer:
 
     def _grow(self, step: int) -> None:
         """Reserve memory before using it, so that a full /dev/shm raises OSError instead of causing SIGBUS."""
-        with open(self._path, "r+b" if self._reserved else "w+b") as file:
+        with open(self._path, "r+b" if self._reserved or self._continues else "w+b") as file:
             os.posix_fallocate(file.fileno(), 0, VALUES_AT + (self._reserved + GROWTH) * VALUE.size)
             if not self._reserved:
                 file.truncate(VALUES_AT + CAPACITY * VALUE.size)
                 self._memory = mmap.mmap(file.fileno(), 0)
                 self._header = memoryview(self._memory)[: HEADER.size].cast("Q")
-                self._header[FIRST_STEP] = step
+                self._header[FIRST_STEP] = self._header[FIRST_STEP] or step
+                names = NAME.iter_unpack(self._memory[HEADER.size : HEADER.size + self._header[NAMES] * NAME.size])
+                self._numbers.update({name.decode(): number for number, (name,) in enumerate(names)})
         self._reserved += GROWTH
 
     def _add_name(self, name: str) -> bool:

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from keepstep.frameworks.plain import is_generator
 from keepstep.rank.environment import Environment, RestoreFrom
-from keepstep.snapshot.elastic import adapt
+from keepstep.snapshot.elastic import CONSENT, adapt
 from keepstep.snapshot.reader import Restored, read_gathered, read_snapshot, read_staged
 from keepstep.snapshot.tree import StateError, StateUnavailable
+from keepstep.stages.saved import SavedStage, unpack
 
 KEEPS_SIZE = (
     "Although the script says elastic=True, this job will wait for a lost node instead of shrinking: {problem}. "
@@ -32,52 +32,46 @@ def indivisible(parts: Mapping[str, Any]) -> str | None:
     return None
 
 
-def read_state(environment: Environment, parts: Mapping[str, Any], elastic: bool) -> tuple[Restored, tuple[str, ...]]:
-    """Return (this rank's state, names of random generators to reseed). Raises StateUnavailable if it cannot be read, else StateError."""
-    begin = environment.restore
-    assert begin is not None
-    try:
-        state = _read(environment, begin)
-    except (StateError, OSError) as error:
-        raise StateUnavailable(f"restore: cannot read the state of step {begin.step}: {error}") from error
-    reseed: tuple[str, ...] = ()
-    if state.ranks:
-        state, reseed = _adapted(environment, state, parts, elastic)
-    saved = set(state.shared) | set(state.own["parts"])
-    if saved != set(parts):
-        raise StateError(
-            f"restore: step {state.step} has the parts {sorted(saved)}, but the script passes {sorted(parts)}. Pass the same parts"
-        )
-    return state, reseed
-
-
-def _read(environment: Environment, begin: RestoreFrom) -> Restored:
+def read_state(environment: Environment, begin: RestoreFrom) -> Restored:
+    """Raises StateUnavailable."""
     assert environment.shm is not None
     place = environment.place
-    if begin.staged is not None:
-        return read_staged(environment.shm / begin.staged, place.rank, place.world_size)
-    if begin.world_size is not None:
-        return read_gathered(environment.shm, begin.step, begin.world_size)
-    first = place.rank - place.local_rank
-    return read_snapshot(environment.shm, place.rank, range(first, first + place.local_world_size), begin.step)
+    try:
+        if begin.staged is not None:
+            return read_staged(environment.shm / begin.staged, place.rank, place.world_size)
+        if begin.world_size is not None:
+            return read_gathered(environment.shm, begin.step, begin.world_size)
+        first = place.rank - place.local_rank
+        return read_snapshot(environment.shm, place.rank, range(first, first + place.local_world_size), begin.step)
+    except (StateError, OSError) as error:
+        raise StateUnavailable(f"restore: cannot read the state of step {begin.step}: {error}") from error
 
 
-def _adapted(environment: Environment, state: Restored, parts: Mapping[str, Any], elastic: bool) -> tuple[Restored, tuple[str, ...]]:
-    """Adapt state that a different number of ranks saved."""
+def stages_of(environment: Environment, state: Restored, parts: Mapping[str, Any], elastic: bool) -> tuple[list[SavedStage], int]:
+    """Return (this rank's state of each stage, the index of the stage that saved them). Raises StateError."""
+    if not state.ranks:
+        return unpack(state.step, state.shared, state.own)
     before, rank, world_size = len(state.ranks), environment.place.rank, environment.place.world_size
     if not elastic:
         raise StateError(
             f"restore: {before} ranks saved the state of step {state.step}, but this job now has {world_size}. "
             f"Run it with {before} ranks, or call run.restore(..., elastic=True)"
         )
+    lists, currents = zip(*(unpack(state.step, state.shared, own) for own in state.ranks), strict=True)
     try:
         if problem := indivisible(parts):
             raise StateError(f"{problem}. Run the job with {before} ranks")
-        adapted = adapt(state.ranks, rank, [name for name, part in parts.items() if is_generator(part)])
+        stages = [_adapted(by_rank, rank) for by_rank in zip(*lists, strict=True)]
     except StateError as error:
         raise StateError(f"restore: cannot resume step {state.step} of {before} ranks with {world_size}: {error}") from error
     if rank == min(before, world_size - 1):  # the first rank that may reseed generators
-        names = ", ".join(sorted(adapted.reseed))
+        names = ", ".join(sorted(stages[currents[0]].reseed))
         seeds = f" New random seeds for ranks from {before} on: {names}" if names else ""
         print(f"keepstep: Resuming step {state.step} of {before} ranks with {world_size} ranks.{seeds}", flush=True)
-    return replace(state, own=adapted.own, ranks=()), adapted.reseed
+    return stages, currents[0]
+
+
+def _adapted(by_rank: tuple[SavedStage, ...], rank: int) -> SavedStage:
+    stage = by_rank[rank % len(by_rank)]
+    adapted = adapt([each.own for each in by_rank], rank, stage.generators)
+    return replace(stage, own=adapted.own | {CONSENT: True}, reseed=adapted.reseed)

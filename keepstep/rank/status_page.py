@@ -111,11 +111,13 @@ class StatusPage:
         self._put_time(_AT_PHASE_AT, unix_time())
         self._put(_AT_PHASE, _PHASES.index(phase))
 
-    def restored(self, step: int, elastic: bool = False) -> None:
+    def restored(self, step: int) -> None:
         """Record that the state of ``step`` was restored; 0 if training starts from scratch."""
         self._put(_AT_RESTORED, step)
-        self._put(_AT_ELASTIC, elastic)
         self._put_time(_AT_RESTORED_AT, unix_time())
+
+    def allow_resize(self, elastic: bool) -> None:
+        self._put(_AT_ELASTIC, elastic)
 
     def times(self, step: int, values: Sequence[float]) -> None:
         """Record the stopwatch's values. Readers see them after ``finish_step``."""

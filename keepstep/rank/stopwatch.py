@@ -12,7 +12,7 @@ from threading import get_ident
 from time import perf_counter
 from typing import Any, TypeVar
 
-from keepstep.rank.report import RankPhase
+from keepstep.rank.report import RankPhase, StepTimes
 
 T = TypeVar("T")
 DATA_WAIT, COMMUNICATION, CHECKPOINT, BETWEEN_STEPS, COMPILE = range(2, 7)  # positions in StepTimes
@@ -32,8 +32,9 @@ class Stopwatch:
         self._clock = clock
         self.reset()
 
-    def reset(self) -> None:
-        self._totals = [0, 0.0, math.nan, math.nan, 0.0, 0.0, 0.0]
+    def reset(self, earlier: StepTimes | None = None) -> None:
+        """Start from zero, or from the times of an earlier process of the rank."""
+        self._totals = [math.nan if value is None else value for value in vars(earlier or StepTimes(0, 0.0)).values()]
         self._spent: dict[int, float] = {}  # in the current step
         self._part: int | None = None  # running since ``_since``
         self._since = self._step_ended = 0.0

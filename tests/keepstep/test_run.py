@@ -313,8 +313,8 @@ def test_a_torch_step_that_never_ended_is_not_kept(shm: Path, end: str) -> None:
 
     model = torch.nn.Linear(1, 1)
     optimizer, loader = torch.optim.SGD(model.parameters(), 0.1), StatefulDataLoader(range(9))
-    StatusPage.create(shm / "board-0", 0, 0)
     for told in ("", end):
+        StatusPage.create(shm / "board-0", 0, 0)
         variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "2"}
         environment = read_environment(variables)
         run = Run(environment, Torch(environment.place, launched=False))
@@ -358,14 +358,9 @@ def test_a_child_that_the_script_forks_ends_as_itself(shm: Path) -> None:
     assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (3, "done")
 
 
-def test_a_number_of_steps_that_nobody_can_keep_is_refused(shm: Path) -> None:
-    run = rank(shm)
-    run.restore(state={"w": np.zeros(3)})
-    run.steps = 2**53 - 2
-    run.step()
-    with pytest.raises(ValueError, match=r"run.steps is 9007199254740992, but must be between 1 and"):
-        run.step()
-    assert StatusPage.open(shm / "board-0").read().step == 2**53 - 1
+def test_a_script_cannot_set_the_steps(shm: Path) -> None:
+    with pytest.raises(AttributeError, match="'steps' of 'Run' object has no setter"):
+        rank(shm).steps = 7
 
 
 def test_a_script_that_replaces_the_time_changes_no_time_of_ours(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:

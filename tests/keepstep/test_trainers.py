@@ -37,7 +37,7 @@ class Script:
         return self.launcher.run(self.shm if in_job else None, ranks, f"train_trainers.py {args}", [code] * ranks, restore, **variables)
 
     def warnings(self) -> str:
-        return "\n".join(text for _, _, text in notes(self.shm, ()).values())
+        return "\n".join(text for _, reason, text in notes(self.shm, ()).values() if reason != "StageStarted")
 
     def assert_exact(self, args: str, ranks: int, kills: list[int]) -> None:
         straight = self.run(args, ranks)
@@ -77,6 +77,7 @@ def script(launcher: Warm, shm: Path, tmp_path: Path) -> Script:
         ("max_steps generator old_name", 1, [3, 4, 7, 10]),
         ("workers persistent", 1, [4, 7, 12]),
         ("early", 1, [5, 8]),
+        ("folds early", 1, [8, 9, 16]),
         pytest.param("workers", 1, [2, 7, 12], marks=pytest.mark.soak),
         pytest.param("stream max_steps", 1, [2, 4, 7, 10], marks=pytest.mark.soak),
         pytest.param("own_resume max_steps", 1, [4, 7, 10], marks=pytest.mark.soak),
@@ -87,6 +88,11 @@ def test_kills_within_an_epoch_at_its_end_and_after_the_last_step(
     script: Script, library: str, options: str, ranks: int, kills: list[int]
 ) -> None:
     script.assert_exact(f"{library} {options}", ranks, kills)
+
+
+@pytest.mark.parametrize(("library", "kills"), [("lightning", [14, 16]), ("transformers", [14, 24])])
+def test_one_trainer_trains_twice(script: Script, library: str, kills: list[int]) -> None:
+    script.assert_exact(f"{library} twice", 1, kills)
 
 
 @both
@@ -148,7 +154,6 @@ def test_another_number_of_ranks_is_refused(script: Script, library: str) -> Non
     ("option", "ranks", "error"),
     [
         ("one_device", 2, "has 2 ranks, but the trainer uses 1"),
-        ("twice", 1, "can train only once"),
         ("finder", 1, "cannot resume"),
         ("elastic", 1, "Remove `elastic`"),
     ],

@@ -119,6 +119,23 @@ def test_the_fine_tuning_of_the_guide_resumes_in_its_second_fit(package):
         run.step()
 
 
+def test_each_model_of_a_cross_validation_is_a_stage():
+    def train(step, fails_after=None):
+        run, results = start(keras, step)[0], []
+        run.step = lambda **metrics: 1 / 0 if run.job_steps == fails_after else Run.step(run, **metrics)
+        with contextlib.suppress(ZeroDivisionError):
+            for fold in (1, 2):
+                model, data = keras.Sequential([keras.Input((2,)), keras.layers.Dense(2)]), Batches((X, X * fold), 4)
+                model.compile("adam", "mse")
+                history = model.fit(data.dataset(), epochs=2, callbacks=[KeepStep(run, data=data)]).history
+                results.append((history["loss"], model.get_weights()[0].tolist()))
+        return results
+
+    whole = train(0)
+    assert train(0, fails_after=5) == whole[:1]
+    assert train(5) == whole
+
+
 @pytest.mark.parametrize(("aggregation", "expected"), [("SUM", [3, 0, 0]), ("MEAN", [1, 2, 1])])
 def test_partial_sums_keep_their_total_on_more_devices(aggregation, expected):
     variable = tf.Variable(0.0, synchronization=tf.VariableSynchronization.ON_READ, aggregation=tf.VariableAggregation[aggregation])

@@ -37,11 +37,11 @@ def step_and_fail(run, step=keepstep.run.Run.step, **values):
     np.testing.assert_allclose(float(values["loss"]), np.mean(losses), rtol=1e-5)
     losses.clear()
     step(run, **values)
-    print(f"\nstep={run.steps} {float(values['loss'])} {' '.join(values)}", flush=True)
-    if f"kill:{run.steps}" in options:
+    print(f"\nstep={run.job_steps} {float(values['loss'])} {' '.join(values)}", flush=True)
+    if f"kill:{run.job_steps}" in options:
         torch.distributed.barrier()
         os.kill(os.getpid(), signal.SIGKILL)
-    if f"term:{run.steps}" in options:
+    if f"term:{run.job_steps}" in options:
         os.kill(os.getpid(), signal.SIGTERM)
 
 
@@ -179,7 +179,8 @@ def with_lightning():
     if "datamodule" in options:
         loaders = [L.LightningDataModule.from_datasets(train, held_out, batch_size=4)]
         loaders[0].state_dict = lambda: {"split": 1}
-    for _ in range(1 + ("twice" in options)):
+    for again in range(1 + ("twice" in options)):
+        trainer.fit_loop.max_epochs += again
         trainer.fit(module := Module(), *loaders, ckpt_path="last" if "own_resume" in options else None)
     mean = float(module.mean.mean_value)
     return trainer.global_step, trainer.current_epoch, float(best.best_model_score), early.wait_count, mean, diary.facts()
@@ -243,6 +244,9 @@ set_seed(1)
 net, train, held_out = Net(), Noisy(28 * RANKS), Noisy(8, noise=0)
 train = Stream(train) if "stream" in options else train
 scaler = torch.amp.GradScaler("cpu", growth_interval=3) if "scaler" in options else None
-facts = with_lightning() if library == "lightning" else with_transformers()
+facts = []
+for fold in range(1 + ("folds" in options)):
+    net = Net() if fold else net
+    facts.append(with_lightning() if library == "lightning" else with_transformers())
 digest = hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in net.state_dict().values())).hexdigest()
 sys.stdout.write(f"\nresult= {digest} {facts} {scaler and scaler.state_dict()}\nloaded= {loaded}\n")

@@ -1,0 +1,51 @@
+"""How a snapshot holds the stages of its job. PURE.
+
+The current stage fills both trees as if it were the only one. The others are listed under the key STAGES, in each tree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.stages.keys import StageKey
+
+STAGES = "keepstep:stages"
+
+
+@dataclass(frozen=True)
+class SavedStage:
+    """The state of a stage after its own step ``steps``. ``generators`` names the parts that are random generators."""
+
+    key: StageKey
+    steps: int
+    generators: list[str]
+    shared: Any
+    own: Any
+    finished: bool = False  # the script went on to another stage after this step
+    reseed: tuple[str, ...] = ()  # random generators that need a new seed, because this rank is new; not saved
+
+
+def pack(stages: Sequence[SavedStage], current: int) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the two trees of a snapshot: (state that is equal on all ranks, state of this rank)."""
+    shared, own = stages[current].shared, stages[current].own
+    if len(stages) > 1:
+        shared = shared | {STAGES: [None if i == current else stage.shared for i, stage in enumerate(stages)]}
+    rows = [
+        ([*vars(stage.key).values()], stage.steps, stage.generators, stage.finished, None if i == current else stage.own)
+        for i, stage in enumerate(stages)
+    ]
+    return shared, own | {STAGES: rows}
+
+
+def unpack(step: int, shared: dict[str, Any], own: dict[str, Any]) -> tuple[list[SavedStage], int]:
+    """Return the arguments of ``pack`` for the snapshot of the job's ``step``."""
+    shared, own = dict(shared), dict(own)
+    rows = own.pop(STAGES, None) or [([""], step, [], False, None)]  # written before jobs had stages
+    others = shared.pop(STAGES, [None])
+    stages = [
+        SavedStage(StageKey(*key), steps, generators, shared if its_own is None else its_shared, its_own or own, finished)
+        for (key, steps, generators, finished, its_own), its_shared in zip(rows, others, strict=True)
+    ]
+    return stages, others.index(None)

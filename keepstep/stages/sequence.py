@@ -1,0 +1,199 @@
+"""Leads one rank through the stages of its job: finds the state of each stage, and hands the states of all on to the next one."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping
+from dataclasses import astuple, replace
+from typing import Any
+
+from keepstep.frameworks.plain import is_generator
+from keepstep.rank.environment import Environment, RestoreFrom
+from keepstep.rank.report import Source
+from keepstep.rank.restoring import read_state, stages_of
+from keepstep.reasons import EventReason
+from keepstep.snapshot.elastic import CONSENT
+from keepstep.snapshot.reader import Restored
+from keepstep.snapshot.tree import StateError
+from keepstep.stages.caller import NAME_VARIABLE, Caller, find_caller
+from keepstep.stages.keys import StageKey, find_stage
+from keepstep.stages.progress import Outcome, Progress, read_progress
+from keepstep.stages.saved import SavedStage, pack, unpack
+
+BROKEN_OFF = (
+    "keepstep.start: an earlier process of this rank failed or was killed during training, but the job's shell script went on. "
+    "Put `set -e` at the top of that script, so that KeepStep sees the failure and can resume"
+)
+STARTED = "Stage {number} ({label}) starts after step {step} of the job"
+REPLAYED = "Stage {number} ({label}) finished before the restart. It gets its final state back, from its step {steps}"
+NOT_RESUMED = (
+    "Stage {old} had not finished at its step {steps}, but the script went on with another command, place or loop value ({label}). "
+    "So this is a new stage, and it starts from scratch. If it is the same training, give it a name with the variable " + NAME_VARIABLE
+)
+TRAINS_AGAIN = (
+    "Stage {number} ({label}) had finished at its step {steps}, but it trains on after the restart. Unless you raised its length, the "
+    "result differs. Check the condition that ends its loop before each step, and base it on `run.steps` and the parts"
+)
+
+
+class Stages:
+    """``started_at`` tells this start of the rank from others. Raises StateError if an earlier stage broke off, and SystemExit if it was
+    stopped. ``warn`` is ``Run.warn``."""
+
+    def __init__(self, environment: Environment, started_at: float, warn: Callable[[EventReason, str, str], None]) -> None:
+        self._environment, self._warn = environment, warn
+        shm, place = environment.shm, environment.place
+        earlier = read_progress(shm, place.rank, place.generation) if shm else None
+        self._progress = earlier if earlier and earlier.started_at == started_at else Progress(place.generation, started_at)
+        if self._progress.outcome == Outcome.OPEN:
+            raise StateError(BROKEN_OFF)
+        self._leave_if_stopped()
+        self._restored: Restored | None = None  # read early, for ``expected_steps``
+        self._all: list[SavedStage] = []  # the current one has no state here
+        self._current = 0
+        self._saved_last = True  # the state that this stage began with was saved by this stage
+        self.caller = Caller(StageKey(""), "", frozenset())
+
+    @property
+    def job_steps(self) -> int:
+        """The job's step when the newest stage began or ended."""
+        return self._progress.step
+
+    @property
+    def number(self) -> int:
+        """Of the current stage, from 1."""
+        return self._current + 1
+
+    @property
+    def has_others(self) -> bool:
+        return len(self._all) > 1
+
+    @property
+    def is_replayed(self) -> bool:
+        """Whether a later stage has saved the newest state, so that the script only passes through this one."""
+        return not self._saved_last
+
+    @property
+    def others_are_elastic(self) -> bool:
+        return all(stage.own is None or stage.own.get(CONSENT) for stage in self._all)
+
+    def expected_steps(self) -> int:
+        """Return the steps that the next stage has finished before the restart. It waits for no other rank."""
+        progress, begin = self._progress, self._environment.restore
+        if begin is None:
+            return 0
+        if progress.restored is None:
+            try:
+                state = self._read_restored(begin)
+            except StateError:  # ``begin`` reports it
+                return begin.step
+            self._remember(unpack(state.step, state.shared, state.own or state.ranks[0])[0])
+        assert progress.restored is not None
+        anywhere = replace(find_caller().key, job="")  # the script asks in another place than it restores
+        index = find_stage(anywhere, [StageKey(*key) for key, _ in progress.restored], progress.used)
+        return 0 if index is None else progress.restored[index][1]
+
+    def begin(self, parts: Mapping[str, Any], elastic: bool) -> SavedStage | None:
+        """Begin the next stage, and return its saved state if it has one. Raises StateError, and SystemExit if the job is being stopped."""
+        self._leave_if_stopped()
+        if self._environment.shm is None:
+            return None
+        self.caller, progress = find_caller(), self._progress
+        stages, last = self._read(parts, elastic)
+        index = find_stage(self.caller.key, [stage.key for stage in stages], progress.used)
+        saved = None if index is None else stages[index]
+        self._current, self._saved_last = len(stages) if index is None else index, index in (None, last)
+        generators = [name for name, part in parts.items() if is_generator(part)]
+        mine = SavedStage(self.caller.key, saved.steps if saved else 0, generators, None, None, bool(saved and saved.finished))
+        self._all = [*stages[: self._current], mine, *stages[self._current + 1 :]]
+        progress.used.append(self._current)
+        self._write(Outcome.OPEN)
+        if saved is not None and (names := set(saved.shared) | set(saved.own["parts"])) != set(parts):
+            raise StateError(
+                f"restore: step {saved.steps} has the parts {sorted(names)}, but the script passes {sorted(parts)}. Pass the same parts"
+            )
+        self._announce(saved)
+        return saved
+
+    def first_step(self) -> None:
+        """Note that the current stage, or a script without state, has trained in this process."""
+        self._restored, self._saved_last = None, True
+        if self._all and self._all[self._current].finished:
+            self._say(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
+
+    def pack(self, shared: Any, own: Any, steps: int) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the trees of a snapshot, from those of the current stage after its step ``steps``."""
+        stages, mine = self._all.copy(), self._all[self._current]
+        stages[self._current] = SavedStage(mine.key, steps, mine.generators, shared, own)
+        return pack(stages, self._current)
+
+    def end(self, job_steps: int, snapshot: int | None, stopped: bool) -> None:
+        """End the current stage. ``snapshot`` is the job's step of the snapshot with its final state, or None if it has written none."""
+        progress = self._progress
+        if snapshot is not None:
+            progress.snapshot, progress.is_final = snapshot, snapshot == job_steps
+        elif self._saved_last and self._all and self._all[self._current].steps and job_steps == progress.step:
+            progress.is_final = True  # the restored state was its last
+        progress.step, self._all, self._saved_last = job_steps, [], True
+        self._write(Outcome.STOPPED if stopped else Outcome.FINISHED)
+
+    def _leave_if_stopped(self) -> None:
+        if self._progress.outcome == Outcome.STOPPED:
+            raise SystemExit(0)  # the next stage would build on a half-trained one
+
+    def _read(self, parts: Mapping[str, Any], elastic: bool) -> tuple[list[SavedStage], int | None]:
+        """Return the newest state of all stages, and the index of the one that saved it."""
+        progress, begin = self._progress, self._environment.restore
+        if progress.snapshot is not None:
+            state = self._read_handed_over(progress.snapshot)
+        elif begin is not None:
+            state = self._read_restored(begin)
+        else:
+            progress.restored = []
+            return [], None
+        self._restored, progress.step = None, max(progress.step, state.step)
+        stages, last = stages_of(self._environment, state, parts, elastic)
+        if progress.restored is None:
+            self._remember(stages)
+        stages[last] = replace(stages[last], finished=progress.is_final)
+        return stages, last
+
+    def _read_restored(self, begin: RestoreFrom) -> Restored:
+        self._restored = self._restored or read_state(self._environment, begin)
+        return self._restored
+
+    def _read_handed_over(self, step: int) -> Restored:
+        """Read a snapshot of this generation. Each rank of the node holds a share of it, and overwrites that once it trains again."""
+        shm, place = self._environment.shm, self._environment.place
+        assert shm is not None
+        self._progress.wait_for_node(shm, place)
+        state = read_state(self._environment, RestoreFrom(step, Source.MEMORY, None))
+        self._progress.wait_for_node(shm, place)
+        return state
+
+    def _remember(self, stages: list[SavedStage]) -> None:
+        self._progress.restored = [(list(astuple(stage.key)), stage.steps) for stage in stages]
+
+    def _announce(self, saved: SavedStage | None) -> None:
+        if self._environment.place.rank > 0:
+            return
+        if saved is not None and saved.finished:
+            print(f"keepstep: {self._describe(REPLAYED)}", flush=True)
+        elif saved is None and self.has_others:
+            self._say(EventReason.STAGE_STARTED, STARTED)
+            for index, stage in enumerate(self._all):
+                if index not in self._progress.used and not stage.finished:
+                    text = NOT_RESUMED.format(old=index + 1, steps=stage.steps, label=self.caller.label)
+                    self._warn(EventReason.STATE_CHANGED, f"stage {index}", text)
+
+    def _say(self, reason: EventReason, text: str) -> None:
+        self._warn(reason, f"stage {self.number}", self._describe(text))
+
+    def _describe(self, text: str) -> str:
+        return text.format(number=self.number, label=self.caller.label, step=self.job_steps, steps=self._all[self._current].steps)
+
+    def _write(self, outcome: Outcome) -> None:
+        self._progress.outcome = outcome
+        if self._environment.shm is not None:
+            with contextlib.suppress(OSError):  # full shared memory must not end training; the next snapshot reports it
+                self._progress.write(self._environment.shm, self._environment.place.rank)

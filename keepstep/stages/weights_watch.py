@@ -1,0 +1,33 @@
+"""Notices if a script changes a torch model after its last step, for example by loading other weights or replacing its head."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+SAMPLED = 3  # parameters at each end of a model; this runs at every step
+
+
+class WeightsWatch:
+    """A ``StepListener``. It reads only the counters that torch keeps of a tensor's changes."""
+
+    def __init__(self, parts: Mapping[str, Any]) -> None:
+        kind = sys.modules["torch"].nn.Module if "torch" in sys.modules else ()
+        self._modules = [part for part in parts.values() if isinstance(part, kind)]
+        self._tensors = self._sample()
+        self._versions: list[int] | None = None
+
+    def step_finished(self) -> None:
+        self._versions = [tensor._version for tensor in self._tensors]
+
+    def changed_since_step(self) -> bool:
+        if self._versions is None:
+            return False
+        return [(id(tensor), tensor._version) for tensor in self._sample()] != list(
+            zip(map(id, self._tensors), self._versions, strict=True)
+        )
+
+    def _sample(self) -> list[Any]:
+        ends = [one for module in self._modules for found in [list(module.parameters())] for one in found[:SAMPLED] + found[-SAMPLED:]]
+        return [one for one in ends if not sys.modules["torch"].nn.parameter.is_lazy(one) and not one.is_inference()]
