@@ -108,7 +108,7 @@ class EventReason(StrEnum):
     STATE_NOT_SAVED = "StateNotSaved"  # something that training changes is not in the snapshots
     LOOP_STARTS_OVER = "LoopStartsOver"  # the loop ignores the restored step, so the job trains too long
     RANKS_NOT_JOINED = "RanksNotJoined"  # each rank seems to train its own model
-    FP32_NOT_FORCED = "Fp32NotForced"  # the fp32 run of `keepstep precision` is no reference for the other run
+    FP32_NOT_FORCED = "Fp32NotForced"  # the fp32 run of `keepstep study precision` is no reference for the other run
     STATE_CHANGED = "StateChanged"  # the parts no longer match those that the script created before `run.restore`
     SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # too little memory for snapshots
     DRILL_NOT_CHECKED = "DrillNotChecked"

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from api.cli import terminal
-from api.cli.commands import browser, checkpoints, costs, jobs, machine, metrics, nodes, precision, profiles, server, show, top, watch
+from api.cli.commands import browser, checkpoints, costs, jobs, machine, metrics, nodes, profiles, server, show, study, top, watch
 from keepstep.client.errors import BadInput, ClientError, ServerDown, StillRunning
 from orchestrator.errors import Unavailable
 
@@ -26,7 +26,7 @@ request, or it did not answer."""
 app = typer.Typer(help=HELP, no_args_is_help=True, pretty_exceptions_enable=False, add_completion=False, rich_markup_mode=None)
 COMMANDS: list[Callable[..., None]] = [
     server.up, server.api, server.reconciler, machine.head, machine.worker, server.down, jobs.submit, jobs.plan, jobs.ls, jobs.get,
-    costs.ledger, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile, precision.precision,
+    costs.ledger, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile,
     watch.incidents, checkpoints.checkpoints, watch.attempts, watch.ranks, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,
     jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top, server.doctor, machine.record, server.demo,
 ]  # fmt: skip
@@ -34,6 +34,7 @@ for command in COMMANDS:
     app.command()(command)
 app.command("open")(browser.open_pages)
 app.add_typer(nodes.node, name="node")
+app.add_typer(study.study, name="study")
 app.add_typer(server.db, name="db")
 
 

@@ -1,4 +1,4 @@
-"""Rules of ``keepstep precision``: the specs of its two trials, and whether their curves agree. PURE."""
+"""Rules of ``keepstep study precision``: whether the curves of its two trials agree. PURE."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from statistics import fmean
-from typing import Any, Literal
+from typing import Literal
 
 WINDOW = 10  # values per mean, because single steps are noisy
 FLOOR = 0.1  # of the first mean: near zero, any difference would be large in relative terms
@@ -34,18 +34,6 @@ class Comparison:
     message: str
     windows: tuple[Window, ...] = ()
     parts_at: int | None = None
-
-
-def trial_spec(spec: Mapping[str, Any], steps: int, seed: int, fp32: bool) -> dict[str, Any]:
-    """Return a valid job ``spec`` as a trial. It keeps its number of ranks, survives NaN, and need not finish the job's work."""
-    return {
-        **spec,
-        "name": f"{spec['name'][:190]}-{'fp32' if fp32 else 'mixed'}",
-        "trial": {"steps": steps, "seed": seed, "fp32": fp32},
-        "resources": {**spec.get("resources", {}), "min_nodes": None, "spare_nodes": 0},
-        "restart": {**spec.get("restart", {}), "stop_on_nan": False},
-        "success": {},
-    }
 
 
 def compare(fp32: Curve, mixed: Curve, tolerance: float) -> Comparison:

@@ -25,6 +25,8 @@ class Trial:
     last_step: int
     seed: int
     fp32: bool
+    fingerprints: bool = False
+    pauses: tuple[int, ...] = ()  # by generation
 
 
 def _torch_fp32(torch: Any) -> None:
@@ -78,11 +80,17 @@ SEED: dict[str, Callable[[Any, int], object]] = {
 FORCE_FP32: dict[str, Callable[[Any], None]] = {"torch": _torch_fp32, "keras": _keras_fp32, "tf_keras": _keras_fp32}
 
 
-def prepare_trial(trial: Trial, may_seed: bool) -> None:
-    """Apply ``trial`` for the rest of this process."""
-    for name, seed in SEED.items():
-        if may_seed and name in sys.modules:
-            seed(sys.modules[name], trial.seed)
+def seed_libraries(seed: int) -> None:
+    """Seed the global random generators of the libraries that are imported."""
+    for name, set_seed in SEED.items():
+        if name in sys.modules:
+            set_seed(sys.modules[name], seed)
+
+
+def prepare_comparison(trial: Trial, may_seed: bool) -> None:
+    """Make this process comparable with one that uses another precision."""
+    if may_seed:
+        seed_libraries(trial.seed)
     for name, force_fp32 in FORCE_FP32.items():
         if trial.fp32 and name in sys.modules:
             force_fp32(sys.modules[name])

@@ -65,7 +65,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         restart=_section(RestartPolicy, spec.restart),
         timeouts=_section(Timeouts, spec.timeouts),
         success=_section(Success, spec.success),
-        trial=Trial(first_step + spec.trial.steps, spec.trial.seed, spec.trial.fp32) if spec.trial else None,
+        trial=_trial(spec, first_step),
         first_generation=attempt.first_generation,
         prior_failures=job.failures,
         prior_best_step=job.best_step,
@@ -75,6 +75,12 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         follows_failure=bool(job.open_incidents),
         roles=spec.roles.by_rank if spec.roles else (),
     )
+
+
+def _trial(spec: JobSpec, first_step: int) -> Trial | None:
+    if (trial := spec.trial) is None:
+        return None
+    return Trial(first_step + trial.steps, trial.seed, trial.fp32, trial.fingerprints, tuple(first_step + steps for steps in trial.pauses))
 
 
 def _section(kind: type[T], given: Section) -> T:

@@ -81,7 +81,7 @@ class JobSpec(Section):
     restart: Restart = Field(default_factory=Restart, description="Restart budgets.")
     timeouts: Timeouts = Field(default_factory=Timeouts, description="Time limits.")
     success: Success = Field(default_factory=Success, description="Conditions for success, besides exit code 0 of every rank.")
-    trial: Trial | None = Field(default=None, description="{steps, seed, fp32}: run only the first steps; null: run the whole job.")
+    trial: Trial | None = Field(default=None, description="{steps, ...}: run only the first steps, for a study; null: run the whole job.")
     priority: int = Field(default=50, ge=0, le=100, description="0 to 100; higher starts first.")
     labels: dict[LabelName, LabelValue] = Field(
         default_factory=dict, max_length=64,

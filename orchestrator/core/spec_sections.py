@@ -188,8 +188,14 @@ class Trial(Section):
     """A short run, to compare variants of a job. The script must call ``run.step``."""
 
     steps: int = Field(ge=1, le=10**9, description="The script exits with code 0 after this many steps, 1 to 10^9.")
-    seed: int = Field(default=0, ge=0, lt=2**32, description="`keepstep.start` seeds the global random generators with it, 0 to 2^32 - 1.")
+    seed: int = Field(default=0, ge=0, lt=2**32, description="The first seed of the global random generators, 0 to 2^32 - 1.")
     fp32: bool = Field(default=False, description="True: turn off autocast and Keras's mixed policies, and set `run.force_fp32`.")
+    fingerprints: bool = Field(default=False, description="True: each rank logs fingerprints of its state and metrics after every step.")
+    pauses: tuple[Annotated[int, Field(ge=1, le=10**9)], ...] = Field(
+        default=(), strict=False, max_length=10,
+        description="For each of at most 10 generations, the number of the trial's steps after which its ranks wait to be killed or"
+        " suspended; 1 to 10^9.",
+    )  # fmt: skip
 
 
 class StartFrom(Section):

@@ -32,7 +32,6 @@ TITLE, PASTE, MARK = "\x1b]0;owned\x07", "\x1b]52;c;cm0gLXJm\x1b\\", "\u202e"
 EVIL = f"{TITLE}{PASTE}{MARK}\x1b[2J\x9b31m\x7f\r\u200b\u2028 says a job"
 # These ask no server.
 ON_THIS_MACHINE = {"up", "api", "reconciler", "down", "doctor", "demo", "upgrade", "check", "release", "head", "worker", "record"}
-NEEDS_NODES = {"precision"}  # it waits for jobs of its own, and shows no others
 
 
 class HostileCluster(NoCluster):
@@ -92,7 +91,7 @@ def steering(text: str) -> set[str]:
 def test_no_command_lets_a_job_steer_the_terminal(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
     calls = commands(tmp_path, *jobs)
     known = {command.name or command.callback.__name__ for command in app.registered_commands if command.callback is not None}
-    assert calls.keys() | ON_THIS_MACHINE | NEEDS_NODES >= known, "how does the new command show what a job says?"
+    assert calls.keys() | ON_THIS_MACHINE >= known, "how does the new command show what a job says?"
     seen = 0
     for name, arguments in calls.items():
         for form in ([], ["--json"]):

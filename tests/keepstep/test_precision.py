@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.client.precision import compare, trial_spec
+from keepstep.client.precision import compare
+from keepstep.client.trials import trial_spec
 from orchestrator.core.spec import JobSpec
 from tests.keepstep.group import CLEAN, QUIET
 from tests.keepstep.test_parts import broken_and_uninterrupted
@@ -115,5 +116,5 @@ def test_odd_references() -> None:
 
 def test_a_trial_need_not_finish_the_job() -> None:
     job = {"name": "n" * 200, "framework": "pytorch", "command": ["x"], "success": {"steps": 9000}, "restart": {"stop_on_nan": True}}
-    spec = JobSpec.model_validate(trial_spec(job | {"resources": {"nodes": 4, "min_nodes": 2}}, 5, 0, False))
+    spec = JobSpec.model_validate(trial_spec(job | {"resources": {"nodes": 4, "min_nodes": 2}}, "mixed", steps=5))
     assert (spec.success.steps, spec.restart.stop_on_nan, spec.resources.nodes, spec.resources.min_nodes) == (None, False, 4, None)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.frameworks.trials import seed_libraries
 from keepstep.rank.errors import error_path, report_error, write_error
 from keepstep.rank.program import cold_command, parse_python, run
 from keepstep.rank.report import ErrorReport
@@ -63,6 +64,8 @@ def run_rank(config: dict[str, Any], order: dict[str, Any], log: int) -> int:
     install_drill_handlers()
     set_library_ranks()
     _draw_seeds()
+    if "KEEPSTEP_TRIAL" in os.environ and order["generation"] == 0:  # trials begin alike, but restart like any job
+        seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
     environment = dict(os.environ)
     return run(program, lambda error: report_error(error, facts, environment))
 

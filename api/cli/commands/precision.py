@@ -1,21 +1,20 @@
-"""precision: compare a short training in mixed precision with the same one in fp32."""
+"""study precision: compare a short training in mixed precision with the same one in fp32."""
 
 from __future__ import annotations
 
 import math
-import signal
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import asdict, replace
+from collections.abc import Sequence
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from api.cli.commands import show
-from api.cli.commands.options import AsJson, SpecFile, StateDir, connect
-from keepstep.client.client import FINAL, Client
-from keepstep.client.errors import ApiError, BadInput, StillRunning
-from keepstep.client.precision import FLOOR, Comparison, Curve, compare, percent, trial_spec
+from api.cli.commands.options import AsJson, SpecFile, StateDir
+from api.cli.commands.trials import Trials, failure, trials_of
+from keepstep.client.client import Client
+from keepstep.client.errors import BadInput
+from keepstep.client.precision import FLOOR, Comparison, Curve, compare, percent
 from keepstep.reasons import EventReason
 
 if TYPE_CHECKING:
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
 
 EXIT_CODES = {"agree": 0, "differ": 1, "unknown": 3}
 ROWS = 10
-CHECK_S = 1.0
 
 
 def precision(
@@ -41,16 +39,11 @@ def precision(
 
     Exit codes: 0 the curves agree; 1 they differ; 3 they cannot be compared; 2 not accepted.
     """
-    from keepstep.client import job_file
-
     if not 0 < tolerance <= 100:
         raise BadInput(f"--tolerance: {tolerance:g} must be a percentage above 0, up to 100; try 2")
-    read, client = job_file.read(file), connect(state_dir)
-    client.plan(read)  # errors then name the user's fields, not our changes
-    with _temporary_jobs(client) as jobs:
-        for fp32 in (True, False):
-            jobs.append(client.submit(replace(read, spec=trial_spec(read.spec, steps, seed, fp32))))
-        result = _compare_jobs(client, jobs, metric, tolerance / 100)
+    with trials_of(file, state_dir) as trials:
+        jobs = [trials.submit(variant, steps=steps, seed=seed, fp32=variant == "fp32") for variant in ("fp32", "mixed")]
+        result = _compare_jobs(trials, jobs, metric, tolerance / 100)
     if as_json:
         show.as_json(
             asdict(result) | {"metric": metric, "tolerance": tolerance / 100, "fp32_job": jobs[0]["id"], "mixed_job": jobs[1]["id"]}
@@ -60,38 +53,13 @@ def precision(
     raise typer.Exit(EXIT_CODES[result.verdict])
 
 
-@contextmanager
-def _temporary_jobs(client: Client) -> Iterator[list[Job]]:
-    """Yield a list of jobs to cancel at the end. Treat SIGTERM and a closed terminal like Ctrl-C, except under nohup."""
-    jobs: list[Job] = []
-    handled = [number for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is not signal.SIG_IGN]
-
-    def interrupt_once(*_: object) -> None:
-        for number in handled:
-            signal.signal(number, signal.SIG_IGN)  # a second Ctrl-C would leave the jobs running
-        raise KeyboardInterrupt
-
-    before = {number: signal.signal(number, interrupt_once) for number in handled}
-    try:
-        yield jobs
-    finally:
-        for job in jobs:
-            try:
-                client.cancel(job["id"], force=True)
-            except ApiError:
-                if client.get(job["id"])["state"] not in FINAL:  # asking first would race with its end
-                    raise
-        for number, handler in before.items():
-            signal.signal(number, handler)
-
-
-def _compare_jobs(client: Client, jobs: Sequence[Job], metric: str, tolerance: float) -> Comparison:
-    curves = []
+def _compare_jobs(trials: Trials, jobs: Sequence[Job], metric: str, tolerance: float) -> Comparison:
+    client, curves = trials.client, []
     for job in jobs:
-        if (ended := _wait(client, job)) is None:
-            return Comparison("unknown", f"{job['name']} reported no metric within timeouts.start_s. Call `run.step`, or add our callback.")
-        if ended["state"] != "SUCCEEDED":
-            return Comparison("unknown", f"{job['name']} ended as {ended['state']}. Run `keepstep get {job['id']}` to see why.")
+        if (ended := trials.wait(job)) is None:
+            return Comparison("unknown", f"{job['name']} reported no step within timeouts.start_s. Call `run.step`, or add our callback.")
+        if problem := failure(ended):
+            return Comparison("unknown", problem)
         curves.append(_curve(client, job["id"], metric))
         if not curves[-1]:
             known = ", ".join(each["name"] for each in client.metrics(job["id"])[:10])
@@ -101,21 +69,6 @@ def _compare_jobs(client: Client, jobs: Sequence[Job], metric: str, tolerance: f
             if event["reason"] == EventReason.FP32_NOT_FORCED:
                 return Comparison("unknown", f"{event['message']}.")
     return compare(curves[0], curves[1], tolerance)
-
-
-def _wait(client: Client, job: Job) -> Job | None:
-    """Return the ended job, or None if it reports nothing. Only ``run.step`` ends a trial, so that job would train to its end."""
-    state, silent_s = "", 0.0
-    while silent_s < job["spec"]["timeouts"]["start_s"]:
-        if job["state"] != state:
-            state = job["state"]
-            show.remark(f"{job['name']} ({job['id']}): {state}")
-        try:
-            return client.wait(job, timeout=CHECK_S)
-        except StillRunning as still:
-            job = still.job
-        silent_s = silent_s + CHECK_S if job["state"] == "RUNNING" and not job["metrics"] else 0.0
-    return None
 
 
 def _curve(client: Client, job_id: str, metric: str) -> Curve:

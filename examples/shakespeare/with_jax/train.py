@@ -84,7 +84,7 @@ def digest(parameters: Any) -> str:
 def main() -> None:
     args = parse_arguments()
     run = keepstep.start()
-    if run.force_fp32:  # for `keepstep precision`
+    if run.force_fp32:  # for `keepstep study precision`
         args.precision = "float32"
     alphabet, tokens = read_text()
     state, train_step = build(args, len(alphabet))

@@ -1,4 +1,4 @@
-"""``keepstep precision`` with real jobs."""
+"""``keepstep study`` with real jobs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ while True:
 def command(server: Server, folder: Path, dtype: str, *options: str) -> list[str]:
     spec = {"name": "small", "framework": "pytorch", "command": ["python", "-c", SCRIPT, dtype], "success": {"steps": 9000}}
     (folder / "job.json").write_text(json.dumps(spec))
-    return [KEEPSTEP, "precision", "-f", str(folder / "job.json"), "--state-dir", str(server.state_dir), *options]
+    return [KEEPSTEP, "study", "precision", "-f", str(folder / "job.json"), "--state-dir", str(server.state_dir), *options]
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_a_script_without_steps_is_cancelled(server: Server, tmp_path: Path) -> 
     call = command(server, tmp_path, "")
     spec = {"name": "silent", "framework": "plain", "command": ["sleep", "900"], "timeouts": {"start_s": 20}}
     (tmp_path / "job.json").write_text(json.dumps(spec))
-    assert "no metric within timeouts.start_s" in subprocess.run(call, capture_output=True, text=True, check=False).stdout
+    assert "no step within timeouts.start_s" in subprocess.run(call, capture_output=True, text=True, check=False).stdout
     assert [Job(server, job["id"]).wait()["state"] for job in server.get("/jobs", limit=2)["items"]] == ["CANCELLED"] * 2
 
 
@@ -72,3 +72,45 @@ def test_a_signal_cancels_both_runs(server: Server, tmp_path: Path, number: int)
         process.send_signal(number)
         process.communicate()
     assert [Job(server, job["id"]).wait()["state"] for job in server.get("/jobs", limit=2)["items"]] == ["CANCELLED"] * 2
+
+
+# Steps take a millisecond, and the script ends before the trial does. It sets a seed for its data only if asked to.
+RESUMABLE = """
+import sys, time, torch, keepstep
+run = keepstep.start()
+if "seeded" in sys.argv:
+    torch.manual_seed(run.rank)
+inputs = torch.randn(64, 4)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.Adam(model.parameters())
+run.restore(model=model, optimizer=optimizer)
+assert not (run.steps and "fails" in sys.argv)
+while run.steps < 30 and not (run.should_stop and "stops" in sys.argv):
+    began = time.perf_counter()
+    optimizer.zero_grad()
+    loss = (model(x := inputs[torch.randint(64, (8,))]) - x).square().mean()
+    loss.backward()
+    optimizer.step()
+    run.step(loss=loss, pace=8 / (time.perf_counter() - began))
+"""
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "words"),
+    [
+        ("seeded stops", 0, "identical up to step 30, with a kill after step 11 and a suspend after step 19"),
+        ("unseeded", 1, "At step 12, after the restart from step 11, metrics/loss is"),
+        pytest.param("seeded fails", 1, "fails after a restart", marks=pytest.mark.soak),
+    ],
+)
+def test_resume(server: Server, tmp_path: Path, arguments: str, code: int, words: str) -> None:
+    spec = {"name": "small", "framework": "pytorch", "command": ["python", "-c", RESUMABLE, *arguments.split()]}
+    spec |= {"resources": {"processes_per_node": 2}, "checkpoint": {"storage": str(tmp_path / "real")}}
+    (tmp_path / "job.json").write_text(json.dumps(spec))
+    call = [KEEPSTEP, "study", "resume", "--json", "-f", str(tmp_path / "job.json"), "--state-dir", str(server.state_dir)]
+    done = subprocess.run(call, capture_output=True, text=True, check=False)
+    assert done.returncode == code, done.stdout + done.stderr
+    answer = json.loads(done.stdout.splitlines()[-1])
+    assert (answer["verdict"], words in answer["message"]) == (("exact", "differs")[code], True), answer
+    assert Job(server, answer["disturbed_job"]).items("incidents")[0]["signal"] == signal.SIGKILL
+    assert not list(tmp_path.glob("real/*"))

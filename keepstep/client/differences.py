@@ -1,0 +1,192 @@
+"""Finds where a disturbed trial leaves two undisturbed ones, and which difference is the cause of the others. PURE.
+
+Noise is whatever differs without a restart. If the weights and the loss have none, then noise is harmless, like a clock, and everything
+else must be equal in every bit. Otherwise a difference counts only if it stands out from the noise.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import zip_longest
+
+from keepstep.rank.fingerprints import Entry, Fingerprint, Kind, State
+
+States = dict[tuple[int, int], State]  # by (step, rank)
+
+CLOCK = re.compile(
+    r"(?<![a-z])(time|times|runtime|timestamp|elapsed|duration|throughput|seconds?|secs?|ms|fps|mfu|per_s)(?![a-z])|[_/]s$", re.IGNORECASE
+)
+# These matter only if training reads them, and then something else differs too. The last one is Lightning's copy of logged values.
+INDIRECT = ("random/", "data_position/marks/", "trainer/metrics/")
+NEARBY = 5  # steps before and after a step that show what is usual there
+SOON, SOON_FACTOR, LATER_FACTOR = 10, 5.0, 50.0  # allowed multiples of the noise, within SOON steps of a restart and later: noise grows
+JUMP = 4.0  # a value that is off by this many usual steps did not just follow another one
+NEGLIGIBLE = 0.1  # of a usual step
+COARSE = 0.05  # relative; two noisy runs may agree on a coarse value, such as an accuracy, by chance
+
+
+@dataclass(frozen=True)
+class Difference:
+    """``expected`` and ``found`` are single values as text, or None."""
+
+    step: int
+    rank: int
+    part: str
+    path: str
+    kind: Kind
+    expected: str | None
+    found: str | None
+
+
+@dataclass(frozen=True)
+class Runs:
+    """``resumed``: the steps from which ``disturbed`` continued."""
+
+    undisturbed: States
+    repeated: States
+    disturbed: States
+    resumed: Sequence[int]
+
+
+@dataclass(frozen=True)
+class Findings:
+    """``first``: the differences at the first step that has any, the likely cause first. ``noise``: the first one that affects training
+    without a restart. ``ignored``: paths that differ without an effect."""
+
+    first: Sequence[Difference]
+    noise: Difference | None
+    ignored: Sequence[str]
+
+
+class _Series:
+    """One entry of one rank, over the steps that all runs have."""
+
+    def __init__(self, runs: Runs, rank: int, entry: Entry, steps: Sequence[int]) -> None:
+        self.rank, self.entry, self.steps, self._resumed = rank, entry, steps, runs.resumed
+        self.expected, self.repeated, self.found = (
+            {step: states[step, rank].get(entry) for step in steps} for states in (runs.undisturbed, runs.repeated, runs.disturbed)
+        )
+        self.differs_at = [step for step in steps if not _same(self.expected[step], self.found[step])]
+        calm = min(runs.resumed, default=math.inf)
+        noisy = {step for step in steps if not _same(self.expected[step], self.repeated[step])}
+        self.noisy_from = min(noisy | {step for step in self.differs_at if step <= calm}, default=None)
+        self.is_loss = entry.kind is Kind.METRIC and "loss" in entry.path.lower()
+        self.looks_like_clock = not self.is_loss and bool(CLOCK.search(entry.path))
+
+    @property
+    def trains(self) -> bool:
+        return self.is_loss or (self.entry.kind is Kind.ARRAY and not self.looks_like_clock)
+
+    @property
+    def is_clock(self) -> bool:
+        return self.looks_like_clock and (self.noisy_from is not None or self.entry.kind in (Kind.METRIC, Kind.NUMBER))
+
+    def at(self, step: int) -> Difference:
+        expected, found = (each and each.value for each in (self.expected[step], self.found[step]))
+        return Difference(step, self.rank, self.entry.path.partition("/")[0], *self.entry, expected, found)
+
+    def deviation(self, step: int) -> float:
+        """Return the distance from the disturbed run to the closer undisturbed one."""
+        return min(_distance(self.found[step], run[step]) for run in (self.expected, self.repeated))
+
+    def usual_move(self, step: int) -> float:
+        """Return the farthest that a nearby step moves the value in an undisturbed run."""
+        nearby = [each for each in range(step - NEARBY, step + NEARBY + 1) if each in self.expected and each - 1 in self.expected]
+        return max((_distance(run[each - 1], run[each]) for run in (self.expected, self.repeated) for each in nearby), default=0.0)
+
+    def jumps(self, step: int) -> float:
+        """Return the deviation in usual steps. A value that only follows another one deviates by about one."""
+        deviation, usual = self.deviation(step), self.usual_move(step)
+        return deviation / usual if usual else math.inf if deviation else 0.0
+
+    def leaves_noise_at(self) -> int | None:
+        """Return the first step at which the deviation stands out from the noise."""
+        if self.noisy_from is not None:
+            return None if self.entry.kind is Kind.DISCRETE else next(filter(self._stands_out, self.differs_at), None)
+        for step in self.differs_at:
+            coarse = max(self.usual_move(step), COARSE * _distance(self.expected[step], None))
+            if self.entry.kind is Kind.DISCRETE or self.deviation(step) > coarse:
+                return self.differs_at[0]
+        return None
+
+    def _stands_out(self, step: int) -> bool:
+        restart = max((each for each in self._resumed if each < step), default=None)
+        if restart is None:
+            return False
+        floor = NEGLIGIBLE * self.usual_move(step)
+        if step == restart + 1:  # noise adds up over time, so a single move shows much more than the distance
+            usual = [self._veer(self.repeated, each) for each in range(step - NEARBY, step + NEARBY + 1)]
+            usual += [self._veer(self.found, each) for each in range(step - NEARBY, step)]
+            if self._veer(self.found, step) > max(SOON_FACTOR * max(usual), floor):
+                return True
+        between = [_distance(self.expected[each], self.repeated[each]) for each in self.steps if each <= step + NEARBY]
+        before = [_distance(self.expected[each], self.found[each]) for each in self.steps if each <= restart]
+        factor = SOON_FACTOR if step <= restart + SOON else LATER_FACTOR
+        return self.deviation(step) > max(factor * max(between + before), floor)
+
+    def _veer(self, run: Mapping[int, Fingerprint | None], step: int) -> float:
+        """Return how much the move of a step differs from that in the undisturbed run."""
+        if step not in run or step - 1 not in run:
+            return 0.0
+        moves = (_minus(each[step], each[step - 1]) for each in (run, self.expected))
+        return math.hypot(*(left - right for left, right in zip_longest(*moves, fillvalue=0.0)))
+
+
+def find_differences(runs: Runs) -> Findings:
+    """Compare the steps that all runs have."""
+    series = list(_all_series(runs))
+    has_weights = any(each.entry.kind is Kind.ARRAY for each in series)
+    training = [each for each in series if (each.trains if has_weights else not each.is_clock)]
+    noise = [(each.noisy_from, each) for each in training if each.noisy_from is not None]
+    series = [each for each in series if each.differs_at or each.noisy_from is not None]
+    ignored = [each for each in series if each.is_clock or (not noise and each.noisy_from is not None)]
+    judged = [each for each in series if each not in ignored and each.differs_at]
+    starts = {each: step for each in judged if (step := each.leaves_noise_at() if noise else each.differs_at[0]) is not None}
+    direct = [step for each, step in starts.items() if not each.entry.path.startswith(INDIRECT)]
+    first: list[Difference] = []
+    if direct:
+        step = min(direct)
+        suspects = [each for each, start in starts.items() if start <= step and step in each.differs_at]
+        first = [each.at(step) for each in sorted(suspects, key=lambda each: _suspicion(each, step), reverse=True)]
+    else:
+        ignored += starts
+    noisy = min(noise, key=lambda pair: pair[0], default=None)
+    return Findings(first, noisy and noisy[1].at(noisy[0]), sorted({each.entry.path for each in ignored}))
+
+
+def _all_series(runs: Runs) -> Iterable[_Series]:
+    common = sorted(runs.undisturbed.keys() & runs.repeated.keys() & runs.disturbed.keys())
+    for rank in sorted({rank for _, rank in common}):
+        steps = [step for step, each in common if each == rank]
+        entries = dict.fromkeys(entry for run in (runs.undisturbed, runs.disturbed) for step in steps for entry in run[step, rank])
+        yield from (_Series(runs, rank, entry, steps) for entry in entries)
+
+
+def _suspicion(series: _Series, step: int) -> tuple[int, float]:
+    """Rank a difference as a cause. Causes come in this order: what jumped, positions and counters, random state, the loss, the rest.
+
+    A step computes its loss before it updates anything. So if the loss differs, parts that moved as far as usual are only victims."""
+    jumps = series.jumps(step)
+    if series.entry.path.startswith(INDIRECT):
+        return (2 if series.entry.path.startswith("random/") else -1), 0.0
+    if series.entry.kind is Kind.METRIC:
+        return (1, jumps) if series.is_loss else (0, -1.0)
+    if series.entry.kind is Kind.DISCRETE:
+        return 3, 0.0
+    return (4 if jumps > JUMP else 0), jumps
+
+
+def _same(one: Fingerprint | None, other: Fingerprint | None) -> bool:
+    return (one and one.digest) == (other and other.digest)
+
+
+def _distance(one: Fingerprint | None, other: Fingerprint | None) -> float:
+    """Estimate the Euclidean distance. A missing value counts as zero."""
+    return math.hypot(*_minus(one, other))
+
+
+def _minus(one: Fingerprint | None, other: Fingerprint | None) -> list[float]:
+    return [left - right for left, right in zip_longest(one.sketch if one else (), other.sketch if other else (), fillvalue=0.0)]

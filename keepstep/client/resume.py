@@ -1,0 +1,169 @@
+"""Rules of ``keepstep study resume``: where to disturb a trial, and whether it resumed exactly. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from keepstep.client.differences import Difference, Runs, States, find_differences
+from keepstep.rank.fingerprints import Kind, from_log
+from keepstep.reasons import EventReason
+
+FEWEST_STEPS = 3  # one before, between and after the disturbances
+Verdict = Literal["exact", "close", "differs", "unknown"]
+# Warnings with these words are about inputs of training, so the trials show whether they apply.
+ONLY_A_RISK = ("may not resume bit for bit", "reads the epoch again")
+NO_STEPS = (
+    "The script reported no step, so a restart would begin from the start. Call `run.restore` and `run.step`, or add KeepStep's callback."
+)
+
+
+@dataclass(frozen=True)
+class TrialWarning:
+    """An event about the script."""
+
+    reason: str
+    message: str
+
+
+@dataclass(frozen=True)
+class Trace:
+    """What a trial recorded. ``resumed``: the step from which each restart continued. ``events``: the reasons of its events."""
+
+    states: States
+    resumed: tuple[int, ...] = ()
+    warnings: tuple[TrialWarning, ...] = ()
+    events: frozenset[str] = frozenset()
+
+    @property
+    def steps(self) -> range:
+        steps = [step for step, _ in self.states]
+        return range(min(steps), max(steps) + 1) if steps else range(0)
+
+
+@dataclass(frozen=True)
+class Answer:
+    """``step``, ``part`` and ``rank`` say where the first difference is. ``differences``: all at that step, the likely cause first.
+    ``ignored``: paths that differ without an effect on training."""
+
+    verdict: Verdict
+    message: str
+    step: int | None = None
+    part: str | None = None
+    rank: int | None = None
+    differences: Sequence[Difference] = ()
+    ignored: Sequence[str] = ()
+    warnings: Sequence[TrialWarning] = ()
+
+
+def read_trace(logs: Mapping[tuple[int, int], str], warnings: Iterable[TrialWarning] = (), events: Iterable[str] = ()) -> Trace:
+    """Read logs by (generation, rank). Of a repeated step, the last run counts."""
+    states: States = {}
+    first_steps: dict[int, int] = {}
+    for (generation, rank), log in sorted(logs.items()):
+        for step, state in from_log(log).items():
+            states[step, rank] = state
+            first_steps.setdefault(generation, step)
+    return Trace(states, tuple(step - 1 for step in list(first_steps.values())[1:]), tuple(warnings), frozenset(events))
+
+
+def pauses(steps: int) -> tuple[int, int]:
+    """Return after how many of ``steps`` to kill and to suspend. Primes avoid the ends of epochs, where resuming is easiest."""
+
+    def prime_up_to(limit: int) -> int:
+        return next((n for n in range(limit, 1, -1) if all(n % divisor for divisor in range(2, int(n**0.5) + 1))), 1)
+
+    kill = prime_up_to(steps * 4 // 10)
+    return kill, max(kill + 1, prime_up_to(steps * 7 // 10))
+
+
+def judge_alone(undisturbed: Trace) -> Answer | None:
+    """Return the answer if the undisturbed trial shows that a disturbed one is pointless."""
+    steps = undisturbed.steps
+    if problem := _gap(undisturbed):
+        return Answer("unknown", problem, warnings=undisturbed.warnings)
+    if all(entry.kind is Kind.METRIC for state in undisturbed.states.values() for entry in state):
+        text = "The script never calls `run.restore`, so a restart begins from the start. Pass it your model, optimizer and data."
+        return Answer("differs", text, warnings=undisturbed.warnings)
+    if len(steps) < FEWEST_STEPS:
+        text = f"The script ended after step {steps[-1]}, but a kill and a suspend need {FEWEST_STEPS} steps. Let it train longer."
+        return Answer("unknown", text, warnings=undisturbed.warnings)
+    return None
+
+
+def _gap(trace: Trace) -> str | None:
+    """Return which fingerprints are missing, if any."""
+    remedy = "Ranks write them to stderr. Do not redirect it to a file."
+    if not trace.states:
+        return f"The log of a trial has no fingerprints. {remedy}"
+    last = {rank: step for step, rank in sorted(trace.states)}
+    missing = ((step, rank) for rank in last for step in range(trace.steps[0], last[rank]) if (step, rank) not in trace.states)
+    return next((f"The log of rank {rank} lacks the fingerprints of step {step}. {remedy}" for step, rank in missing), None)
+
+
+def judge(undisturbed: Trace, disturbed: Trace, repeated: Trace | None = None) -> Answer:
+    """Compare the trials. Without ``repeated``, a second undisturbed trial, only the verdict "exact" is final."""
+    warnings = tuple(dict.fromkeys((*undisturbed.warnings, *disturbed.warnings)))
+    if problem := _gap(disturbed) or (repeated and _gap(repeated)):
+        return Answer("unknown", problem, warnings=warnings)
+    found = find_differences(Runs(undisturbed.states, (repeated or undisturbed).states, disturbed.states, disturbed.resumed))
+    if found.first:
+        answer = _blame(found.first, disturbed)
+    elif other := _other_length(undisturbed, disturbed, repeated or undisturbed) or _lost_state(disturbed) or _not_resumed(disturbed):
+        answer = other
+    elif found.noise is None:
+        after = f"a kill after step {disturbed.resumed[0]} and a suspend after step {disturbed.resumed[1]}"
+        answer = Answer("exact", f"Training is identical up to step {disturbed.steps[-1]}, with {after}.")
+    else:
+        answer = _close(found.noise, disturbed)
+    return replace(answer, ignored=found.ignored, warnings=warnings)
+
+
+def _blame(differences: Sequence[Difference], disturbed: Trace) -> Answer:
+    first = differences[0]
+    restart = max((step for step in disturbed.resumed if step < first.step), default=None)
+    where = f"At step {first.step}" + ("" if restart is None else f", after the restart from step {restart}")
+    ranks = f" on rank {first.rank}" if any(rank for _, rank in disturbed.states) else ""
+    what = "differs" if None in (first.found, first.expected) else f"is {first.found} instead of {first.expected}"
+    if first.kind is Kind.METRIC:
+        advice = "No part explains that, so the script uses data or state that is in no part. Pass it to `run.restore` or the callback."
+    elif first.path.startswith("random/"):
+        advice = "The script draws other random numbers after a restart. Look for a loader or sampler that is in no part."
+    else:
+        advice = f"Check whether the script changes {first.part} after it is restored, or updates it from state that is in no part."
+    if any(warning.reason == EventReason.STATE_NOT_SAVED for warning in disturbed.warnings):
+        advice += " The warnings name such state."
+    return Answer("differs", f"{where}, {first.path} {what}{ranks}. {advice}", first.step, first.part, first.rank, differences)
+
+
+def _other_length(undisturbed: Trace, disturbed: Trace, repeated: Trace) -> Answer | None:
+    expected, found = undisturbed.steps[-1], disturbed.steps[-1]
+    if found != expected == repeated.steps[-1]:
+        text = f"After the restarts, training went on to step {found}, but it should end at step {expected}."
+        return Answer("differs", f"{text} Let the loop count with `run.steps`, and save what ends it.", min(found, expected) + 1, "steps")
+    if any(warning.reason == EventReason.LOOP_STARTS_OVER for warning in disturbed.warnings):
+        return Answer("differs", "The loop starts over after a restart, so the job would train too long. See the warning.", part="steps")
+    return None
+
+
+def _not_resumed(disturbed: Trace) -> Answer | None:
+    if not disturbed.events >= {EventReason.DRILL_INJECTED, EventReason.RESUME_REQUESTED}:
+        return Answer("unknown", "The disturbed trial ended or failed before its kill or its suspend. Check its events, and try again.")
+    if len(disturbed.resumed) < 2 or disturbed.resumed[0] < disturbed.steps[0]:
+        return Answer("unknown", "The disturbed trial did not resume from a saved state twice, so it proves nothing. Check its events.")
+    return None
+
+
+def _lost_state(disturbed: Trace) -> Answer | None:
+    """Trust a warning that state is lost: it may be used only after training, like averaged weights, or noise may hide its effect."""
+    lost = [each.message for each in disturbed.warnings if each.reason == EventReason.STATE_NOT_SAVED]
+    if certain := [text for text in lost if not any(words in text for words in ONLY_A_RISK)]:
+        return Answer("differs", f"A restart loses state that the trials cannot compare. {certain[0].rstrip('.')}.")
+    return None
+
+
+def _close(noise: Difference, disturbed: Trace) -> Answer:
+    text = f"Two undisturbed runs differ too, first in {noise.path} at step {noise.step}."
+    text += f" The restarts add nothing that stands out, up to step {disturbed.steps[-1]}."
+    return Answer("close", f"{text} For proof, seed every generator and use deterministic algorithms.", noise.step, noise.part, noise.rank)

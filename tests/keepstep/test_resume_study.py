@@ -1,0 +1,173 @@
+"""Fingerprints of real trainings get the right verdict, and the verdict names the cause."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from keepstep.client.resume import Answer, Trace, TrialWarning, judge, judge_alone, pauses, read_trace
+from keepstep.client.trials import trial_spec
+from keepstep.frameworks.plain import Plain
+from keepstep.frameworks.replay import UNKNOWN, warn_lost
+from keepstep.rank.environment import read_environment
+from keepstep.rank.fingerprints import LINE_BYTES, fingerprints, from_log, to_lines
+from keepstep.reasons import EventReason
+from keepstep.run import Run
+from orchestrator.core.spec import JobSpec
+from tests.keepstep.warm import Warm
+
+STEPS, KILL, SUSPEND = 30, 11, 19
+EVENTS = (EventReason.DRILL_INJECTED, EventReason.RESUME_REQUESTED)
+
+
+@cache
+def train(run: int, noise: float = 0.0, fault: str | None = None, unsaved: str = "") -> Trace:
+    """Train a small network. ``run`` seeds the ``noise`` of its gradients. ``fault`` happens at the first restart; None: no restarts."""
+    torch.manual_seed(0)
+    inputs, jitter = torch.randn(STEPS + 1, 16, 8), torch.Generator().manual_seed(run)
+    model = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.ReLU(), torch.nn.Linear(32, 8))
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    logs, position, seen = dict.fromkeys([(0, 0), (1, 0), (2, 0)], ""), 0, 0
+    for step in range(1, STEPS + 1):
+        if step == KILL + 1:
+            if fault == "optimizer":
+                optimizer.state.clear()
+            if fault == "weights":
+                model[0].reset_parameters()
+            if fault == "random":
+                torch.rand(1)
+            position, seen = 0 if fault == "data" else position, 0 if fault == "counter" else seen
+        if step == KILL + 6 and fault != "schedule":
+            optimizer.param_groups[0]["lr"] = 0.005
+        optimizer.zero_grad()
+        loss = (model(inputs[position]) - inputs[position].sin()).square().mean()
+        loss.backward()
+        for weight in model.parameters():
+            weight.grad += noise * weight.grad.std() * torch.randn(weight.shape, generator=jitter)
+        optimizer.step()
+        position, seen = position + 1, seen + 1
+        history = "".join(json.dumps({"step": each, "eval_runtime": run + 0.5}) + "\n" for each in range(step))
+        parts = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "data": {"position": position}}
+        parts |= {"trainer": {"history": history, "best": f"/jobs/job-{run}/best.pt"}, "random": {"torch": torch.get_rng_state()}}
+        metrics = {"loss": loss.item(), "seen": float(seen), "tokens": 1000.0 + run}
+        state = fingerprints([(name, part) for name, part in parts.items() if name != unsaved], metrics, [f"job-{run}"])
+        logs[0 if fault is None else (step > KILL) + (step > SUSPEND), 0] += "".join(to_lines(step, state))
+    return read_trace(logs, (), () if fault is None else EVENTS)
+
+
+def study(fault: str, noise: float = 0.0, unsaved: str = "", run: int = 0) -> Answer:
+    return judge(train(run, noise, None, unsaved), train(run + 1, noise, fault, unsaved), train(run + 2, noise, None, unsaved))
+
+
+def test_clocks_and_paths_do_not_spoil_exact() -> None:
+    answer = judge(train(0), train(1, fault=""))
+    assert (answer.verdict, answer.ignored) == ("exact", ["metrics/tokens", "trainer/history/*/eval_runtime"])
+
+
+def test_random_state_that_training_does_not_use_is_named_but_exact() -> None:
+    answer = study("random")
+    assert (answer.verdict, "random/torch" in answer.ignored) == ("exact", True)
+
+
+@pytest.mark.parametrize("noise", [0.0, pytest.param(1e-6, marks=pytest.mark.slow), 0.1])
+@pytest.mark.parametrize(
+    ("fault", "step", "part"),
+    [
+        ("optimizer", KILL + 1, "optimizer"),
+        ("weights", KILL + 1, "model"),
+        ("data", KILL + 1, "data"),
+        ("schedule", KILL + 6, "optimizer"),
+        ("counter", KILL + 1, "metrics"),
+    ],
+)
+def test_the_first_step_and_the_cause_are_named(fault: str, step: int, part: str, noise: float) -> None:
+    answer = study(fault, noise)
+    assert (answer.verdict, answer.step, answer.part) == ("differs", step, part), answer.message
+
+
+def test_parts_are_not_blamed_for_data_that_is_in_no_part() -> None:
+    assert "metrics/loss is" in study("data", unsaved="data").message
+
+
+@pytest.mark.parametrize("noise", [pytest.param(1e-6, marks=pytest.mark.slow), 0.1])
+def test_noise_is_close_but_does_not_hide_an_optimizer_that_is_in_no_part(noise: float) -> None:
+    assert study("", noise).verdict == "close"
+    assert study("optimizer", noise, unsaved="optimizer").verdict == "differs"
+
+
+@pytest.mark.soak
+@pytest.mark.slow
+@pytest.mark.parametrize("noise", [1e-7, 1e-5, 1e-3, 0.1, 1.0])
+def test_noise_raises_no_false_alarm(noise: float) -> None:
+    answers = [study("", noise, run=run) for run in range(40)]
+    assert [answer.message for answer in answers if answer.verdict != "close"] == []
+
+
+def test_warnings_decide_only_if_they_are_certain(capsys: pytest.CaptureFixture[str]) -> None:
+    def verdict(reason: EventReason, text: str) -> str:
+        return judge(train(0), replace(train(1, fault=""), warnings=(TrialWarning(reason, text),))).verdict
+
+    warn_lost(Run(read_environment({}), Plain()), "an average", "Do something")
+    assert [verdict(EventReason.STATE_NOT_SAVED, text) for text in (capsys.readouterr().err, UNKNOWN)] == ["exact"] * 2
+    assert verdict(EventReason.STATE_NOT_SAVED, "ema is in no part") == verdict(EventReason.LOOP_STARTS_OVER, "") == "differs"
+
+
+def test_a_trial_that_proves_nothing_is_never_exact() -> None:
+    undisturbed, disturbed = train(0), train(1, fault="")
+    gap = {place: state for place, state in disturbed.states.items() if place != (20, 0)}
+    for changes in ({"events": frozenset()}, {"resumed": (0, SUSPEND)}, {"states": gap}, {"states": {}}):
+        assert judge(undisturbed, replace(disturbed, **changes), train(2)).verdict == "unknown"
+    shorter = replace(undisturbed, states={place: state for place, state in undisturbed.states.items() if place[0] <= 25})
+    assert "went on to step 30, but it should end at step 25" in judge(shorter, disturbed).message
+    only_metrics = Trace({(step, 0): fingerprints([], {"loss": 1.0}, []) for step in (1, 2, 3)})
+    assert "never calls `run.restore`" in judge_alone(only_metrics).message
+    assert judge_alone(Trace({(1, 0): undisturbed.states[1, 0]})).verdict == "unknown"
+    assert judge_alone(undisturbed) is None
+
+
+def test_pauses_leave_steps_before_between_and_after() -> None:
+    assert all(0 < pauses(steps)[0] < pauses(steps)[1] < steps for steps in range(3, 300))
+
+
+def test_lines_survive_other_output_and_damage() -> None:
+    state = fingerprints([("model", {"x" * length: np.arange(70.0) for length in range(1, 300)})], {"loss": float("nan")}, [])
+    lines = list(to_lines(7, state))
+    assert max(map(len, lines)) <= LINE_BYTES
+    assert from_log("".join(f"50 %|##{line[:-1]} 3 it/s\n" for line in lines)) == {7: state}
+    assert from_log("".join([lines[0][:90], *lines[1:]])) == {}
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64, torch.complex64, torch.int64])
+def test_one_changed_element_changes_the_fingerprint(dtype: torch.dtype) -> None:
+    array = torch.ones(300, 300, dtype=dtype).T
+    before = fingerprints([("model", array)], {}, [])
+    assert fingerprints([("model", array.contiguous())], {}, []) == before
+    array[-1, -1] = 2
+    assert fingerprints([("model", array)], {}, []) != before
+
+
+def test_a_trial_stays_out_of_the_storage_of_the_job() -> None:
+    job = {"name": "n" * 200, "framework": "plain", "command": ["x"], "checkpoint": {"storage": "s3://real/models"}}
+    spec = JobSpec.model_validate(trial_spec(job | {"restart": {"max_infrastructure": 0}}, "disturbed", steps=9, pauses=[3, 5]))
+    assert (spec.checkpoint.storage, spec.restart.max_infrastructure > 0) == (None, True)
+
+
+def test_ranks_log_their_own_state(warm: Warm, shm: Path) -> None:
+    def run(last_step: int, after: int = 0) -> list[str]:
+        trial = json.dumps({"last_step": last_step, "seed": 0, "fp32": False, "fingerprints": True})
+        restore: Any = {"step": after, "source": "memory", "staged": None} if after else None
+        warm.run(shm, 2, "train_studied.py -", [0, 0], restore, KEEPSTEP_TRIAL=trial)
+        return [warm.text(rank) for rank in (0, 1)]
+
+    def trace(*generations: list[str]) -> Trace:
+        return read_trace({(number, rank): log for number, logs in enumerate(generations) for rank, log in enumerate(logs)}, (), EVENTS)
+
+    answer = judge(trace(run(6)), trace(run(3), run(6, after=3)))
+    assert (answer.verdict, answer.step, answer.part, answer.rank) == ("differs", 4, "noise", 1), answer.message
