@@ -22,6 +22,7 @@ from keepstep.frameworks.keras_input import batches_of_fit
 from keepstep.frameworks.keras_timing import fetch_timer
 from keepstep.frameworks.keras_variables import assign, values_of
 from keepstep.frameworks.plain import refuse_keras_backend
+from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 from keepstep.snapshot.tree import StateError
@@ -254,6 +255,7 @@ class KeepStep(_Callback):
             self._ending.enter_context(self._run.phase("eval"))
 
     def on_test_batch_end(self, batch: int, logs: Any = None) -> None:
+        PROGRESS.show()
         if self._list.callbacks != self._all:
             self.model.stop_evaluating = True  # the job is being stopped
 

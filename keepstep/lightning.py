@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.replay import private_worker_seeds
 from keepstep.frameworks.trainers import Modes, Training, in_job, wrap
+from keepstep.rank.progress import PROGRESS
 
 # Lightning comes under two names, and each accepts only its own callbacks.
 _BASES = [import_module(name).Callback for name in ("lightning.pytorch", "pytorch_lightning") if find_spec(name.partition(".")[0])]
@@ -38,6 +39,11 @@ class KeepStep(*_BASES):  # type: ignore[misc]
             self._fit.updated = not trainer.fit_loop._should_accumulate()
             if outputs and outputs.get("loss") is not None:  # Lightning has divided it
                 self._fit.losses.append(outputs["loss"].detach().mean() * trainer.accumulate_grad_batches)
+
+    def on_validation_batch_end(self, *_: Any, **__: Any) -> None:
+        PROGRESS.show()
+
+    on_test_batch_end = on_predict_batch_end = on_validation_batch_end
 
 
 def _loads_elsewhere(owner: Any) -> bool:

@@ -29,6 +29,7 @@ from keepstep.rank.environment import Environment, read_environment
 from keepstep.rank.metric_buffer import MetricBuffer
 from keepstep.rank.metrics import Metrics
 from keepstep.rank.notes import leave_note
+from keepstep.rank.progress import PROGRESS
 from keepstep.rank.report import RankPhase, Source
 from keepstep.rank.restoring import KEEPS_SIZE, indivisible
 from keepstep.rank.roles import serves
@@ -89,6 +90,7 @@ class Run:
         self._failed = False
         self._clear_stage()
         STOPWATCH.reset(status.times if status else None)
+        PROGRESS.attach(self._board)
         if self.world_size == 1 and environment.role is None and getattr(self.strategy, "num_replicas_in_sync", 1) == 1:
             STOPWATCH.add(COMMUNICATION, 0.0)
         if self._board:

@@ -15,6 +15,7 @@ from transformers.trainer_callback import ExportableState
 from keepstep.frameworks.replay import private_worker_seeds
 from keepstep.frameworks.trainers import Training, in_job, wrap
 from keepstep.frameworks.wrapping import unwrap
+from keepstep.rank.progress import PROGRESS
 
 _STATE = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step", "best_model_checkpoint")
 _TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")  # of the Trainer, for its logs
@@ -30,6 +31,11 @@ class KeepStep(TrainerCallback):  # type: ignore[misc]
         if in_job():
             callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))  # no hook gets the trainer
             _Train(next(caller for caller in callers if isinstance(caller, Trainer)), self._parts)
+
+    def on_prediction_step(self, *_: Any, **__: Any) -> None:
+        PROGRESS.show()
+
+    on_substep_end = on_prediction_step
 
 
 class _Train(Training):

@@ -11,6 +11,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Collection, Sequence
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +55,8 @@ from keepstep.rank.agreement import Store
 from keepstep.rank.environment import Environment
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
+
+NEVER = timedelta(days=7)  # NCCL would abort ranks that wait 10 minutes for another's evaluation; the job's own limits apply instead
 
 
 class Torch:
@@ -103,7 +106,7 @@ class Torch:
         if backend == "nccl" and (shm := os.environ.get("KEEPSTEP_SHM")):
             os.environ.setdefault(BUFFER, BUFFER_SIZE)
             answer_questions(Path(shm), place.rank)
-        dist.init_process_group(backend, store=store, rank=rank, world_size=world_size)
+        dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=NEVER if launched else None)
         self._joined = True
         found: Store = store
         return found

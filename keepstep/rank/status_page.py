@@ -12,6 +12,7 @@ import math
 import mmap
 import os
 import struct
+import threading
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -36,8 +37,8 @@ _TIMES = struct.Struct("<QQ6d")  # step, then the fields of StepTimes with NaN f
 _AT_MAGIC, _AT_GENERATION, _AT_PID, _AT_PHASE, _AT_PHASE_AT = 0, 8, 16, 24, 32
 _AT_STEP, _AT_RESTORED, _AT_RESTORED_AT, _AT_STARTED_AT, _AT_ATTACHED = 40, 56, 64, 72, 80
 _AT_REQUEST, _AT_FIRST_STEP_AT, _AT_FAILED_AT, _AT_NONFINITE, _AT_LONGEST = 88, 96, 104, 112, 120
-_AT_PAUSE, _AT_ELASTIC, _AT_TRACE = 128, 136, 144
-_AT_RING = 152
+_AT_PAUSE, _AT_ELASTIC, _AT_TRACE, _AT_PROGRESS = 128, 136, 144, 152
+_AT_RING = 160
 _AT_TIMES = _AT_RING + RING * _STEP.size  # also a ring, so that a kill while writing leaves the last step's entry intact
 _AT_METRICS = _AT_TIMES + RING * _TIMES.size  # sequence, length, text
 _METRICS_ROOM = SIZE - _AT_METRICS - 16
@@ -67,6 +68,8 @@ class StatusView:
     nonfinite_since: int  # see Metrics.nonfinite_since
     elastic: bool = False  # the script allows another number of ranks
     times: StepTimes | None = None  # up to ``step``
+    thread: int = 0  # the kernel's id of the thread that trains; 0 until the script calls keepstep.start()
+    progress: int = 0  # grows with each batch
 
 
 class StatusPage:
@@ -104,8 +107,12 @@ class StatusPage:
         self._memory.close()
 
     def attach(self) -> None:
-        """Record that the script reports its steps."""
-        self._put(_AT_ATTACHED, 1)
+        """Record that the script reports its steps, and that the calling thread trains."""
+        self._put(_AT_ATTACHED, threading.get_native_id())
+
+    def progress(self) -> None:
+        """Count a piece of work between two steps."""
+        self._put(_AT_PROGRESS, self._get(_AT_PROGRESS) + 1)
 
     def phase(self, phase: RankPhase) -> None:
         self._put_time(_AT_PHASE_AT, unix_time())
@@ -207,6 +214,8 @@ class StatusPage:
             nonfinite_since=self._step(_AT_NONFINITE),
             elastic=bool(self._get(_AT_ELASTIC)),
             times=times,
+            thread=self._get(_AT_ATTACHED),
+            progress=self._get(_AT_PROGRESS),
         )
 
     def _phase(self) -> RankPhase:

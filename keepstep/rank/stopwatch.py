@@ -12,6 +12,7 @@ from threading import get_ident
 from time import perf_counter
 from typing import Any, TypeVar
 
+from keepstep.rank.progress import PROGRESS
 from keepstep.rank.report import RankPhase, StepTimes
 
 T = TypeVar("T")
@@ -54,6 +55,8 @@ class Stopwatch:
 
         @wraps(function)
         def call(*args: Any, **options: Any) -> T:
+            if part == DATA_WAIT:
+                PROGRESS.batch_wanted()
             if self._part is not None or get_ident() != self._thread:
                 return function(*args, **options)
             self._part, self._since = part, self._clock()

@@ -141,7 +141,8 @@ class Timeouts(Section):
     hang_s: Annotated[AnyNumber, Field(gt=0, le=604800)] | Literal["auto"] = Field(
         default="auto",
         description="Seconds without a step after which KeepStep restarts all ranks even if one may still be working, above 0, up to"
-        ' 604800, or "auto": 600, or three times the longest pause that this job has survived.',
+        ' 604800, or "auto": 600, or three times the longest pause that this job has survived, counted from the last sign of'
+        " progress, such as a batch or a line of output.",
     )
     deadlock_s: Annotated[AnyNumber, Field(gt=0, le=604800)] | Literal["auto"] = Field(
         default="auto",

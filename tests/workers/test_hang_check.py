@@ -120,3 +120,25 @@ def test_the_longest_pause_that_went_well_is_remembered_over_generations() -> No
 def test_an_explicit_limit_holds_without_proof() -> None:
     before = replace(ASKED, spec=spec(hang_s=3.0), stacks_asked_at=NOW - 1)
     assert decide_group(before, hung(WORKS, NOW - 1, NOW - 1, age=4), NOW).reason == "Failure"
+
+
+@pytest.mark.parametrize(
+    ("hang_s", "step", "idle", "stacks", "said"),
+    [
+        pytest.param("auto", 40, (5000, 9), WORKS, None, id="one rank evaluates"),
+        pytest.param("auto", None, (5000, 9), WORKS, None, id="also before the first step after a restart"),
+        pytest.param("auto", 40, (5000, 599), WORKS, None, id="slowly"),
+        pytest.param("auto", 40, (5000, 601), WORKS, "no step for 5000.0 s and no sign of progress for 601.0 s; ", id="then it hangs"),
+        pytest.param("auto", 40, (5000, 5000), WORKS, "no step for 5000.0 s; ", id="no progress"),
+        pytest.param("auto", 40, (5000, 9), STUCK, "no step for 5000.0 s and no sign of progress for 9.0 s; ", id="a proof needs no limit"),
+        pytest.param(600.0, 40, (5000, 9), WORKS, "no step for 5000.0 s; ", id="the user's limit is hard"),
+    ],
+)
+def test_the_automatic_limit_counts_from_the_last_sign_of_progress(
+    hang_s: float | str, step: int | None, idle: tuple[float, float], stacks: tuple[RankStacks, ...], said: str | None
+) -> None:
+    ranks = [rank(n, step=step, step_at=NOW - 5000, started_at=NOW - 9999) for n in range(2)]
+    seen = look(*(status(n, ranks[n], idle={n: idle[n]}, stacks_of=NOW - 3, stacks=(stacks[n],)) for n in range(2)))
+    decision = decide_group(replace(ASKED, spec=spec(hang_s=hang_s)), seen, NOW)
+    assert [incident.evidence[: len(said or "")] for incident in decision.group.incidents] == ([said] if said else [])
+    assert NOW < (decision.look_again_at or 0) <= NOW + max(REPEAT_S, 600.05 - idle[1])

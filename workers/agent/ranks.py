@@ -357,6 +357,10 @@ class Ranks:
         """Return the seconds since each rank last reported a step or phase."""
         return {number: rank.signs.silent_s for number, rank in self._ranks.items()}
 
+    def idle(self) -> dict[int, float]:
+        """Return the seconds since each rank last showed any progress."""
+        return {number: rank.signs.idle_s for number, rank in self._ranks.items()}
+
     def quiet(self) -> dict[int, float]:
         """Return the seconds since each running rank last printed or used the CPU; empty unless the job sets ``silence_s``."""
         living = {n: r for n, r in self._ranks.items() if r.report.ended_at is None}

@@ -229,6 +229,7 @@ class Supervisor:
             stuck=tuple(self.stuck),
             at=time.time(),
             silent=self.ranks.silent(),
+            idle=self.ranks.idle(),
             quiet=self.ranks.quiet(),
             missing_files=self._missing,
             stacks_of=self.ranks.evidence.asked_at,

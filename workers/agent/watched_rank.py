@@ -46,6 +46,7 @@ class WatchedRank:
         self.signs.show(
             (board.generation, board.step, board.phase, board.phase_at, board.restored_at, board.reports_steps, board.failed_at)
         )
+        self.signs.count(board.progress, board.thread)
         self.window = self.window.moved(board.times)
         failed_now = board.failed_at is not None and report.failed_at is None
         self.report = replace(

@@ -105,6 +105,7 @@ class AgentStatus:
     stuck: tuple[int, ...] = ()  # pids that survive SIGKILL
     at: float | None = None  # Unix time on this node's clock
     silent: dict[int, float] = field(default_factory=dict)  # rank -> seconds since its last step or phase
+    idle: dict[int, float] = field(default_factory=dict)  # the same, but batches and output of its training thread count too
     quiet: dict[int, float] = field(default_factory=dict)  # rank -> seconds without log output and CPU time, if silence_s is set
     missing_files: tuple[Identifier, ...] | None = None  # missing ``success.files``, once all ranks here exited with code 0
     stacks_of: float | None = None  # the request that ``stacks`` answers

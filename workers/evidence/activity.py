@@ -98,6 +98,11 @@ def waits_for_work(pid: int, tid: int) -> bool:
     return _kernel_wait(pid, tid) is WaitsFor.LOCK
 
 
+def waits_for_process(tid: int) -> bool:
+    """Return whether the thread waits for another process, such as a command that it has started."""
+    return _kernel_wait(tid, tid) is WaitsFor.PROCESS
+
+
 def waits_for_native_thread(pid: int, libraries: Sequence[str]) -> bool:
     """Return whether the main thread waits for another thread, even with a time limit, and one of ``libraries`` is loaded."""
     try:

@@ -1,7 +1,8 @@
 """Track when a rank last showed progress. Ages use this machine's monotonic clock, so a changed wall clock cannot make a rank look dead.
 
-Scripts that use KeepStep report steps and phases. For other scripts, log output and CPU time can count instead, if the job asks for it. The
-out-of-memory counters are kept here too, because they must also be read while the rank runs.
+Scripts that use KeepStep report steps and phases. Between those, their batches and the output of their training thread show progress. For
+other scripts, log output and CPU time can count instead, if the job asks for it. The out-of-memory counters are kept here too, because they
+must also be read while the rank runs.
 """
 
 from __future__ import annotations
@@ -12,9 +13,11 @@ import time
 from dataclasses import dataclass, field
 
 from workers.evidence.out_of_memory import MemoryWatch, oom_killed, watch_memory
+from workers.evidence.output_progress import OutputWatch
 from workers.system.processes import descendants
 
 SAMPLE_INTERVAL_S = 0.2  # each sample reads several files in /proc
+WATCH_OUTPUT_S = 0.5  # output matters only after this long without a step
 BUSY_SHARE = 0.02  # of one core; idle threads use less
 _TICKS = os.sysconf("SC_CLK_TCK")
 
@@ -25,6 +28,10 @@ class Signs:
 
     shown: object = None
     shown_at: float = field(default_factory=time.monotonic)
+    thread: int = 0  # the one that trains, if the rank has named it
+    batches: int = 0
+    progress_at: float = field(default_factory=time.monotonic)
+    _output: OutputWatch = field(default_factory=OutputWatch)
     printed: object = None
     busy_at: float = field(default_factory=time.monotonic)
     _cpu: float = 0.0
@@ -36,6 +43,11 @@ class Signs:
         if what != self.shown:
             self.shown, self.shown_at = what, time.monotonic()
 
+    def count(self, batches: int, thread: int) -> None:
+        self.thread = thread
+        if batches != self.batches:
+            self.batches, self.progress_at = batches, time.monotonic()
+
     def sample(self, pid: int, printed: object, activity: bool) -> None:
         """Call this often while the process runs. ``activity``: also track output and CPU time."""
         now = time.monotonic()
@@ -43,6 +55,10 @@ class Signs:
             return
         self._sampled_at = now
         self.memory = watch_memory(pid, self.memory)
+        if self.silent_s < WATCH_OUTPUT_S:
+            self._output.pause()
+        else:
+            self.progress_at = max(self.progress_at, self._output.progress_at(self.thread or pid, printed, now))
         if not activity:
             return
         if printed != self.printed:
@@ -60,6 +76,10 @@ class Signs:
     @property
     def silent_s(self) -> float:
         return time.monotonic() - self.shown_at
+
+    @property
+    def idle_s(self) -> float:
+        return time.monotonic() - max(self.shown_at, self.progress_at)
 
     @property
     def quiet_s(self) -> float:

@@ -57,7 +57,7 @@ def check_hang(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
     next_at = asked_at + min(SELDOM_S, max(AGAIN_S, silent.age / 2))
     if stacks is None or now >= next_at:
         return _request_stacks(group, now)
-    return HangCheck(_report_pause(group, ranks, stacks, silent, now), look_again_at=min(next_at, silent.since + silent.limit + 0.05))
+    return HangCheck(_report_pause(group, ranks, stacks, silent, now), look_again_at=min(next_at, silent.over_at + 0.05))
 
 
 def _frozen(serving: tuple[RankReport, ...], stacks: dict[int, RankStacks]) -> list[RankReport]:

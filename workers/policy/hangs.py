@@ -28,6 +28,7 @@ LOADER = ("(torch/utils/data/dataloader.py",)
 LOADER_IDLE = ("(multiprocessing/queues.py",)  # an idle worker
 INNERMOST = 8  # frames that show what a process is doing
 NAMED = frozenset({WaitsFor.LOCK, WaitsFor.FILE, WaitsFor.SIGNAL, WaitsFor.PROCESS})  # worth naming in a message
+NOTABLE_PROGRESS_S = 1.0
 TEXT_OF_RANK, TEXT_OF_ALL = 4096, 32_768  # characters of stacks in an incident
 
 
@@ -40,14 +41,25 @@ class Silence:
     limit: float
     name: str
     steps: bool = True  # no steps; False: no log output and no CPU time, for scripts without steps
+    progress_s: float = 0.0  # for this long after ``since``, a rank still showed progress; the limit counts from then
 
     @property
     def over(self) -> bool:
-        return self.age > self.limit
+        return self.age - self.progress_s > self.limit
+
+    @property
+    def over_at(self) -> float:
+        return self.since + self.progress_s + self.limit
+
+    @property
+    def progressed(self) -> bool:
+        """Whether the progress is worth mentioning. Every step is followed by a batch."""
+        return self.progress_s >= NOTABLE_PROGRESS_S
 
     @property
     def said(self) -> str:
-        return f"no {'step' if self.steps else 'log output and no CPU time'} for {self.age:.1f} s"
+        idle = f" and no sign of progress for {self.age - self.progress_s:.1f} s" if self.progressed else ""
+        return f"no {'step' if self.steps else 'log output and no CPU time'} for {self.age:.1f} s{idle}"
 
     @property
     def setting(self) -> str:
@@ -152,7 +164,8 @@ def describe_pause(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]
     name, _, line = place.partition(" (")
     where = place if not line else f"at {line.rstrip(')')}" if name == "<module>" else f"in {name}() ({line}"
     also = f" (and {len(busy) - 1} more)" if len(busy) > 1 else "; other ranks wait for it" if len(ranks) > 1 else ""
-    limit = f"KeepStep restarts the job only after {duration(silence.limit)}, set by {silence.name}"
+    counted = " without a sign of progress" if silence.progressed else ""
+    limit = f"KeepStep restarts the job only after {duration(silence.limit)}{counted}, set by {silence.name}"
     return first.rank, place, f"rank {first.rank} has been {where} for {silence.age:.0f} s{also}. {limit}"
 
 

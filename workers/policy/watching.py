@@ -5,10 +5,12 @@ Times are those of the events themselves, converted to the coordinator's clock, 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from keepstep.rank.report import RankPhase
 from keepstep.reasons import Reason
+from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import RankReport
 from workers.policy.group import Group, Observation
 from workers.policy.hangs import STOPPED, Silence
@@ -54,25 +56,31 @@ def silence(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now:
     """Return how long the current generation has shown no sign of life, and the limit. None if there is nothing to watch.
 
     Agents measure ages, so clocks of different nodes are never compared. Scripts that report no steps are only watched if the job sets
-    ``silence_s``: they are silent without log output and CPU time.
+    ``silence_s``: they are silent without log output and CPU time. With ``hang_s: auto``, the limit counts from the last sign of progress.
     """
     alive = {r.rank: r for r in ranks if r.ended_at is None}
     reports_steps = group.reports_steps or any(r.reports_steps for r in ranks)
     if not alive or not (reports_steps or group.spec.timeouts.silence_s):
         return None
+    age = _age(group, seen, alive, now, lambda status: status.silent if reports_steps else status.quiet)
+    if not reports_steps:
+        return Silence(age, now - age, group.spec.timeouts.silence_s or 0.0, "timeouts.silence_s", steps=False)
+    idle = _age(group, seen, alive, now, lambda status: status.silent | status.idle) if group.spec.timeouts.hang_s == "auto" else age
+    limit, name = max(_limit(group, r) for r in alive.values())
+    return Silence(age, now - age, limit, name, progress_s=max(0.0, age - idle))
+
+
+def _age(group: Group, seen: Observation, alive: dict[int, RankReport], now: float, of: Callable[[AgentStatus], dict[int, float]]) -> float:
+    """Return the youngest age that the agents report, in seconds."""
     ages = {
         rank: age + min(max(0.0, now - (agent.heard_at or now)), REPORT_DELAY_S)
         for agent in seen.agents
         if (status := agent.status) is not None and status.generation == group.generation
-        for rank, age in (status.silent if reports_steps else status.quiet).items()
+        for rank, age in of(status).items()
         if rank in alive
     }
     stopped = [age for rank, age in ages.items() if alive[rank].os_state == STOPPED]
-    age = max([min(ages.values(), default=0.0), *stopped])  # steps of other ranks do not excuse a stopped process
-    if not reports_steps:
-        return Silence(age, now - age, group.spec.timeouts.silence_s or 0.0, "timeouts.silence_s", steps=False)
-    limit, name = max(_limit(group, r) for r in alive.values())
-    return Silence(age, now - age, limit, name)
+    return max([min(ages.values(), default=0.0), *stopped])  # other ranks do not excuse a stopped process
 
 
 def suspicious_after(group: Group, ranks: tuple[RankReport, ...]) -> float:
