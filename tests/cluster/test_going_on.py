@@ -49,6 +49,28 @@ def test_a_job_goes_on_from_another_with_other_settings(server: Server, tmp_path
     assert forked.log(0) == "starts at 24 with 22\nends at 26 with 26\n", "from the newest job of that name"
 
 
+TYPO = """
+import os, numpy as np, keepstep
+run = keepstep.start()
+total = run.restore(total=np.zeros(1)).total
+print("starts at", run.steps)
+while run.steps < 40:
+    total = total + {"rate": 0.5}[os.environ["KEY"] if run.steps == 23 else "rate"] * run.steps
+    run.step(total=total)
+print("ends with", total[0])
+"""
+
+
+def test_a_retry_after_a_typo_loses_no_step(server: Server) -> None:
+    checkpoint, resources = {"every_steps": 1000, "snapshot_every_steps": 1}, {"nodes": 1, "processes_per_node": 1}
+    job = server.submit({"train.py": TYPO}, framework="plain", env={"KEY": "rtae"}, checkpoint=checkpoint, resources=resources)
+    failed = job.wait()
+    assert (failed["reason"], failed["checkpoint_step"], job.items("incidents")[0]["lost_steps"]) == ("UserError", 23, 0)
+    fixed = Job(server, server.post(f"/jobs/{job.id}/retry", {"set": {"env.KEY": "rate"}}).raise_for_status().json()["id"])
+    assert fixed.wait()["state"] == "SUCCEEDED"
+    assert fixed.log(0).endswith(f"starts at 23\nends with {0.5 * sum(range(40))}\n")
+
+
 def test_a_file_that_was_not_uploaded_is_explained(server: Server, tmp_path: Path) -> None:
     code = tmp_path / "code"
     (code / "data").mkdir(parents=True)
