@@ -253,6 +253,11 @@ def test_a_failed_group_saves_its_state(before: Group, seen: Observation, stage:
     assert after.unsaved is None if unsaved is None else (after.unsaved or "").startswith(unsaved)
 
 
+def test_a_job_that_stops_on_nan_does_not_save_that_state() -> None:
+    seen = ranks_seen(rank(0), rank(1, nonfinite=(("loss", 38),), nonfinite_since=38))
+    assert short(decide_group(replace(TRAINS, spec=spec(stop_on_nan=True)), seen, NOW)) == (Stage.CLOSING, STOP, "NonFinite")
+
+
 def test_a_later_request_shortens_and_one_that_saves_nothing_stays() -> None:
     asked = KEEP.asked_again(60, save=True)
     assert asked == KEEP

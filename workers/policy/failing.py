@@ -9,7 +9,7 @@ from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, FollowUp, Outcome
 from workers.policy.actions import StopRanks
 from workers.policy.budget import charge
-from workers.policy.ending import STOP_LIMIT_S, give_up, lose_group
+from workers.policy.ending import STOP_LIMIT_S, close_group, give_up, lose_group
 from workers.policy.group import REPEAT_S, SHOWN, AgentSeen, Decision, Group, Observation, Recovery, Stage, gone_agents
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lost_nodes import describe, losses
@@ -101,7 +101,8 @@ def fail(group: Group, now: float, verdict: Verdict) -> Decision:
     group = put(group, incident).say(now, EventReason.FAILURE, incident.message, verdict.rank)
     if stop_reason:
         reason, explanation = stop_reason
-        return give_up(group, now, Outcome.FAILED, reason, f"{verdict.evidence}; {explanation}")
+        end = close_group if verdict.cause == "non_finite" else give_up  # the job itself has declared its newest state useless
+        return end(group, now, Outcome.FAILED, reason, f"{verdict.evidence}; {explanation}")
     poisoned = [r.nonfinite_since for r in group.ranks if r.nonfinite_since is not None and r.generation == group.generation]
     if poisoned and verdict.kind == FailureClass.USER:  # no other failure justifies losing finished steps
         group = replace(group, roll_back=min(poisoned))
