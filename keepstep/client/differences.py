@@ -16,11 +16,10 @@ from keepstep.rank.fingerprints import Entry, Fingerprint, Kind, State
 
 States = dict[tuple[int, int], State]  # by (step, rank)
 
-CLOCK = re.compile(
-    r"(?<![a-z])(time|times|runtime|timestamp|elapsed|duration|throughput|seconds?|secs?|ms|fps|mfu|per_s)(?![a-z])|[_/]s$", re.IGNORECASE
-)
-# These matter only if training reads them, and then something else differs too. The last one is Lightning's copy of logged values.
-INDIRECT = ("random/", "data_position/marks/", "trainer/metrics/")
+_CLOCK_WORDS = "times?|runtime|timestamp|elapsed|duration|latency|throughput|speed|seconds?|secs?|ms|dt|[fit]ps|mfu"
+CLOCK = re.compile(rf"(?<![a-z])({_CLOCK_WORDS})(?![a-z])|_s$|^metrics/.*/s$", re.IGNORECASE)
+# These matter only if training reads them, and then something else differs too: random state, and Lightning's copies of logged values.
+INDIRECT = re.compile(r"random/|data_position/(marks|own)/|trainer/metrics/|trainer/callbacks/.*/current_score$")
 NEARBY = 5  # steps before and after a step that show what is usual there
 SOON, SOON_FACTOR, LATER_FACTOR = 10, 5.0, 50.0  # allowed multiples of the noise, within SOON steps of a restart and later: noise grows
 JUMP = 4.0  # a value that is off by this many usual steps did not just follow another one
@@ -145,7 +144,7 @@ def find_differences(runs: Runs) -> Findings:
     ignored = [each for each in series if each.is_clock or (not noise and each.noisy_from is not None)]
     judged = [each for each in series if each not in ignored and each.differs_at]
     starts = {each: step for each in judged if (step := each.leaves_noise_at() if noise else each.differs_at[0]) is not None}
-    direct = [step for each, step in starts.items() if not each.entry.path.startswith(INDIRECT)]
+    direct = [step for each, step in starts.items() if not INDIRECT.match(each.entry.path)]
     first: list[Difference] = []
     if direct:
         step = min(direct)
@@ -170,12 +169,12 @@ def _suspicion(series: _Series, step: int) -> tuple[int, float]:
 
     A step computes its loss before it updates anything. So if the loss differs, parts that moved as far as usual are only victims."""
     jumps = series.jumps(step)
-    if series.entry.path.startswith(INDIRECT):
+    if INDIRECT.match(series.entry.path):
         return (2 if series.entry.path.startswith("random/") else -1), 0.0
     if series.entry.kind is Kind.METRIC:
         return (1, jumps) if series.is_loss else (0, -1.0)
     if series.entry.kind is Kind.DISCRETE:
-        return 3, 0.0
+        return 3, float(series.at(step).expected is not None)  # a single number, rather than an array of counts
     return (4 if jumps > JUMP else 0), jumps
 
 

@@ -21,6 +21,7 @@ BUCKETS = 16  # numbers in a sketch; distances between sketches are off by about
 CHUNK = 1 << 16  # elements
 MAX_PATHS = 200  # per part; further values share one fingerprint
 LARGEST = 1e100  # stands for NaN and infinity in a sketch
+_VARIABLE = re.compile(r"[0-9]+|\{.*\}")  # in keys: numbers, and the settings by which Lightning names a callback
 
 
 class Kind(StrEnum):
@@ -69,7 +70,7 @@ def _leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple[str,
     """Yield scalars and arrays with their paths, in an order that does not depend on that of the keys."""
     if isinstance(node, Mapping):
         for key, item in sorted(((_portable(str(key), folders), item) for key, item in node.items()), key=lambda pair: pair[0]):
-            yield from _leaves(item, f"{path}/{re.sub(r'[0-9]+', '*', key)[:200]}", folders)
+            yield from _leaves(item, f"{path}/{_VARIABLE.sub('*', key)[:200]}", folders)
     elif isinstance(node, list | tuple):
         for item in node:
             yield from _leaves(item, f"{path}/*", folders)

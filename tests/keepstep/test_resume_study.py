@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -159,15 +159,20 @@ def test_a_trial_stays_out_of_the_storage_of_the_job() -> None:
     assert (spec.checkpoint.storage, spec.restart.max_infrastructure > 0) == (None, True)
 
 
+def trace_of(warm: Warm, shm: Path, ranks: int, command: str, ends: list[int], **variables: str) -> Trace:
+    """Run a trial in generations that end after the given steps."""
+    logs = {}
+    for file in shm.iterdir():
+        file.unlink()
+    for generation, (after, last) in enumerate(pairwise([0, *ends])):
+        trial = json.dumps({"last_step": last, "seed": 0, "fp32": False, "fingerprints": True})
+        warm.run(
+            shm, ranks, command, [0] * ranks, {"step": after, "source": "memory"} if after else None, KEEPSTEP_TRIAL=trial, **variables
+        )
+        logs |= {(generation, rank): warm.text(rank) for rank in range(ranks)}
+    return read_trace(logs, (), EVENTS)
+
+
 def test_ranks_log_their_own_state(warm: Warm, shm: Path) -> None:
-    def run(last_step: int, after: int = 0) -> list[str]:
-        trial = json.dumps({"last_step": last_step, "seed": 0, "fp32": False, "fingerprints": True})
-        restore: Any = {"step": after, "source": "memory", "staged": None} if after else None
-        warm.run(shm, 2, "train_studied.py -", [0, 0], restore, KEEPSTEP_TRIAL=trial)
-        return [warm.text(rank) for rank in (0, 1)]
-
-    def trace(*generations: list[str]) -> Trace:
-        return read_trace({(number, rank): log for number, logs in enumerate(generations) for rank, log in enumerate(logs)}, (), EVENTS)
-
-    answer = judge(trace(run(6)), trace(run(3), run(6, after=3)))
+    answer = judge(trace_of(warm, shm, 2, "train_studied.py -", [6]), trace_of(warm, shm, 2, "train_studied.py -", [3, 6]))
     assert (answer.verdict, answer.step, answer.part, answer.rank) == ("differs", 4, "noise", 1), answer.message

@@ -9,11 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.client.resume import judge
 from keepstep.rank.notes import notes
 from keepstep.rank.status_page import StatusPage
 from keepstep.snapshot.slots import pinned_steps
 from tests.keepstep.test_elastic import checkpoint
 from tests.keepstep.test_exact import steps
+from tests.keepstep.test_resume_study import trace_of
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
 
@@ -161,3 +163,13 @@ def test_another_number_of_ranks_is_refused(script: Script, library: str) -> Non
 def test_refused(script: Script, library: str, option: str, ranks: int, error: str) -> None:
     script.run(f"{library} {option}", ranks, code=1)
     assert error in script.launcher.text(0)
+
+
+@both
+def test_a_study_finds_no_difference_in_the_records_of_a_trainer(script: Script, library: str) -> None:
+    traces = []
+    for name, ends in (("undisturbed", [8]), ("disturbed", [3, 5, 8])):
+        variables = {"OUT": str(script.out / name), "KEEPSTEP_JOB_ID": name, "TORCHELASTIC_RUN_ID": "test"}
+        (script.out / name).mkdir()
+        traces.append(trace_of(script.launcher, script.shm, 1, f"train_trainers.py {library} average", ends, **variables))
+    assert (answer := judge(*traces)).verdict == "exact", answer.message
