@@ -16,8 +16,8 @@ from keepstep.snapshot.elastic import CONSENT
 from keepstep.snapshot.reader import Restored
 from keepstep.snapshot.tree import StateError
 from keepstep.stages.caller import NAME_VARIABLE, Caller, find_caller
+from keepstep.stages.handover import Handover, Outcome, read_handover
 from keepstep.stages.keys import StageKey, find_stage
-from keepstep.stages.progress import Outcome, Progress, read_progress
 from keepstep.stages.saved import SavedStage, pack, unpack
 
 BROKEN_OFF = (
@@ -43,9 +43,9 @@ class Stages:
     def __init__(self, environment: Environment, started_at: float, warn: Callable[[EventReason, str, str], None]) -> None:
         self._environment, self._warn = environment, warn
         shm, place = environment.shm, environment.place
-        earlier = read_progress(shm, place.rank, place.generation) if shm else None
-        self._progress = earlier if earlier and earlier.started_at == started_at else Progress(place.generation, started_at)
-        if self._progress.outcome == Outcome.OPEN:
+        earlier = read_handover(shm, place.rank, place.generation) if shm else None
+        self._handover = earlier if earlier and earlier.started_at == started_at else Handover(place.generation, started_at)
+        if self._handover.outcome == Outcome.OPEN:
             raise StateError(BROKEN_OFF)
         self._leave_if_stopped()
         self._restored: Restored | None = None  # read early, for ``expected_steps``
@@ -57,7 +57,7 @@ class Stages:
     @property
     def job_steps(self) -> int:
         """The job's step when the newest stage began or ended."""
-        return self._progress.step
+        return self._handover.step
 
     @property
     def number(self) -> int:
@@ -79,34 +79,34 @@ class Stages:
 
     def expected_steps(self) -> int:
         """Return the steps that the next stage has finished before the restart. It waits for no other rank."""
-        progress, begin = self._progress, self._environment.restore
+        handover, begin = self._handover, self._environment.restore
         if begin is None:
             return 0
-        if progress.restored is None:
+        if handover.restored is None:
             try:
                 state = self._read_restored(begin)
             except StateError:  # ``begin`` reports it
                 return begin.step
             self._remember(unpack(state.step, state.shared, state.own or state.ranks[0])[0])
-        assert progress.restored is not None
+        assert handover.restored is not None
         anywhere = replace(find_caller().key, job="")  # the script asks in another place than it restores
-        index = find_stage(anywhere, [StageKey(*key) for key, _ in progress.restored], progress.used)
-        return 0 if index is None else progress.restored[index][1]
+        index = find_stage(anywhere, [StageKey(*key) for key, _ in handover.restored], handover.used)
+        return 0 if index is None else handover.restored[index][1]
 
     def begin(self, parts: Mapping[str, Any], elastic: bool) -> SavedStage | None:
         """Begin the next stage, and return its saved state if it has one. Raises StateError, and SystemExit if the job is being stopped."""
         self._leave_if_stopped()
         if self._environment.shm is None:
             return None
-        self.caller, progress = find_caller(), self._progress
+        self.caller, handover = find_caller(), self._handover
         stages, last = self._read(parts, elastic)
-        index = find_stage(self.caller.key, [stage.key for stage in stages], progress.used)
+        index = find_stage(self.caller.key, [stage.key for stage in stages], handover.used)
         saved = None if index is None else stages[index]
         self._current, self._saved_last = len(stages) if index is None else index, index in (None, last)
         generators = [name for name, part in parts.items() if is_generator(part)]
         mine = SavedStage(self.caller.key, saved.steps if saved else 0, generators, None, None, bool(saved and saved.finished))
         self._all = [*stages[: self._current], mine, *stages[self._current + 1 :]]
-        progress.used.append(self._current)
+        handover.used.append(self._current)
         self._write(Outcome.OPEN)
         if saved is not None and (names := set(saved.shared) | set(saved.own["parts"])) != set(parts):
             raise StateError(
@@ -129,33 +129,33 @@ class Stages:
 
     def end(self, job_steps: int, snapshot: int | None, stopped: bool) -> None:
         """End the current stage. ``snapshot`` is the job's step of the snapshot with its final state, or None if it has written none."""
-        progress = self._progress
+        handover = self._handover
         if snapshot is not None:
-            progress.snapshot, progress.is_final = snapshot, snapshot == job_steps
-        elif self._saved_last and self._all and self._all[self._current].steps and job_steps == progress.step:
-            progress.is_final = True  # the restored state was its last
-        progress.step, self._all, self._saved_last = job_steps, [], True
+            handover.snapshot, handover.is_final = snapshot, snapshot == job_steps
+        elif self._saved_last and self._all and self._all[self._current].steps and job_steps == handover.step:
+            handover.is_final = True  # the restored state was its last
+        handover.step, self._all, self._saved_last = job_steps, [], True
         self._write(Outcome.STOPPED if stopped else Outcome.FINISHED)
 
     def _leave_if_stopped(self) -> None:
-        if self._progress.outcome == Outcome.STOPPED:
+        if self._handover.outcome == Outcome.STOPPED:
             raise SystemExit(0)  # the next stage would build on a half-trained one
 
     def _read(self, parts: Mapping[str, Any], elastic: bool) -> tuple[list[SavedStage], int | None]:
         """Return the newest state of all stages, and the index of the one that saved it."""
-        progress, begin = self._progress, self._environment.restore
-        if progress.snapshot is not None:
-            state = self._read_handed_over(progress.snapshot)
+        handover, begin = self._handover, self._environment.restore
+        if handover.snapshot is not None:
+            state = self._read_handed_over(handover.snapshot)
         elif begin is not None:
             state = self._read_restored(begin)
         else:
-            progress.restored = []
+            handover.restored = []
             return [], None
-        self._restored, progress.step = None, max(progress.step, state.step)
+        self._restored, handover.step = None, max(handover.step, state.step)
         stages, last = stages_of(self._environment, state, parts, elastic)
-        if progress.restored is None:
+        if handover.restored is None:
             self._remember(stages)
-        stages[last] = replace(stages[last], finished=progress.is_final)
+        stages[last] = replace(stages[last], finished=handover.is_final)
         return stages, last
 
     def _read_restored(self, begin: RestoreFrom) -> Restored:
@@ -166,13 +166,13 @@ class Stages:
         """Read a snapshot of this generation. Each rank of the node holds a share of it, and overwrites that once it trains again."""
         shm, place = self._environment.shm, self._environment.place
         assert shm is not None
-        self._progress.wait_for_node(shm, place)
+        self._handover.wait_for_node(shm, place)
         state = read_state(self._environment, RestoreFrom(step, Source.MEMORY, None))
-        self._progress.wait_for_node(shm, place)
+        self._handover.wait_for_node(shm, place)
         return state
 
     def _remember(self, stages: list[SavedStage]) -> None:
-        self._progress.restored = [(list(astuple(stage.key)), stage.steps) for stage in stages]
+        self._handover.restored = [(list(astuple(stage.key)), stage.steps) for stage in stages]
 
     def _announce(self, saved: SavedStage | None) -> None:
         if self._environment.place.rank > 0:
@@ -182,7 +182,7 @@ class Stages:
         elif saved is None and self.has_others:
             self._say(EventReason.STAGE_STARTED, STARTED)
             for index, stage in enumerate(self._all):
-                if index not in self._progress.used and not stage.finished:
+                if index not in self._handover.used and not stage.finished:
                     text = NOT_RESUMED.format(old=index + 1, steps=stage.steps, label=self.caller.label)
                     self._warn(EventReason.STATE_CHANGED, f"stage {index}", text)
 
@@ -193,7 +193,7 @@ class Stages:
         return text.format(number=self.number, label=self.caller.label, step=self.job_steps, steps=self._all[self._current].steps)
 
     def _write(self, outcome: Outcome) -> None:
-        self._progress.outcome = outcome
+        self._handover.outcome = outcome
         if self._environment.shm is not None:
             with contextlib.suppress(OSError):  # full shared memory must not end training; the next snapshot reports it
-                self._progress.write(self._environment.shm, self._environment.place.rank)
+                self._handover.write(self._environment.shm, self._environment.place.rank)

@@ -1,4 +1,4 @@
-"""How far a rank has come through the stages in this generation. It is a file, because the next stage may be another process."""
+"""What one stage of a rank leaves to the next, within a generation. It is a file, because the next stage may be another process."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Outcome(StrEnum):
 
 
 @dataclass
-class Progress:
+class Handover:
     generation: int
     started_at: float  # of the rank, in Unix seconds
     outcome: Outcome = Outcome.NONE
@@ -48,14 +48,14 @@ class Progress:
         self.write(shm, place.rank)
         first = place.rank - place.local_rank
         for rank in range(first, first + place.local_world_size):
-            while (other := read_progress(shm, rank, self.generation)) is None or other.barriers < self.barriers:
+            while (other := read_handover(shm, rank, self.generation)) is None or other.barriers < self.barriers:
                 time.sleep(POLL_S)
 
 
-def read_progress(shm: Path, rank: int, generation: int) -> Progress | None:
+def read_handover(shm: Path, rank: int, generation: int) -> Handover | None:
     """Return None if no stage of this rank has begun in this generation."""
     with contextlib.suppress(FileNotFoundError):
-        progress = Progress(**json.loads((shm / f"stages-{rank}.json").read_text()))
-        if progress.generation == generation:
-            return progress
+        handover = Handover(**json.loads((shm / f"stages-{rank}.json").read_text()))
+        if handover.generation == generation:
+            return handover
     return None
