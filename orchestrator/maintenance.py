@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -134,8 +134,10 @@ def release_lease(settings: Settings) -> Lease:
         return lease
 
 
-def end_cluster(settings: Settings) -> tuple[bool, list[Job]]:
-    """End the embedded cluster. Return whether there was one, and the jobs that still ran in it. The server must be stopped."""
+def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None] = log.info) -> tuple[bool, list[Job]]:
+    """End the embedded cluster. Return whether there was one, and the jobs that still ran in it. The server must be stopped.
+
+    ``save``: let jobs save their newest state first. ``say`` gets a sentence before that wait begins."""
     from orchestrator.adapters.db.leases import SqlLeases
     from orchestrator.adapters.db.store import SqlStore
     from orchestrator.adapters.ray import embedded_cluster
@@ -151,7 +153,7 @@ def end_cluster(settings: Settings) -> tuple[bool, list[Job]]:
             if known.cluster == embedded_name(settings):  # else the jobs run in another cluster
                 lease = leases.take(known, "keepstep down", known.cluster)
             if alive and lease is not None:
-                jobs = _take_down(settings, SqlStore(engine), lease.fence)
+                jobs = _take_down(settings, SqlStore(engine), lease.fence, save, say)
         except Exception as error:  # the cluster must end in any case
             log.warning("cannot mark running jobs as taken down, so their end counts as a failure: %s: %s", type(error).__name__, error)
         embedded_cluster.stop(settings.state_dir)
@@ -161,15 +163,17 @@ def end_cluster(settings: Settings) -> tuple[bool, list[Job]]:
     return True, jobs
 
 
-def _take_down(settings: Settings, store: SqlStore, fence: int) -> list[Job]:
-    """Mark running jobs as taken down, so that the next server does not blame their nodes. Return these jobs."""
-    if takedown.live(store)[0]:  # connecting to the cluster takes seconds
-        _save_reports(settings, store, fence)
+def _take_down(settings: Settings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]) -> list[Job]:
+    """Stop running jobs and mark them as taken down, so that the next server does not blame their nodes. Return these jobs."""
+    if running := len(takedown.live(store)[0]):  # connecting to the cluster takes seconds
+        if save:
+            say(f"saving {running} running job{'s' * (running > 1)} ... To skip that, press Ctrl-C and run `keepstep down --force`")
+        _stop_jobs(settings, store, fence, save)
     return takedown.mark(store, fence, SteadyClock())
 
 
-def _save_reports(settings: Settings, store: SqlStore, fence: int) -> None:
-    """Save the last reports of all groups, which end with the cluster."""
+def _stop_jobs(settings: Settings, store: SqlStore, fence: int, save: bool) -> None:
+    """Connect to the cluster for ``takedown.stop_jobs``."""
     from orchestrator.adapters.ray.connection import RayCluster
     from orchestrator.adapters.ray.embedded_cluster import EmbeddedCluster
 
@@ -177,13 +181,14 @@ def _save_reports(settings: Settings, store: SqlStore, fence: int) -> None:
     cluster = RayCluster(EmbeddedCluster(settings.state_dir), f"ks-{store.installation()}", log_file, threading.Event())
     try:
         cluster.open()
-        complete, why = takedown.save_reports(store, cluster, fence, SteadyClock(), roots(settings.storage)), "some jobs did not respond"
+        complete = takedown.stop_jobs(store, cluster, fence, SteadyClock(), roots(settings.storage), save, time.sleep)
+        why = "some jobs did not respond or stop in time"
     except Unavailable as error:
         complete, why = False, str(error)
     finally:
         cluster.stop()
     if not complete:
-        log.warning("%s; the next `keepstep up` checks whether they had already finished", why)
+        log.warning("%s; after the next `keepstep up`, unfinished jobs continue from their newest checkpoints", why)
 
 
 def _exists(settings: Settings) -> bool:

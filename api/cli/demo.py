@@ -160,7 +160,7 @@ def _server(folder: Path, console: Console) -> Iterator[Client]:
     finally:
         signal.alarm(0)
         before = [signal.signal(number, signal.SIG_IGN) for number in STOP_SIGNALS]  # finish the shutdown
-        down = subprocess.run([*keepstep, "down", *state], capture_output=True, text=True, check=False)
+        down = subprocess.run([*keepstep, "down", "--force", *state], capture_output=True, text=True, check=False)
         up.kill()
         up.wait()
         for number, handler in zip(STOP_SIGNALS, before, strict=True):

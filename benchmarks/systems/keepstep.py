@@ -42,7 +42,7 @@ class KeepStep:
                     yield _Server(client, folder, self)
                     client.close()
                 finally:
-                    _keepstep("down", "--state-dir", str(folder))
+                    _keepstep("down", "--force", "--state-dir", str(folder))
 
 
 class _Server:

@@ -20,13 +20,13 @@ from orchestrator.core.absence import Missing
 from orchestrator.core.actions import EndGroup, JobStep, RemoveGroup
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.group_spec import Roots, creation
-from orchestrator.core.lost_attempts import gained, give_up, lose
+from orchestrator.core.lost_attempts import ON_PURPOSE, gained, give_up, lose
 from orchestrator.core.missing_files import explained
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
 from orchestrator.core.reports import learn
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.unsaved_work import unsaved_remark
-from orchestrator.core.without_group import resume, run_limit, run_timeout_text, suspend, without_group
+from orchestrator.core.without_group import continues_from, resume, run_limit, run_timeout_text, suspend, without_group
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
 from workers.policy.ending import FINAL_SAVE_S
 
@@ -94,14 +94,27 @@ def decide_job(
     return d.step()
 
 
-def taken_down(job: Job, attempt: Attempt | None, now: float) -> JobStep | None:
-    """Record that `keepstep down` ended the job's group, which costs no restart budget. Return None if there is nothing to record."""
-    if attempt is None or attempt.state not in (AttemptState.PLANNED, AttemptState.ACTIVE) or job.desired is not Desired.RUN:
+def going_down(job: Job, attempt: Attempt, now: float) -> JobStep | None:
+    """Make a running attempt save its state and end, as for a suspend. Return None if it is already ending for another reason."""
+    if attempt.state not in (AttemptState.PLANNED, AttemptState.ACTIVE) or job.desired is not Desired.RUN:
         return None
     d = JobDecision(job, attempt, now)
-    text = "`keepstep down` stopped its cluster; the next `keepstep up` restarts the job"
-    d.attempt_is(AttemptState.REMOVING, outcome=Outcome.LOST, reason=str(Reason.TAKEN_DOWN), message=text, ended_at=now)
-    d.job_is(JobState.RECOVERING, Reason.TAKEN_DOWN, text)
+    d.learn_attempt(reason=str(Reason.TAKEN_DOWN))
+    return d.step()
+
+
+def taken_down(job: Job, attempt: Attempt | None, now: float) -> JobStep | None:
+    """Record that `keepstep down` ended the job's group, which costs no restart budget. Return None if there is nothing to record."""
+    if attempt is None or attempt.state is AttemptState.ENDED or job.desired is not Desired.RUN:
+        return None
+    if attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and attempt.reason != Reason.TAKEN_DOWN:
+        return None
+    d = JobDecision(job, attempt, now)
+    if attempt.state is not AttemptState.REMOVING:
+        unsaved = "its newest state was not saved"
+        d.attempt_is(AttemptState.REMOVING, outcome=Outcome.LOST, reason=str(Reason.TAKEN_DOWN), message=unsaved, ended_at=now)
+    parts = ("`keepstep down` stopped it until the next `keepstep up`", d.attempt.message, continues_from(job))
+    d.job_is(JobState.RECOVERING, Reason.TAKEN_DOWN, "; ".join(filter(None, parts)))
     d.learn(saving=None)
     return d.step()
 
@@ -148,7 +161,7 @@ def _ended(d: JobDecision, seen: ObservedGroup) -> bool:
     if _suspending(d) and report.outcome in (Outcome.STOPPED, Outcome.LOST):  # not a failure, whatever ended it
         unsaved = f"its newest state could not be saved: {report.unsaved}" if report.unsaved is not None else ""
         message = report.message if report.outcome is Outcome.LOST else unsaved
-        _remove(d, outcome=report.outcome, reason=str(Reason.SUSPEND_REQUESTED), message=message, ended_at=ended_at)
+        _remove(d, outcome=report.outcome, reason=str(_why_suspending(d)), message=message, ended_at=ended_at)
     elif report.outcome is Outcome.LOST or (report.outcome is Outcome.STOPPED and not asked):
         reported = any(incident.recovered_at is None and not incident.number for incident in report.incidents)
         lose(d, Reason(report.reason), report.message, ended_at, reported=reported)
@@ -172,18 +185,23 @@ def _cancel(d: JobDecision, seen: ObservedGroup) -> bool:
 
 
 def _suspending(d: JobDecision) -> bool:
-    """Return whether the attempt is to be suspended, or already is being suspended. Cancel and the run limit come first."""
-    begun = d.attempt.reason == Reason.SUSPEND_REQUESTED
+    """Return whether the attempt is to be suspended or taken down, or already is. Cancel and the run limit come first."""
+    begun = d.attempt.reason in ON_PURPOSE
     return d.job.desired is not Desired.CANCEL and d.attempt.reason != Reason.RUN_TIMEOUT and (begun or d.job.desired is Desired.SUSPEND)
+
+
+def _why_suspending(d: JobDecision) -> Reason:
+    return Reason.TAKEN_DOWN if d.attempt.reason == Reason.TAKEN_DOWN and d.job.desired is Desired.RUN else Reason.SUSPEND_REQUESTED
 
 
 def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
     if not _suspending(d):
         return False
     wanted = "suspend requested" if d.job.desired is Desired.SUSPEND else "resume requested, which takes effect once it is suspended"
-    text = _ending_text(f"{wanted}; saving its state and ending its ranks", seen)
-    d.job_is(d.job.state, Reason.SUSPEND_REQUESTED, text)
-    d.learn_attempt(reason=str(Reason.SUSPEND_REQUESTED))
+    if (reason := _why_suspending(d)) is Reason.TAKEN_DOWN:
+        wanted = "`keepstep down` stops its cluster"
+    d.job_is(d.job.state, reason, _ending_text(f"{wanted}; saving its state and ending its ranks", seen))
+    d.learn_attempt(reason=str(reason))
     if d.attempt.state is AttemptState.PLANNED and seen.presence is Presence.ABSENT:
         _remove(d, message="it had not started")
     else:
@@ -353,6 +371,8 @@ def _settle(d: JobDecision) -> None:
         suspend(d, "suspended; all its processes have ended")
     elif attempt.reason == Reason.SUSPEND_REQUESTED:
         resume(d, "resumed while it was being suspended; waiting for nodes")
+    elif attempt.reason == Reason.TAKEN_DOWN:
+        d.job_is(JobState.PENDING, Reason.RESUMED, f"waiting for nodes after `keepstep down`; {continues_from(job)}")
     else:
         d.job_is(JobState.PENDING, Reason.GROUP_LOST, f"waiting to be placed again; attempt {attempt.number}: {attempt.message}")
     d.learn(unreachable_since=None, saving=None)

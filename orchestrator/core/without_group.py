@@ -77,11 +77,12 @@ def suspend(d: JobDecision, text: str) -> None:
     """Suspend the job. The message is ``text``, any problem of the attempt, and the step from which the job will continue."""
     if d.job.attempt:
         added = d.attempt.message if d.attempt.reason == Reason.SUSPEND_REQUESTED else ""
-        text = "; ".join(filter(None, (text, added, _continues_from(d.job))))
+        text = "; ".join(filter(None, (text, added, continues_from(d.job))))
     d.job_is(JobState.SUSPENDED, Reason.SUSPENDED, text, suspended_at=d.now)
 
 
-def _continues_from(job: Job) -> str:
+def continues_from(job: Job) -> str:
+    """Describe the state from which a stopped job continues."""
     stored, best = job.stored_step, job.best_step
     if stored is None and best is None:
         return "it reported no steps, so it continues from whatever the script saved itself"

@@ -127,7 +127,7 @@ def test_down_says_nothing_of_jobs_that_run_in_another_cluster(head: list[subpro
 def test_no_server_starts_while_down_ends_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     refused: list[str] = []
 
-    def end_cluster(settings: Settings) -> tuple[bool, list[Job]]:
+    def end_cluster(settings: Settings, *options: object) -> tuple[bool, list[Job]]:
         with pytest.raises(SettingsError) as error, server_record.only_one(settings.state_dir):
             pass
         refused.append(str(error.value))

@@ -52,13 +52,14 @@ class Server:
         self.process: subprocess.Popen[bytes] | None = None
         self.http = httpx.Client()
 
-    def up(self, program: tuple[str, ...] = (KEEPSTEP,), port: int = 0) -> None:
+    def up(self, program: tuple[str, ...] = (KEEPSTEP,), port: int = 0, with_size: bool = True) -> None:
         env = {k: v for k, v in os.environ.items() if not k.startswith(("KEEPSTEP_", "RAY_"))} | self.settings
         (self.state_dir / "server.json").unlink(missing_ok=True)
         log = (self.state_dir / "up.log").open("ab")
         gpus = ["--gpus-per-node", str(self.gpus)] if self.gpus else []
+        size = ["--nodes", str(self.nodes), *gpus] if with_size else []
         self.process = subprocess.Popen(
-            [*program, "up", "--nodes", str(self.nodes), *gpus, "--port", str(port), "--state-dir", str(self.state_dir)],
+            [*program, "up", *size, "--port", str(port), "--state-dir", str(self.state_dir)],
             stdout=log,
             stderr=log,
             env=env,
@@ -83,11 +84,10 @@ class Server:
         self.process.kill()
         self.process.wait()
 
-    def down(self) -> None:
+    def down(self, force: bool = False) -> None:
         self.http.close()
-        done = subprocess.run(
-            [KEEPSTEP, "down", "--state-dir", str(self.state_dir)], capture_output=True, text=True, timeout=90, check=False
-        )
+        command = [KEEPSTEP, "down", *["--force"] * force, "--state-dir", str(self.state_dir)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=90, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
         if self.process is not None:
             self.process.wait(20)
@@ -294,7 +294,7 @@ def running(state_dir: Path, nodes: int = 2, gpus: int = 0, **settings: str) -> 
         server.up()
         yield server
     finally:
-        server.down()
+        server.down(force=True)
 
 
 @pytest.fixture(scope="session")

@@ -55,7 +55,9 @@ def state_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def cluster(state_dir: Path) -> Iterator[embedded_cluster.Cluster]:
     os.environ["RAY_ADDRESS"] = "127.0.0.1:1"  # a stale one of the caller must not matter
-    cluster = embedded_cluster.start(state_dir, nodes=2, gpus_per_node=3, cpus_per_node=4)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3,4,5")  # a machine with fewer real GPUs would refuse
+        cluster = embedded_cluster.start(state_dir, nodes=2, gpus_per_node=3, cpus_per_node=4)
     os.environ.pop("RAY_ADDRESS", None)
     yield cluster
     embedded_cluster.stop(state_dir)

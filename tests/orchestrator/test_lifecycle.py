@@ -219,7 +219,7 @@ def test_a_cluster_that_is_ended_on_purpose_costs_a_job_nothing(before: Job, las
     assert step is not None
     assert short(step) == (S.RECOVERING, "TakenDown", A.REMOVING)
     again = look(step.job, step.attempt, ABSENT, removed=True)
-    assert short(again) == (S.PENDING, "GroupLost", A.ENDED)
+    assert short(again) == (S.PENDING, "Resumed", A.ENDED)
     assert (again.job.failures, again.job.open_incidents, again.job.stalled, step.incidents) == ((), (), 0, ())
 
 

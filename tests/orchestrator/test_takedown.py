@@ -1,4 +1,4 @@
-"""`keepstep down` looks at the groups before their cluster is ended, over the real store and a simulated cluster."""
+"""`keepstep down` stops the groups before their cluster is ended, over the real store and a simulated cluster."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ def go_on(place: Place, seconds: int = 1) -> None:
         place.cluster.advance()
 
 
-def down(place: Place) -> list[str]:
+def down(place: Place, save: bool = True, responds: bool = True) -> list[str]:
     """Names those that still ran, as the command does."""
     fence = place.lease.require()
-    assert takedown.save_reports(place.store, place.cluster, fence, place.clock, ROOTS)
+    assert takedown.stop_jobs(place.store, place.cluster, fence, place.clock, ROOTS, save, lambda _: go_on(place)) is responds
     marked = takedown.mark(place.store, fence, place.clock)
     place.cluster.groups.clear()
     return [job.id for job in marked]
@@ -61,12 +61,51 @@ def test_a_run_that_ended_while_no_server_looked_is_not_begun_again(place: Place
     assert (ended.state, ended.reason, ended.attempt, ended.ended_at) == (state, reason, 1, ended_at)
 
 
-def test_a_run_that_goes_on_is_marked_and_follows_at_no_cost(place: Place) -> None:
+@pytest.mark.parametrize("save", [True, False], ids=["saves", "forced"])
+def test_a_run_that_goes_on_is_stopped_and_follows_at_no_cost(place: Place, save: bool) -> None:
     job, _ = trains(place)
-    assert down(place) == [job.id]
+    go_on(place)
+    assert down(place, save) == [job.id]
+    stopped = place.service.job(job.id)
+    assert (stopped.state, stopped.reason) == (JobState.RECOVERING, "TakenDown")
+    assert stopped.best_step
+    assert (f"checkpoint of step {stopped.best_step}, its last step" in stopped.message) is save
+    assert ("its newest state was not saved" in stopped.message) is not save
     place.look(40)
     again = place.service.job(job.id)
     assert (again.state, again.attempt, again.failures) == (JobState.SUCCEEDED, 2, ())
+
+
+def test_the_next_server_completes_a_down_that_was_interrupted(place: Place) -> None:
+    job, _ = trains(place)
+
+    def interrupt(_: float) -> None:
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        takedown.stop_jobs(place.store, place.cluster, place.lease.require(), place.clock, ROOTS, True, interrupt)
+    place.look(40)
+    again = place.service.job(job.id)
+    assert (again.state, again.attempt, again.failures) == (JobState.SUCCEEDED, 2, ())
+
+
+def test_a_job_that_is_being_suspended_finishes_saving_and_stays_suspended(place: Place) -> None:
+    job, _ = trains(place)
+    go_on(place)
+    place.service.suspend(job.id)
+    assert down(place) == []
+    place.look(10)
+    rests = place.service.job(job.id)
+    assert (rests.state, rests.stored_step) == (JobState.SUSPENDED, rests.best_step)
+
+
+def test_a_silent_group_holds_up_the_down_only_briefly(place: Place) -> None:
+    job, _ = trains(place)
+    began = place.clock.now()
+    place.cluster.observe = lambda keys, fence: dict.fromkeys(keys, SILENT)  # type: ignore[method-assign]
+    assert down(place, responds=False) == [job.id]
+    assert place.clock.now() - began == takedown.RESPONSE_S
+    assert "its newest state was not saved" in place.service.job(job.id).message
 
 
 @pytest.mark.parametrize("silent", [True, False], ids=["its coordinator is just starting again", "its last state is being saved"])

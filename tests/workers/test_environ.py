@@ -51,6 +51,21 @@ def test_pytorch_gets_what_torchrun_gives() -> None:
     assert {name: env.get(name) for name in TORCHRUN} == TORCHRUN
 
 
+@pytest.mark.parametrize(
+    ("node", "gpus", "cuda", "hip"),
+    [
+        pytest.param({}, 0, "", "-1", id="a job without GPUs"),
+        pytest.param({"CUDA_VISIBLE_DEVICES": "4,5"}, 0, "", "-1", id="a job without GPUs on a node that Slurm gave some"),
+        pytest.param({"HIP_VISIBLE_DEVICES": "0,1"}, 0, "", "-1", id="a job without GPUs on AMD"),
+        pytest.param({"CUDA_VISIBLE_DEVICES": "10,9,8"}, 3, "8,9,10", None, id="what Ray assigned, in a fixed order"),
+        pytest.param({"HIP_VISIBLE_DEVICES": "3,2"}, 2, None, "2,3", id="the same on AMD"),
+    ],
+)
+def test_a_job_sees_only_its_own_gpus(node: dict[str, str], gpus: int, cuda: str | None, hip: str | None) -> None:
+    env = of_launcher(node, gpus_per_node=gpus)
+    assert (env.get("CUDA_VISIBLE_DEVICES"), env.get("HIP_VISIBLE_DEVICES")) == (cuda, hip)
+
+
 def test_a_store_is_only_announced_where_one_is_served() -> None:
     """With the variable and no store behind it, ranks wait for ever."""
     env = of_rank(agent_store=False)

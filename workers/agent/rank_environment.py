@@ -15,6 +15,7 @@ from keepstep.rank.roles import serves
 from workers.checkpoint.storage import local_path
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.group_spec import GroupSpec
+from workers.launcher.warm_rules import NO_GPUS
 from workers.system.processes import CLUSTER_MARK, MARK
 
 # With Ray's variables, a script's ray.init() would join our cluster. The others are Ray's defaults for workers, not the user's choice.
@@ -44,11 +45,17 @@ def launcher_environment(base: Mapping[str, str], spec: GroupSpec, mark: str, in
     if interface is not None:  # by default, gloo uses the address of the host name, which other hosts may not reach
         env.setdefault("GLOO_SOCKET_IFNAME", interface)
         env.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")  # "=": this interface only, not all with that prefix
+    env.update(_visible_gpus(env) if spec.resources.gpus_per_node else NO_GPUS)  # Ray hides no GPU from an actor that has none
     env.update(spec.env)
     env[MARK] = mark
     env["KEEPSTEP_JOB_ID"] = spec.job_id
     env["KEEPSTEP_ATTEMPT"] = str(spec.attempt)
     return env
+
+
+def _visible_gpus(env: Mapping[str, str]) -> dict[str, str]:
+    """Sort the GPUs that Ray has assigned. Its order is random, so a local rank would get another GPU in each attempt."""
+    return {name: ",".join(sorted(env[name].split(","), key=lambda gpu: (len(gpu), gpu))) for name in NO_GPUS if name in env}
 
 
 def _with_folder(path: str, folder: str) -> str:

@@ -26,7 +26,7 @@ from workers.agent.ray_settings import copy_parent_settings
 from workers.launcher.launcher import MESSAGE_BYTES, START_SCRIPT
 from workers.launcher.warm_imports import MARK_ROOM, MARK_ROOM_BYTES
 from workers.launcher.warm_launcher import LOCK, RAYLETS, SOCKET, is_same_user, socket_path
-from workers.launcher.warm_rules import THREADS, refusal
+from workers.launcher.warm_rules import NO_GPUS, THREADS, refusal
 from workers.system.background import in_thread
 from workers.system.private_files import make_private
 from workers.system.processes import CLUSTER_MARK, not_adopting
@@ -111,7 +111,7 @@ class WarmLauncher:
             )
 
     def _environment(self) -> dict[str, str]:
-        node = {name: value for name, value in node_environment(os.environ).items() if name != "CUDA_VISIBLE_DEVICES"}
+        node = {name: value for name, value in node_environment(os.environ).items() if name not in NO_GPUS}
         return node | {THREADS: "1", "TMPDIR": str(self.home / "tmp"), MARK_ROOM: " " * MARK_ROOM_BYTES}
 
     async def fork(self, link: socket.socket, request: dict[str, Any]) -> ForkedLauncher:

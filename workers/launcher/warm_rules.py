@@ -13,8 +13,10 @@ READ_EARLY = (
     *("CUDA_", "XLA_", "TPU_", "GRPC_", "GLOG_", "KINETO_", "GOTO_"),
     *READ_AT_IMPORT,
 )
-# A fork applies the first two itself. CUDA reads the third when it starts, which is never before a fork.
-MAY_DIFFER = (THREADS, "TMPDIR", "CUDA_VISIBLE_DEVICES")
+# The variables that list a process's GPUs, with the value for none. AMD's runtime treats an empty one as unset.
+NO_GPUS = {"CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": "-1"}
+# A fork applies the first two itself. A GPU runtime reads the others when it starts, which is never before a fork.
+MAY_DIFFER = (THREADS, "TMPDIR", *NO_GPUS)
 STUCK_S = 600.0  # for an import
 QUIET_CPU_PERCENT = 50
 ROOMY_MEMORY_PERCENT, SHORT_MEMORY_PERCENT = 75, 90  # in use

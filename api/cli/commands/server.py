@@ -44,8 +44,10 @@ db = typer.Typer(help="Upgrade or check the database, or release its lease.", no
 
 
 def up(
-    nodes: Annotated[int | None, typer.Option(min=1, max=64, help="Number of local Ray nodes, 1 to 64.  [default: 1]")] = None,
-    gpus_per_node: Annotated[int | None, typer.Option(min=0, max=64, help="GPUs of each local node, 0 to 64.  [default: 0]")] = None,
+    nodes: Annotated[int | None, typer.Option(min=1, max=64, help="Number of local Ray nodes, 1 to 64.  [default: as last time, or 1]")] = None,
+    gpus_per_node: Annotated[
+        int | None, typer.Option(min=0, max=64, help="GPUs of each local node, 0 to 64. Nodes share none.  [default: as last time, or 0]")
+    ] = None,
     port: Port = None,
     host: Host = None,
     as_json: AsJson = False,
@@ -127,11 +129,15 @@ def _explain_slow_start() -> None:
     show.remark(f"still starting: {busy() or 'Ray takes longer than usual'}; the server should be ready within a few minutes")
 
 
-def down(as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def down(
+    force: Annotated[bool, typer.Option("--force", help="Don't save running jobs. They lose the steps since their checkpoints.")] = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
     """Stop the server and the built-in Ray cluster.
 
-    Jobs in that cluster continue at the next `keepstep up`, from their newest checkpoints. Jobs in an existing Ray cluster keep running.
-    This also stops a reconciler that uses the same state folder.
+    Jobs in that cluster save their state first, and continue from there at the next `keepstep up`. Jobs in an existing Ray cluster keep
+    running. This also stops a reconciler that uses the same state folder.
     """
     from orchestrator import maintenance
 
@@ -139,14 +145,14 @@ def down(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     ended = [name for name in server_record.NAMES if _end(chosen, name)]
     # Hold the lock, so that no server starts on this cluster while it is being stopped.
     with server_record.only_one(chosen.state_dir) if chosen.state_dir.is_dir() else nullcontext():
-        had_cluster, jobs = maintenance.end_cluster(chosen)
+        had_cluster, jobs = maintenance.end_cluster(chosen, not force, (lambda _: None) if as_json else show.remark)
     if as_json:
         gone = {name: name in ended for name in server_record.NAMES}
         show.as_json({**gone, "cluster": had_cluster, "jobs": [job.id for job in jobs]})
     elif ended or had_cluster:
         show.line(f"stopped: {' and '.join([*ended, *['cluster'] * had_cluster])}")
         for job in jobs:
-            show.remark(f"{job.id} ({job.name}) was still running; the next `keepstep up` restarts it from its newest checkpoint")
+            show.remark(f"{job.id} ({job.name}) was still running: {job.message}")
     else:
         show.line(f"nothing is running on the state folder {chosen.state_dir}")
 

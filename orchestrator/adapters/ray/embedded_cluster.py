@@ -33,6 +33,7 @@ from workers.system.processes import CLUSTER_MARK, SHM_ROOT, TMP_ROOT
 _log = logging.getLogger(__name__)
 TRIES = 3  # on a busy machine; within START_S seconds
 STARTER = "orchestrator.adapters.ray.local_nodes"
+LAST_CLUSTER = "last-cluster.json"  # the record of the cluster that was stopped last
 RESTART_INTERVAL_S = 10.0  # at least, between restarts of lost nodes
 KILL_INTERVAL_S = 0.1
 _OBJECT_STORE_BYTES = 200 * 1024**2  # shared by all nodes
@@ -59,22 +60,22 @@ class StartFailed(Exception):
 
 
 class WrongSize(Exception):
-    """The running cluster has a different number of nodes or GPUs than requested."""
+    """The running cluster has a different number of nodes or GPUs than requested, or the machine has too few GPUs."""
 
 
 def start(state_dir: Path, nodes: int | None = None, gpus_per_node: int | None = None, cpus_per_node: int | None = None) -> Cluster:
-    """Return the cluster of this state folder, and start it if it does not run. Raises StartFailed.
+    """Return the cluster of this state folder, and start it if it does not run. Raises StartFailed, WrongSize.
 
-    None means the size of the lost cluster, if there was one, else 1 node without GPUs and all cores. Each node can offer all cores of the
-    machine.
+    None means the size of the last cluster that started here, else 1 node without GPUs and all cores. Each node can offer all cores of the
+    machine, but gets GPUs of its own.
     """
     running = find(state_dir)
     if running is not None:
         return running
-    lost = _load(state_dir) or Cluster("", "", "", "", 1)
-    nodes = lost.nodes if nodes is None else nodes
-    gpus_per_node = lost.gpus_per_node if gpus_per_node is None else gpus_per_node
-    cpus_per_node = lost.cpus_per_node if cpus_per_node is None else cpus_per_node
+    last = _last_size(state_dir)
+    nodes = last.nodes if nodes is None else nodes
+    gpus_per_node = last.gpus_per_node if gpus_per_node is None else gpus_per_node
+    cpus_per_node = last.cpus_per_node if cpus_per_node is None else cpus_per_node
     stop(state_dir)
     state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     deadline = time.monotonic() + START_S
@@ -179,7 +180,7 @@ class EmbeddedCluster:
 
 
 def stop(state_dir: Path) -> bool:
-    """End all processes of the cluster and remove its files. Returns False if there was no cluster."""
+    """End all processes of the cluster and remove its files, except for the record of its size. Returns False if there was no cluster."""
     cluster = _load(state_dir)
     if cluster is None:
         return False
@@ -191,6 +192,8 @@ def stop(state_dir: Path) -> bool:
         psutil.wait_procs(living, timeout=KILL_INTERVAL_S)
     for folder in folders(cluster):
         remove_own(folder)
+    if cluster.address:  # it did start, so its size is worth remembering
+        _file(state_dir).replace(state_dir / LAST_CLUSTER)
     _file(state_dir).unlink(missing_ok=True)
     return True
 
@@ -211,7 +214,7 @@ def temporary_files(cluster_id: str) -> Path:
 
 
 def _launch(state_dir: Path, cluster: Cluster, numbers: Iterable[int], limit_s: float) -> str:
-    """Start the head and the nodes ``numbers``, which count from 1. Return the head's address. Raises StartFailed."""
+    """Start the head and the nodes ``numbers``, which count from 1. Return the head's address. Raises StartFailed, WrongSize."""
     log_path = state_dir / "cluster.log"
     log_path.unlink(missing_ok=True)
     with _begin(state_dir, cluster, numbers) as starter:
@@ -226,7 +229,10 @@ def _launch(state_dir: Path, cluster: Cluster, numbers: Iterable[int], limit_s: 
     if starter.returncode != 0:
         lines = log_path.read_text().strip().splitlines() or [f"exit code {starter.returncode}"]
         raise StartFailed(f"Ray did not start: {lines[-1]} (see {log_path})")
-    return str(json.loads(output)["address"])
+    answer = json.loads(output)
+    if "refusal" in answer:
+        raise WrongSize(answer["refusal"])
+    return str(answer["address"])
 
 
 def _begin(state_dir: Path, cluster: Cluster, numbers: Iterable[int]) -> subprocess.Popen[str]:
@@ -313,6 +319,16 @@ def _load(state_dir: Path) -> Cluster | None:
         return Cluster(**json.loads(_file(state_dir).read_text()))
     except FileNotFoundError:
         return None
+
+
+def _last_size(state_dir: Path) -> Cluster:
+    """Return the newest cluster that did start, lost or stopped. If there was none, return one of the default size."""
+    lost = _load(state_dir)
+    if lost is not None and lost.address:
+        return lost
+    with suppress(FileNotFoundError, ValueError, TypeError):
+        return Cluster(**json.loads((state_dir / LAST_CLUSTER).read_text()))
+    return Cluster("", "", "", "", 1)
 
 
 def _save(state_dir: Path, cluster: Cluster) -> None:

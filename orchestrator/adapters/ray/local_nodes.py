@@ -14,17 +14,24 @@ from functools import partial
 from pathlib import Path
 
 from orchestrator.adapters.ray import node_processes
+from orchestrator.adapters.ray.local_gpus import CUDA, HIP, gpus_of_node, shortage, usable_gpus
 
 LOOPBACK = "127.0.0.1"
 
 
 def main() -> None:
-    """Read ``{"temp_dir", "address", "nodes", "cpus", "gpus", "memory", "object_store"}``, write ``{"address"}``. ``address``: of the
-    running head, or empty to start one. ``nodes``: numbers of the nodes to start. Sizes are bytes per node."""
+    """Read ``{"temp_dir", "address", "nodes", "cpus", "gpus", "memory", "object_store"}``, write ``{"address"}`` or ``{"refusal"}``.
+
+    ``address``: of the running head, or empty to start one. ``nodes``: numbers of the nodes to start. Sizes are bytes per node."""
     wanted = json.loads(sys.argv[1])
     output = os.dup(1)
     os.dup2(2, 1)  # Ray prints to stdout
-    node_processes.leave_out_helpers()
+    variable, usable = _gpus() if wanted["gpus"] else (CUDA, None)
+    if not wanted["address"] and (refusal := shortage(usable, len(wanted["nodes"]), wanted["gpus"])) is not None:
+        os.write(output, json.dumps({"refusal": refusal}).encode())
+        return
+    own_gpus = {f"local-{number}": {variable: gpus_of_node(usable, number, wanted["gpus"])} for number in wanted["nodes"]}
+    node_processes.prepare_raylets(own_gpus if wanted["gpus"] else None)
     start = partial(
         node_processes.start,
         outlives_us=True,
@@ -55,6 +62,19 @@ def main() -> None:
     with ThreadPoolExecutor() as pool:
         list(pool.map(join, wanted["nodes"]))
     os.write(output, json.dumps({"address": address}).encode())
+
+
+def _gpus() -> tuple[str, list[str] | None]:
+    """Return the variable through which Ray assigns this machine's GPUs, and the result of ``usable_gpus``."""
+    from ray._private.accelerators import AMDGPUAcceleratorManager, get_accelerator_manager_for_resource
+
+    vendor = get_accelerator_manager_for_resource("GPU")
+    assert vendor is not None
+    variable = HIP if vendor is AMDGPUAcceleratorManager else vendor.get_visible_accelerator_ids_env_var() or CUDA
+    usable = usable_gpus(variable, os.environ, vendor.get_current_node_num_accelerators())
+    if usable is not None:
+        os.environ[variable] = ",".join(usable)  # Ray refuses to start if only AMD's other variable is set
+    return variable, usable
 
 
 if __name__ == "__main__":

@@ -67,7 +67,7 @@ def run(machine: Machine, stop: threading.Event, ready: Callable[[str], None], h
 def _start(machine: Machine, temp_dir: str, head: str | None, port: int) -> Any:
     from ray._private import services
 
-    node_processes.leave_out_helpers()
+    node_processes.prepare_raylets()
     address = machine.address or services.get_node_ip_address(head)
     memory = psutil.virtual_memory().total * 0.8 if machine.memory_gb is None else machine.memory_gb * 2**30
     place = {"gcs_server_port": port} if head is None else {"gcs_address": head}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -56,8 +57,10 @@ def _wait_for_raylet(node: Any) -> None:
     raise RuntimeError(f"the raylet of node {node.node_id} ended with exit code {raylet.process.returncode}")
 
 
-def leave_out_helpers() -> None:
-    """Make this process start raylets without the helpers that ``HELPERS`` replaces. Call this once, before ``start``."""
+def prepare_raylets(variables: Mapping[str, Mapping[str, str]] | None = None) -> None:
+    """Make this process start raylets without the helpers that ``HELPERS`` replaces. Call this once, before ``start``.
+
+    ``variables``: by node name, additions to the environment of its raylet and workers."""
     from ray._private import services
 
     start_process = services.start_ray_process
@@ -67,6 +70,8 @@ def leave_out_helpers() -> None:
             names = [word.partition("=")[0] for word in command]
             command = [f"{name}={HELPERS[name]}" if name in HELPERS else word for name, word in zip(names, command, strict=True)]
             command.append("--dashboard_agent_listen_port=-1")
+            node = command[names.index("--node-name")].partition("=")[2] if "--node-name" in names else ""
+            options["env_updates"] = {**(options.get("env_updates") or {}), **(variables or {}).get(node, {})}
         return start_process(command, process_type, *rest, **options)
 
     services.start_ray_process = start_bare

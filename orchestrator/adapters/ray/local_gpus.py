@@ -1,0 +1,48 @@
+"""Divides the GPUs of this machine among the nodes of the embedded cluster. PURE.
+
+Ray numbers the GPUs of each node from 0, and translates the numbers with the raylet's list of visible GPUs. Without such a list, all nodes
+would use the same GPUs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
+
+
+def usable_gpus(variable: str, env: Mapping[str, str], found: int) -> list[str] | None:
+    """Return the GPUs that the cluster may use, as ``variable`` names them. ``found``: how many the driver reports.
+
+    None: the machine shows no sign of GPUs, so nodes can only pretend to have some."""
+    names = (HIP, CUDA) if variable == HIP else (variable,)  # AMD's runtime reads NVIDIA's variable too
+    chosen = next((env[name] for name in names if name in env), None)
+    if chosen is not None:
+        return _listed(chosen)
+    if variable == HIP and ROCR in env:  # HIP numbers the GPUs that this lower layer shows
+        return [str(number) for number in range(len(_listed(env[ROCR])))]
+    return [str(number) for number in range(found)] or None
+
+
+def _listed(value: str) -> list[str]:
+    """Drivers ignore a list from its first invalid entry on. Slurm sets NoDevFiles."""
+    names = [*(name.strip() for name in value.split(",")), ""]
+    end = next(at for at, name in enumerate(names) if name in ("", "NoDevFiles") or name.startswith("-"))
+    return list(dict.fromkeys(names[:end]))
+
+
+def shortage(usable: list[str] | None, nodes: int, gpus_per_node: int) -> str | None:
+    """Return why the nodes cannot each have GPUs of their own; None if they can."""
+    if usable is None or nodes * gpus_per_node <= len(usable):
+        return None
+    has = f"only {len(usable)} (GPU {', '.join(usable)})" if usable else "none"
+    return (
+        f"gpus-per-node: the local nodes need {nodes} x {gpus_per_node} GPUs, but KeepStep may use {has} on this machine, and nodes "
+        f"cannot share one. Choose a lower `--nodes` or `--gpus-per-node`, or make more GPUs visible with {CUDA} or {HIP}"
+    )
+
+
+def gpus_of_node(usable: list[str] | None, number: int, gpus_per_node: int) -> str:
+    """Return the list of visible GPUs for a node. ``number`` counts from 1."""
+    first, end = (number - 1) * gpus_per_node, number * gpus_per_node
+    return ",".join(map(str, range(first, end)) if usable is None else usable[first:end])
