@@ -360,6 +360,10 @@ class Store(Protocol):
         """Check the database. Raises Unavailable."""
         ...
 
+    def writable(self) -> bool:
+        """Return whether the database accepts writes. The answer may be a second old."""
+        ...
+
 
 class Leases(Protocol):
     """The database record that says which server leads. Raises Unavailable."""

@@ -48,8 +48,8 @@ async def healthz() -> Health:
 
 @router.get("/readyz", summary="Check whether jobs are managed", responses={503: {"model": Ready, "description": "Not ready"}})
 def readyz(here: ServerContext) -> JSONResponse:
-    """Returns 200 if the database responds and the control loop finished a pass within the last 30 s, on whichever server leads. Otherwise
-    returns 503. Needs no token."""
+    """Returns 200 if the database accepts writes and the control loop finished a pass within the last 30 s, on whichever server leads.
+    Otherwise returns 503. Needs no token."""
     age, detail, problem = None, "the database responds and the reconciler works", here.cluster_problem()
     try:
         age = here.pass_age_s()
@@ -57,7 +57,9 @@ def readyz(here: ServerContext) -> JSONResponse:
     except Unavailable:
         detail = "the database does not respond"
     else:
-        if age is None:
+        if not here.store.writable():
+            detail = "the database cannot be written; check whether it is read-only, locked, or out of disk space"
+        elif age is None:
             detail = "the reconciler has not finished its first pass"
         elif age > MAX_PASS_AGE_S:
             detail = f"the reconciler has not finished a pass for {age:.0f} s; the limit is {MAX_PASS_AGE_S:.0f} s"

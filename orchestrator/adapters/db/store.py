@@ -46,6 +46,7 @@ from orchestrator.adapters.db.pages import named, page, readable, select_without
 from orchestrator.adapters.db.rows import clean, row, value
 from orchestrator.adapters.db.statements import guarded, guarded_update, guarded_values, insert_new, record_check, upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, IDEMPOTENCY_KEYS, INCIDENTS, JOBS, LABELS, META, SECRETS
+from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.actions import JobStep
 from orchestrator.core.metrics import JobMetrics
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
@@ -85,7 +86,7 @@ class SqlStore:
     """Jobs in SQLite or PostgreSQL. Thread-safe. ``engine`` comes from ``open_engine``; ``schema.upgrade`` creates the tables."""
 
     def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+        self._engine, self._write_probe = engine, WriteProbe(engine)
         self.nodes, self.outbox, self.ledger = SqlNodes(engine), SqlOutbox(engine), SqlLedger(engine)
 
     def close(self) -> None:
@@ -427,6 +428,10 @@ class SqlStore:
         """Check the database. Raises Unavailable if it does not respond or has no tables."""
         with reading(self._engine) as connection:
             connection.execute(text("SELECT 1 FROM meta LIMIT 1"))
+
+    def writable(self) -> bool:
+        """Return whether the database accepted a write within the last second."""
+        return self._write_probe.writable()
 
 
 def _add(connection: Connection, job: Job, event: Event, sealed: str | None) -> None:

@@ -203,6 +203,16 @@ def test_a_database_that_takes_no_writes_is_unavailable_for_them(postgres: Postg
     engine.dispose()
 
 
+def test_a_standby_responds_but_is_not_writable(postgres: PostgresServer) -> None:
+    url = postgres.new_database()
+    primary, standby = (SqlStore(open_engine(each)) for each in (url, f"{url}&options=-cdefault_transaction_read_only%3Don"))
+    upgrade(primary._engine)
+    standby.ping()
+    assert (primary.writable(), standby.writable()) == (True, False)
+    primary.close()
+    standby.close()
+
+
 def test_a_postgresql_server_that_restarts_is_unavailable_and_then_works(postgres: PostgresServer) -> None:
     engine = open_engine(postgres.new_database())
     upgrade(engine)
