@@ -128,6 +128,8 @@ class EventReason(StrEnum):
 
     # Other
     STAGE_STARTED = "StageStarted"  # the script begins another training
+    STRANGER_CONNECTED = "StrangerConnected"  # another user or machine connected to a port of the ranks
+    STORE_UNPROTECTED = "StoreUnprotected"  # the kernel cannot keep other users of the node away from the rendezvous store
     COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one
     REACHABLE = "Reachable"  # the group responds again
     EVENTS_MISSED = "EventsMissed"  # more events than a coordinator keeps occurred while the server was away
@@ -140,7 +142,7 @@ class Affects(Enum):
 
     EVERY_RESUME = auto()
     ONE_RESUME = auto()  # the one that follows the event's generation
-    NO_RESUME = auto()  # a resume is right, but may repeat many steps or wait for a node
+    NO_RESUME = auto()  # a resume is right, but the user should act
 
 
 # Events that stay visible on the job and its incidents, also after it has succeeded.
@@ -152,4 +154,5 @@ WARNINGS: dict[str, Affects] = {
     EventReason.WORK_SKIPPED: Affects.ONE_RESUME,
     EventReason.SNAPSHOTS_DEGRADED: Affects.NO_RESUME,
     EventReason.RESIZE_REFUSED: Affects.NO_RESUME,
+    EventReason.STRANGER_CONNECTED: Affects.NO_RESUME,
 }

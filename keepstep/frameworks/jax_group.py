@@ -26,6 +26,7 @@ from jax.experimental.multihost_utils import sync_global_devices
 import keepstep.run
 from keepstep.frameworks.jax_cache import use_job_cache
 from keepstep.rank.environment import read_environment
+from keepstep.rank.strangers import cutting_strangers
 
 NEVER_S = 7 * 24 * 3600  # for JAX's time limits, which would abort the healthy ranks; the job's own limits apply instead
 POLL_S = 0.005
@@ -64,7 +65,8 @@ def join(**given: Any) -> None:
         options |= dict.fromkeys(("initialization_timeout", "heartbeat_timeout_seconds", "shutdown_timeout_seconds"), NEVER_S)
     if interface := os.environ.get("GLOO_SOCKET_IFNAME"):  # JAX would use the address of the host name
         _jax.make_gloo_tcp_collectives = partial(_jax.make_gloo_tcp_collectives, interface=interface.split(",")[0])
-    _jax_initialize(**options)
+    with cutting_strangers("JAX's coordination service"):
+        _jax_initialize(**options)
     if threading.current_thread() is threading.main_thread():
         # JAX's preemption service has taken SIGTERM. We cannot turn it off, because Orbax needs it.
         signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM) or signal.SIG_DFL)

@@ -73,6 +73,7 @@ def jax_variables(peers: Sequence[str], rank: int, roles: Sequence[str]) -> dict
     return {"JAX_COORDINATOR_ADDRESS": peers[0], "JAX_NUM_PROCESSES": str(len(peers)), "JAX_PROCESS_ID": str(rank)}
 
 
+_SITE = os.path.join(os.path.dirname(__file__), "site")
 FRAMEWORKS = {
     "pytorch": FrameworkSpec(
         strategies=(Strategy("ddp"),),
@@ -87,8 +88,10 @@ FRAMEWORKS = {
             "torch.nn.parallel",
             "torch.utils.data",
             "keepstep.frameworks.torch",
+            "keepstep.frameworks.torch_group",
             "keepstep.run",
         ),
+        site=_SITE,
         after_fork="keepstep.frameworks.torch:after_fork",
         rendezvous_store=True,
         read_at_import={"torch": ("TORCH", "PYTORCH_", "ATEN_")},
@@ -130,7 +133,7 @@ FRAMEWORKS = {
         module="jax",
         extra="jax",
         preload=("jax", "jax.experimental.multihost_utils", "keepstep.frameworks.jax", "keepstep.data", "numpy.random"),
-        site=os.path.join(os.path.dirname(__file__), "jax_site"),
+        site=_SITE,
         reserved=("JAX_COORDINATOR_ADDRESS", "JAX_PROCESS_ID", "JAX_NUM_PROCESSES"),
         read_at_import={"jax": ("JAX_",)},
         may_wait=("(jax/experimental/multihost_utils.py", "(jax/_src/array.py", "block_until_ready (jax/", "(keepstep/frameworks/jax"),

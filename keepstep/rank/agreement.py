@@ -4,8 +4,8 @@ Rank 0 decides and writes to the group's store; the others read it at steps know
 has finished step s + 2, rank 0 has finished step s. No rank ever waits for another here. If a decision arrives late, ranks keep the
 previous interval and look again, which costs a few matching snapshots but never yields a wrong state.
 
-torch's store has no access control, so anyone who reaches its port can write to it. That is why every value is signed, and values without a
-valid signature are ignored.
+Stores have no login, and users of the job's other nodes can write to them. That is why every value is signed, and values without a valid
+signature are ignored.
 """
 
 from __future__ import annotations

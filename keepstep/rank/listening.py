@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
+
+from keepstep.rank.connections import is_listening, own_sockets
 
 
 def keep_local(address: str) -> None:
@@ -14,15 +15,7 @@ def keep_local(address: str) -> None:
     host, _, port = address.rpartition(":")
     if not host.startswith(("127.", "[::1]")):
         return
-    for name in os.listdir("/proc/self/fd"):
-        # Closing a copy of a file's descriptor would release the process's locks on it, so copy only sockets.
+    for one in own_sockets():
         with contextlib.suppress(OSError):
-            if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
-                _tie(int(name), int(port))
-
-
-def _tie(descriptor: int, port: int) -> None:
-    with socket.socket(fileno=os.dup(descriptor)) as found:
-        listens = found.family in (socket.AF_INET, socket.AF_INET6) and found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
-        if listens and found.getsockname()[1] == port:
-            found.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
+            if is_listening(one) and one.getsockname()[1] == int(port):
+                one.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")

@@ -15,6 +15,7 @@ import pytest
 from torch.distributed import TCPStore
 
 from tests.cluster.conftest import SCRIPTS, Server
+from workers.launcher.store_gate import STORE_HOST
 
 pytestmark = pytest.mark.cluster
 
@@ -53,7 +54,7 @@ def ray_refuses(port: int) -> bool:
 
 
 def disturb(port: int) -> None:
-    """What a stranger can send to a port of the ranks: neither gloo nor torch's store has a login."""
+    """What another program of the job's user may send to a port of the ranks."""
     for words in GARBAGE:
         with socket.create_connection(("127.0.0.1", port), timeout=5) as line:
             line.sendall(words)
@@ -87,6 +88,10 @@ def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
     inboxes = [json.loads(job.log(rank).splitlines()[0])["port"] for rank in (0, 1)]
     for address, port, process in listening(server):
         command = " ".join(process.cmdline())
+        if address == STORE_HOST:  # only a store's gate can connect there
+            with pytest.raises(TimeoutError):
+                socket.create_connection((address, port), timeout=0.2)
+            continue
         assert address in LOOPBACK, f"{command} listens at {address}:{port}, which other machines reach"
         if "workers/launcher/start.py" in command:
             (gloo if process.pid in ranks else stores).append(port)

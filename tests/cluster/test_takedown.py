@@ -42,13 +42,13 @@ ADDS = """
 import os, time, keepstep
 run = keepstep.start()
 total = run.restore(total=0).total
-print("from", run.steps, "on GPUs", repr(os.environ["CUDA_VISIBLE_DEVICES"]))
-while run.steps < 30 or os.environ["KEEPSTEP_ATTEMPT"] == "1":
+print("from", run.steps, "on GPUs", os.environ["CUDA_VISIBLE_DEVICES"])
+last = run.steps + 5 if os.environ["KEEPSTEP_ATTEMPT"] == "2" else 10**6
+while run.steps < last and not run.should_stop:
     total += run.steps
     time.sleep(0.02)
-    print("step", run.steps + 1)
     run.step(total=total)
-print("total is right:", total == sum(range(run.steps)))
+print("until", run.steps, "total is right:", total == sum(range(run.steps)))
 """
 
 
@@ -56,22 +56,20 @@ print("total is right:", total == sum(range(run.steps)))
 def test_after_down_and_a_bare_up_jobs_go_on_from_their_last_step_on_the_same_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "7,6,GPU-a,3,1")
     with running(tmp_path / "state", nodes=2, gpus=2) as server:
-        spec = {"framework": "plain", "checkpoint": {"every_steps": 100_000}}
-        on_gpus, on_cpus = (server.submit({"train.py": ADDS}, resources={"gpus_per_node": gpus}, **spec) for gpus in (2, 0))
-        for job in (on_gpus, on_cpus):
+        spec = {"framework": "plain", "checkpoint": {"every_steps": 100_000}, "resources": {"nodes": 1, "gpus_per_node": 2}}
+        jobs = [server.submit({"train.py": ADDS}, **spec) for _ in range(2)]
+        for job in jobs:
             job.wait_step(5, 120)
         server.down()
         server.up(with_size=False)
-        for job, gpus in ((on_gpus, ["'3,GPU-a'", "'6,7'"]), (on_cpus, ["''", "''"])):
+        seen = []
+        for job in jobs:
             assert (job.wait()["state"], job.get()["attempt"], job.items("incidents")) == ("SUCCEEDED", 2, [])
-            before, after = (
-                [file.read_text().splitlines() for file in sorted(server.storage.glob(f"**/{job.id}/logs/a{attempt}/*/rank-?.log"))]
-                for attempt in (1, 2)
-            )
-            last = [line for line in before[0] if line.startswith("step ")][-1].split()[1]
-            assert [lines[0].split()[1] for lines in after] == [last, last]
-            assert [sorted(lines[0].split()[-1] for lines in logs) for logs in (before, after)] == [gpus, gpus]
-            assert after[0][-1] == "total is right: True"
+            before, after = (file.read_text().splitlines() for file in sorted(server.storage.glob(f"jobs/{job.id}/logs/*/*/rank-0.log")))
+            assert before[-1].split()[1] == after[0].split()[1] != "0"
+            assert after[-1].endswith("total is right: True")
+            seen.append((before[0].split()[-1], after[0].split()[-1]))
+        assert [set(gpus) for gpus in zip(*seen, strict=True)] == [{"6,7", "3,GPU-a"}] * 2
         server.down()
         with pytest.raises(embedded_cluster.WrongSize, match=r"need 3 x 2 GPUs, but KeepStep may use only 5"):
             embedded_cluster.start(server.state_dir, nodes=3)

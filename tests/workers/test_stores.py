@@ -17,6 +17,12 @@ from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.system.processes import descendants
 
 
+@pytest.fixture(autouse=True)
+def time_to_import_torch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unlike that of a PyTorch job, the launcher of these tests has not imported it yet."""
+    monkeypatch.setattr("workers.agent.rendezvous.OPEN_TIMEOUT_S", 120.0)
+
+
 def listener(one: Ranked, port: int) -> int:
     """The process below the launcher that listens there."""
     assert one.ranks.launcher_pid is not None

@@ -15,6 +15,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from keepstep.rank.report import Source
+from keepstep.rank.strangers import TRUSTED_NETWORKS, trust
 from keepstep.snapshot.slots import discard_newer, unpin
 from workers.agent.supervisor import Supervisor
 from workers.checkpoint.catalog import staged_name
@@ -54,12 +55,18 @@ class Agent(Supervisor):
         self.keeper.update(state)
         return self.status()
 
-    async def open_rendezvous(self, term: int, generation: int) -> tuple[str, int, bool, str]:
-        """Return the LaunchOrder's four fields about the store, for a generation whose rank 0 runs on this node."""
+    async def open_rendezvous(self, term: int, generation: int, hosts: Sequence[str]) -> tuple[str, int, bool, str]:
+        """Return the LaunchOrder's four fields about the store, for a generation whose rank 0 runs on this node. ``hosts``: as there."""
         self.leader.accept(term)
+        self._trust(hosts)  # now, because other nodes may launch before this one
         if self._serves_store:
             return self.address, await self.ranks.stores.open(generation, self.address), True, self.ranks.stores.secret
         return self.address, self.ranks.master_port.reserve(generation, self.address, 1)[0], False, ""
+
+    def _trust(self, hosts: Sequence[str]) -> None:
+        """Let the job's other machines connect. Never list this one: that would admit all its users."""
+        self._make_folders()
+        trust(self.shm, (host for host in hosts if host not in self.addresses), os.environ.get(TRUSTED_NETWORKS, ""))
 
     async def reserve_ports(self, term: int, generation: int) -> list[str]:
         """Return "host:port" for each rank of this node."""
@@ -80,7 +87,7 @@ class Agent(Supervisor):
     def _launch(self, order: LaunchOrder) -> None:
         if self.survey.generation < self.ranks.generation or self.ranks.living:
             raise RuntimeError(f"generation {order.generation} cannot start before generation {self.ranks.generation} is stopped")
-        self._make_folders()
+        self._trust(order.hosts)
         from_memory = order.restore.source in (Source.MEMORY, Source.PEER)
         discard_newer(self.shm, self.ranks.numbers, order.restore.step if from_memory else 0)
         self.peer_transfer.start_from(order.restore.step)

@@ -353,6 +353,10 @@ class Ranks:
         """Return the process of each running rank."""
         return {n: r.report.pid for n, r in self._ranks.items() if r.report.ended_at is None and r.report.pid is not None}
 
+    def ports(self) -> dict[int, int]:
+        """Return the rank behind each port of this node, if the strategy gives ranks their own."""
+        return {int(r.order.peers[number].rpartition(":")[2]): number for number, r in self._ranks.items() if r.order.peers}
+
     def silent(self) -> dict[int, float]:
         """Return the seconds since each rank last reported a step or phase."""
         return {number: rank.signs.silent_s for number, rank in self._ranks.items()}

@@ -18,12 +18,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
+from keepstep.rank.strangers import report_strangers_at
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.inbox import Inbox
 from workers.agent.leader import Leader
 from workers.agent.links import PROBE_S, Links
-from workers.agent.network_interface import interface_of
+from workers.agent.network_interface import addresses_of, interface_of
 from workers.agent.peer_transfer import PeerTransfer
 from workers.agent.peers import PeerAgent
 from workers.agent.profiling import Profiling
@@ -47,6 +48,7 @@ _log = logging.getLogger(__name__)
 
 STARTUP_POLL_S = 0.02  # how often we read status pages while ranks start
 TRAINING_POLL_S = 0.1  # while they train; each reading takes a millisecond, and the launcher reports their end
+STRANGER_POLL_S = 2.0  # the kernel's table of sockets takes milliseconds to read
 PREPARE_PAUSES_S = (1.0, 4.0)  # between attempts to create the working directory
 
 
@@ -57,7 +59,7 @@ class Supervisor:
         """``adopts``: this process runs only the agent, so it may end all orphans below it. ``secrets``: passed to the ranks, never
         reported. ``owner``: the KeepStep installation that runs the group."""
         index = self.index = place.index
-        self.address = address
+        self.address, self.addresses = address, addresses_of(address)
         self.incarnation = uuid.uuid4().hex
         self.version = 1
         self.leader = Leader(place.node_id)
@@ -101,6 +103,8 @@ class Supervisor:
         self._severed: Link | None = None  # the broken link for which we ended this generation
         self._adopt(spec if self.keeper.newest is None else replace(spec, nodes=self.keeper.newest.group.spec.nodes))
         self._tasks = [asyncio.create_task(t) for t in (self._prepare(), self._watch(), self._exit_without_leader())]
+        if strategy_of(spec.framework, spec.strategy).peer_variables:
+            self._tasks.append(asyncio.create_task(self._watch_ports()))
         if self.inbox is not None:
             self._tasks.append(asyncio.create_task(self.inbox.serve()))
         if self.inbox is not None and CLUSTER_MARK not in os.environ:  # an embedded cluster has no network that could fail
@@ -166,6 +170,13 @@ class Supervisor:
                     self._severed = broken[0]
                     self._run_in_background(self._stop(self.ranks.generation))  # it verifies snapshots, and probes must go on
                 self._changed()
+
+    async def _watch_ports(self) -> None:
+        """Report strangers at the servers of TensorFlow and JAX. These open their ports themselves, so no gate can stand before them."""
+        while not self._closed:
+            await asyncio.sleep(STRANGER_POLL_S)
+            with contextlib.suppress(OSError):
+                await asyncio.to_thread(report_strangers_at, self.shm, self.ranks.ports())
 
     async def _maintain(self) -> None:
         """Check success files, save the coordinator's state, and restart the launcher, if necessary."""
@@ -245,6 +256,7 @@ class Supervisor:
             broken_links=self.links.broken(),
             network_s=self.links.limit_s,
             severed=self._severed,
+            addresses=self.addresses,
         )
         return self.ranks.mask.message(status)
 

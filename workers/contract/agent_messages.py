@@ -122,6 +122,7 @@ class AgentStatus:
     broken_links: tuple[Link, ...] = ()
     network_s: float = math.inf  # it ends its ranks when a link is silent for this long
     severed: Link | None = None  # the link for which it ended the ranks of this generation
+    addresses: tuple[Identifier, ...] = ()  # from which its ranks may connect to other nodes
 
 
 @dataclass(frozen=True)
@@ -144,9 +145,10 @@ class LaunchOrder:
     master_address: str
     master_port: int
     agent_store: bool  # an agent serves the store at that port; otherwise rank 0 does
-    store_secret: str = field(default="", repr=False)  # signs entries, because anyone who reaches the port can write
+    store_secret: str = field(default="", repr=False)  # signs entries, because users of the job's other nodes can write too
     neighbors: tuple[InboxAddress, ...] = ()  # of the next and the previous node
     peers: tuple[str, ...] = ()  # "host:port" of each rank, if the strategy needs them
+    hosts: tuple[str, ...] = ()  # the addresses of all nodes in the lineup; connections from others are refused
 
 
 class Unfit(StrEnum):

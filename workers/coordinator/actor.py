@@ -240,7 +240,8 @@ class Coordinator:
 
     async def _launch(self, action: Launch) -> None:
         spec = self.group.spec
-        rendezvous = await self.agents.call_one(spec.lineup[0], "open_rendezvous", action.generation)
+        hosts = tuple(sorted({address for a in self._observation().agents if a.status for address in a.status.addresses}))
+        rendezvous = await self.agents.call_one(spec.lineup[0], "open_rendezvous", action.generation, hosts)
         peers: tuple[str, ...] = ()
         if strategy_of(spec.framework, spec.strategy).peer_variables:
             by_node = await asyncio.gather(*(self.agents.call_one(index, "reserve_ports", action.generation) for index in spec.lineup))
@@ -251,7 +252,7 @@ class Coordinator:
         inboxes = [a.status.inbox for a in self._observation().agents if a.status and a.status.inbox]
         ring = len(inboxes) > 1
         orders = [
-            replace(order, peers=peers, neighbors=(inboxes[(at + 1) % len(inboxes)], inboxes[at - 1]) if ring else ())
+            replace(order, peers=peers, hosts=hosts, neighbors=(inboxes[(at + 1) % len(inboxes)], inboxes[at - 1]) if ring else ())
             for at in range(len(spec.nodes))
         ]
         await asyncio.gather(*(self.agents.call_one(index, "launch", own, state) for index, own in zip(spec.lineup, orders, strict=True)))

@@ -294,22 +294,6 @@ def preload(framework: str) -> str | None:
     return None
 
 
-def serve_store(order: dict[str, Any], port_pipe: int) -> None:
-    """Serve one generation's rendezvous store until killed. It listens before any rank starts, so no rank has to retry its connection."""
-    from torch.distributed import TCPStore
-
-    from keepstep.snapshot.neighbor import family_of
-
-    # By default, torch listens on every address of the machine.
-    listener = socket.create_server((order["host"], order["port"]), family=family_of(order["host"]), backlog=socket.SOMAXCONN)
-    port = listener.getsockname()[1]
-    store = TCPStore(order["host"], port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
-    os.write(port_pipe, f"{store.port}\n".encode())
-    os.close(port_pipe)
-    while True:
-        signal.pause()
-
-
 def main() -> None:
     run_launcher(int(sys.argv[1]), Path(sys.argv[2]))
 
@@ -345,8 +329,10 @@ def run_launcher(link_fd: int, config_file: Path) -> None:
             os._exit(0)
         child = Child("rank", *order)
     if child.role == "store":
+        from workers.launcher.store_gate import serve_store
+
         os.setsid()
-        serve_store(child.order, child.fd)
+        serve_store(child.order, Path(config["shm"]), child.fd)
     if child.role == "restore_test":
         from workers.checkpoint.restore_test import run_restore_test
 

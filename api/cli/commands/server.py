@@ -44,7 +44,9 @@ db = typer.Typer(help="Upgrade or check the database, or release its lease.", no
 
 
 def up(
-    nodes: Annotated[int | None, typer.Option(min=1, max=64, help="Number of local Ray nodes, 1 to 64.  [default: as last time, or 1]")] = None,
+    nodes: Annotated[
+        int | None, typer.Option(min=1, max=64, help="Number of local Ray nodes, 1 to 64.  [default: as last time, or 1]")
+    ] = None,
     gpus_per_node: Annotated[
         int | None, typer.Option(min=0, max=64, help="GPUs of each local node, 0 to 64. Nodes share none.  [default: as last time, or 0]")
     ] = None,

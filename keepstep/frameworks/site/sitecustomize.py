@@ -1,6 +1,6 @@
-"""Loads ``jax_group`` right after a new interpreter in a JAX job has imported JAX. Python finds this file through PYTHONPATH.
+"""Loads KeepStep's hooks right after a new interpreter has imported its job's framework. Python finds this file through PYTHONPATH.
 
-It must not import JAX itself, because the script may set variables first.
+It must not import the framework itself, because the script may set variables first.
 """
 
 import os
@@ -10,21 +10,28 @@ from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import find_spec
 from types import ModuleType
 
+# By framework: its module, the module with our hooks, and what goes wrong without them.
+_HOOKS = {
+    "jax": ("jax", "keepstep.frameworks.jax_group", "JAX cannot find the other ranks by itself"),
+    "pytorch": ("torch", "keepstep.frameworks.torch_group", "Other users could connect to the process groups of this program"),
+}
+_MODULE, _HOOK, _CONSEQUENCE = _HOOKS.get(os.environ.get("KEEPSTEP_FRAMEWORK", ""), _HOOKS["jax"])
+
 
 class _Loader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         try:
-            import_module("keepstep.frameworks.jax_group")
+            import_module(_HOOK)
         except ImportError as error:
-            print(f"keepstep: JAX cannot find the other ranks by itself ({error}). Install keepstep[jax] in {sys.prefix}", file=sys.stderr)
+            print(f"keepstep: {_CONSEQUENCE} ({error}). Install keepstep[{_MODULE}] in {sys.prefix}", file=sys.stderr)
 
 
 class _Finder:
     searching = False
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> "ModuleSpec | None":
-        if name != "jax" or self.searching:
+        if name != _MODULE or self.searching:
             return None
         self.searching = True
         try:

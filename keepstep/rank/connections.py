@@ -1,0 +1,110 @@
+"""Asks the kernel about TCP sockets on this machine: who owns the other end of a connection, and what is connected to a port.
+
+Sources: sock_diag(7) for the netlink request, proc(5) for the tables.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Any
+
+Address = IPv4Address | IPv6Address
+End = tuple[Address, int]
+ESTABLISHED, LISTEN = 1, 10  # the kernel's numbers for these TCP states
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _NLMSG_ERROR = 4, 20, 1, 2
+_HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence number, port id
+_ANSWER = struct.Struct("=xB62xII")  # state, user id, inode
+
+
+@dataclass(frozen=True)
+class TcpSocket:
+    """``user``: None if no process has it open, because it is closed or not accepted yet."""
+
+    local: End
+    remote: End
+    state: int
+    user: int | None
+
+
+def end_of(name: Any) -> End:
+    """Convert the result of ``getsockname`` or ``getpeername``. An IPv4 address on an IPv6 socket becomes a plain one."""
+    address = ip_address(name[0].partition("%")[0] if isinstance(name[0], str) else name[0])
+    return getattr(address, "ipv4_mapped", None) or address, name[1]
+
+
+def find_socket(local: End, remote: End) -> TcpSocket | None:
+    """Return the connected socket with these ends; None if it is not on this machine."""
+    if not _has_sock_diag():
+        return next((one for one in tcp_sockets() if (one.local, one.remote) == (local, remote)), None)
+    found = _ask_kernel(local, remote)
+    return None if found is None or found.state == LISTEN else found  # without a match, the kernel answers with a listener at that port
+
+
+@functools.cache
+def _has_sock_diag() -> bool:
+    """A kernel without the module answers as if the socket did not exist, so ask for one that does."""
+    with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", 0)) as known:
+        return _ask_kernel(end_of(known.getsockname()), (IPv4Address(0), 0)) is not None
+    return False
+
+
+def _ask_kernel(local: End, remote: End) -> TcpSocket | None:
+    """Look up one socket. The tables would take milliseconds on a large machine. Raises OSError if the kernel has no sock_diag."""
+    family = socket.AF_INET if local[0].version == 4 else socket.AF_INET6
+    request = struct.pack("=BBxxI", family, socket.IPPROTO_TCP, 0xFFFFFFFF)  # in any state
+    request += struct.pack("!HH16s16sIq", local[1], remote[1], local[0].packed, remote[0].packed, 0, -1)  # any interface, no cookie
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0) + request)
+        answer = kernel.recv(8192)
+    if _HEADER.unpack_from(answer)[1] == _NLMSG_ERROR:
+        code = -struct.unpack_from("=i", answer, _HEADER.size)[0]
+        if code != errno.ENOENT:
+            raise OSError(code, os.strerror(code))
+        return None
+    state, user, inode = _ANSWER.unpack_from(answer, _HEADER.size)
+    return TcpSocket(local, remote, state, user if inode else None)
+
+
+def tcp_sockets() -> Iterator[TcpSocket]:
+    """Yield all TCP sockets of this machine."""
+    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
+        with contextlib.suppress(FileNotFoundError), open(table) as rows:
+            for _, local, remote, state, _, _, _, user, _, inode, *_ in map(str.split, list(rows)[1:]):
+                yield TcpSocket(_parse_end(local), _parse_end(remote), int(state, 16), int(user) if inode != "0" else None)
+
+
+def _parse_end(text: str) -> End:
+    """The tables show an address as 32-bit words in the machine's byte order."""
+    words, _, port = text.partition(":")
+    return end_of((b"".join(struct.pack("=I", int(words[at : at + 8], 16)) for at in range(0, len(words), 8)), int(port, 16)))
+
+
+def own_sockets() -> Iterator[socket.socket]:
+    """Yield a copy of each TCP socket of this process, including those of native libraries. It is closed when the next one is due."""
+    for name in os.listdir("/proc/self/fd"):
+        try:
+            # Closing a copy of a file's descriptor would release the process's locks on it, so copy only sockets.
+            if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
+                continue
+            # Without the flag, a default timeout that the script has set would make the library's socket non-blocking.
+            copy = socket.socket(-1, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(int(name)))
+        except OSError:
+            continue
+        with copy:
+            if (
+                copy.family in (socket.AF_INET, socket.AF_INET6)
+                and copy.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM
+            ):
+                yield copy
+
+
+def is_listening(one: socket.socket) -> bool:
+    return bool(one.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))

@@ -1,0 +1,115 @@
+"""Serves PyTorch's rendezvous store behind a gate, because the store has no login: whoever reaches it can take the place of a rank.
+
+The gate owns the port that ranks know. It refuses strangers before it reads a byte, and relays all other connections to the store. The
+store accepts only a TCP socket, which all users of the machine could reach. So that socket requires TCP signatures (RFC 2385), with a
+key that only the gate knows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import resource
+import secrets
+import signal
+import socket
+import struct
+import threading
+from pathlib import Path
+from typing import Any
+
+from keepstep.rank.connections import end_of
+from keepstep.rank.notes import leave_note
+from keepstep.rank.strangers import report, stranger
+from keepstep.reasons import EventReason
+from keepstep.snapshot.neighbor import family_of
+
+STORE_HOST = "127.255.255.254"  # the store needs the gate's port number, so it gets a loopback address that no node has
+CHUNK_BYTES = 1 << 16
+_TCP_MD5SIG_EXT, _FLAG_PREFIX = 32, 1
+_MD5SIG = struct.Struct("=H126xBBHi80s")  # address family and address, flags, prefix length, key length, interface, key
+
+
+def serve_store(order: dict[str, Any], shm: Path, port_pipe: int) -> None:
+    """Serve one generation's rendezvous store until killed. It listens before any rank starts, so no rank has to retry its connection."""
+    from torch.distributed import TCPStore
+
+    most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # each rank takes three
+    listener = socket.create_server((order["host"], order["port"]), family=family_of(order["host"]), backlog=socket.SOMAXCONN)
+    gate = Gate(listener, shm)
+    threading.Thread(target=gate.run, name="keepstep-gate", daemon=True).start()
+    store = TCPStore(order["host"], gate.port, is_master=True, wait_for_workers=False, master_listen_fd=gate.inner.detach())
+    os.write(port_pipe, f"{store.port}\n".encode())
+    os.close(port_pipe)
+    while True:
+        signal.pause()
+
+
+class Gate:
+    """Relays connections from ``listener`` to ``inner``, a listener that only this gate can reach."""
+
+    def __init__(self, listener: socket.socket, shm: Path) -> None:
+        self._listener, self._shm = listener, shm
+        self._key: bytes | None = secrets.token_bytes(32)
+        self.port: int = listener.getsockname()[1]
+        self.inner = socket.socket()
+        try:
+            _sign(self.inner, self._key)
+        except OSError as error:  # in FIPS mode, and in some sandboxes
+            self._key = None
+            text = (
+                f"this node's kernel cannot sign TCP connections ({error.strerror}), so other users of the node could reach the ranks' "
+                "rendezvous store and take the place of a rank. Share the node only with people you trust"
+            )
+            leave_note(shm, 0, EventReason.STORE_UNPROTECTED, "", text)
+        self.inner.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self.inner.bind((STORE_HOST, self.port))
+        self.inner.listen(socket.SOMAXCONN)
+
+    def run(self) -> None:
+        """Serve forever. If that fails, end the process: the agent notices that, but not a store that no longer answers."""
+        try:
+            asyncio.run(self._accept())
+        finally:
+            os._exit(1)
+
+    async def _accept(self) -> None:
+        self._listener.setblocking(False)
+        relays: set[asyncio.Task[None]] = set()  # the loop keeps only weak references
+        while True:
+            with contextlib.suppress(ConnectionError):
+                outer, peer = await asyncio.get_running_loop().sock_accept(self._listener)
+                if (who := stranger(self._shm, end_of(outer.getsockname()), end_of(peer))) is None:
+                    relays.add(relay := asyncio.create_task(self._relay(outer)))
+                    relay.add_done_callback(relays.discard)
+                else:
+                    report(self._shm, 0, who, "the ranks' rendezvous store", "KeepStep refused the connection, so it got nothing")
+                    outer.close()
+            await asyncio.sleep(0)  # a flood of connections must not stall the relays
+
+    async def _relay(self, outer: socket.socket) -> None:
+        with outer, socket.socket() as inner, contextlib.suppress(OSError):
+            inner.setblocking(False)
+            if self._key is not None:
+                _sign(inner, self._key)
+            for end in (outer, inner):
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await asyncio.get_running_loop().sock_connect(inner, (STORE_HOST, self.port))
+            await asyncio.gather(_copy(outer, inner), _copy(inner, outer))
+
+
+async def _copy(source: socket.socket, target: socket.socket) -> None:
+    """Pass on all that ``source`` sends, and then its end."""
+    loop = asyncio.get_running_loop()
+    with contextlib.suppress(OSError):
+        while data := await loop.sock_recv(source, CHUNK_BYTES):
+            await loop.sock_sendall(target, data)
+    with contextlib.suppress(OSError):
+        target.shutdown(socket.SHUT_WR)
+
+
+def _sign(end: socket.socket, key: bytes) -> None:
+    """Make the kernel sign the socket's packets, and drop those without the signature. Prefix length 0 means: from every address."""
+    end.setsockopt(socket.IPPROTO_TCP, _TCP_MD5SIG_EXT, _MD5SIG.pack(socket.AF_INET, _FLAG_PREFIX, 0, len(key), 0, key))
