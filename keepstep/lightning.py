@@ -13,10 +13,12 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from keepstep.frameworks.model_files import GONE, Move, copy, location
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.replay import private_worker_seeds
 from keepstep.frameworks.trainers import Modes, Training, in_job, wrap
 from keepstep.rank.progress import PROGRESS
+from keepstep.reasons import EventReason
 
 # Lightning comes under two names, and each accepts only its own callbacks.
 _BASES = [import_module(name).Callback for name in ("lightning.pytorch", "pytorch_lightning") if find_spec(name.partition(".")[0])]
@@ -64,6 +66,7 @@ class _Fit(Training):
         super().__init__(trainer.world_size, "Pass devices=<processes_per_node>, num_nodes=<nodes> and strategy='ddp'", unsupported)
         self.trainer, self.loop, self.epoch_loop = trainer, trainer.fit_loop, trainer.fit_loop.epoch_loop
         self._batches: Iterator[Any] = iter(())
+        self._lost: dict[str, Any] = {}  # checkpoints that were missing at the restart, with their callbacks
         self._midway = self.done = False  # this epoch began before the restart; its last batch was fetched
         wrap(self.loop, run=self._run, setup_data=self._setup_data, on_run_start=partial(self._begin, parts))
         wrap(self.loop, on_advance_start=self._unless_midway, on_advance_end=self._end_epoch, on_run_end=self._end)
@@ -129,6 +132,7 @@ class _Fit(Training):
     def _end(self, end: Any) -> None:
         self.run.save_last_step()  # before on_train_end can change the model
         self.in_phase("save", end)
+        self._warn_if_best_is_gone()
 
     def _save(self) -> dict[str, Any]:
         return {
@@ -138,6 +142,7 @@ class _Fit(Training):
             "restarting": [self.loop.restarting, self.loop._restart_stage],  # in the first epoch after ckpt_path
             "stopped": bool(self.trainer.should_stop),
             "callbacks": {callback.state_key: state for callback in self.trainer.callbacks if (state := callback.state_dict())},
+            "location": location(),
             "metrics": dict(self.trainer._logger_connector._callback_metrics),
             "averaged": [result.meta.name for _, result in self.epoch_loop._results.valid_items() if result.meta.on_epoch],
         }
@@ -157,7 +162,32 @@ class _Fit(Training):
         self._midway, self.trainer.should_stop = state["midway"], state["stopped"]
         for callback in self.trainer.callbacks:
             if saved := state["callbacks"].get(callback.state_key):
-                folder = saved.get("dirpath") if callback in self.trainer.checkpoint_callbacks else None
-                if folder and self.trainer.strategy.broadcast(os.path.isdir(folder)):  # other nodes may not see rank 0's folder
-                    callback.dirpath = folder  # in the logger's new folder, ModelCheckpoint would forget its best model
+                if callback in self.trainer.checkpoint_callbacks and saved.get("dirpath"):
+                    saved = self._find_checkpoints(callback, saved, Move(state["location"]))
                 callback.load_state_dict(saved)
+
+    def _find_checkpoints(self, callback: Any, saved: dict[str, Any], move: Move) -> dict[str, Any]:
+        """Return the state of a ModelCheckpoint for its present folder. Lightning would forget the best model if that is a new one."""
+        old = str(saved["dirpath"])
+        if self.trainer.strategy.broadcast(not move and os.path.isdir(old)):  # other nodes may not see rank 0's folder
+            callback.dirpath = old  # the logger has begun a new version
+
+        def relocated(path: Any) -> Any:
+            if not isinstance(path, str) or not path.startswith(f"{old}/") or "://" in f"{old}{callback.dirpath}":
+                return path
+            new = str(callback.dirpath) + path.removeprefix(old)
+            if not copy(path, new) and self.trainer.is_global_zero:
+                self._lost[new] = callback
+            return new
+
+        best = {relocated(path): score for path, score in saved.get("best_k_models", {}).items()}
+        found = {key: relocated(value) for key, value in saved.items()} | {"dirpath": callback.dirpath, "best_k_models": best}
+        # If others have replaced it, the steps that are about to be repeated will write those again.
+        if found.get("best_model_path") in self._lost and not (os.path.isdir(old) and os.listdir(old)):
+            self.run.warn(EventReason.STATE_NOT_SAVED, found["best_model_path"], GONE.format(path=saved["best_model_path"]))
+        return found
+
+    def _warn_if_best_is_gone(self) -> None:
+        for path, callback in self._lost.items():
+            if path in (callback.best_model_path, *callback.best_k_models) and not os.path.exists(path):
+                self.run.warn(EventReason.STATE_NOT_SAVED, path, GONE.format(path=path))

@@ -110,6 +110,7 @@ class EventReason(StrEnum):
     RANKS_NOT_JOINED = "RanksNotJoined"  # each rank seems to train its own model
     FP32_NOT_FORCED = "Fp32NotForced"  # the fp32 run of `keepstep study precision` is no reference for the other run
     STATE_CHANGED = "StateChanged"  # the parts no longer match those that the script created before `run.restore`
+    SETTINGS_CHANGED = "SettingsChanged"  # the script has other settings than when the restored state was saved
     SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # too little memory for snapshots
     DRILL_NOT_CHECKED = "DrillNotChecked"
     DRILL_NOT_FOUND = "DrillNotFound"  # a drill damaged a checkpoint, but verification did not notice

@@ -21,8 +21,10 @@ from functools import partial
 from types import FrameType, MethodType, SimpleNamespace
 from typing import Any, NoReturn
 
+from keepstep.frameworks.model_files import Move, location
 from keepstep.frameworks.plain import replaces
-from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, Serves, StepListener, adapter_of, framework_of
+from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, Serves, StepListener, Tunes, adapter_of, framework_of
+from keepstep.frameworks.settings import Settings
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.claim import claim
 from keepstep.rank.environment import Environment, read_environment
@@ -112,6 +114,8 @@ class Run:
         self._extras: dict[str, Callable[[], Any]] = {}
         self._restored_extras: dict[str, Any] = {}  # attached state from before the restart; dropped at the first step
         self._counters: list[StepListener] = []
+        self._settings = Settings({})
+        self._asked_step = False  # the script has read ``steps`` before ``restore``
         self._weights = WeightsWatch({})
         self._writer: SnapshotWriter | None = None
         self._snapshot_step: int | None = None  # of the newest snapshot that holds this stage's state
@@ -123,7 +127,10 @@ class Run:
     @property
     def steps(self) -> int:
         """The finished steps of this stage, including those before a restart. Before ``restore``, the step that it will load."""
-        return self._stages.expected_steps() if self._steps_elsewhere is None else self.job_steps - self._steps_elsewhere
+        if self._steps_elsewhere is not None:
+            return self.job_steps - self._steps_elsewhere
+        self._asked_step |= not sys._getframe(1).f_globals.get("__name__", "").startswith("keepstep.")
+        return self._stages.expected_steps()
 
     @property
     def force_fp32(self) -> bool:
@@ -162,6 +169,7 @@ class Run:
             raise StateError(f"restore: a part cannot be named {clash[0]!r}, because the result uses that name. Choose another name")
         self.end_stage()
         self._framework.begin(parts)
+        self._settings = self._framework.settings(parts) if isinstance(self._framework, Tunes) else Settings(parts)
         with self.phase(RankPhase.RESTORE):
             saved = self._stages.begin(parts, elastic)
             if saved is not None:
@@ -170,6 +178,7 @@ class Run:
                 self._restored_extras = saved.own.get("attached", {})
             self.job_steps = self._stages.job_steps
             self._steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
+            parts = self._adapt_to_script(parts)
             self._parts, self._elastic = parts, elastic and self._stages.others_are_elastic
             self._structure = self._framework.structure(parts)
             self._find_counters()
@@ -180,6 +189,8 @@ class Run:
             self._elastic = False
         if not self._stages.is_replayed:
             self._report_restore()
+        if self.steps:
+            self._settings.watch()
         self._step_ended = time.perf_counter()
         source = self._environment.restore.source if saved and self._environment.restore else Source.NONE
         return SimpleNamespace(step=self.steps, source=str(source), **parts)
@@ -202,6 +213,15 @@ class Run:
         self._clear_stage()
         self._set_phase(RankPhase.START)
 
+    def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
+        """Give the restored parts the settings that the user has changed, and fetch the best model from an earlier folder."""
+        move = Move(self.attach("location", partial(dict, location())) or location())
+        move.copy_best_files()
+        record = self.attach("settings", self._settings.state)
+        if not (self._asked_step and move.is_same_job):  # such a script may build its parts differently for each step
+            self._settings.load(record, not move.is_same_job)
+        return self._settings.merge(parts)
+
     def _find_counters(self) -> None:
         known = (self._framework, *(self._parts or {}).values())
         methods = ("step_finished", "changed_since_step")  # not hasattr: Flax's Rngs has an attribute for every name
@@ -219,10 +239,12 @@ class Run:
         """Restore a Keras job's state again, before its first step. For integrations with training loops."""
         if isinstance(self._framework, Reapplies):
             self._framework.reapply(self.parts)
+            self._settings.merge(self.parts)
 
     def accept_changes(self) -> None:
         """Accept the parts as they are now, because a restart gets here and then calls ``reapply``."""
         self._framework.begin(self.parts)
+        self._settings.follow(self.parts)
         self._structure = self._framework.structure(self.parts)
 
     # -- steps
@@ -249,6 +271,7 @@ class Run:
             self._parts |= fresh
             if replaced:  # trees are new at each step, other parts are not
                 self._framework.begin(self._parts)
+                self._settings.follow(self._parts)
                 self._find_counters()
         for part in self._counters:
             part.step_finished()
@@ -280,6 +303,8 @@ class Run:
         self._stepped, self._restored_extras = True, {}
         self._overdue = self._stages.has_others  # their restored state is about to be freed
         self._stages.first_step()
+        for reason, text in self._settings.events():
+            self.warn(reason, text, text)
         if self._parts is None:  # training starts from scratch
             self._steps_elsewhere = self.job_steps
         else:

@@ -3,22 +3,31 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import traceback
 from collections.abc import Iterator
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import ExportableState
 
+from keepstep.frameworks.model_files import GONE, copy
 from keepstep.frameworks.replay import private_worker_seeds
 from keepstep.frameworks.trainers import Training, in_job, wrap
 from keepstep.frameworks.wrapping import unwrap
 from keepstep.rank.progress import PROGRESS
+from keepstep.reasons import EventReason
+from keepstep.snapshot.tree import StateError
 
 _STATE = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step", "best_model_checkpoint")
 _TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")  # of the Trainer, for its logs
+_NO_BEST_MODEL = (
+    "KeepStep: training has ended, but its best checkpoint {path} is gone, so load_best_model_at_end would leave you with the last model. "
+    "Put that folder back and retry, or retry without load_best_model_at_end. With several trainings, give each its own output_dir"
+)
 
 
 class KeepStep(TrainerCallback):  # type: ignore[misc]
@@ -52,6 +61,7 @@ class _Train(Training):
         super().__init__(trainer.args.world_size, "Without GPUs, pass use_cpu=True to TrainingArguments", unsupported)
         self.trainer, self._parts = trainer, parts
         self._epoch, self._resumed = 0, False
+        self._lost_best: str | None = None  # the best checkpoint, if it was missing at the restart
         self._began_at = trainer.state.epoch  # as on_epoch_begin saw it
         self._history: tuple[int, str] = (0, "")  # number of log entries, and their lines of JSON
         wrap(trainer, _run_epoch=self._run_epochs, get_batch_samples=self._fetch, training_step=self._train_batch)
@@ -94,6 +104,7 @@ class _Train(Training):
                 self._epoch, self.data.taken, begun = self._epoch + 1, 0, False
                 self.finish_step()
         self.run.save_last_step()  # before the trainer loads its best model
+        self._check_best()
         trainer.control.should_training_stop = True
 
     def _begin_epoch(self) -> None:
@@ -124,6 +135,7 @@ class _Train(Training):
             "midway": self.data.taken > 0,
             "stopped": bool(trainer.control.should_training_stop) and state.global_step < state.max_steps,
             "state": {name: getattr(state, name) for name in _STATE},
+            "folders": [os.path.abspath(path or "") for path in (trainer.args.output_dir, state.best_model_checkpoint)],
             "history": self._history[1],  # as text, so that the snapshot keeps its layout
             "totals": {name: getattr(trainer, name) for name in _TOTALS},
             "loss": trainer._tr_loss,
@@ -134,6 +146,8 @@ class _Train(Training):
         trainer, self._epoch, self._resumed = self.trainer, saved["epoch"], True
         vars(trainer.state).update(saved["state"], log_history=[json.loads(line) for line in saved["history"].splitlines()])
         vars(trainer).update(saved["totals"])
+        if trainer.state.best_model_checkpoint:
+            self._find_best(*saved["folders"])
         trainer._tr_loss.copy_(saved["loss"])
         if saved["midway"]:  # its hooks may set what is in no snapshot
             trainer.state.epoch = saved["began_at"]
@@ -142,6 +156,37 @@ class _Train(Training):
         trainer.control.should_training_stop = saved["stopped"] or trainer.state.global_step >= trainer.state.max_steps
         for name, callback in self._callbacks().items():
             vars(callback).update(saved["callbacks"].get(name, {}))
+
+    def _find_best(self, output_dir: str, best: str) -> None:
+        """Bring the best checkpoint from the earlier ``output_dir`` into this one, where the trainer looks for it."""
+        args, state = self.trainer.args, self.trainer.state
+        if os.path.dirname(best) == output_dir:
+            state.best_model_checkpoint = os.path.join(args.output_dir, os.path.basename(best))
+        copy(best, state.best_model_checkpoint)
+        if args.should_save and not _holds_best(state):
+            self._lost_best = state.best_model_checkpoint
+            # If a later one has replaced it, the steps that are about to be repeated will write that one again.
+            steps = (path.name.removeprefix("checkpoint-") for path in Path(output_dir).glob("checkpoint-*"))
+            if not any(step.isdecimal() and int(step) > state.global_step for step in steps):
+                self.run.warn(EventReason.STATE_NOT_SAVED, self._lost_best, GONE.format(path=best))
+
+    def _check_best(self) -> None:
+        """Raise StateError if the trainer is about to load a best model that is gone. It would only log a line and keep the last one."""
+        state, lost = self.trainer.state, self._lost_best
+        if lost is not None and state.best_model_checkpoint == lost and not _holds_best(state):
+            self.run.warn(EventReason.STATE_NOT_SAVED, lost, GONE.format(path=os.path.abspath(lost)))
+            if self.trainer.args.load_best_model_at_end:
+                raise StateError(_NO_BEST_MODEL.format(path=os.path.abspath(lost)))
+            state.best_model_checkpoint = None
+
+
+def _holds_best(state: Any) -> bool:
+    """Whether the best checkpoint is complete, and no other training has overwritten it."""
+    try:
+        found = json.loads(Path(state.best_model_checkpoint, "trainer_state.json").read_text())
+    except (OSError, ValueError):
+        return False
+    return bool(found["global_step"] != state.best_global_step or found["best_metric"] == state.best_metric)
 
 
 class _Loader:

@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 from keepstep.frameworks.attribute_kinds import CONTAINERS, FUNCTIONS, fields_of, is_helper, is_module, set_field
+from keepstep.frameworks.model_files import SUFFIXES, Move
 from keepstep.frameworks.plain import is_generator, load_into, state_of
 from keepstep.snapshot.elastic import copied
 from keepstep.snapshot.tree import SCALARS, StateError, is_array, is_torch, spec_of
@@ -89,10 +90,13 @@ class Saver:
     def __init__(self, known: Known, packages: Collection[str]) -> None:
         self._known, self._packages = known, packages
         self.seen: dict[int, tuple[str, Any]] = {}
+        self.files: set[str] = set()  # the values that may name a model file
 
     def save(self, value: Any, path: str, depth: int = 0, in_copy: bool = False) -> Node:
         """Return a node that shares only arrays with ``value``. Raises Unsaved."""
         kind = type(value)
+        if kind in (str, PosixPath) and str(value).endswith(SUFFIXES):
+            self.files.add(str(value))
         if kind in SCALARS:
             return {"value": value}
         if reference := self._known.reference(value):
@@ -126,6 +130,7 @@ class Saver:
             return {"pairs": [self.items(list(value), f"{path}#", depth), self.items(list(value.values()), path, depth)]}
         items, kinds = list(value), set(map(type, value))
         if kinds <= SCALARS:
+            self.files.update(item for item in (items if str in kinds else ()) if type(item) is str and item.endswith(SUFFIXES))
             return {"values": items}
         if len(items) > STACKED and len(kinds) == 1 and is_array(items[0], type(items[0])):
             if isinstance(items[0], np.number):
@@ -205,8 +210,8 @@ def _subclasses(kind: type) -> Iterator[type]:
 class Loader:
     """Rebuilds the values of one snapshot, in the order in which they were saved. ``seen`` has the objects by path."""
 
-    def __init__(self, known: Known) -> None:
-        self._known = known
+    def __init__(self, known: Known, move: Move) -> None:
+        self._known, self._move = known, move
         self.seen: dict[str, Any] = {}
 
     def load(self, node: Node, path: str, inside_copy: Any = None) -> Any:
@@ -214,7 +219,9 @@ class Loader:
         ((kind, body),) = node.items()
         match kind:
             case "value":
-                return copied(body)
+                return self._move.relocated(body) if type(body) is str else copied(body)
+            case "PosixPath":
+                return PosixPath(self._move.relocated(body))
             case "known":
                 return self._known.objects[body]
             case "view":
@@ -245,7 +252,9 @@ class Loader:
             return list(zip(self.items(node["pairs"][0], f"{path}#"), self.items(node["pairs"][1], path), strict=True))
         if "stack" in node:
             return list(map(copied, self.load(node["stack"], path)))
-        return list(node["values"]) if "values" in node else [self.load(item, f"{path}.{i}") for i, item in enumerate(node["nodes"])]
+        if "values" in node:
+            return [self._move.relocated(item) if type(item) is str else item for item in node["values"]]
+        return [self.load(item, f"{path}.{i}") for i, item in enumerate(node["nodes"])]
 
     def _container(self, body: Node, path: str) -> Any:
         kind, items, option = _find(body["class"]), self.items(body, path), self.load(body["option"], path)

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import inspect
 import math
+import os
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from keepstep.frameworks.attribute_kinds import KERAS, TRAINERS, assigned_by, has_state_dict, is_module, is_tool, package_of, set_field
 from keepstep.frameworks.attribute_values import Known, Loader, Node, Saver, Unsaved
 from keepstep.frameworks.attribute_watches import Fields, Watch, Watcher
+from keepstep.frameworks.model_files import GONE, SUFFIXES, Move, copy, location
 from keepstep.reasons import EventReason
 from keepstep.snapshot.elastic import same
 from keepstep.snapshot.tree import SCALARS
@@ -26,6 +28,7 @@ UNSAVED = (
 )
 UNRESTORED = "The saved value of {path} does not fit your script ({error}), so it starts over. Create this attribute before training begins"
 OWN_STATE = "state_dict()"  # key beside the attributes
+FILES = "files()"  # key beside the owners
 SMALL = 65536  # values; a larger attribute is left to its owner's state_dict, so that snapshots do not have it twice
 _SET_BY_KERAS = frozenset({"params", "model", "_model", "progbar"})
 _SETUP_FLAG = re.compile("init|setup|set_up|ready|started|opened|created")
@@ -49,7 +52,7 @@ class Attributes:
     """
 
     def __init__(self, owners: Mapping[str, Any], parts: Mapping[str, Any], warn: Callable[[EventReason, str, str], None]) -> None:
-        self._warn = warn
+        self.attribute_owners, self._warn = dict(owners), warn
         self._known = Known({**parts, **owners})
         self._packages = {package_of(type(owner)) for owner in owners.values()} - TRAINERS - KERAS - {"torch"}
         self._owners: dict[str, Fields] = {}
@@ -58,6 +61,7 @@ class Attributes:
             for key, each in owner.named_modules(prefix=name) if is_module(owner) else [(name, owner)]:
                 if is_module(each) or package_of(type(each)) not in (*TRAINERS, "keepstep"):
                     self._owners[key] = Fields(each, watcher, 0, weights=False, skipped=_skipped(each))
+        self._files = {path for name in owners.keys() & self._owners.keys() for path in _constant_files(self._owners[name])}
         stateful = {name: owner for name, owner in owners.items() if has_state_dict(owner)}
         self._with_state = {name for name, owner in stateful.items() if package_of(type(owner).state_dict) not in TRAINERS}
         in_parts = set(map(id, parts.values()))
@@ -89,6 +93,8 @@ class Attributes:
                     self._warn(EventReason.STATE_NOT_SAVED, path, UNSAVED.format(path=path, what=_describe(value)))
             if changes:
                 state[name] = changes
+        if files := {path: path in saver.files for path in sorted(saver.files | self._files) if os.path.exists(path)}:
+            state[FILES] = {"location": location(), "changed": {os.path.abspath(path): changed for path, changed in files.items()}}
         return state
 
     def _changes(self, parent: Fields, path: str, saver: Saver, unsaved: dict[str, Any]) -> dict[Any, Node]:
@@ -127,7 +133,13 @@ class Attributes:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the saved attributes. Warn about those that do not fit."""
-        loader = Loader(self._known)
+        files = state.get(FILES, {"location": location(), "changed": {}})
+        move = Move(files["location"])
+        for path, changed in files["changed"].items():
+            # Within a job, the steps that are about to be repeated may have replaced the file.
+            if not copy(path, move.relocated(path), replace=changed) and (move or not changed):
+                self._warn(EventReason.STATE_NOT_SAVED, path, GONE.format(path=path))
+        loader = Loader(self._known, move)
         for name, owner in self._owners.items():
             changes = dict(state.get(name, {}))
             own_state = changes.pop(OWN_STATE, None)
@@ -180,6 +192,15 @@ def _skipped(owner: Any) -> frozenset[str]:
     if any(package_of(base) in KERAS for base in type(owner).__mro__):
         return _SET_BY_KERAS
     return assigned_by(TRAINERS, owner) - {"_hparams"}
+
+
+def _constant_files(owner: Fields) -> Iterator[str]:
+    """Yield the names of model files in the attributes and in the code of an owner, as in ``torch.save(state, "best.pt")``."""
+    own = (base for base in type(owner.value).__mro__ if package_of(base) not in (*TRAINERS, *KERAS, "torch"))
+    constants = (value for base in own for each in vars(base).values() if inspect.isfunction(each) for value in each.__code__.co_consts)
+    for value in (*owner.fields().values(), *constants):
+        if isinstance(value, str | os.PathLike) and str(value).endswith(SUFFIXES):
+            yield str(value)
 
 
 def _only_tools(value: Any) -> bool:

@@ -21,6 +21,7 @@ from jax._src import profiler, xla_bridge
 
 from keepstep.frameworks import jax_group
 from keepstep.frameworks.jax_arrays import array_of, fingerprint, is_on_all_ranks, node_of
+from keepstep.frameworks.jax_settings import JaxSettings
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import Plain, is_generator
 from keepstep.rank.environment import Environment
@@ -102,6 +103,9 @@ class Jax(Plain):
     def changed_since_step(self) -> bool:
         """Whether the next step has donated an array, or replaced one inside a part."""
         return not all(_still_has(part, references) for part, references in self._finished)
+
+    def settings(self, parts: dict[str, Any]) -> JaxSettings:
+        return JaxSettings(parts, lambda part: _leaves(part) if _is_pytree(part) else {}, _with_nodes)
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         trees = {name: _leaves(part) for name, part in parts.items() if _is_pytree(part)}
@@ -198,6 +202,10 @@ def _still_has(part: Any, references: Sequence[Callable[[], Any]]) -> bool:
 def _meshes(parts: Sequence[Any]) -> list[Any]:
     found = [getattr(getattr(leaf, "sharding", None), "mesh", None) for leaf in jax.tree.leaves(_pure(parts))]
     return [mesh for mesh in dict.fromkeys([*found, jax.sharding.get_mesh()]) if isinstance(mesh, jax.sharding.Mesh)]
+
+
+def _with_nodes(name: str, part: Any, nodes: dict[str, Any]) -> Any:
+    return _restored(name, part, _leaves(part) | nodes, _meshes([part]))
 
 
 def _restored(name: str, part: Any, saved: dict[str, Any], meshes: Sequence[Any]) -> Any:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from pathlib import Path
 
+    from keepstep.frameworks.settings import Settings
     from keepstep.rank.agreement import Store
     from keepstep.rank.environment import Environment
 
@@ -254,6 +255,14 @@ class Serves(Protocol):
     @classmethod
     def serve(cls, environment: Environment) -> object:
         """Called instead of ``join`` in a serving rank. Start a server that runs in other threads, and return it."""
+
+
+@runtime_checkable
+class Tunes(Protocol):
+    """Optional for an ``Adapter`` whose saved state includes settings, such as a learning rate."""
+
+    def settings(self, parts: dict[str, Any]) -> Settings:
+        """Called by ``restore`` before ``apply``. Return the settings as the script made them, so that changed ones can win."""
 
 
 @runtime_checkable

@@ -20,6 +20,7 @@ import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops as resources
 
 from keepstep.frameworks import legacy_keras
+from keepstep.frameworks.keras_settings import KerasSettings
 from keepstep.frameworks.keras_variables import replicas_of, spread, unwrapped
 from keepstep.frameworks.multi_worker import join_workers
 from keepstep.frameworks.patching import patched, preceded
@@ -69,6 +70,9 @@ class TensorFlow:
         held = [(f"{key} in {name}", optimizer) for name, part in parts.items() for key, optimizer in _held_optimizers(part)]
         saved = [*self._optimizers, *(getattr(one, "inner_optimizer", one) for one in self._optimizers)]  # loss scaling wraps them
         self._unsaved = [(name, one, _is_built(one) and _iterations(one)) for name, one in held if one not in saved]
+
+    def settings(self, parts: dict[str, Any]) -> KerasSettings:
+        return KerasSettings(parts, _optimizer_of)
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return (state that is equal on all ranks, state of this rank)."""

@@ -49,6 +49,7 @@ from keepstep.frameworks.sharded import (
     zero_state,
 )
 from keepstep.frameworks.torch_profiling import profiled
+from keepstep.frameworks.torch_settings import TorchSettings
 from keepstep.frameworks.torch_timing import Timing
 from keepstep.frameworks.wrapping import uncompiled, unwrap
 from keepstep.rank.agreement import Store
@@ -122,6 +123,9 @@ class Torch:
         self._loaders = [part for part in parts.values() if isinstance(part, DataLoader)]
         if self.timing:
             self.timing.watch(parts)
+
+    def settings(self, parts: dict[str, Any]) -> TorchSettings:
+        return TorchSettings(parts)
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return (state that is equal on all ranks, state of this rank). Tensors are not copied."""

@@ -21,6 +21,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from keepstep.frameworks.attributes import Attributes, by_class
+from keepstep.frameworks.model_files import Move, location
 from keepstep.snapshot.tree import flatten, unflatten
 from tests.keepstep.group import alone
 
@@ -205,6 +206,28 @@ def test_a_saved_value_that_no_longer_fits_is_named() -> None:
     changed = Tracked(Callback(counts=np.zeros(3)))
     changed.attributes.load_state_dict(tracked.snapshot())
     assert "does not fit your script" in changed.warnings["Callback.counts"]
+
+
+def test_a_retry_gets_copies_of_the_model_files_that_attributes_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for job in ("first", "retry"):
+        (tmp_path / job).mkdir()
+    monkeypatch.chdir(tmp_path / "first")
+    tracked = Tracked(before := Callback(fixed="kept.pt", top=[]))
+    before.top += [(0.5, str(tmp_path / "first/a.pt")), (0.7, "b.pt")]
+    for name in ("kept.pt", "a.pt", "b.pt", "best.pth", "other.pt"):
+        Path(name).write_text(name)
+    state, earlier = tracked.snapshot(), location()
+    Path("b.pt").unlink()
+    monkeypatch.chdir(tmp_path / "retry")
+    retry = Tracked(after := Callback(fixed="kept.pt", top=[]))
+    retry.attributes.load_state_dict(state)
+    Move(earlier).copy_best_files()
+    assert after.top == [(0.5, str(tmp_path / "retry/a.pt")), (0.7, "b.pt")]
+    assert {path.read_text() for path in Path().glob("[a-z]*")} == {"kept.pt", "a.pt", "best.pth"}
+    Path("best.pth").write_text("better")
+    Move(earlier).copy_best_files()  # as a finished stage does at every restart
+    assert Path("best.pth").read_text() == "better"
+    assert list(retry.warnings) == [str(tmp_path / "first/b.pt")]
 
 
 def test_a_fit_may_begin_with_a_batch_that_replicas_cannot_share_evenly(tmp_path: Path) -> None:

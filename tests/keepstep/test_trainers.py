@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -28,6 +28,7 @@ class Script:
     launcher: Warm
     shm: Path
     out: Path
+    job: str = ""
 
     def run(self, args: str, ranks: int = 1, after: int = 0, code: int = 0, in_job: bool = True) -> list[dict[str, str]]:
         """Run from the snapshot of step ``after``, or from scratch."""
@@ -35,7 +36,8 @@ class Script:
             shutil.rmtree(folder)
             folder.mkdir()
         restore = {"step": after, "source": "memory", "staged": None} if after else None
-        variables = {"OUT": str(self.out), "TORCHELASTIC_RUN_ID": "test"}
+        variables = {"OUT": str(self.out), "TORCHELASTIC_RUN_ID": self.job or "test"}
+        variables |= {"KEEPSTEP_JOB_ID": self.job, "KEEPSTEP_CHECKPOINT_DIR": str(self.out)} if self.job else {}
         return self.launcher.run(self.shm if in_job else None, ranks, f"train_trainers.py {args}", [code] * ranks, restore, **variables)
 
     def warnings(self) -> str:
@@ -108,6 +110,48 @@ def test_a_job_that_starts_from_a_checkpoint_of_the_library(script: Script, libr
     script.run(f"{args} keep_files kill:1", code=-9)
     assert results(script.run(args, after=1)) == results(straight)
     assert not script.warnings()
+
+
+def files(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+@both
+@pytest.mark.parametrize("options", ["worsens", pytest.param("improves", marks=pytest.mark.soak)])
+def test_a_retry_exports_the_best_model_and_leaves_the_earlier_job_alone(
+    script: Script, library: str, options: str, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    args = f"{library} exports {options}"
+    straight = script.run(args)
+    replace(script, job="first").run(f"{args} kill:6", code=-9)
+    before = files(script.out)
+    retry = replace(script, job="second", out=tmp_path_factory.mktemp("retry"))
+    retry.run(f"{args} kill:9", after=6, code=-9)
+    assert files(script.out) == before
+    shutil.rmtree(script.out)
+    assert results(retry.run(args, after=9)) == results(straight)
+    assert not script.warnings()
+
+
+@both
+def test_a_best_model_that_is_gone_is_named_unless_repeated_steps_replace_it(script: Script, library: str) -> None:
+    script.run(f"{library} exports kill:8", code=-9)  # has deleted the best model of step 7
+    script.run(f"{library} exports", after=7)
+    assert not script.warnings()
+    script.run(f"{library} exports worsens kill:10", code=-9)
+    shutil.rmtree(script.out)
+    script.run(f"{library} exports worsens", after=10, code=1)
+    assert "was saved before the restart, but it is gone" in script.warnings()
+
+
+@both
+def test_changed_settings_win(script: Script, library: str) -> None:
+    expected = script.run(f"{library} settings new_settings")[0]["settings="].split()
+    script.run(f"{library} settings kill:3", code=-9)
+    found = script.run(f"{library} settings new_settings", after=3)[0]["settings="].split()
+    assert list(map(float, found)) == pytest.approx(list(map(float, expected)))
+    assert ".lr from 0.01 to 0.002" in script.warnings()
+    assert "patience from 100 to 50" in script.warnings()
 
 
 @both

@@ -30,6 +30,8 @@ RANKS = int(os.environ["WORLD_SIZE"])
 WORKERS, PERSISTENT = 2 * ("workers" in options), "persistent" in options
 EPOCHS, MAX_STEPS = 3, 10 if "max_steps" in options else -1
 PARTS = {"elastic": True} if "elastic" in options else {}
+RATE, PATIENCE = (0.002, 50) if "new_settings" in options else (0.01, 1 if "early" in options else 100)
+WORSENS = "worsens" in options  # the highest loss counts as the best, which is that of the first epoch
 loaded, losses = 0, []
 
 
@@ -143,7 +145,7 @@ class Module(L.LightningModule):
         self.log("val_loss", net(**batch)["loss"], sync_dist=True)
 
     def configure_optimizers(self):
-        optimizer, kinds = torch.optim.AdamW(self.parameters(), 0.01), torch.optim.lr_scheduler
+        optimizer, kinds = torch.optim.AdamW(self.parameters(), RATE), torch.optim.lr_scheduler
         plateau = {"scheduler": kinds.ReduceLROnPlateau(optimizer, patience=0, threshold=0.9), "monitor": "val_loss"}
         each_step = {"scheduler": kinds.CosineAnnealingLR(optimizer, 30 + self.trainer.estimated_stepping_batches), "interval": "step"}
         return [optimizer], [each_step, kinds.StepLR(optimizer, 1, 0.9), plateau]
@@ -154,8 +156,9 @@ def with_lightning():
         os.makedirs(disk := os.path.join(os.environ["OUT"], os.environ["RANK"]), exist_ok=True)
         os.chdir(disk)
         os.environ["OUT"] = "/proc/self/cwd"
-    best = L.callbacks.ModelCheckpoint(monitor="val_loss", save_last=True, dirpath=os.environ["OUT"] if "own_resume" in options else None)
-    early = L.callbacks.EarlyStopping("val_loss", min_delta=100, patience=1 if "early" in options else 100)
+    folder = os.environ["OUT"] if "own_resume" in options else None
+    best = L.callbacks.ModelCheckpoint(folder, monitor="val_loss", mode="max" if WORSENS else "min", save_last=True)
+    early = L.callbacks.EarlyStopping("val_loss", min_delta=100, patience=PATIENCE)
     trainer = L.Trainer(
         accelerator="cpu",
         devices=1 if "one_device" in options else RANKS,
@@ -182,6 +185,9 @@ def with_lightning():
     for again in range(1 + ("twice" in options)):
         trainer.fit_loop.max_epochs += again
         trainer.fit(module := Module(), *loaders, ckpt_path="last" if "own_resume" in options else None)
+    print("\nsettings=", trainer.optimizers[0].param_groups[0]["lr"], early.patience)
+    if "exports" in options:
+        module.load_state_dict(torch.load(best.best_model_path, weights_only=False)["state_dict"])
     mean = float(module.mean.mean_value)
     return trainer.global_step, trainer.current_epoch, float(best.best_model_score), early.wait_count, mean, diary.facts()
 
@@ -213,27 +219,31 @@ def with_transformers():
         use_cpu="one_device" not in options,
         num_train_epochs=EPOCHS,
         max_steps=MAX_STEPS,
+        lr_scheduler_type="inverse_sqrt" if "settings" in options else "linear",
         per_device_train_batch_size=4,
         gradient_accumulation_steps=2,
-        learning_rate=0.01,
+        learning_rate=RATE,
         eval_strategy=when,
         save_strategy=when,
         logging_steps=3,
         eval_on_start="scaler" in options,
         save_steps=3,
         metric_for_best_model="loss",
-        load_best_model_at_end="early" in options,
+        greater_is_better=WORSENS,
+        load_best_model_at_end="early" in options or "exports" in options,
+        save_total_limit=1 if "exports" in options else None,
         dataloader_num_workers=WORKERS,
         dataloader_persistent_workers=PERSISTENT,
         auto_find_batch_size="finder" in options,
     )
-    early = EarlyStoppingCallback(1 if "early" in options else 100, 100)
+    early = EarlyStoppingCallback(PATIENCE, 100)
     trainer = Counting(net, arguments, train_dataset=train, eval_dataset=held_out, callbacks=[diary := EachEpoch(), early])
     trainer.add_callback(keepstep.transformers.KeepStep(**PARTS))
     if scaler:  # accelerate creates one only on GPUs
         trainer.accelerator.scaler = scaler
     for _ in range(1 + ("twice" in options)):
         result = trainer.train(resume_from_checkpoint="own_resume" in options and bool(os.listdir(os.environ["OUT"])))
+    print("\nsettings=", trainer.optimizer.param_groups[0]["lr"], early.early_stopping_patience)
     logged = [entry.get("loss", entry.get("eval_loss")) for entry in trainer.state.log_history]
     counts = early.early_stopping_patience_counter, trainer.batches
     return result.global_step, result.training_loss, trainer.state.best_metric, counts, logged, diary.facts()

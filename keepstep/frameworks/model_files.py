@@ -1,0 +1,92 @@
+"""Finds the model files that restored state refers to, such as the best model so far.
+
+A retry has its own folder, so it gets copies: it may then replace or delete them, and the files of the earlier job stay as they are.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import uuid
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+
+SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".keras", ".h5", ".npz", ".pkl")
+SEARCHED_FOLDERS = 1000
+GONE = (
+    "The model {path} was saved before the restart, but it is gone. If it is the best one, this job cannot export its best model. "
+    "Keep such files on a shared file system, and keep a job until its retry has started"
+)
+
+
+def location() -> dict[str, str]:
+    """Return where this process keeps its files, for a snapshot. Each job has its own ``saved`` folder."""
+    return {"work": os.getcwd(), "saved": os.environ.get("KEEPSTEP_CHECKPOINT_DIR", "")}
+
+
+class Move:
+    """The way from the result ``before`` of ``location`` to this process. It is false if both have the same folders."""
+
+    def __init__(self, before: dict[str, str]) -> None:
+        now = location()
+        self.is_same_job = now["saved"] == before["saved"]
+        self._folders = [(before[name], new) for name, new in now.items() if before[name] and new and before[name] != new]
+
+    def __bool__(self) -> bool:
+        return bool(self._folders)
+
+    def relocated(self, path: str) -> str:
+        """Return the same place in the new folders for an absolute path in the old ones. Return any other string unchanged."""
+        for old, new in self._folders:
+            if path.startswith(f"{old}/") and not path.startswith(f"{new}/"):
+                return new + path.removeprefix(old)
+        return path
+
+    def copy_best_files(self) -> None:
+        """Copy the files and folders with "best" in their name. Many scripts write one, and keep only its score in their state."""
+        for old, _ in self._folders:
+            for path in _named_best(old):
+                try:
+                    copy(path, self.relocated(path), replace=path.endswith(SUFFIXES))
+                except OSError as error:  # the script may not need it
+                    print(f"keepstep: Cannot copy {path} to this job's folder: {error}", flush=True)
+
+
+def _named_best(top: str) -> Iterator[str]:
+    for folder, folders, files in islice(os.walk(top), SEARCHED_FOLDERS):
+        yield from (os.path.join(folder, name) for name in (*folders, *files) if "best" in name.lower() and not name.startswith("."))
+        folders[:] = [name for name in folders if "best" not in name.lower() and not name.startswith(".")]
+
+
+def copy(source: str, target: str, replace: bool = True) -> bool:
+    """Copy a file or a folder, so that it appears whole or not at all. Return whether ``target`` exists afterwards.
+
+    ``replace`` overwrites a target that came with the job's code, but only once: later, it may be a better model of this job.
+    All ranks may call it at once: one copies, and the others wait. Raises OSError if the copy cannot be written."""
+    if os.path.exists(source) and os.path.realpath(source) != os.path.realpath(target):
+        parent = Path(target).absolute().parent
+        parent.mkdir(parents=True, exist_ok=True)
+        marker = parent / f".{os.path.basename(target)}.copied"
+        with _locked(parent):
+            if not os.path.exists(target) or (replace and not marker.exists()):
+                fresh = parent / f".copy-{uuid.uuid4().hex}"
+                (shutil.copytree if os.path.isdir(source) else shutil.copy2)(source, fresh)
+                shutil.rmtree(target, ignore_errors=True)
+                fresh.rename(target)
+                marker.touch()
+                print(f"keepstep: Copied {source} to {target}", flush=True)
+    return os.path.exists(target)
+
+
+@contextlib.contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        with contextlib.suppress(OSError):  # some network file systems have no locks
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
