@@ -18,8 +18,12 @@ States = dict[tuple[int, int], State]  # by (step, rank)
 
 _CLOCK_WORDS = "times?|runtime|timestamp|elapsed|duration|latency|throughput|speed|seconds?|secs?|ms|dt|[fit]ps|mfu"
 CLOCK = re.compile(rf"(?<![a-z])({_CLOCK_WORDS})(?![a-z])|_s$|^metrics/.*/s$", re.IGNORECASE)
-# These matter only if training reads them, and then something else differs too: random state, and Lightning's copies of logged values.
-INDIRECT = re.compile(r"random/|data_position/(marks|own)/|trainer/metrics/|trainer/callbacks/.*/current_score$")
+# These matter only if training reads them, and then something else differs too.
+INDIRECT = re.compile(
+    r"random/|data_position/(marks|own)/"  # random state
+    r"|trainer/metrics/|trainer/callbacks/.*/current_score$"  # Lightning's copies of logged values
+    r"|attached/(location|settings|prefetching)|trainer/(location|folders)/"  # KeepStep's notes on how this process began
+)
 NEARBY = 5  # steps before and after a step that show what is usual there
 SOON, SOON_FACTOR, LATER_FACTOR = 10, 5.0, 50.0  # allowed multiples of the noise, within SOON steps of a restart and later: noise grows
 JUMP = 4.0  # a value that is off by this many usual steps did not just follow another one
