@@ -169,6 +169,7 @@ MOMENTS = {
     "ended": Moment(Stage.ENDED),
     "ended, failed": Moment(Stage.ENDED, _fails("bug"), JobState.FAILED),
     "ended, cancelled": Moment(Stage.ENDED, _cancel, JobState.CANCELLED),
+    "saving, failed": Moment(Stage.SAVING, _fails("bug"), JobState.FAILED),
 }
 FAULTS = {
     "none": Fault(lambda scene, group: None),
