@@ -79,6 +79,7 @@ class EventReason(StrEnum):
     COORDINATOR_RESTARTED = "CoordinatorRestarted"
     STORE_LOST = "StoreLost"  # the ranks' rendezvous store died
     WORK_SKIPPED = "WorkSkipped"  # the failure interrupted work after `run.step()`, which is not repeated
+    CURVE_JUMPED = "CurveJumped"  # a loss or a learning rate did not continue where it was before a restart
     LONG_PAUSE = "LongPause"  # no step for a while, but a rank may still be working
 
     # Changing nodes
@@ -152,6 +153,7 @@ WARNINGS: dict[str, Affects] = {
     EventReason.STATE_CHANGED: Affects.EVERY_RESUME,
     EventReason.LOOP_STARTS_OVER: Affects.EVERY_RESUME,
     EventReason.RANKS_NOT_JOINED: Affects.EVERY_RESUME,
+    EventReason.CURVE_JUMPED: Affects.ONE_RESUME,
     EventReason.WORK_SKIPPED: Affects.ONE_RESUME,
     EventReason.SNAPSHOTS_DEGRADED: Affects.NO_RESUME,
     EventReason.RESIZE_REFUSED: Affects.NO_RESUME,

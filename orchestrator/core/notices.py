@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from keepstep.reasons import EventReason
 from orchestrator.core.actions import JobStep
 from orchestrator.core.nodes.records import NodeEvent, NodeReason
 from orchestrator.core.states import JobState
@@ -38,9 +39,11 @@ def about_nodes(events: Iterable[NodeEvent]) -> list[Notice]:
 
 
 def about_job(step: JobStep) -> list[Notice]:
-    """Return a notice if the job fails with this step. It leaves out the job's message, which may quote the script's output."""
+    """Return notices if a curve has jumped or the job fails. They leave out the job's message, which may quote the script's output."""
     job = step.job
+    jumps = [event for event in step.events if event.reason == EventReason.CURVE_JUMPED]
+    notices = [Notice(event.at, event.reason, f"Job {job.name}: {event.message}.", job_id=job.id) for event in jumps]
     if job.state is not JobState.FAILED:
-        return []
+        return notices
     text = f"Job {job.name} failed with the reason {job.reason}. See `keepstep get {job.id}`."
-    return [Notice(event.at, JOB_FAILED, text, job_id=job.id) for event in step.events if event.reason == job.reason][-1:]
+    return notices + [Notice(event.at, JOB_FAILED, text, job_id=job.id) for event in step.events if event.reason == job.reason][-1:]

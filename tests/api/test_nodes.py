@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from keepstep import Client
-from keepstep.reasons import Reason
+from keepstep.reasons import EventReason, Reason
 from orchestrator.adapters.webhook import Webhook
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
@@ -132,6 +132,7 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     cluster.down.add("node1")
     control.reconciler.once()
     failing = JobDecision(control.store.job(server.submit(name="<!channel>")["id"]), None, control.clock.now())
+    failing.tell(EventReason.CURVE_JUMPED, "`loss` went from 1 to 5")
     failing.job_is(JobState.FAILED, Reason.USER_ERROR, "private output")
     control.store.save_step(failing.step(), control.leadership.require())
     Webhook(control.store.outbox, url, control.clock, lambda: None).once()
@@ -143,7 +144,8 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     webhook.once()
     webhook.once()
     sent = [(notice["id"], notice["event"]) for notice in receiver.received]
-    assert sent == [(1, "NodeDraining"), (1, "NodeDraining"), (2, "NodeLost"), (3, "NoNodeLeft"), (4, "JobFailed")]
+    assert sent == [(1, "NodeDraining"), (1, "NodeDraining"), (2, "NodeLost"), (3, "NoNodeLeft"), (4, "CurveJumped"), (5, "JobFailed")]
+    assert receiver.received[-2]["text"] == "Job &lt;!channel&gt;: `loss` went from 1 to 5."
     assert receiver.received[-1]["text"] == f"Job &lt;!channel&gt; failed with the reason UserError. See `keepstep get {failing.job.id}`."
     assert "top-secret" not in caplog.text
     Client().cordon("node0", "new fan")

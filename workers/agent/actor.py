@@ -95,6 +95,7 @@ class Agent(Supervisor):
         self.survey.clear()
         self._missing = self._severed = None
         staged = staged_name(order.restore.url) if order.restore.url else None
+        self.recorder.check.launched(self.spec, order.generation, order.restore.step if 0 in self.ranks.numbers else 0)
         self.ranks.launch(order, staged)
         self._run_in_background(in_thread(remove_old, self.ranks.logs, self.spec.processes_on(self.index), order.generation))
         if 0 in self.ranks.numbers and self._serves_store:  # open the next generation's store before it is needed
@@ -124,6 +125,7 @@ class Agent(Supervisor):
         """Adopt the newest lineup. Does nothing while ranks run."""
         self.leader.accept(term)
         self.keeper.update(state)
+        self.recorder.flush_soon()  # rank 0 may move to another node, which compares its metrics with these
         async with self._order:
             nodes = (self.keeper.newest or state).group.spec.nodes
             if nodes != self.spec.nodes and not (self.ranks.living or self.stuck):

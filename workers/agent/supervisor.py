@@ -246,6 +246,7 @@ class Supervisor:
             stacks_of=self.ranks.evidence.asked_at,
             stacks=self.ranks.evidence.stacks,
             notes=tuple(self.ranks.notes),
+            jumps=tuple(self.recorder.check.warnings),
             copies=self.survey.copies if stopped else (),
             unfetched=dict(self.peer_transfer.unfetched),
             saving=self.shares.progress,
@@ -274,6 +275,8 @@ class Supervisor:
             self.fenced = max(self.fenced, generation)
             if self.ranks.generation <= generation and (self.survey.generation < self.ranks.generation or self.ranks.living):
                 self.stuck = await self.ranks.stop(generation)
+                if self.ranks.all_succeeded and self.recorder.check.pending:  # the job ends, so later warnings would reach no user
+                    await asyncio.to_thread(self.recorder.finish_check)
                 if not self.stuck:
                     await self._survey()
                 self._changed()

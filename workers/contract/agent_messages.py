@@ -111,6 +111,7 @@ class AgentStatus:
     stacks_of: float | None = None  # the request that ``stacks`` answers
     stacks: tuple[RankStacks, ...] = ()
     notes: tuple[tuple[int, EventReason, str], ...] = ()  # events as (rank, reason, message), oldest first
+    jumps: tuple[tuple[int, str], ...] = ()  # resumes at which a curve jumped, as (the generation before, message), oldest first
     copies: tuple[Copy, ...] = ()  # memory checkpoints, reported when stopped
     unfetched: dict[int, str] = field(default_factory=dict)  # step -> why it cannot be completed from other nodes
     saving: SaveProgress | None = None  # this node's share of a checkpoint

@@ -203,6 +203,8 @@ class Agents:
         old = len(known.notes) if known is not None and same else 0
         for rank, reason, text in status.notes[old:]:
             self._say(Note(reason, text, rank, again=not old))
+        for generation, text in status.jumps[len(known.jumps) if known is not None and same else 0 :]:
+            self._say(Note(EventReason.CURVE_JUMPED, text, again=True, generation=generation))
         now = self._clock.now()
         offset = self._offsets.setdefault(index, Offset())
         offset.heard(status, now)

@@ -44,10 +44,12 @@ class _Span:
 
 
 class History:
-    """All methods raise the errors of storage, and may hang with it. Empty ``names`` select all metrics."""
+    """All methods raise the errors of storage, and may hang with it. Empty ``names`` select all metrics.
 
-    def __init__(self, storage_url: str) -> None:
-        self._folder = open_folder(storage_url).child("metrics")
+    ``before``: (attempt, generation). Read the history as it was when that generation began."""
+
+    def __init__(self, storage_url: str, before: tuple[int, int] | None = None) -> None:
+        self._folder, self._before = open_folder(storage_url).child("metrics"), before
 
     def write(self, attempt: int, generation: int, first_step: int, metrics: Mapping[str, Series]) -> None:
         """Create or replace a segment. An empty one only removes steps of earlier generations, so it is not needed without them."""
@@ -72,6 +74,11 @@ class History:
         summaries = _retried(lambda: self._summaries(_spans(self._files(), 0, MAX_STEP)))
         return sorted({name for summary in summaries for name in summary.series})[:MAX_NAMES]
 
+    def starts(self) -> dict[int, int]:
+        """Return the first step of each generation that has a segment."""
+        places = reversed([_place(file) for file in self._files()])
+        return {generation: 1 if merged else step for _, generation, step, merged in places}
+
     def overview(self, names: Collection[str], first: int, last: int, points: int) -> dict[str, Series]:
         """Return the steps ``first`` to ``last`` in at most ``points`` buckets per metric."""
         return _retried(lambda: self._downsample(_spans(self._files(), first, last), names, points, MAX_ANSWER))
@@ -87,8 +94,8 @@ class History:
 
     def _files(self) -> list[File]:
         """Return the segments in order."""
-        found = {file: match for file in self._folder.files() if (match := _NAME.fullmatch(file.name))}
-        return sorted(found, key=lambda file: (*map(int, found[file].groups()[:3]), found[file][4] == "merged"))
+        found = sorted((file for file in self._folder.files() if _NAME.fullmatch(file.name)), key=_place)
+        return found if self._before is None else [file for file in found if _place(file)[:2] < self._before]
 
     def _downsample(self, spans: Sequence[_Span], names: Collection[str], points: int, total: int) -> dict[str, Series]:
         """Use each segment's summary, unless its buckets are wider than those of the result."""
@@ -113,6 +120,12 @@ class History:
 
     def _summary(self, span: _Span) -> Contents:
         return (_summary if span.growing else _cached_summary)(self._folder.url, span)
+
+
+def _place(file: File) -> tuple[int, int, int, bool]:
+    """Return a segment's attempt, generation and first step, and whether it is merged."""
+    attempt, generation, step, kind = _NAME.findall(file.name)[0]
+    return int(attempt), int(generation), int(step), kind == "merged"
 
 
 def _spans(files: Sequence[File], first: int, last: int) -> list[_Span]:

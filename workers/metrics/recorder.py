@@ -33,6 +33,7 @@ from keepstep.rank.metric_buffer import (
     VALUES_AT,
 )
 from workers.metrics.history import History
+from workers.metrics.resume_check import ResumeCheck
 from workers.metrics.segment import LATEST, MAX_POINTS
 from workers.metrics.series import Series, from_values
 
@@ -40,6 +41,7 @@ _log = logging.getLogger(__name__)
 FLUSH_S = 1.0
 BUSY_FLUSH_S = 0.2  # at the start and after a full segment, so that a very fast loop does not fill the buffer
 CLOSE_S = 3.0  # for storage to accept the last values
+CHECK_S = 2.0  # for the check of a resume that came just before the job's end
 
 
 class _Buffer:
@@ -73,8 +75,10 @@ class MetricRecorder:
 
     def __init__(self, shm: Path, storage_url: str, attempt: int, mask: Callable[[str], str]) -> None:
         self._shm, self._url, self._attempt, self._mask = shm, storage_url, attempt, mask
+        self.check = ResumeCheck()
+        self._waiting: list[threading.Event] = []  # for the next flush
         self._buffers: dict[int, _Buffer] = {}  # by generation
-        self._lock = threading.Lock()  # for ``_buffers``; never held while we use storage
+        self._lock = threading.Lock()  # for ``_buffers`` and ``_waiting``; never held while we use storage
         self._wake = threading.Event()
         self._deadline = 0.0  # set by ``close``
         self._failing = False
@@ -85,6 +89,14 @@ class MetricRecorder:
 
     def flush_soon(self) -> None:
         self._wake.set()
+
+    def finish_check(self) -> None:
+        """Wait until the check has seen all values, at most CHECK_S seconds."""
+        flushed = threading.Event()
+        with self._lock:
+            self._waiting.append(flushed)
+        self.flush_soon()
+        flushed.wait(CHECK_S)
 
     def close(self) -> None:
         """Begin the last flush. Once this returns, the caller may remove the node's shared memory."""
@@ -109,12 +121,16 @@ class MetricRecorder:
                 os.close(self._buffers.popitem()[1].file)
 
     def _try_flush(self) -> bool:
+        with self._lock:
+            waiting, self._waiting = self._waiting, []
         try:
             busy, self._failing = self.flush(), False
         except Exception as error:  # storage libraries raise many types
             if not self._failing:
                 _log.warning("storing metrics failed; KeepStep keeps trying: %s", error)
             busy, self._failing = False, True
+        for flushed in waiting:
+            flushed.set()
         return busy
 
     def flush(self) -> bool:
@@ -128,6 +144,7 @@ class MetricRecorder:
                 with self._lock:
                     buffer.path.unlink(missing_ok=True)
                     os.close(self._buffers.pop(generation).file)
+        self.check.compare(newest=buffers[-1][0] if buffers else 0)
         if began:
             History(self._url).compact()
         return began
@@ -149,7 +166,9 @@ class MetricRecorder:
         if full := len(values) > MAX_POINTS:
             values = values[: values[:, 0].searchsorted(values[-1, 0]) or MAX_POINTS]  # a step stays in one segment
         names = [self._mask(name).encode()[:MAX_NAME_BYTES].decode(errors="ignore") for name in buffer.names(buffer.header()[NAMES])]
-        History(self._url).write(self._attempt, generation, int(values[0, 0]) if freed else first_step, _by_name(names, values))
+        start, metrics = int(values[0, 0]) if freed else first_step, _by_name(names, values)
+        History(self._url).write(self._attempt, generation, start, metrics)
+        self.check.add(generation, start, metrics)
         buffer.stored = freed + len(values)
         if full:
             buffer.free(buffer.stored)

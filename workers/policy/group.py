@@ -232,8 +232,9 @@ class Group:
     def report_of(self, rank: int | None) -> RankReport | None:
         return next((r for r in (*self.ranks, *self.serving) if r.rank == rank), None)
 
-    def say(self, now: float, reason: Reason | EventReason, message: str, rank: int | None = None) -> Group:
-        event = GroupEvent(self.next_seq, now, str(reason), message, self.generation if self.generation >= 0 else None, rank)
+    def say(self, now: float, reason: Reason | EventReason, message: str, rank: int | None = None, generation: int | None = None) -> Group:
+        generation = self.generation if generation is None else generation
+        event = GroupEvent(self.next_seq, now, str(reason), message, generation if generation >= 0 else None, rank)
         new = (event.reason,) if WARNINGS.get(reason) is Affects.EVERY_RESUME and reason not in self.doubts else ()
         return replace(self, events=(*self.events, event)[-KEPT_EVENTS:], next_seq=self.next_seq + 1, doubts=self.doubts + new)
 
@@ -358,6 +359,7 @@ class Note:
     text: str
     rank: int | None = None
     again: bool = False
+    generation: int | None = None  # if it is about another one than the current
 
 
 @dataclass(frozen=True)

@@ -95,7 +95,7 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
     group = replace(group, since=group.since + seen.lapse_s, fence=max(group.fence, seen.fence))
     for note in seen.notes:
         if not (note.again and any((e.reason, e.message, e.rank) == (note.reason, note.text, note.rank) for e in group.events)):
-            group = group.say(now, note.reason, note.text, note.rank)
+            group = group.say(now, note.reason, note.text, note.rank, note.generation)
     if group.spec.roles:
         group = replace(group, serving=tuple(settled(r, now) for r in ranks_of(group, seen, serving=True)) or group.serving)
     ranks = ranks_of(group, seen)

@@ -1,0 +1,107 @@
+"""Compares the first metrics after each resume with the job's history. It runs in the recorder's thread, so no rank waits for it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from workers.contract.group_spec import GroupSpec
+from workers.metrics.history import History
+from workers.metrics.jumps import STAGE, WINDOWS, Jump, Resume, find_jumps, is_watched
+from workers.metrics.series import EMPTY, STEP, Series, between
+
+_log = logging.getLogger(__name__)
+START_STEPS, PAST_STEPS, NEW_STEPS = 200, 2000, 200  # to read: the job's first steps, those before the resume, those after it
+MAX_METRICS, MAX_NAMED = 16, 3  # to compare; to name in the warning
+
+
+@dataclass
+class _Pending:
+    """A resume after ``step`` that may still turn out to be wrong."""
+
+    spec: GroupSpec
+    step: int
+    new: dict[str, Series] = field(default_factory=dict)
+    old: dict[str, Series] = field(default_factory=dict)
+    changed: bool = False  # ``new``, since the last comparison
+    complete: bool = False
+    failed: bool = False
+
+
+class ResumeCheck:
+    """``warnings``: (the generation before the resume, text) for each resume at which a curve jumped, oldest first."""
+
+    def __init__(self) -> None:
+        self.warnings: list[tuple[int, str]] = []
+        self.pending: dict[int, _Pending] = {}  # by generation
+        self._world_sizes: dict[int, int] = {}  # of the generations that this node has launched
+
+    def launched(self, spec: GroupSpec, generation: int, step: int) -> None:
+        """Expect the metrics of a generation that continues after ``step``. 0: from scratch, or rank 0 runs on another node."""
+        self._world_sizes[generation] = spec.world_size
+        if step:
+            self.pending[generation] = _Pending(spec, step)
+
+    def add(self, generation: int, first_step: int, metrics: Mapping[str, Series]) -> None:
+        """Take all values that a generation has reported from ``first_step`` on."""
+        pending = self.pending.get(generation)
+        if pending is None or first_step != pending.step + 1:  # also if the script has restored nothing
+            return
+        names = [*filter(is_watched, metrics)][:MAX_METRICS]
+        new = {name: between(metrics.get(name, EMPTY), 0, pending.step + NEW_STEPS)[: WINDOWS[-1]].copy() for name in names}
+        pending.changed |= sum(map(len, new.values())) > sum(len(pending.new[name]) for name in pending.new.keys() - {STAGE})
+        pending.new = new | {STAGE: between(metrics.get(STAGE, EMPTY), 0, pending.step + NEW_STEPS).copy()}
+        late = any(series[-1, STEP] >= pending.step + NEW_STEPS for series in metrics.values())
+        pending.complete = late or min(map(len, new.values()), default=0) == WINDOWS[-1]
+
+    def compare(self, newest: int) -> None:
+        """Compare what has been added. Generations before ``newest`` report nothing more. Tries again next time if storage fails."""
+        for generation, pending in [*self.pending.items()]:
+            try:
+                jumps = self._jumps(generation, pending) if pending.changed else []
+            except Exception as error:  # storage libraries raise many types
+                if not pending.failed:
+                    _log.warning("comparing the metrics of generation %d with their history failed; trying again: %s", generation, error)
+                pending.failed = True
+                continue
+            if jumps:
+                self.warnings.append((generation - 1, _warning(jumps, pending.step)))
+            pending.changed = False
+            if jumps or pending.complete or generation < newest:
+                del self.pending[generation]
+
+    def _jumps(self, generation: int, pending: _Pending) -> list[Jump]:
+        spec = pending.spec
+        history = History(spec.storage_url, before=(spec.attempt, generation))
+        starts = history.starts()
+        if not starts:  # a retry has a history of its own, and may train with other settings
+            return []
+        if names := pending.new.keys() - pending.old.keys():
+            pending.old |= _read(history, names, min(starts.values()), pending.step)
+        same_size = spec.resources.min_nodes is None or self._world_sizes.get(max(starts)) == spec.world_size
+        earlier = [first - 1 for first in starts.values() if first > min(starts.values())]
+        return find_jumps(pending.old, pending.new, Resume(pending.step, earlier, repeatable=same_size and not spec.roles))
+
+
+def _read(history: History, names: set[str], first: int, resumed: int) -> dict[str, Series]:
+    """Return the values of the job's first steps, and those around the resume."""
+    border = max(first, resumed - PAST_STEPS)
+    ranges = ((first, min(first + START_STEPS, border) - 1), (border, resumed + NEW_STEPS))
+    parts = [history.overview(names, low, high, high - low + 1) for low, high in ranges if low <= high]
+    return {name: np.concatenate([EMPTY, *(part.get(name, EMPTY) for part in parts)]) for name in names}
+
+
+def _warning(jumps: list[Jump], step: int) -> str:
+    changes = [
+        f"`{jump.metric}` went from {jump.old:.4g} to {jump.new:.4g}"
+        if jump.repeated is None
+        else f"`{jump.metric}` at step {jump.repeated} was {jump.old:.4g} the first time and is {jump.new:.4g} now"
+        for jump in jumps[:MAX_NAMED]
+    ]
+    return (
+        f"The curve jumped when training resumed after step {step}: {'; '.join(changes)}. The restart may have lost the weights, the "
+        "optimizer, a schedule or other state. Pass everything that training changes to `run.restore`, and do not reset it afterwards"
+    )
