@@ -6,7 +6,8 @@ A large constant, such as a dataset or a frozen teacher, is never copied or read
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator
+import sys
+from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 from operator import is_
 from typing import Any
@@ -21,9 +22,9 @@ from keepstep.frameworks.plain import is_generator, load_into, state_of
 from keepstep.snapshot.elastic import copied, same
 from keepstep.snapshot.tree import SCALARS, is_array, is_torch
 
-SAMPLED_VALUES = 1024  # of an array
+SAMPLED_VALUES, SAMPLED_IN_TENSOR = 4096, 256
 WHOLE_BYTES = 1 << 20  # NumPy does not count writes as torch does, so we read more of its arrays
-COMPARED_ITEMS = 65536  # of a container, by identity
+COMPARED_ITEMS = 4096  # of a container, by identity
 WATCHED_ITEMS, WATCHED_ARRAYS, SAMPLED_ITEMS = 256, 2048, 32  # we look inside all items up to these numbers, and else inside a sample
 
 
@@ -55,47 +56,56 @@ class _Iterator(Watch):
         raise Unsaved(self.value)
 
 
+def _sample_of(shape: Sequence[int], count: int) -> tuple[Any, ...]:
+    """Return an index that picks about ``count`` values from all over an array."""
+    per_axis = count ** (1 / max(1, sum(size > 1 for size in shape)))
+    return (*(slice(None, None, math.ceil(size / per_axis) or 1) for size in shape), ...)
+
+
 class _Array(Watch):
     def __init__(self, value: Any) -> None:
         super().__init__(value)
-        whole = not is_torch(value) and value.nbytes <= WHOLE_BYTES
-        per_axis = SAMPLED_VALUES ** (1 / max(1, sum(size > 1 for size in value.shape)))
-        self._shape, self._sample = (
-            value.shape,
-            (*(slice(None, None, 1 if whole else math.ceil(size / per_axis) or 1) for size in value.shape), ...),
-        )
-        self._initial = self._fingerprint()
+        self._sample = ... if value.nbytes <= WHOLE_BYTES else _sample_of(value.shape, SAMPLED_VALUES)
+        self._initial = self._checksum()
 
-    def _fingerprint(self) -> tuple[int, int]:
-        value = self.value
-        if not is_torch(value):
-            return 0, xxhash.xxh3_64_intdigest(value[self._sample].tobytes())
-        import torch
-
-        writes = 0 if value.is_inference() else value._version  # misses those through ``.data``
-        if (
-            type(value) not in (torch.Tensor, torch.nn.Parameter)
-            or value.layout is not torch.strided
-            or value.is_quantized
-            or value.is_meta
-        ):
-            return writes, 0
-        sample = value.detach()[self._sample].cpu().clone(memory_format=torch.contiguous_format)
-        return writes, xxhash.xxh3_64_intdigest(sample.reshape(-1).view(torch.uint8).numpy())
+    def _checksum(self) -> int:
+        return xxhash.xxh3_64_intdigest(self.value[self._sample].tobytes())
 
     def changed(self) -> bool:
-        return bool(self.value.shape != self._shape or self._fingerprint() != self._initial)
+        return self._checksum() != self._initial
 
     def save(self, saver: Saver, path: str) -> Any:
-        return saver.save(np.asarray(self.value) if isinstance(self.value, np.ndarray) else self.value, path)
+        return saver.save(np.asarray(self.value), path)
 
     def load(self, saved: Any, loader: Loader, path: str) -> None:
-        if not is_torch(self.value):
-            self.value[...] = saved["value"]
-            return
-        import torch
+        self.value[...] = saved["value"]
 
-        tensor = saved["tensor"][0]
+
+class _Tensor(Watch):
+    """torch counts the writes to a tensor. The sample finds those through ``.data``, which it does not count."""
+
+    def __init__(self, value: Any) -> None:
+        super().__init__(value)
+        torch = sys.modules["torch"]
+        dense = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout is torch.strided and not value.is_meta
+        self._writes = None if value.is_inference() else value._version
+        self._shape, self._sample = value.shape, _sample_of(value.shape, SAMPLED_IN_TENSOR)
+        self._initial = value.detach()[self._sample].clone() if dense else None
+
+    def changed(self) -> bool:
+        value = self.value
+        if value.shape != self._shape or (self._writes is not None and value._version != self._writes):
+            return True
+        if self._initial is None:
+            return False
+        now = value.detach()[self._sample].to(self._initial.device)
+        return now.dtype != self._initial.dtype or not (now.equal(self._initial) or same(now.cpu(), self._initial.cpu()))  # NaN
+
+    def save(self, saver: Saver, path: str) -> Any:
+        return saver.save(self.value, path)
+
+    def load(self, saved: Any, loader: Loader, path: str) -> None:
+        torch, tensor = sys.modules["torch"], saved["tensor"][0]
         with torch.inference_mode(self.value.is_inference()), torch.no_grad():
             if (tensor.shape, tensor.dtype) == (self.value.shape, self.value.dtype):
                 self.value.copy_(tensor)
@@ -207,8 +217,10 @@ class Watcher:
         if type(value) in SCALARS or depth > MAX_DEPTH or id(value) in self._watched or self._known.reference(value) or is_tool(value):
             return Watch(value)
         self._watched.add(id(value))
-        if isinstance(value, np.ndarray) or is_torch(value):
-            return Watch(value) if type(value).__name__.startswith("Uninitialized") else _Array(value)
+        if isinstance(value, np.ndarray):
+            return _Array(value)
+        if is_torch(value):
+            return Watch(value) if type(value).__name__.startswith("Uninitialized") else _Tensor(value)
         if isinstance(value, CONTAINERS):
             return self._container(value, depth)
         if variables_of(value) is not None:

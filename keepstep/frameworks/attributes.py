@@ -191,7 +191,7 @@ def _skipped(owner: Any) -> frozenset[str]:
     """Return the attributes that the owner's library manages. Only Keras keeps the state of its callbacks in plain attributes."""
     if any(package_of(base) in KERAS for base in type(owner).__mro__):
         return _SET_BY_KERAS
-    return assigned_by(TRAINERS, owner) - {"_hparams"}
+    return assigned_by(TRAINERS, owner) - {"_hparams"} | {"_last_val_time"}  # Lightning's loops set the last one
 
 
 def _constant_files(owner: Fields) -> Iterator[str]:
