@@ -6,11 +6,13 @@ each rank takes its part of every batch. Each epoch uses every sample once, but 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from keepstep.position.feed import EARLY, Feed
 from keepstep.rank.environment import read_environment
 from keepstep.rank.stopwatch import DATA_WAIT, STOPWATCH, timed
 from keepstep.snapshot.tree import StateError, is_torch
@@ -27,7 +29,8 @@ class Batches:
     ``data`` is an array or tensor, a tuple of them with the same first dimension, or a number of samples. With a number, each batch is an
     int64 array of sample indices. ``rank`` and ``world_size`` default to the launcher's. Raises ValueError naming the argument.
 
-    The position counts the batches handed out. After ``dataset``, it counts calls of ``run.step``, because tf.data fetches batches early.
+    The position counts the batches that training has used, not those that wait in a prefetcher. After ``dataset``, it counts calls of
+    ``run.step``.
     """
 
     def __init__(
@@ -42,8 +45,10 @@ class Batches:
         self.length = _length(data)
         self.batch_size, self.seed, self.shuffle = batch_size, seed, shuffle
         self._data = data
-        self._epoch, self._batch = 0, 0
-        self._finished = (0, 0)  # the position at the end of the last step
+        self._epoch, self._batch = 0, 0  # of the next batch to hand out
+        self.feed: Feed | None = None  # from run.restore on
+        self._before_feed = 0  # batches of all epochs that precede the feed's first one
+        self._read_by_thread = False  # before run.restore
         self._counts_steps = False
         self._whole = False  # TensorFlow takes this rank's part of each batch
         self._order: tuple[int, Any] | None = None
@@ -58,7 +63,12 @@ class Batches:
     @property
     def epoch(self) -> int:
         """The epoch of the next batch, counted from 0."""
-        return self._epoch
+        return self._position(Feed.passed)[0]
+
+    def _position(self, count: Callable[[Feed], int]) -> tuple[int, int]:
+        if self.feed is None or self._counts_steps:
+            return self._epoch, self._batch
+        return divmod(self._before_feed + count(self.feed), len(self))
 
     @property
     def ends_epoch(self) -> bool:
@@ -67,7 +77,7 @@ class Batches:
 
     def peek(self) -> Any:
         """Return the next batch without moving on."""
-        return _pick(self._data, self.samples(self._epoch, self._batch))
+        return _pick(self._data, self.samples(*self._position(Feed.used)))
 
     def __len__(self) -> int:
         """Batches per epoch."""
@@ -78,11 +88,33 @@ class Batches:
         epoch, numbers = self.remaining()
         # With sample indices or tf.data, the real loading happens elsewhere.
         pick = _pick if self._counts_steps or isinstance(self._data, int) else STOPWATCH.timed(DATA_WAIT, _pick)
-        for number in numbers:
-            batch = pick(self._data, self.samples(epoch, number))
-            if not self._counts_steps:
-                self.advance()
+        batches = (pick(self._data, self.samples(epoch, number)) for number in numbers)
+        yield from batches if self._counts_steps else self.counted(batches)
+
+    def counted(self, batches: Iterable[Any]) -> Iterator[Any]:
+        """Yield the batches that are left in the epoch, and move on with each."""
+        is_early = self.feed is None
+        for batch in batches:
+            self._advance()
+            if self.feed is not None:
+                if is_early:
+                    self.feed.warn(EARLY)
+                self.feed.hand_out(batch)
+            elif threading.current_thread() is not threading.main_thread():
+                self._read_by_thread = True
             yield batch
+        if self.feed is not None:
+            self.feed.end()
+
+    def follow(self, feed: Feed) -> Feed:
+        """Report each batch to ``feed`` from now on. ``run.restore`` calls it."""
+        self.feed, self._before_feed = feed, self._epoch * len(self) + self._batch
+        if self._read_by_thread:
+            feed.warn(EARLY)
+        return feed
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"feed": None}
 
     def forever(self) -> Iterator[Any]:
         """Yield batches without end, starting at the current position."""
@@ -124,18 +156,18 @@ class Batches:
     def step_finished(self) -> None:
         """Move on after a finished step. ``run.step`` calls it."""
         if self._counts_steps:
-            self.advance()
-        self._finished = (self._epoch, self._batch)
+            self._advance()
 
     def changed_since_step(self) -> bool:
-        """Whether a batch was handed out since the last finished step."""
-        return (self._epoch, self._batch) != self._finished
+        """Return False, because the feed knows."""
+        return False
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in samples of all ranks, and the settings that define the order."""
+        epoch, batch = self._position(Feed.used)
         return {
-            "epoch": self._epoch,
-            "sample": self._batch * self.batch_size,
+            "epoch": epoch,
+            "sample": batch * self.batch_size,
             "length": self.length,
             "seed": self.seed,
             "shuffle": self.shuffle,
@@ -152,13 +184,14 @@ class Batches:
             )
         epoch, batch = state["epoch"], state["sample"] // self.batch_size
         # Fewer ranks may have stopped before a last batch that is too small now.
-        self._epoch, self._batch = self._finished = (epoch, batch) if batch < len(self) else (epoch + 1, 0)
+        self._epoch, self._batch = (epoch, batch) if batch < len(self) else (epoch + 1, 0)
+        self._before_feed = self._epoch * len(self) + self._batch - (self.feed.used() if self.feed else 0)
 
     def remaining(self) -> tuple[int, range]:
         """Return (epoch, indices of the batches left in it)."""
         return self._epoch, range(self._batch, len(self))
 
-    def advance(self) -> None:
+    def _advance(self) -> None:
         self._batch += 1
         if self._batch == len(self):
             self._epoch, self._batch = self._epoch + 1, 0

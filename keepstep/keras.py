@@ -174,6 +174,7 @@ class KeepStep(_Callback):
     def _track_callbacks(self) -> None:
         parts = self._run.parts | {"fit.model": self.model, "fit.optimizer": getattr(self.model, "optimizer", None)}
         self._others = Attributes(by_class(self._all[1:-1]), parts, self._run.warn)
+        self._run.saves_attributes_of(self._all[1:-1])
 
     def _restore_again(self, saved: dict[str, Any]) -> None:
         """Restore again: callbacks may have changed the state in ``on_train_begin`` or ``on_epoch_begin``."""

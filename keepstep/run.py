@@ -25,6 +25,7 @@ from keepstep.frameworks.model_files import Move, location
 from keepstep.frameworks.plain import replaces
 from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, Serves, StepListener, Tunes, adapter_of, framework_of
 from keepstep.frameworks.settings import Settings
+from keepstep.position.sources import PREFETCHING, Feeds
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.claim import claim
 from keepstep.rank.environment import Environment, read_environment
@@ -44,11 +45,12 @@ from keepstep.snapshot.admission import shortage_warning
 from keepstep.snapshot.elastic import CONSENT
 from keepstep.snapshot.interval import SnapshotInterval, decides_at
 from keepstep.snapshot.slots import SLOTS
-from keepstep.snapshot.structure import CHANGED, LOST_OPTIMIZER, differences
+from keepstep.snapshot.structure import CHANGED, differences
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import SnapshotWriter
 from keepstep.stages.sequence import Stages
 from keepstep.stages.weights_watch import WeightsWatch
+from keepstep.unsaved.watch import Watch
 
 _RESERVED = ("step", "source")
 LONGEST_WINDOW = 1024  # steps by which an open accumulation window may delay a pause
@@ -119,6 +121,8 @@ class Run:
         self._weights = WeightsWatch({})
         self._writer: SnapshotWriter | None = None
         self._snapshot_step: int | None = None  # of the newest snapshot that holds this stage's state
+        self._watch: Watch | None = None
+        self._feeds = Feeds(partial(self.warn, EventReason.STATE_NOT_SAVED))
         self._slots = SLOTS  # number that fit into memory, as last reported
         self._overdue = False  # a snapshot was due while ranks were out of step
         self._step_ended: float | None = None
@@ -182,8 +186,11 @@ class Run:
             self._parts, self._elastic = parts, elastic and self._stages.others_are_elastic
             self._structure = self._framework.structure(parts)
             self._find_counters()
+            if self._feeds.by_name:
+                self._feeds.resume(self.attach(PREFETCHING, self._feeds.state) or {})
             if self._environment.shm:
                 self._writer = SnapshotWriter(self._environment.shm, self._environment.place, self.job_steps, self._environment.neighbor)
+                self._watch = Watch(self._framework, partial(self.warn, EventReason.STATE_NOT_SAVED), self.steps)
         if self._board and self._elastic and (problem := indivisible(parts)):
             self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
             self._elastic = False
@@ -223,7 +230,8 @@ class Run:
         return self._settings.merge(parts)
 
     def _find_counters(self) -> None:
-        known = (self._framework, *(self._parts or {}).values())
+        self._feeds.follow(self._parts or {})
+        known = (self._framework, self._feeds, *(self._parts or {}).values())
         methods = ("step_finished", "changed_since_step")  # not hasattr: Flax's Rngs has an attribute for every name
         self._counters = [part for part in known if all(isinstance(getattr(part, name, None), MethodType) for name in methods)]
         self._weights = WeightsWatch(self._parts or {})
@@ -234,6 +242,11 @@ class Run:
         Returns the state restored under ``name``. Returns None if there is none, or after the first step."""
         self._extras[name] = state
         return self._restored_extras.get(name)
+
+    def saves_attributes_of(self, owners: list[Any]) -> None:
+        """Note that an integration with a training loop saves all attributes of these objects. Call it after ``restore``."""
+        if self._watch:
+            self._watch.owners = owners
 
     def reapply(self) -> None:
         """Restore a Keras job's state again, before its first step. For integrations with training loops."""
@@ -276,9 +289,8 @@ class Run:
         for part in self._counters:
             part.step_finished()
         self._weights.step_finished()
-        if self._writer is not None:
-            for kind in self._framework.unsaved_optimizers:
-                self.warn(EventReason.STATE_NOT_SAVED, kind, LOST_OPTIMIZER.format(kind=kind, step=self.steps))
+        if self._watch:
+            self._watch.step_finished(self.steps)
         self._agree()
         if self._board:
             if self._phase is not RankPhase.STEP:
@@ -293,6 +305,8 @@ class Run:
             self._phases_s = 0.0
         if self._writer is not None:
             self._snapshot_if_due()
+        if self._watch:
+            self._watch.look_if_due(self.steps, self._parts or {}, None)
         if self._board and 0 < self._board.pause_request <= self.job_steps:
             self._pause(self._board.pause_request)
         if self._tracer:
@@ -348,7 +362,8 @@ class Run:
         pin = (every is not None and self.job_steps % every == 0) or self._board.checkpoint_request == self.job_steps
         self._overdue = self._overdue or self._interval.due(self.job_steps)
         # Ranks that do not wait for each other may be steps apart, and no step would be complete on all. Then only pinned snapshots help.
-        if pin or self._agreement.stop_at == self.job_steps or (self._overdue and not self._framework.ranks_may_drift(self._parts or {})):
+        due = self._overdue and not self._framework.ranks_may_drift(self._parts or {}) and not self._feeds.may_clear_up()
+        if pin or self._agreement.stop_at == self.job_steps or due:
             self._overdue = False
             self._snapshot(pin)
 
@@ -386,6 +401,8 @@ class Run:
             self._snapshot_step = self.job_steps
             if not written.cold:
                 self._interval.observe_stall(time.perf_counter() - begun)
+        if self._watch and self._phase is RankPhase.STEP:  # otherwise the script has left its loop
+            self._watch.look_if_due(self.steps, self._parts, (shared, own))
 
     def _compare_forms(self) -> None:
         form = self._framework.structure(self._parts or {})

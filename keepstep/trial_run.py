@@ -10,6 +10,7 @@ from typing import Any
 from keepstep.frameworks.plain import replaces
 from keepstep.frameworks.registry import Adapter
 from keepstep.frameworks.trials import fp32_problem, prepare_comparison, switches
+from keepstep.position.sources import PREFETCHING
 from keepstep.rank.environment import Environment
 from keepstep.rank.fingerprints import fingerprints, to_lines
 from keepstep.rank.report import RankPhase
@@ -57,7 +58,7 @@ class TrialRun(Run):
         trees: list[tuple[str, Any]] = []
         if self.restored:
             shared, own = self._framework.capture(self.parts)
-            attached = {name: state() for name, state in self._extras.items()}
+            attached = {name: state() for name, state in self._extras.items() if name != PREFETCHING}
             trees = [*shared.items(), *own["parts"].items(), ("random", own["random"]), ("attached", attached)]
         numbers = {name: float(value.item() if hasattr(value, "item") else value) for name, value in metrics.items()}
         folders = [os.environ[name] for name in ("KEEPSTEP_JOB_ID", "TMPDIR") if os.environ.get(name)]

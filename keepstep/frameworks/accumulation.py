@@ -38,9 +38,9 @@ class Windows:
         self._scaled = [scaler._per_optimizer_states for scaler in self._scalers]
 
     @property
-    def stepping(self) -> list[Optimizer]:
-        """Optimizers that have stepped since the last run.step."""
-        return list(self._stepping.values())
+    def stepped(self) -> list[Optimizer]:
+        """Optimizers that trained in the last finished step."""
+        return list(self._stepped.values())
 
     @property
     def changed_since_step(self) -> bool:

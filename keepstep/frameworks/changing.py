@@ -6,13 +6,11 @@ script from the top, so it can restore only parts that exist there. Comparing th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
-from weakref import WeakSet
 
 import torch
 from torch.nn.parameter import is_lazy
-from torch.optim.lr_scheduler import LRScheduler
 
 from keepstep.frameworks.wrapping import unwrap
 
@@ -43,32 +41,6 @@ class Trainable:
             for key, param, _ in self._initial.get(name, ()):
                 if key in changed:
                     param.requires_grad_(changed[key])
-
-
-class Optimizers:
-    """Finds optimizers that train but were not passed to ``run.restore``."""
-
-    def __init__(self, parts: Iterable[Any]) -> None:
-        self._known: WeakSet[torch.optim.Optimizer] = WeakSet()
-        for part in parts:
-            if not isinstance(part, LRScheduler):  # refers to its optimizer, but does not save it
-                self._known.update(_optimizers([part, *getattr(part, "__dict__", {}).values()]))
-
-    def lost(self, stepped: Iterable[torch.optim.Optimizer], first: bool) -> list[str]:
-        """Return the types of optimizers in ``stepped`` that a restart would lose. Each optimizer is reported once.
-
-        One without state that already trained in the ``first`` step is not lost, because the script creates it again."""
-        fresh = [optimizer for optimizer in stepped if optimizer not in self._known]
-        self._known.update(fresh)
-        return [type(optimizer).__name__ for optimizer in fresh if optimizer.state or not first]
-
-
-def _optimizers(values: Iterable[Any]) -> Iterable[torch.optim.Optimizer]:
-    for value in values:
-        if isinstance(value, torch.optim.Optimizer):
-            yield value
-        elif isinstance(value, dict | list | tuple):
-            yield from _optimizers(value.values() if isinstance(value, dict) else value)
 
 
 def form_of_module(state: Mapping[str, Any]) -> dict[str, Any]:

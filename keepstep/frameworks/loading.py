@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Protocol
 
 import numpy as np
@@ -25,7 +25,7 @@ class Position(Protocol):
     def __len__(self) -> int: ...
     def remaining(self) -> tuple[int, range]: ...
     def samples(self, epoch: int, number: int) -> Any: ...
-    def advance(self) -> None: ...
+    def counted(self, batches: Iterable[Any]) -> Iterator[Any]: ...
 
 
 class Loader:
@@ -50,9 +50,7 @@ class Loader:
         return len(self._position)
 
     def __iter__(self) -> Iterator[Any]:
-        for batch in self._loader:
-            self._position.advance()
-            yield batch
+        return self._position.counted(self._loader)
 
     def forever(self) -> Iterator[Any]:
         """Yield batches without end, starting at the current position."""

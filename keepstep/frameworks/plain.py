@@ -9,7 +9,7 @@ import math
 import random
 import struct
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from numbers import Real
 from typing import Any
 
@@ -24,7 +24,6 @@ class Plain:
     device: Any = None
     strategy: Any = None
     store: Store | None = None
-    unsaved_optimizers: Sequence[str] = ()
 
     @classmethod
     def join(cls, _: Environment) -> Plain:

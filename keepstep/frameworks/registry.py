@@ -184,7 +184,6 @@ class Adapter(Protocol):
     device: Any  # becomes ``run.device``
     strategy: Any  # becomes ``run.strategy``
     store: Store | None  # through which the ranks agree on snapshots; None: each rank decides alone
-    unsaved_optimizers: Sequence[str]  # optimizers that trained in the last step and are in no part
 
     @classmethod
     def join(cls, environment: Environment) -> Adapter:
@@ -236,6 +235,22 @@ class Asynchronous(Protocol):
         """Wait until the parts are computed. Return a warning if they do not seem to train as intended.
 
         Each ``step`` calls this first. ``passed`` names its arguments."""
+
+
+@runtime_checkable
+class WatchesOptimizers(Protocol):
+    """Optional for an ``Adapter``."""
+
+    def stepped_optimizers(self) -> Sequence[Any]:
+        """Called by each ``step``. Return the optimizers that trained in it, so that KeepStep checks a new one at once."""
+
+
+@runtime_checkable
+class ListsSaved(Protocol):
+    """Optional for an ``Adapter`` whose ``capture`` returns copies."""
+
+    def saved_variables(self, parts: dict[str, Any]) -> Sequence[Any]:
+        """Return the live objects that ``capture`` reads, so that KeepStep need not compare their values."""
 
 
 @runtime_checkable

@@ -8,7 +8,7 @@ replica. We read and assign only local replicas, because going through the strat
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
@@ -41,13 +41,11 @@ class TensorFlow:
 
     device: Any = None
     store: Store | None = None
-    unsaved_optimizers: Sequence[str] = ()
 
     def __init__(self, strategy: str | None, devices: int | None) -> None:
         self.strategy: Any = None
         self._optimizers: list[Any] = []
         self._iterations: list[int] = []  # iterations of each optimizer after the last step
-        self._unsaved: list[tuple[str, Any, int]] = []  # name, optimizer and initial iterations of the others inside the parts
         self._mismatch: StateError | None = None  # the state belongs to a later fit, and is only partly restored
         self._restored: tuple[dict[str, Any], dict[str, Any]] | None = None  # until the first step, see ``reapply``
         if strategy in (None, "mirrored"):
@@ -67,9 +65,6 @@ class TensorFlow:
             refuse(name, part)
             _refuse_unbuilt(name, part, parts.values())
         self._optimizers = [optimizer for optimizer in map(_optimizer_of, parts.values()) if hasattr(optimizer, "iterations")]
-        held = [(f"{key} in {name}", optimizer) for name, part in parts.items() for key, optimizer in _held_optimizers(part)]
-        saved = [*self._optimizers, *(getattr(one, "inner_optimizer", one) for one in self._optimizers)]  # loss scaling wraps them
-        self._unsaved = [(name, one, _is_built(one) and _iterations(one)) for name, one in held if one not in saved]
 
     def settings(self, parts: dict[str, Any]) -> KerasSettings:
         return KerasSettings(parts, _optimizer_of)
@@ -85,6 +80,10 @@ class TensorFlow:
         # With another number of ranks, all get rank 0's batch norm statistics.
         lead = [name for name, state in shared.items() if state]
         return shared, {"parts": own, "random": random_state(), "lead": lead}
+
+    def saved_variables(self, parts: dict[str, Any]) -> list[Any]:
+        variables = [variable for part in parts.values() if _has_variables(part) for variable in _variables(part).values()]
+        return [*variables, *map(unwrapped, variables)]
 
     def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
         """Restore the parts, and build optimizers that have no variables yet. Raises StateError naming the part and the variable."""
@@ -117,7 +116,6 @@ class TensorFlow:
         if self._mismatch is not None:
             raise self._mismatch
         self._restored = None
-        self.unsaved_optimizers = [name for name, one, initial in self._unsaved if _is_built(one) and _iterations(one) != initial]
         self._iterations = self._counted()
 
     def changed_since_step(self) -> bool:
@@ -238,21 +236,6 @@ def _optimizer_of(part: Any) -> Any:
     if isinstance(part, tf.Variable):  # see ``_path``
         return None
     return next(filter(_is_optimizer, (part, getattr(part, "optimizer", None))), None)
-
-
-def _held_optimizers(part: Any) -> Iterator[tuple[str, Any]]:
-    """Yield (attribute, optimizer) for the Keras optimizers anywhere in a model or module, such as the two of a GAN."""
-    owners = []
-    if isinstance(part, keras.Layer) or legacy_keras.is_layer(part):
-        owners = part._flatten_layers()
-    elif isinstance(part, tf.Module):
-        owners = [part, *part.submodules, *_unlisted(part)]
-    for owner in owners:
-        for key, value in vars(owner).items():
-            if key.startswith("_self_"):  # TensorFlow's own records of the attributes
-                continue
-            items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
-            yield from ((key, item) for item in items if _is_optimizer(item) and hasattr(type(item), "iterations"))
 
 
 def _iterations(optimizer: Any) -> int:

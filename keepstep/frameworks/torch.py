@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader
 from keepstep.frameworks import gloo_threads
 from keepstep.frameworks.accumulation import Windows, ranks_may_drift, reopen
 from keepstep.frameworks.buckets import BucketOrder, bucket_orders
-from keepstep.frameworks.changing import Form, Optimizers, Trainable, form_of_module, form_of_optimizer
+from keepstep.frameworks.changing import Form, Trainable, form_of_module, form_of_optimizer
 from keepstep.frameworks.collectives import BUFFER, BUFFER_SIZE, answer_questions
 from keepstep.frameworks.plain import (
     derive_generators,
@@ -80,12 +80,7 @@ class Torch:
         self._lead: list[str] = []
         self._windows = Windows()
         self._trainable = Trainable({})
-        self._optimizers = Optimizers([])
-        self._first = True  # no step was finished yet
-        self.unsaved_optimizers: Sequence[str] = ()  # optimizers that trained in the last step but are not saved
         self._orders: dict[str, BucketOrder] = {}
-        self._loaders: list[DataLoader[Any]] = []
-        self._fetched: list[int] = []  # batches taken from each loader up to the last step
         self.timing = Timing(self.device) if launched else None
         if self.timing:
             self.timing.watch({})
@@ -118,9 +113,8 @@ class Torch:
             refuse_unsharded(name, part)
         self._equal = None
         self._windows.begin(parts)
-        self._trainable, self._optimizers = Trainable(parts, self._trainable), Optimizers(parts.values())
+        self._trainable = Trainable(parts, self._trainable)
         self._orders = bucket_orders(parts, self._orders)
-        self._loaders = [part for part in parts.values() if isinstance(part, DataLoader)]
         if self.timing:
             self.timing.watch(parts)
 
@@ -198,14 +192,15 @@ class Torch:
         return loaded
 
     def step_finished(self) -> None:
-        self.unsaved_optimizers, self._first = self._optimizers.lost(self._windows.stepping, self._first), False
         self._windows.step_finished()
         for order in self._orders.values():
             order.step_finished()
-        self._fetched = [_fetched(loader) for loader in self._loaders]
+
+    def stepped_optimizers(self) -> Sequence[Any]:
+        return self._windows.stepped
 
     def changed_since_step(self) -> bool:
-        return self._windows.changed_since_step or (bool(self._fetched) and self._fetched != [_fetched(loader) for loader in self._loaders])
+        return self._windows.changed_since_step
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
         derive_random(names, rank)
@@ -252,11 +247,6 @@ class Torch:
         torch.set_rng_state(state["torch"])
         if self.device.type == "cuda" and "cuda" in state:
             torch.cuda.set_rng_state(state["cuda"], self.device)
-
-
-def _fetched(loader: DataLoader[Any]) -> int:
-    """Return the number of batches taken in the current iteration of a DataLoader with a position."""
-    return getattr(getattr(loader, "_iterator", None), "_num_yielded", 0)
 
 
 def _clear_store(store: Any, world_size: int) -> None:

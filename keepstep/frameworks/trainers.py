@@ -107,6 +107,7 @@ class Training:
             raise StateError("KeepStep: the callback cannot resume with another number of ranks. Remove `elastic`, and keep that number")
         parts = {name: part for name, part in parts.items() if part is not None} | {"plain_attributes": self.attributes}
         self.run.restore(trainer=SimpleNamespace(state_dict=save, load_state_dict=load), data_position=self.data, **parts)
+        self.run.saves_attributes_of(self.owners())
         self._ddp = ddp_modules(parts).get("model", self._ddp)
         if (saved := self.run.attach("syncs_buffers", lambda: self._syncs_buffers)) is not None:
             self._ddp.require_forward_param_sync = self._syncs_buffers = saved

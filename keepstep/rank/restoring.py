@@ -59,8 +59,6 @@ def stages_of(environment: Environment, state: Restored, parts: Mapping[str, Any
         )
     lists, currents = zip(*(unpack(state.step, state.shared, own) for own in state.ranks), strict=True)
     try:
-        if problem := indivisible(parts):
-            raise StateError(f"{problem}. Run the job with {before} ranks")
         stages = [_adapted(by_rank, rank) for by_rank in zip(*lists, strict=True)]
     except StateError as error:
         raise StateError(f"restore: cannot resume step {state.step} of {before} ranks with {world_size}: {error}") from error

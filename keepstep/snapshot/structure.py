@@ -9,10 +9,6 @@ CHANGED = (
     "The state has changed since run.restore: {found}. A restart from step {step} or later will fail unless the script makes the same "
     "changes before run.restore. After keepstep.start(), `run.steps` tells which step will be restored"
 )
-LOST_OPTIMIZER = (
-    "An optimizer ({kind}) trained step {step} but is not saved, so a restart loses its state. Pass it to run.restore. If it replaces "
-    "another optimizer, pass it to run.step once, under the old one's name"
-)
 
 
 def differences(before: Mapping[str, Mapping[str, Any]], now: Mapping[str, Mapping[str, Any]]) -> list[str]:

@@ -124,6 +124,4 @@ def test_a_position_that_cannot_be_divided_again_refuses_a_resize(warm: Warm, sh
     ((_, reason, text),) = notes(shm, ()).values()
     assert reason is EventReason.RESIZE_REFUSED
     assert "reader is a StatefulDataLoader" in text
-    folder, restore = staged(shm, checkpoint(shm, tmp_path, 3, 2), 1)
-    warm.run(folder, 1, "resized.py loader", [1], restore)
-    assert "cannot resume step 3 of 2 ranks with 1: reader is a StatefulDataLoader" in warm.text(0)
+    assert "use 2 ranks" in str(stage(checkpoint(shm, tmp_path, 3, 2), shm, "staged", [0], 1))

@@ -70,10 +70,12 @@ def test_an_optimizer_that_trains_unsaved_is_named(package):
     model.d_optimizer, model.g_optimizer, model.unused = (package.optimizers.Adam() for _ in range(3))
     model.g_optimizer.build(model.trainable_variables)
     run.restore(model=model, g=model.g_optimizer)
-    for optimizer in (model.d_optimizer, model.g_optimizer):
-        optimizer.apply_gradients([(tf.ones_like(variable), variable) for variable in model.trainable_variables])
-    run.step()
-    assert re.findall(r"An optimizer \((.*?)\)", warnings()) == ["d_optimizer in model"]
+    for _ in range(2):
+        for optimizer in (model.d_optimizer, model.g_optimizer):
+            optimizer.apply_gradients([(tf.ones_like(variable), variable) for variable in model.trainable_variables])
+        run.step()
+    assert re.findall(r"It is (\S+)\.", warnings()) == ["model.d_optimizer"]
+    assert len(notes(Path.cwd(), ())) == 1
 
 
 @both

@@ -1,0 +1,1 @@
+"""Finds the batch that training has reached, when something fetches batches early. Start reading at ``feed``."""

@@ -1,0 +1,140 @@
+"""Follows the batches of one source from its hands to the training loop, so that a snapshot saves the position of training.
+
+``handover`` tells which batch has reached the training thread. ``lookahead`` tells how many of those still wait in a prefetcher. If neither
+can tell, snapshots wait a few steps. After that, the job gets a warning.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Hashable
+from threading import get_ident
+from types import FrameType
+from typing import Any
+
+from keepstep.position import handover
+from keepstep.position.lookahead import Lookahead, Step
+from keepstep.position.signs import Prints, ScriptSigns, callers, prints_of
+
+PATIENCE = 8  # steps, plus two for each batch of a prefetcher
+REMEMBERED, REMEMBERED_AFTER = 1024, 16  # batches before and after training has used them
+WRONG = "so a restart may skip or repeat samples"
+UNKNOWN = (
+    f"KeepStep cannot tell which batch of {{name}} training has reached, {WRONG}. "
+    "Iterate over {name} in the training loop, or in one thread that hands each batch over through a queue.Queue"
+)
+EARLY = f"The script began to read {{name}} before run.restore, {WRONG}. Create iterators, prefetchers and threads after run.restore"
+FORKED = f"Another process reads {{name}}, where KeepStep cannot follow it, {WRONG}. Read it in a thread, or use a loader's num_workers"
+
+
+class Feed:
+    """Create it in the training thread. ``warn`` takes a text with the placeholder {name}. Batches are numbered from 1."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self.warn = warn
+        self.handed_out = 0
+        self.threaded = False
+        self._process, self._trainer = os.getpid(), get_ident()
+        self._received: dict[int, int] = {}  # thread -> the newest batch that has reached it
+        self._at_step = 0  # that of the training thread, at the last step
+        self._ends: set[int] = set()
+        self._fetches_itself = False  # the training thread
+        self.lookahead = Lookahead()
+        self._doubts = 0  # steps in a row with a guessed position
+        self._prints: dict[int, Prints] = {}
+        self._paths: list[Hashable] = []
+        self._fetched_by: list[FrameType] = []
+
+    @property
+    def may_lag(self) -> bool:
+        """False once we know that training uses each batch as soon as it is handed out."""
+        return self.threaded or self.lookahead.calibrating or self.lookahead.ahead > 0
+
+    @property
+    def trained(self) -> int:
+        return self.lookahead.trained
+
+    @property
+    def is_guessed(self) -> bool:
+        return self._doubts > 0
+
+    @property
+    def may_clear_up(self) -> bool:
+        """Whether the position is a guess that the next steps may settle."""
+        return 0 < self._doubts <= PATIENCE + 2 * self.lookahead.ahead
+
+    def needs_history(self) -> bool:
+        """Whether a snapshot may need the position before a later batch than the one that this thread fetches now."""
+        return self.may_lag or get_ident() != self._trainer
+
+    def hand_out(self, batch: Any) -> None:
+        """Count a batch. Call it in the thread that fetches."""
+        self.handed_out = number = self.handed_out + 1
+        if os.getpid() != self._process:
+            self.warn(FORKED)
+        if (self.lookahead.calibrating or self.lookahead.reads_values) and len(self._prints) < REMEMBERED:
+            self._prints[number] = prints_of(batch)
+        if get_ident() == self._trainer:
+            self._fetches_itself = True
+        else:
+            self.threaded = True
+            handover.note(self._receive, number)
+        self._receive(number, False)
+
+    def end(self) -> None:
+        """Note that an iteration over the source has ended."""
+        if self.may_lag:
+            self._ends.add(self.handed_out)
+
+    def _receive(self, number: int, in_order: bool) -> None:
+        thread = get_ident()
+        newest = self._received.get(thread, 0)
+        if number < newest and in_order and thread == self._trainer and not self._fetches_itself:
+            self.warn(UNKNOWN)  # several threads overtake each other
+        if number > newest:
+            self._received[thread] = number
+            if thread == self._trainer and self.lookahead.calibrating and len(self._paths) < REMEMBERED:
+                self._fetched_by = callers()
+                self._paths.append(tuple((frame.f_code, frame.f_lineno) for frame in self._fetched_by))
+
+    def used(self) -> int:
+        """Return the last batch that the calling thread is done with: as of the last step, unless it has fetched more since."""
+        if not self.may_lag or (get_ident() != self._trainer and get_ident() in self._received):
+            return self.handed_out
+        if self.changed_since_step():
+            return max(self.trained, self._received[self._trainer] - self.lookahead.ahead)
+        return self.trained
+
+    def passed(self) -> int:
+        """Like ``used``, but an epoch counts as over once its last batch has arrived. The loop may skip that batch."""
+        received = self._received.get(get_ident(), 0)
+        return received if received in self._ends else self.used()
+
+    def changed_since_step(self) -> bool:
+        return self._received.get(self._trainer, 0) != self._at_step
+
+    def step_finished(self) -> None:
+        self._trainer = get_ident()
+        received, lookahead = self._received.get(self._trainer, 0), self.lookahead
+        count, self._at_step = received - self._at_step, received
+        if not self.may_lag:
+            lookahead.trained = received
+        else:
+            signs = ScriptSigns(self._prints, self._fetched_by)
+            if self.threaded and not received:  # the batches come another way than through a queue
+                held = [number for number in signs.held() if number > lookahead.trained]
+                lookahead.trained, lookahead.certain = held[-1] if held else min(lookahead.trained + 1, self.handed_out), bool(held)
+            else:
+                lookahead.step_finished(Step(received, count, received in self._ends, self._paths), signs)
+            self._forget(lookahead.trained - REMEMBERED_AFTER if self.may_lag else received + 1)
+        self._doubts = 0 if lookahead.certain else self._doubts + 1
+        if self._doubts and not self.may_clear_up:
+            self.warn(UNKNOWN)
+
+    def _forget(self, before: int) -> None:
+        self._paths = []
+        if not self.lookahead.calibrating:
+            self._fetched_by = []
+        for number in [number for number in list(self._prints) if number < before]:
+            del self._prints[number]
+        self._ends.difference_update([number for number in list(self._ends) if number < before])

@@ -1,0 +1,69 @@
+"""Follows batches from thread to thread, through ``queue.Queue`` and ``concurrent.futures.Future``.
+
+A batch may be copied or changed on its way, so we do not follow the object. Whatever a thread puts into a queue gets the number of the
+newest batch that has reached this thread, and passes it to the thread that takes it out. We patch nothing until a second thread fetches.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import cache
+from queue import Queue
+from typing import Any
+
+Receive = Callable[[int, bool], None]  # takes the number of a batch, and whether it must be the newest so far
+_TAG = "_keepstep_batches"
+
+
+class _Reached(threading.local):
+    def __init__(self) -> None:
+        self.numbers: dict[Receive, int] = {}
+
+
+_reached = _Reached()
+
+
+def note(receive: Receive, number: int) -> None:
+    """Note that a batch has reached this thread. ``receive`` is called in each thread that it reaches from here."""
+    _patch()
+    _reached.numbers[receive] = max(number, _reached.numbers.get(receive, 0))
+
+
+def _arrive(numbers: dict[Receive, int], in_order: bool) -> None:
+    for receive, number in numbers.items():
+        note(receive, number)
+        receive(number, in_order)
+
+
+@cache
+def _patch() -> None:
+    queue: Any = Queue
+    future: Any = Future
+    put, get, set_result, result = queue._put, queue._get, future.set_result, future.result
+
+    # A queue calls these two while it holds its lock.
+    def tagged_put(self: Any, item: Any) -> None:
+        put(self, item)
+        vars(self).setdefault(_TAG, deque()).append(dict(_reached.numbers))
+
+    def tagged_get(self: Any) -> Any:
+        tags = vars(self).get(_TAG, ())
+        while len(tags) > len(self.queue):  # the script has cleared the queue
+            tags.popleft()
+        if tags and len(tags) == len(self.queue):  # older items have no tag
+            _arrive(tags.popleft(), in_order=True)
+        return get(self)
+
+    def tagged_set_result(self: Any, value: Any) -> None:
+        setattr(self, _TAG, dict(_reached.numbers))
+        set_result(self, value)
+
+    def tagged_result(self: Any, timeout: float | None = None) -> Any:
+        value = result(self, timeout)
+        _arrive(getattr(self, _TAG, {}), in_order=False)
+        return value
+
+    queue._put, queue._get, future.set_result, future.result = tagged_put, tagged_get, tagged_set_result, tagged_result

@@ -1,0 +1,119 @@
+"""Gives each source of data among the parts a ``Feed``: ``Batches``, and torchdata's StatefulDataLoader."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Callable, Mapping
+from functools import cache, partial
+from typing import Any
+
+from keepstep.frameworks.arrays import is_a
+from keepstep.position.feed import EARLY, REMEMBERED_AFTER, Feed
+from keepstep.snapshot.elastic import copied
+
+PREFETCHING = "prefetching"  # name of the attached state. It may differ between two runs that train alike
+GUESSED = (
+    "When this state was saved, KeepStep could not tell which batch of {name} training had reached. A few samples may now be skipped or "
+    "repeated. To avoid that, iterate over {name} in the training loop, or in one thread that hands each batch over through a queue.Queue"
+)
+_TORCHDATA = "torchdata.stateful_dataloader.stateful_dataloader"
+_BATCHES, _LOADER = _SOURCES = "keepstep.data.Batches", f"{_TORCHDATA}.StatefulDataLoader"
+_loaders: weakref.WeakKeyDictionary[Any, _LoaderStates] = weakref.WeakKeyDictionary()
+
+
+class Feeds:
+    """The feeds of one training, as a ``StepListener``. ``warn`` takes a key and a text."""
+
+    def __init__(self, warn: Callable[[str, str], None]) -> None:
+        self._warn = warn
+        self.by_name: dict[str, Feed] = {}
+
+    def follow(self, parts: Mapping[str, Any]) -> None:
+        """Follow the sources among the parts and their attributes, from their current position on."""
+        self.by_name = {}
+        for part_name, part in parts.items():
+            held = {f"{part_name}.{key}": value for key, value in getattr(part, "__dict__", {}).items() if is_a(value, *_SOURCES)}
+            for name, source in ({part_name: part} | held).items():
+                warn = partial(self.warn, name)
+                if is_a(source, _BATCHES):
+                    feed = source.feed or source.follow(Feed(warn))
+                elif is_a(source, _LOADER):
+                    feed = (_loaders.get(source) or _LoaderStates(source, Feed(warn))).feed
+                else:
+                    continue
+                if feed not in self.by_name.values():
+                    feed.warn, self.by_name[name] = warn, feed
+
+    def warn(self, name: str, text: str) -> None:
+        self._warn(text.format(name=name), text.format(name=name))
+
+    def state(self) -> dict[str, Any]:
+        """Return what a restart should know about each position."""
+        return {name: {"guessed": feed.is_guessed, "ahead": feed.lookahead.learned} for name, feed in self.by_name.items()}
+
+    def resume(self, state: Mapping[str, Any]) -> None:
+        for name in state.keys() & self.by_name.keys():
+            self.by_name[name].lookahead.learned = state[name]["ahead"]
+            if state[name]["guessed"]:
+                self.warn(name, GUESSED)
+
+    def step_finished(self) -> None:
+        for feed in self.by_name.values():
+            feed.step_finished()
+
+    def changed_since_step(self) -> bool:
+        return any(feed.changed_since_step() for feed in self.by_name.values())
+
+    def may_clear_up(self) -> bool:
+        """Whether a snapshot should wait for a later step."""
+        return any(feed.may_clear_up for feed in self.by_name.values())
+
+
+class _LoaderStates:
+    """Makes a loader's ``state_dict`` return the state that it had after the last batch that training has used."""
+
+    def __init__(self, loader: Any, feed: Feed) -> None:
+        _patch_iterators()
+        self.feed, self._loader = feed, weakref.ref(loader)
+        self._states: dict[int, Any] = {}
+        started = loader._iterator is not None and not loader._initial_iter_for_state_dict
+        self._early: Callable[[], Any] = weakref.ref(loader._iterator) if started else lambda: None
+        _loaders[loader], loader.state_dict = self, self._state_dict
+
+    def _state_dict(self) -> Any:
+        loader: Any = self._loader()
+        state = self._states.get(self.feed.used()) if self.feed.threaded or self.feed.used() < self.feed.handed_out else None
+        return type(loader).state_dict(loader) if state is None else state
+
+    def fetch(self, iterator: Any, fetch: Callable[[Any], Any]) -> Any:
+        feed, loader = self.feed, self._loader()
+        # Persistent workers start again with the same iterator.
+        if iterator is self._early() and (iterator._num_yielded or not getattr(loader, "persistent_workers", False)):
+            feed.warn(EARLY)
+        self._early = lambda: None
+        if not feed.handed_out:
+            self._states[0] = copied(iterator.state_dict())
+        try:
+            batch = fetch(iterator)
+        except StopIteration:
+            feed.end()
+            raise
+        if feed.needs_history():
+            self._states[feed.handed_out + 1] = copied(iterator.state_dict())
+        for number in [number for number in list(self._states) if number < feed.trained - REMEMBERED_AFTER or not feed.needs_history()]:
+            del self._states[number]
+        feed.hand_out(batch)
+        return batch
+
+
+@cache
+def _patch_iterators() -> None:
+    kind = sys.modules[_TORCHDATA]._StatefulBaseDataLoaderIter
+    fetch = kind.__next__
+
+    def followed(iterator: Any) -> Any:
+        states = next((states for loader, states in list(_loaders.items()) if loader._iterator is iterator), None)
+        return fetch(iterator) if states is None else states.fetch(iterator, fetch)
+
+    kind.__next__ = followed

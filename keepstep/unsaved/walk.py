@@ -1,0 +1,245 @@
+"""Lists the objects that could be training state, starting from the parts and from the variables of the user's code.
+
+The walk reads only ``__dict__`` and containers, so it runs no property. It enters a library's objects only if they hold state by design,
+like modules and optimizers. That leaves out progress bars, loggers and the internals of DDP. Its cost has a fixed limit.
+"""
+
+from __future__ import annotations
+
+import gc
+import re
+import sys
+from argparse import Namespace
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator
+from enum import Enum, auto
+from itertools import islice
+from types import FunctionType, GeneratorType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+
+from keepstep.frameworks import arrays
+from keepstep.frameworks.arrays import is_a
+from keepstep.rank.user_code import locals_of, user_files
+from keepstep.unsaved.script import Script
+
+PER_PART, PER_VARIABLE, IN_VARIABLES = 30_000, 4000, 30_000  # objects that one walk visits
+LONG, OF_LONG = 2000, 16  # a longer container is data, and we look at only a few of its items
+_LOGS = re.compile("meter(?<!parameter)|logg|timer|timing|progress|cache|metric|profil|monitor|histor|scratch|(?<![a-z])stats", re.I)
+_GENERATORS = ("random.Random", "numpy.random.Generator", "numpy.random.RandomState", "torch.Generator")
+_WRAPPERS = {"enumerate", "zip", "map", "filter", "cycle", "islice", "chain"}
+_MODULE_FIELDS = ("_parameters", "_buffers", "_modules")
+_INTERNAL = {*_MODULE_FIELDS, "_non_persistent_buffers_set", "_train_counter", "_test_counter", "_predict_counter"}  # torch, tf_keras
+_EMPTY = (str, bytes, bool, type(None), type, ModuleType)
+
+
+class Kind(Enum):
+    WEIGHT = auto()  # an array that is state by design: a parameter, a buffer, a variable
+    ARRAY = auto()
+    NUMBER = auto()
+    GENERATOR = auto()
+    OPTIMIZER = auto()
+    STATEFUL = auto()  # a library's object with a state_dict, such as a scheduler
+    DATA = auto()  # a loader or an iterator
+
+
+class Place(NamedTuple):
+    """Where an object was found."""
+
+    path: str  # as the user would write it
+    holder: str  # the start of the path that the user would pass to run.restore
+    keys: tuple[str, ...] = ()  # in terms of ``Script``: the last variable or attribute, and the string keys after it
+    variable: str = ""  # at the start of the path; empty if a part is there
+    library: bool = False  # a library's code manages it
+    log: bool = False  # by its name, it only describes training
+
+
+class Found(NamedTuple):
+    kind: Kind
+    place: Place
+    value: Any
+    owner: Any  # if this is another object at the next look, then the value was replaced
+
+
+class Walk:
+    """``read`` is called with each file of the user that defines something we meet, and must add it to ``script``."""
+
+    def __init__(self, script: Script, read: Callable[[str], Any], in_trainer: bool) -> None:
+        self.found: list[Found] = []
+        self.in_parts: set[int] = set()  # ids of all that the parts reach
+        self._script, self._read, self.in_trainer = script, read, in_trainer
+        self._seen: set[int] = set()
+        self._kept: list[Any] = []  # so that no id is used twice
+        self._left_out: set[int] = set()
+        self._left = IN_VARIABLES
+
+    def __len__(self) -> int:
+        """The number of objects visited."""
+        return len(self._kept)
+
+    def parts(self, parts: dict[str, Any], owners: Collection[Any]) -> None:
+        """Walk the parts. Leave out all that ``owners`` hold, now and later, because their attributes are saved."""
+        self._seen |= {id(part) for part in parts.values()}  # each goes by its own name
+        for owner in owners:
+            self._seen.discard(id(owner))
+            self._walk(Place("", ""), owner, PER_PART)
+        self._left_out, self.found = {id(found.value) for found in self.found if found.kind is not Kind.NUMBER}, []
+        for name, part in parts.items():
+            self._seen -= {id(part)} - {id(owner) for owner in owners}
+            self._walk(Place(name, name), part, PER_PART)
+        self.in_parts = {id(value) for value in self._kept}
+
+    def variables(self, variables: Iterable[tuple[str, Any]]) -> None:
+        for name, value in variables:
+            if name not in self._script.overwritten or name in self._script.carried or name in self._script.iterated:
+                place = Place(name, name, (name,), name, log=bool(_LOGS.search(name)))
+                # Once the limit is reached, each variable still gets a short look.
+                self._left -= self._walk(place, value, max(OF_LONG, min(PER_VARIABLE, self._left)))
+
+    def _walk(self, start: Place, root: Any, limit: int) -> int:
+        todo, count = deque([(start, root)]), 1
+        while todo:
+            place, value = todo.popleft()
+            self._kept.append(value)
+            for child in islice(self._visit(place, value), max(0, limit - count) + 1):
+                todo.extend([child] if count < limit else [])
+                count += 1
+        return count
+
+    def _note(self, kind: Kind, place: Place, value: Any, owner: Any = None) -> None:
+        if id(value) not in self._left_out:
+            self.found.append(Found(kind, place, value, value if owner is None else owner))
+
+    def _visit(self, place: Place, value: Any) -> Iterator[tuple[Place, Any]]:
+        """Note the value if it could be state, and yield what it holds."""
+        kind = type(value)
+        if issubclass(kind, _EMPTY):
+            return
+        if arrays.is_number(value):
+            if not self._script.carried.isdisjoint(place.keys):
+                self._note(Kind.NUMBER, place, value)
+        elif arrays.is_array(value):
+            trains = arrays.is_variable(value) or (is_a(value, "torch.Tensor") and value.requires_grad and value.is_leaf)
+            self._note(Kind.WEIGHT if trains else Kind.ARRAY, place, value)
+        elif is_a(value, *_GENERATORS):
+            if not place.library and not is_a(value, "random.SystemRandom"):
+                self._note(Kind.GENERATOR, place, value)
+        else:
+            if not place.library and self._is_data(place, value):
+                self._note(Kind.DATA, place, value)
+            if id(value) not in self._seen:
+                self._seen.add(id(value))
+                yield from self._contents(place, value)
+
+    def _is_data(self, place: Place, value: Any) -> bool:
+        if isinstance(value, list | tuple) or is_a(value, "tensorflow.data.Dataset"):
+            return place.path in (self._script.stepped_through or ()) and place.path == place.variable
+        return is_source(value) or is_a(value, "torch.utils.data.dataloader._BaseDataLoaderIter") or is_cursor(value)
+
+    def _contents(self, place: Place, value: Any) -> Iterator[tuple[Place, Any]]:
+        kind = type(value)
+        if issubclass(kind, dict):
+            for key, item in islice(dict.items(value), OF_LONG if len(value) > LONG else None):
+                keys = (*place.keys, f".{key}") if isinstance(key, str) else place.keys
+                yield place._replace(path=f"{place.path}[{repr(key) if isinstance(key, str | int) else '...'}]", keys=keys), item
+        elif issubclass(kind, list | tuple | deque):
+            for i, item in enumerate(islice(value, OF_LONG if len(value) > LONG else None)):
+                yield place._replace(path=f"{place.path}[{i}]"), item
+        elif kind is FunctionType:
+            yield from self._closure(place, value)
+        elif kind is GeneratorType or (kind.__name__ in _WRAPPERS and kind.__module__ in ("builtins", "itertools")):
+            yield from self._iterator(place, value)
+        elif kind.__module__.startswith("keepstep."):
+            return
+        elif is_a(value, "flax.nnx.Pytree") or (kind.__module__.startswith("flax.") and "jax" in sys.modules):
+            for keys, leaf in sys.modules["jax"].tree.leaves_with_path(value):
+                inner = place._replace(path=place.path + sys.modules["jax"].tree_util.keystr(keys))
+                self._kept.append(leaf)
+                if arrays.is_array(leaf):
+                    self._note(Kind.WEIGHT if is_a(value, "flax.nnx.Pytree") else Kind.ARRAY, inner, leaf, value)
+        else:
+            yield from self._object(place, value)
+
+    def _closure(self, place: Place, function: FunctionType) -> Iterator[tuple[Place, Any]]:
+        for file in user_files(function):
+            self._read(file)
+            for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+                path = f"{name} in {place.path}"
+                yield from ((place._replace(path=path, holder=path, keys=(name,)), item) for item in gc.get_referents(cell))
+
+    def _iterator(self, place: Place, iterator: Any) -> Iterator[tuple[Place, Any]]:
+        """Yield the variables of a generator, and the iterators of the loops that it is in."""
+        if (frame := getattr(iterator, "gi_frame", None)) is not None and not iterator.gi_running:
+            for file in user_files(frame):
+                self._read(file)
+                for name, item in locals_of(frame).items():
+                    path = f"{name} in {place.path}"
+                    yield place._replace(path=path, holder=path, keys=(name,)), item
+        ours = frame is not None and frame.f_globals.get("__name__", "").startswith("keepstep.")
+        yield from ((place, item) for item in gc.get_referents(iterator) if (is_source(item) if ours else hasattr(type(item), "__next__")))
+
+    def _object(self, place: Place, value: Any) -> Iterator[tuple[Place, Any]]:
+        kind, fields = type(value), fields_of(value)
+        names = {base.__name__ for base in kind.__mro__}
+        files = user_files(kind)
+        for file in files:
+            self._read(file)
+        if names & {"Metric", "_BaseDataLoaderIter"}:
+            return
+        place = place._replace(log=place.log or bool(_LOGS.search(kind.__name__)))
+        is_module = is_a(value, "torch.nn.Module")
+        if is_module:
+            yield from self._module(place, fields)
+        elif is_a(value, "torch.optim.Optimizer") or (hasattr(kind, "apply_gradients") and hasattr(kind, "iterations")):
+            self._note(Kind.OPTIMIZER, place, value)
+            fields = {
+                key: item for key, item in fields.items() if key in ("optimizer", "optim", "param_groups") or (files and key != "state")
+            }
+        elif is_source(value):
+            fields = self._unsaved_of_loader(value, fields)
+        elif "LRScheduler" in names or (hasattr(kind, "state_dict") and not files and not place.library):
+            self._note(Kind.STATEFUL, place, value)
+        plain = bool(files) or isinstance(value, SimpleNamespace | Namespace)
+        holds_variables = bool(names & {"Layer", "Module", "Generator", "SeedGenerator"}) and not is_module
+        if plain or is_module or holds_variables or is_source(value) or hasattr(kind, "state_dict"):
+            own = is_module or holds_variables or hasattr(kind, "state_dict")
+            for key, item in islice(fields.items(), LONG):
+                if not (type(item) in _EMPTY or key in _INTERNAL or "hook" in key or key.startswith("_self_")):
+                    path = f"{place.path}.{key}"
+                    holder = place.holder if own and place.variable else path
+                    library = not plain and not is_source(value)
+                    yield place._replace(path=path, holder=holder, keys=(f".{key}",), library=library), item
+
+    def _unsaved_of_loader(self, loader: Any, fields: dict[str, Any]) -> dict[str, Any]:
+        """Return the dataset, unless the loader saves it. A loader with a position also saves its samplers."""
+        if hasattr(type(loader), "state_dict"):
+            held = [fields.get(name) for name in ("dataset", "sampler", "batch_sampler")]
+            self._seen |= {id(one) for one in held if hasattr(type(one), "state_dict")}
+            self._kept += [*held, fields.get("generator"), *fields_of(fields.get("sampler")).values()]
+        return {"dataset": fields.get("dataset")}
+
+    def _module(self, place: Place, fields: dict[str, Any]) -> Iterator[tuple[Place, Any]]:
+        for group in _MODULE_FIELDS:
+            for key, item in fields.get(group, {}).items():
+                path = f"{place.path}[{key}]" if key.isdigit() else f"{place.path}.{key}"
+                inner = place._replace(path=path, keys=(f".{key}",), holder=place.holder if place.variable else path)
+                if group == "_modules":
+                    yield inner._replace(holder=place.holder), item
+                elif item is not None:
+                    self._kept.append(item)
+                    self._note(Kind.WEIGHT, inner, item)
+
+
+def fields_of(value: Any) -> dict[str, Any]:
+    try:
+        return dict(object.__getattribute__(value, "__dict__"))
+    except AttributeError:
+        return {}
+
+
+def is_source(value: Any) -> bool:
+    return is_a(value, "torch.utils.data.DataLoader", "keepstep.data.Batches")
+
+
+def is_cursor(value: Any) -> bool:
+    """Whether this is the iterator of a list, a range or the like."""
+    return type(value).__module__ == "builtins" and hasattr(type(value), "__length_hint__")

@@ -1,0 +1,264 @@
+"""A restart after any step trains on the same batches as the undisturbed run, however they reach the loop. Or the job says otherwise."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import multiprocessing
+import queue
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from keepstep.data import Batches
+from keepstep.frameworks.plain import Plain
+from keepstep.rank.environment import read_environment
+from keepstep.rank.notes import notes
+from keepstep.rank.status_page import StatusPage
+from keepstep.run import Run
+from keepstep.snapshot.slots import holdings
+
+pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+ROWS = torch.arange(28.0)  # seven batches of four
+STEPS = 12
+Wrap = Callable[[Any], Iterator[Any]]
+
+
+@pytest.fixture(autouse=True)
+def one_stage(alone: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Restarts in a loop of the test would otherwise count as stages."""
+    monkeypatch.setenv("KEEPSTEP_STAGE", "training")
+
+
+def moved(batch: Any) -> Any:
+    """Copy a batch, as on its way to a GPU."""
+    return batch.double()
+
+
+def threaded(batches: Any, kind: Any = queue.Queue) -> Iterator[Any]:
+    ready, room, closed = kind(), threading.Semaphore(3), threading.Event()
+
+    def fill() -> None:
+        for batch in batches:
+            ready.put(moved(batch))
+            if room.acquire() and closed.is_set():
+                return
+        ready.put(None)
+
+    (thread := threading.Thread(target=fill, daemon=True)).start()
+    try:
+        while (batch := ready.get()) is not None:
+            room.release()
+            yield batch
+    finally:
+        closed.set()
+        room.release()
+        thread.join()
+
+
+def pooled(batches: Any) -> Iterator[Any]:
+    batches = iter(batches)
+    with ThreadPoolExecutor(1) as pool:
+        pending = deque(pool.submit(next, batches, None) for _ in range(2))
+        while (batch := pending.popleft().result()) is not None:
+            pending.append(pool.submit(next, batches, None))
+            yield batch
+
+
+def filled_first(batches: Any) -> Iterator[Any]:
+    batches = iter(batches)
+    line = deque(map(moved, itertools.islice(batches, 3)))
+    while line:
+        yield line.popleft()
+        line.extend(map(moved, itertools.islice(batches, 1)))
+
+
+def delayed(batches: Any) -> Iterator[Any]:
+    current = None
+    for batch in batches:
+        upcoming = moved(batch)
+        if current is not None:
+            yield current
+        current = upcoming
+    yield from [] if current is None else [current]
+
+
+def lined_up(batches: Any) -> Iterator[Any]:
+    line: deque[Any] = deque()
+    for batch in batches:
+        line.append(batch * 1)
+        if len(line) > 2:
+            yield line.popleft()
+    yield from line
+
+
+class Preloader:
+    def __init__(self, batches: Any) -> None:
+        self.batches = iter(batches)
+        self.upcoming = next(self.batches, None)
+
+    def __iter__(self) -> Preloader:
+        return self
+
+    def __next__(self) -> Any:
+        batch, self.upcoming = self.upcoming, next(self.batches, None)
+        if batch is None:
+            raise StopIteration
+        return batch
+
+
+def filtered(batches: Any) -> Iterator[Any]:
+    return (batch for batch in batches if not is_bad(batch))
+
+
+def is_bad(batch: Any) -> bool:
+    return int(batch[0]) % 3 == 0
+
+
+def epochs(make: Callable[[], Any]) -> Iterator[Any]:
+    return itertools.chain.from_iterable(make() for _ in itertools.count())
+
+
+def start(shm: Path, step: int) -> Run:
+    StatusPage.create(shm / "board-0", 0, 0)
+    restore = f'{{"step": {step}, "source": "memory", "staged": null}}' if step else "null"
+    return Run(read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore}), Plain())
+
+
+def train(shm: Path, step: int, last: int, wrap: Wrap, way: str) -> dict[int, list[Any]]:
+    """Resume after ``step``. Return the samples of each step up to ``last``."""
+    run, trained = start(shm, step), {}
+    data: Any = Batches(ROWS, 4, seed=3)
+    if "stateful" in way:
+        torch.manual_seed(3)
+        data = StatefulDataLoader(ROWS, 4, shuffle=True)
+    run.restore(data=data)
+    source = data.loader(ROWS) if "loader" in way else data
+    batches = epochs(lambda: wrap(source)) if "per epoch" in way else wrap(epochs(lambda: source))
+    while run.steps < last:
+        samples: list[Any] = []
+        while len(samples) < (3 if "accumulates" in way else 1):
+            batch = next(batches)
+            if not ("skips" in way and is_bad(batch)):
+                samples.append(batch.tolist())
+        if "holds nothing" in way:
+            del batch
+        trained[run.steps + 1] = samples
+        run.step()
+    return trained
+
+
+def warnings(shm: Path) -> str:
+    return " ".join(text for _, _, text in notes(shm, ()).values())
+
+
+def newest(shm: Path) -> int:
+    return max((one.step for one in holdings(shm, [0], verify=False) if one.valid), default=0)
+
+
+def check_restarts(shm: Path, wrap: Wrap, way: str, kills: Any) -> int:
+    """Return the number of steps that the restarts repeated."""
+    (shm / "undisturbed").mkdir()
+    undisturbed, step, repeated = train(shm / "undisturbed", 0, STEPS, wrap, way), 0, 0
+    for kill in kills:
+        assert train(shm, step, kill, wrap, way).items() <= undisturbed.items(), f"from step {step}"
+        step = newest(shm)
+        repeated += kill - step
+    assert train(shm, step, STEPS, wrap, way).items() <= undisturbed.items()
+    assert warnings(shm) + warnings(shm / "undisturbed") == ""
+    return repeated
+
+
+def threaded_and_delayed(batches: Any) -> Iterator[Any]:
+    return delayed(threaded(batches))
+
+
+def filtered_and_delayed(batches: Any) -> Iterator[Any]:
+    return delayed(filtered(batches))
+
+
+WRAPS = [iter, threaded, pooled, filled_first, delayed, lined_up, Preloader, filtered, threaded_and_delayed, filtered_and_delayed]
+WAYS = ["", "per epoch", "holds nothing", "accumulates", "skips", "loader, per epoch, holds nothing", "stateful", "stateful, per epoch"]
+WAYS += ["accumulates, per epoch", "skips, per epoch", "stateful, accumulates, skips"]
+FAST = [(threaded, "stateful, accumulates, skips"), (delayed, "stateful, per epoch"), (lined_up, "holds nothing"), (iter, "skips")]
+SLOW = [pytest.param(wrap, way, marks=pytest.mark.slow) for wrap, way in zip(WRAPS, WAYS, strict=False)]
+
+
+@pytest.mark.parametrize(("wrap", "way"), FAST + SLOW)
+def test_no_sample_is_skipped_or_repeated(shm: Path, wrap: Wrap, way: str) -> None:
+    repeated = check_restarts(shm, wrap, way, [4, 6, 7, 10])
+    assert repeated == 0 or wrap is not iter  # behind a prefetcher, a snapshot may wait
+
+
+@pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.parametrize(("wrap", "way"), itertools.product(WRAPS, WAYS))
+@pytest.mark.parametrize("every", [1, 3])
+def test_all_ways_with_restarts_everywhere(shm: Path, wrap: Wrap, way: str, every: int) -> None:
+    check_restarts(shm, wrap, way, range(every, STEPS, every))
+
+
+def test_a_loop_that_fetches_its_next_batch_before_the_step_ends(shm: Path) -> None:
+    def fetching_early(step: int, last: int) -> list[Any]:
+        run, data, trained = start(shm, step), Batches(40, 2), []
+        run.restore(data=data)
+        batches = data.forever()
+        batch = next(batches)
+        while run.steps < last:
+            trained.append(batch.tolist())
+            batch = next(batches)
+            run.step()
+        return trained
+
+    assert fetching_early(0, 3) + fetching_early(3, 4) + fetching_early(4, 6) == fetching_early(0, 6)
+
+
+def test_the_epoch_is_that_of_training(shm: Path) -> None:
+    run, data = start(shm, 0), Batches(ROWS, 4)
+    run.restore(data=data)
+    batches = threaded(data.forever())
+    while data.epoch < 2:
+        next(batches)
+        run.step()
+    assert run.steps == 14
+
+
+def unseen(batches: Any) -> Iterator[Any]:
+    return threaded(batches, queue.SimpleQueue)
+
+
+def test_an_unknown_handover_is_followed_by_the_values_in_the_loop(shm: Path) -> None:
+    assert check_restarts(shm, unseen, "skips", [4, 9]) == 0
+
+
+def test_a_position_that_cannot_be_known_is_reported(shm: Path) -> None:
+    train(shm, 0, STEPS, unseen, "holds nothing")
+    assert "cannot tell which batch of data training has reached" in warnings(shm)
+    assert "could not tell" not in warnings(shm)
+    start(shm, STEPS).restore(data=Batches(ROWS, 4, seed=3))
+    assert "could not tell which batch of data" in warnings(shm)
+
+
+@pytest.mark.parametrize("data", [Batches(ROWS, 4), StatefulDataLoader(ROWS, 4)])
+def test_a_prefetcher_from_before_restore_is_reported(shm: Path, data: Any) -> None:
+    run, batches = start(shm, 0), Preloader(data)
+    run.restore(samples=data)
+    next(batches)
+    assert "began to read samples before run.restore" in warnings(shm)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_a_reader_in_another_process_is_reported(shm: Path) -> None:
+    run, data = start(shm, 0), Batches(8, 4)
+    run.restore(data=data)
+    with contextlib.closing(multiprocessing.get_context("fork").Process(target=list, args=(data,))) as reader:
+        reader.start()
+        reader.join()
+    assert "Another process reads data" in warnings(shm)
