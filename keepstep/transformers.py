@@ -62,13 +62,14 @@ class _Train(Training):
         self.trainer, self._parts = trainer, parts
         self._epoch, self._resumed = 0, False
         self._lost_best: str | None = None  # the best checkpoint, if it was missing at the restart
+        self._shares_folder = False  # with a later training, which began before the restart
         self._began_at = trainer.state.epoch  # as on_epoch_begin saw it
         self._history: tuple[int, str] = (0, "")  # number of log entries, and their lines of JSON
         wrap(trainer, _run_epoch=self._run_epochs, get_batch_samples=self._fetch, training_step=self._train_batch)
         wrap(trainer, get_resumed_dataloader=lambda _, loader, count: loader)  # our position skips the batches
         wrap(trainer, _load_rng_state=lambda load, folder: None if self._resumed else load(folder))
         evaluating, saving = partial(self.in_phase, "eval"), partial(self.in_phase, "save")
-        wrap(trainer, evaluate=self.validate, predict=evaluating, _save_checkpoint=saving, _finalize_training=saving)
+        wrap(trainer, evaluate=self.validate, predict=evaluating, _save_checkpoint=saving, _finalize_training=self._finalize)
         wrap(trainer, _evaluate=self._evaluate)
         wrap(trainer.callback_handler, on_epoch_begin=self._track_from_first_epoch)
 
@@ -92,6 +93,8 @@ class _Train(Training):
         trainer = self.trainer
         self._epoch, self.data.taken = epoch, options["steps_trained_in_current_epoch"]
         self.restore(self._save, self._load, model=options["model"], **self._found(), **self._parts)
+        if not self._resumed and self.run.job_steps and trainer.args.load_best_model_at_end:
+            self.in_phase("save", _set_aside_best, trainer.args.output_dir)
         if self._resumed:
             options |= {"resume_from_checkpoint": "", "epochs_trained": self._epoch, "steps_trained_in_current_epoch": self.data.taken}
         begun = not self._resumed or self.data.taken > 0
@@ -106,6 +109,15 @@ class _Train(Training):
         self.run.save_last_step()  # before the trainer loads its best model
         self._check_best()
         trainer.control.should_training_stop = True
+
+    def _finalize(self, finalize: Any, *args: Any, **options: Any) -> Any:
+        settings, limit = self.trainer.args, self.trainer.args.save_total_limit
+        if self._shares_folder:
+            settings.save_total_limit = None  # the trainer would delete the checkpoints of the later training
+        try:
+            return self.in_phase("save", finalize, *args, **options)
+        finally:
+            settings.save_total_limit = limit
 
     def _begin_epoch(self) -> None:
         trainer, self._began_at = self.trainer, self.trainer.state.epoch
@@ -160,6 +172,8 @@ class _Train(Training):
     def _find_best(self, output_dir: str, best: str) -> None:
         """Bring the best checkpoint from the earlier ``output_dir`` into this one, where the trainer looks for it."""
         args, state = self.trainer.args, self.trainer.state
+        if os.path.isdir(aside := _aside(output_dir, best, state.best_metric)):
+            best, self._shares_folder = aside, True
         if os.path.dirname(best) == output_dir:
             state.best_model_checkpoint = os.path.join(args.output_dir, os.path.basename(best))
         copy(best, state.best_model_checkpoint)
@@ -178,6 +192,21 @@ class _Train(Training):
             if self.trainer.args.load_best_model_at_end:
                 raise StateError(_NO_BEST_MODEL.format(path=os.path.abspath(lost)))
             state.best_model_checkpoint = None
+
+
+def _aside(output_dir: str, best: str, score: float) -> str:
+    return os.path.join(output_dir, f".{os.path.basename(best)}-{score}")
+
+
+def _set_aside_best(output_dir: str) -> None:
+    """Copy the best checkpoint of the training that last used this folder. A restart loads it again, and this training may overwrite it."""
+    newest = max(Path(output_dir).glob("checkpoint-*/trainer_state.json"), key=os.path.getmtime, default=None)
+    try:
+        state = json.loads(newest.read_text()) if newest else {}
+    except ValueError:  # a kill interrupted the write
+        return
+    if best := state.get("best_model_checkpoint"):
+        copy(os.path.join(output_dir, os.path.basename(best)), _aside(output_dir, best, state["best_metric"]), replace=False)
 
 
 def _holds_best(state: Any) -> bool:
