@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
@@ -85,6 +86,7 @@ class KeepStep(_Callback):
         self._list: Any = None  # keras.callbacks.CallbackList of this fit
         self._all: list[Any] = []  # its callbacks
         self._others = Attributes({}, {}, run.warn)
+        self._whole_fit = self._others  # also has what ``on_train_begin`` creates, because a skipped fit does not call it
         self._saved: dict[str, Any] | None = None  # restored state, until the first batch
         self._earlier_fits = 0
         self._first_epoch: int | None = None
@@ -129,13 +131,13 @@ class KeepStep(_Callback):
             return
         if past:  # the script may have compiled the model again
             run.accept_changes()
+        self._whole_fit = self._track_callbacks(lambda *_: None)
         saved = run.attach("fit", self._state)
         if saved is None:
             if fresh and self._data is not None:
                 self._first_epoch = self._data.epoch
         elif len(saved["past"]) > self._earlier_fits:  # this fit had finished before the restart
-            self._track_callbacks()
-            self._others.load_state_dict(saved["past"][self._earlier_fits])
+            self._whole_fit.load_state_dict(saved["past"][self._earlier_fits])
             self._skip()
         elif len(saved["past"]) == self._earlier_fits:
             self._saved, self._logs = saved, saved["logs"]
@@ -155,7 +157,7 @@ class KeepStep(_Callback):
 
     def on_train_begin(self, logs: Any = None) -> None:
         if not self.skipped:
-            self._track_callbacks()
+            self._others = self._track_callbacks(self._run.warn)
         if self._saved is not None:
             self._restore_again(self._saved)
         if self._first_epoch is not None and legacy_keras.is_layer(self.model):
@@ -171,10 +173,10 @@ class KeepStep(_Callback):
         del self._all[1:-1]
         self.skipped = True
 
-    def _track_callbacks(self) -> None:
+    def _track_callbacks(self, warn: Callable[[EventReason, str, str], None]) -> Attributes:
         parts = self._run.parts | {"fit.model": self.model, "fit.optimizer": getattr(self.model, "optimizer", None)}
-        self._others = Attributes(by_class(self._all[1:-1]), parts, self._run.warn)
         self._run.saves_attributes_of(self._all[1:-1])
+        return Attributes(by_class(self._all[1:-1]), parts, warn)
 
     def _restore_again(self, saved: dict[str, Any]) -> None:
         """Restore again: callbacks may have changed the state in ``on_train_begin`` or ``on_epoch_begin``."""
@@ -266,7 +268,7 @@ class KeepStep(_Callback):
 
     def on_train_end(self, logs: Any = None) -> None:
         self.model._initial_epoch = None
-        ended = self._others.state_dict()
+        ended = self._whole_fit.state_dict()
         for state in ended.values():
             state.pop("best_weights", None)  # as large as the model, and no longer needed
         _fits_of(self._run).finished.append(ended)
