@@ -99,10 +99,11 @@ class Torch:
             store, rank, world_size = next(dist.rendezvous("env://"))
         else:
             store, rank, world_size = dist.HashStore(), 0, 1
-        if backend == "nccl" and (shm := os.environ.get("KEEPSTEP_SHM")):
+        shm = os.environ.get("KEEPSTEP_SHM")
+        if backend == "nccl" and shm:
             os.environ.setdefault(BUFFER, BUFFER_SIZE)
             answer_questions(Path(shm), place.rank)
-        dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=NEVER if launched else None)
+        dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=NEVER if shm else None)
         self._joined = True
         found: Store = store
         return found
