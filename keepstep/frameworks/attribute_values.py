@@ -27,6 +27,8 @@ from keepstep.snapshot.tree import SCALARS, StateError, is_array, is_torch, spec
 Node = dict[str, Any]
 MAX_DEPTH = 16  # of values inside each other; each takes up to three of a snapshot's levels
 STACKED = 16  # a longer list of single values is saved as one array
+_AVERAGING = "torch.optim.swa_utils"
+_GENERATORS = ("random.", "numpy.random.", "torch._C.")  # modules
 # Type -> (how to save it, how to rebuild it).
 _SIMPLE: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     PosixPath: (str, PosixPath),
@@ -117,7 +119,7 @@ class Saver:
             return _function(value)
         if isinstance(value, CONTAINERS):
             return self._container(value, path, depth + 1)
-        if is_generator(value) and not is_module(value) and kind.__module__.partition(".")[0] in ("random", "numpy", "torch"):
+        if is_generator(value) and not is_module(value) and f"{kind.__module__}.".startswith(_GENERATORS):
             made_of = _name(type(value.bit_generator)) if hasattr(value, "bit_generator") else None
             return {"generator": [_name(kind), made_of, state_of(value)]}
         if not is_helper(value, self._packages):
@@ -176,7 +178,7 @@ def _array(value: Any) -> Node:
 
 def _function(value: Any) -> Node:
     maker, local, _ = value.__qualname__.partition(".<locals>")
-    if local and value.__module__ == "torch.optim.swa_utils":  # the rule of an AveragedModel
+    if local and value.__module__ == _AVERAGING:  # the rule of an AveragedModel
         return {"made": [[value.__module__, maker], dict(inspect.getclosurevars(inspect.unwrap(value)).nonlocals)]}
     return {"named": _name(value)}
 
@@ -197,6 +199,15 @@ def _find(name: list[str]) -> Any:
     found = sys.modules[name[0]]
     for part in name[1].split("."):
         found = getattr(found, part)
+    return found
+
+
+def _maker(name: list[str]) -> Any:
+    """Return a function or class that a restore calls. A checkpoint may come from anyone, so it must not name just any."""
+    found = _find(name)
+    is_generator_class = isinstance(found, type) and f"{found.__module__}.".startswith(_GENERATORS)
+    if not (is_generator_class or (found.__module__ == _AVERAGING and found.__name__.endswith("_avg_fn"))):
+        raise LookupError(f"KeepStep does not call {'.'.join(name)}")
     return found
 
 
@@ -231,7 +242,7 @@ class Loader:
             case "named":
                 return _find(body)
             case "made":
-                return _find(body[0])(**body[1])
+                return _maker(body[0])(**body[1])
             case "device":
                 return sys.modules["torch"].empty(0, device=body).device
             case "tensor":
@@ -239,7 +250,7 @@ class Loader:
                 tensor = tensor.to(device, copy=True)
                 return sys.modules["torch"].nn.Parameter(tensor, trains) if is_parameter else tensor.requires_grad_(trains)
             case "generator":
-                return load_into(_find(body[0])(*([_find(body[1])()] if body[1] else [])), body[2])
+                return load_into(_maker(body[0])(*([_maker(body[1])()] if body[1] else [])), body[2])
             case "container":
                 return self._container(body, path)
             case "object":

@@ -208,6 +208,15 @@ def test_a_saved_value_that_no_longer_fits_is_named() -> None:
     assert "does not fit your script" in changed.warnings["Callback.counts"]
 
 
+@pytest.mark.parametrize("kind", ["made", "generator"])
+def test_a_checkpoint_cannot_name_a_function_to_call(kind: str, tmp_path: Path) -> None:
+    said: list[str] = []
+    nodes = {"made": [["os", "mkdir"], {"path": str(tmp_path / "proof")}], "generator": [["os", "getcwd"], None, {}]}
+    Attributes({"owner": nn.Module()}, {}, lambda *words: said.append(words[2])).load_state_dict({"owner": {"rule": {kind: nodes[kind]}}})
+    assert "KeepStep does not call os." in said[0]
+    assert not (tmp_path / "proof").exists()
+
+
 def test_a_retry_gets_copies_of_the_model_files_that_attributes_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for job in ("first", "retry"):
         (tmp_path / job).mkdir()
