@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
+from weakref import WeakSet
 
 import keras
 import tensorflow as tf
@@ -30,6 +31,7 @@ from keepstep.snapshot.tree import StateError
 
 # Stops Keras's loop over batches like True does, but differs from a True that another callback set.
 _END_OF_EPOCH = "end of epoch"
+_trained: WeakSet[Any] = WeakSet()  # models that have begun a stage; two that take turns would begin stages without end
 _LISTS = tuple(package.callbacks.CallbackList for package in legacy_keras.PACKAGES)
 _CSV_LOGGERS = tuple(package.callbacks.CSVLogger for package in legacy_keras.PACKAGES)
 _LOST_MODEL = "The model of this fit is not saved, so a restart loses it. Pass it to run.restore(model=model)"
@@ -116,12 +118,13 @@ class KeepStep(_Callback):
         if executions != 1:
             raise StateError(f"steps_per_execution is {executions}, but KeepStep counts every step. Set it to 1 in model.compile")
         run, source = self._run, batches_of_fit(self.model)
-        if _fits_of(run).restored and self.model is not run.parts["model"]:  # another model, such as that of the next fold
+        if _fits_of(run).restored and self.model not in _trained:  # a new model, such as that of the next fold
             run.end_stage()
         fresh = not run.restored
         if fresh:
             run.restore(model=self.model, **self._named)
             _fits_of(run).restored = True
+            _trained.add(self.model)
         self._warn_about_unsaved(source)
         self._data = next((part for part in run.parts.values() if isinstance(part, Batches) and source in (None, part)), None)
         past = _fits_of(run).finished

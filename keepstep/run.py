@@ -76,7 +76,7 @@ class Run:
         self._wait = framework.wait_for_step if isinstance(framework, Asynchronous) else None
         self._board = StatusPage.open(environment.shm / f"board-{place.rank}") if environment.shm else None
         status = self._board.read() if self._board else None  # an earlier process of this rank may have run a stage
-        self._stages = Stages(environment, status.started_at if status else 0.0, self.warn)
+        self._stages = Stages(environment, status.started_at if status else 0.0, framework.store, self.warn)
         self.job_steps = self._stages.job_steps
         self._reported_restore = bool(status and status.restored_at)
         warn = partial(self.warn, EventReason.METRICS_NOT_RECORDED)
@@ -91,7 +91,7 @@ class Run:
         self._reported: set[tuple[EventReason, str]] = set()
         self._stop_requested = False
         self._stop_seen = False  # should_stop returned True
-        self._failed = False
+        self._failed = self._has_ended_stage = False
         self._clear_stage()
         STOPWATCH.reset(status.times if status else None)
         PROGRESS.attach(self._board)
@@ -120,7 +120,7 @@ class Run:
         self._asked_step = False  # the script has read ``steps`` before ``restore``
         self._weights = WeightsWatch({})
         self._writer: SnapshotWriter | None = None
-        self._snapshot_step: int | None = None  # of the newest snapshot that holds this stage's state
+        self._snapshot_step = self._regular_step = 0  # the job's steps of this stage's newest snapshot, and of its loop's newest
         self._watch: Watch | None = None
         self._feeds = Feeds(partial(self.warn, EventReason.STATE_NOT_SAVED))
         self._slots = SLOTS  # number that fit into memory, as last reported
@@ -215,10 +215,15 @@ class Run:
         if self._parts is None:
             return
         if not self._weights.changed_since_step():
-            self.save_last_step()
-        self._stages.end(self.job_steps, self._snapshot_step, self._stop_requested)
+            self.save_last_step(is_regular=False)
+        self._hand_over()
         self._clear_stage()
+        self._has_ended_stage = True
         self._set_phase(RankPhase.START)
+
+    def _hand_over(self) -> None:
+        last = self._regular_step if self._weights.changed_since_step() else self._snapshot_step
+        self._stages.end(self.job_steps, self._regular_step, last, self._stop_requested)
 
     def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Give the restored parts the settings that the user has changed, and fetch the best model from an earlier folder."""
@@ -226,7 +231,7 @@ class Run:
         move.copy_best_files()
         record = self.attach("settings", self._settings.state)
         if not (self._asked_step and move.is_same_job):  # such a script may build its parts differently for each step
-            self._settings.load(record, not move.is_same_job)
+            self._settings.load(record, not move.is_same_job, self._asked_step)
         return self._settings.merge(parts)
 
     def _find_counters(self) -> None:
@@ -319,6 +324,8 @@ class Run:
         self._stages.first_step()
         for reason, text in self._settings.events():
             self.warn(reason, text, text)
+        if self._parts is None and self._has_ended_stage:
+            raise StateError("run.step: keepstep.start() has ended the stage, so call run.restore next. Within a stage, keep using `run`")
         if self._parts is None:  # training starts from scratch
             self._steps_elsewhere = self.job_steps
         else:
@@ -368,7 +375,7 @@ class Run:
             self._snapshot(pin)
 
     @partial(STOPWATCH.timed, CHECKPOINT)
-    def _snapshot(self, pin: bool) -> None:
+    def _snapshot(self, pin: bool, is_regular: bool = True) -> None:
         assert self._writer is not None
         assert self._parts is not None
         assert self._environment.shm is not None
@@ -399,6 +406,7 @@ class Run:
             self.warn(EventReason.SNAPSHOTS_DEGRADED, str(slots), shortage_warning(slots, self._writer.size, self._environment.shm))
         if written is not None:
             self._snapshot_step = self.job_steps
+            self._regular_step = self.job_steps if is_regular else self._regular_step
             if not written.cold:
                 self._interval.observe_stall(time.perf_counter() - begun)
         if self._watch and self._phase is RankPhase.STEP:  # otherwise the script has left its loop
@@ -457,22 +465,22 @@ class Run:
             self._tracer.stop()
         if self._failed:
             return
-        saved, before = True, self._snapshot_step
-        self.save_last_step()
+        saved = True
+        self.save_last_step(is_regular=False)
         if self._writer is not None:  # None if the snapshot has just failed
             self._writer.pin_newest()
             saved = self._writer.newest >= self.job_steps or self._stages.is_replayed
         self._writer = None
-        self._stages.end(self.job_steps, before if self._weights.changed_since_step() else self._snapshot_step, self._stop_requested)
+        self._hand_over()
         if saved or not self._stop_requested:
             self._set_phase(RankPhase.DONE)
         self._framework.close()
 
-    def save_last_step(self) -> None:
-        """Take a snapshot of the last step now, unless the next step has begun."""
+    def save_last_step(self, is_regular: bool = True) -> None:
+        """Take a snapshot of the last step now, unless the next step has begun. ``is_regular``: no other code has run since that step."""
         if self._writer is not None and self._writer.newest < self.job_steps and not self._stages.is_replayed and self._between_steps():
             with self.phase(RankPhase.SAVE):
-                self._snapshot(pin=True)
+                self._snapshot(pin=True, is_regular=is_regular)
 
     def _between_steps(self) -> bool:
         """Whether the state is still that of the last finished step, as far as we can tell.

@@ -64,7 +64,7 @@ def _named_best(top: str) -> Iterator[str]:
 def copy(source: str, target: str, replace: bool = True) -> bool:
     """Copy a file or a folder, so that it appears whole or not at all. Return whether ``target`` exists afterwards.
 
-    ``replace`` overwrites a target that came with the job's code, but only once: later, it may be a better model of this job.
+    ``replace`` renames a target that came with the job's code, but only once: later, it may be a better model of this job.
     All ranks may call it at once: one copies, and the others wait. Raises OSError if the copy cannot be written."""
     if os.path.exists(source) and os.path.realpath(source) != os.path.realpath(target):
         parent = Path(target).absolute().parent
@@ -74,7 +74,8 @@ def copy(source: str, target: str, replace: bool = True) -> bool:
             if not os.path.exists(target) or (replace and not marker.exists()):
                 fresh = parent / f".copy-{uuid.uuid4().hex}"
                 (shutil.copytree if os.path.isdir(source) else shutil.copy2)(source, fresh)
-                shutil.rmtree(target, ignore_errors=True)
+                if os.path.lexists(target):
+                    os.rename(target, f"{target}.before-{uuid.uuid4().hex[:8]}")
                 fresh.rename(target)
                 marker.touch()
                 print(f"keepstep: Copied {source} to {target}", flush=True)

@@ -120,6 +120,7 @@ class Settings:
         self._old: dict[str, Any] = {}
         self._changes: list[Change] = []
         self.is_other_job = False  # than the one that saved the restored state
+        self.is_rebuilt = False  # the script may have built its parts as they were at the restored step
 
     def has_arguments(self, part: Any) -> bool:
         """Whether the part's settings are plain attributes that its ``load_state_dict`` may overwrite."""
@@ -147,9 +148,10 @@ class Settings:
             self._text = json.dumps(flatten(record)[0])
         return self._text
 
-    def load(self, text: str | None, is_other_job: bool) -> None:
+    def load(self, text: str | None, is_other_job: bool, is_rebuilt: bool = False) -> None:
         """Take the record of the restored snapshot, a result of ``state``."""
-        self._old, self.is_other_job = unflatten(json.loads(text), []) if text else {}, is_other_job
+        self._old = unflatten(json.loads(text), []) if text else {}
+        self.is_other_job, self.is_rebuilt = is_other_job, is_rebuilt
 
     def merge(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Apply the changed settings to parts that were just restored, and return them."""

@@ -71,7 +71,9 @@ class TorchSettings(Settings):
 
     def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[Change]]:
         known = {name: schedule for name, schedule in self._schedules.items() if name in old}
-        return parts, [change for name, schedule in known.items() for change in schedule.merge(old[name], self.is_other_job)]
+        return parts, [
+            change for name, schedule in known.items() for change in schedule.merge(old[name], self.is_other_job, self.is_rebuilt)
+        ]
 
     def watch(self) -> None:
         self._overwrites = Overwrites({name: schedule.optimizer for name, schedule in self._schedules.items()})
@@ -96,14 +98,14 @@ class Schedule:
             "kinds": {key: _kind(scheduler) for key, scheduler in schedulers.items()},
         }
 
-    def merge(self, old: dict[str, Any], is_other_job: bool) -> list[Change]:
+    def merge(self, old: dict[str, Any], is_other_job: bool, is_rebuilt: bool) -> list[Change]:
         """Apply what has changed since the record ``old``, and return it. Call it after the saved state is restored."""
         if same(old, self.record):
             return []
         saved, states = self._read_groups(), self._read_states()
         # The groups of a used optimizer may come from the script's own checkpoint, which is a newer one at each restart.
         used = any(record["scheduled"] or (record["stepped"] and not is_other_job) for record in (old, self.record))
-        by_group = not used and len(old["groups"]) == len(self._groups) == len(saved)
+        by_group = not (used or is_rebuilt) and len(old["groups"]) == len(self._groups) == len(saved)
         before, after = (old["groups"], self.record["groups"]) if by_group else self._by_defaults(old["defaults"], plain(saved))
         edits = [self._edits(*each) for each in zip(before, after, plain(saved), strict=True)]
         rescheduled = list(self._scheduler_changes(old, plain(states)))

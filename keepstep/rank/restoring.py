@@ -47,7 +47,7 @@ def read_state(environment: Environment, begin: RestoreFrom) -> Restored:
         raise StateUnavailable(f"restore: cannot read the state of step {begin.step}: {error}") from error
 
 
-def stages_of(environment: Environment, state: Restored, parts: Mapping[str, Any], elastic: bool) -> tuple[list[SavedStage], int]:
+def stages_of(environment: Environment, state: Restored, elastic: bool) -> tuple[list[SavedStage], int]:
     """Return (this rank's state of each stage, the index of the stage that saved them). Raises StateError."""
     if not state.ranks:
         return unpack(state.step, state.shared, state.own)

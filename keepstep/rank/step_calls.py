@@ -20,16 +20,12 @@ def calls_path(shm: Path, rank: int) -> Path:
     return shm / f"calls-{rank}.json"
 
 
-def is_library(file: str) -> bool:
-    return any(part in file for part in _LIBRARIES)
-
-
 def note_calls(shm: Path, rank: int, frame: FrameType | None) -> list[tuple[str, int]]:
     """Record (file, line) of each frame up to the first library frame. Never raises."""
     calls: list[tuple[str, int]] = []
     if frame is not None and frame.f_code.co_name == "step" and frame.f_code.co_filename.startswith(_PACKAGE):  # of a subclass of Run
         frame = frame.f_back
-    while frame is not None and len(calls) < DEPTH and not is_library(frame.f_code.co_filename):
+    while frame is not None and len(calls) < DEPTH and not any(part in frame.f_code.co_filename for part in _LIBRARIES):
         calls.append((os.path.abspath(frame.f_code.co_filename), frame.f_lineno))
         frame = frame.f_back
     with contextlib.suppress(OSError):

@@ -9,17 +9,18 @@ import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass
 from hashlib import blake2b
+from itertools import takewhile
 from numbers import Number
 from pathlib import Path, PurePath
 from types import FrameType
 from typing import Any
 
 from keepstep.rank.loops import surroundings
-from keepstep.rank.step_calls import is_library
+from keepstep.rank.user_code import locals_of, user_files
 from keepstep.stages.keys import StageKey, stable_words
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
-_SET_BY_SHELLS = frozenset({b"_", b"SHLVL", b"OLDPWD"})
+_SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD"})
 _DEPTH, _ITEMS = 3, 32  # of a loop's value, which may be a dataset
 
 
@@ -34,34 +35,46 @@ class Caller:
 
 def find_caller() -> Caller:
     """Describe the place in the user's script that has led to this call."""
-    places, values, sources, loops = [], [], [], set()
+    places, lines, values, sources, loops = [], [], [], [], set()
     for frame in _script_frames():
         file, line = os.path.abspath(frame.f_code.co_filename), frame.f_lineno
+        lines.append(f"{os.path.basename(file)}:{line}")
         with contextlib.suppress(OSError, ValueError, SyntaxError, RecursionError):
             source = Path(file).read_text(errors="replace")
             sources.append(f"{_hash(os.path.basename(file))}:{_hash(source)}")
             line, names_by_loop = surroundings(source, line)
             loops |= {(file, loop) for loop in names_by_loop}
-            for name in (name for names in names_by_loop.values() for name in names):
-                if (text := _text(frame.f_locals.get(name), _DEPTH)) is not None:
-                    values.append(f"{name}={text}")
+            values += _values(frame, [name for names in names_by_loop.values() for name in names])
         places.append(f"{os.path.basename(file)}:{line}")
-    job, command = os.environ.get("KEEPSTEP_JOB_ID", ""), sys.orig_argv[1:]
+    job = os.environ.get("KEEPSTEP_JOB_ID", "")
     if name := os.environ.get(NAME_VARIABLE, ""):
-        return Caller(StageKey(job, _hash(name)), name, frozenset(loops))
-    details = _hash([command, _shell_variables()])
-    key = StageKey(job, _hash(stable_words(command)), _hash(places), _hash(values) if values else "", details, " ".join(sources))
-    return Caller(key, ", ".join([*places[-1:], *values])[:200] or os.path.basename(sys.argv[0]), frozenset(loops))
+        return Caller(StageKey(job, _hash(name), program=_hash(name), shell="named"), name, frozenset(loops))
+    argv, (shell, variables) = sys.orig_argv[1:], _shell()
+    key = StageKey(
+        job,
+        command=_hash(stable_words([*variables, *argv])),
+        place=_hash(places),
+        loops=_hash(values) if values else "",
+        details=_hash([variables, argv, lines]),
+        program=_hash([*takewhile(lambda word: not word.startswith("--") and "=" not in word, stable_words(argv))]),
+        shell=shell,
+        sources=" ".join(sources),
+    )
+    return Caller(key, ", ".join([*lines[-1:], *values])[:200] or os.path.basename(sys.argv[0]), frozenset(loops))
 
 
 def _script_frames() -> Iterator[FrameType]:
     """Yield the frames of the user's code, innermost first. Those of the launcher differ between warm and cold starts."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
-        file = frame.f_code.co_filename
-        if not is_library(file) and not file.startswith(("<frozen", os.path.dirname(os.__file__))):
+        if user_files(frame):
             yield frame
         if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
             return
+
+
+def _values(frame: FrameType, names: list[str]) -> list[str]:
+    variables = locals_of(frame) if names else {}
+    return [f"{name}={text}" for name in names if (text := _text(variables.get(name), _DEPTH)) is not None]
 
 
 def _text(value: Any, depth: int) -> str | None:
@@ -74,13 +87,17 @@ def _text(value: Any, depth: int) -> str | None:
     return None
 
 
-def _shell_variables() -> list[bytes]:
-    """Return the variables that the job's shell script has given to this process."""
-    try:
-        ours, shell = (set(Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")) for pid in (os.getpid(), os.getsid(0)))
-    except OSError:
-        return []
-    return sorted(entry for entry in ours - shell if entry.partition(b"=")[0] not in _SET_BY_SHELLS)
+def _shell() -> tuple[str, list[str]]:
+    """Return (a hash of the job's command, the variables that it has given to this process). Both are empty if this is that command."""
+    with contextlib.suppress(OSError):
+        if (rank := os.getsid(0)) != os.getpid():
+            added = set(_read("self", "environ")) - set(_read(rank, "environ"))
+            return _hash(_read(rank, "cmdline")), sorted(entry for entry in added if entry.partition("=")[0] not in _SET_BY_SHELLS)
+    return "", []
+
+
+def _read(pid: int | str, name: str) -> list[str]:
+    return os.fsdecode(Path(f"/proc/{pid}/{name}").read_bytes()).split("\0")
 
 
 def _hash(value: object) -> str:

@@ -5,14 +5,19 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import time
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from pathlib import Path
+from typing import Any
 
+from keepstep.snapshot.format import MANIFEST
 from keepstep.snapshot.writer import RankPosition
+from keepstep.stages.keys import StageKey
 
 POLL_S = 0.005
+_ONE_RANK = 1 << 48  # one counter has the number of ranks in its high bits, and the sum of their steps below
 
 
 class Outcome(StrEnum):
@@ -30,8 +35,10 @@ class Handover:
     started_at: float  # of the rank, in Unix seconds
     outcome: Outcome = Outcome.NONE
     step: int = 0  # the job's step when the newest stage ended
-    snapshot: int | None = None  # the job's step of the snapshot with the newest state of all stages; None: the restored one has it
-    is_final: bool = False  # that snapshot has the last step of its stage
+    # The job's step of the snapshot with the newest state of all stages, and of the one to use if ranks differ. 0: the restored state.
+    snapshot: int = 0
+    fallback: int = 0
+    trained_to: int | None = None  # the job's step when the stage that saved it ended
     used: list[int] = field(default_factory=list)  # indices of the stages that have begun
     restored: list[tuple[list[str], int]] | None = None  # key and steps of each stage in the restored state, once it has been read
     barriers: int = 0  # number passed
@@ -41,6 +48,18 @@ class Handover:
         fresh = shm / f".stages-{rank}.new"
         fresh.write_text(json.dumps(asdict(self)))
         os.replace(fresh, shm / f"stages-{rank}.json")
+
+    def agree_on_snapshot(self, store: Any, world_size: int) -> None:
+        """Take the fallback unless all ranks have the same snapshot. A script may change the model on one rank after its last step."""
+        if hasattr(store, "add"):
+            key = f"keepstep/handover/{len(self.used)}"
+            total = store.add(key, _ONE_RANK + self.snapshot)
+            while total < world_size * _ONE_RANK:
+                time.sleep(POLL_S)
+                total = store.add(key, 0)
+            if total != world_size * (_ONE_RANK + self.snapshot):
+                self.snapshot = self.fallback
+        self.fallback = self.snapshot
 
     def wait_for_node(self, shm: Path, place: RankPosition) -> None:
         """Wait until all ranks of this node have made the same call. The job's time limits end the wait. Raises OSError."""
@@ -59,3 +78,34 @@ def read_handover(shm: Path, rank: int, generation: int) -> Handover | None:
         if handover.generation == generation:
             return handover
     return None
+
+
+def note_finished(shm: Path, key: StageKey) -> None:
+    """Record for later generations that a stage has ended well. Its last snapshot was taken before anyone knew. Raises OSError."""
+    _finished_path(shm, key).touch()
+
+
+def has_finished(shm: Path, key: StageKey) -> bool:
+    return _finished_path(shm, key).exists()
+
+
+def _finished_path(shm: Path, key: StageKey) -> Path:
+    return shm / f"finished-{key.details or key.command}-{key.loops}"
+
+
+def hold(shm: Path, staged: str) -> str:
+    """Link a staged checkpoint into a folder that lasts until ``release``. Return the name of a folder that has it.
+
+    The agent frees the original once the newest stage is restored. If that has nothing left to train, the next one needs it too."""
+    held = shm / f"held-{staged}"
+    with contextlib.suppress(OSError):
+        held.mkdir(exist_ok=True)
+        for file in (shm / staged).iterdir():
+            with contextlib.suppress(FileExistsError):
+                os.link(file, held / file.name)
+    return held.name if (held / MANIFEST).exists() and not (shm / staged / MANIFEST).exists() else staged
+
+
+def release(shm: Path) -> None:
+    for held in shm.glob("held-*"):
+        shutil.rmtree(held, ignore_errors=True)

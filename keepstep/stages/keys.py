@@ -10,35 +10,38 @@ import re
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
-# Options that a shell script fills in differently after a restart. They say where a stage runs and writes, not what it trains.
-_CHANGING_OPTION = re.compile(
-    r"--?(.*[-_.])?(n?nodes?|(?<!lora.)rank|world|master|addr|address|url|host|port|resume|restarts?|attempt|ckpt|checkpoint"
-    r"|out|output|outdir|log|logdir|logging|tmp|save|run|id|wandb)([-_.].*)?"
+# Options and variables that a shell script fills in differently after a restart. They say where a stage runs, not what it trains.
+_CHANGING_NAME = re.compile(
+    r"(.*[-_.])?(n?nodes?|(?<!lora.)rank|world|master|addr|address|url|host|hostname|port|devices|resume|restarts?|attempt|wandb)([-_.].*)?",
+    re.IGNORECASE,
 )
-_TIME_OR_ID = re.compile(r"(?<![\d.])\d[\d:_T-]{4,}\d|\b[0-9a-f]{8}[0-9a-f-]*")
+_TIME_OR_ID = re.compile(r"\d{4}-?\d\d-?\d\d[\d:_T-]*|\d{10}|\b[0-9a-f]{8}-[0-9a-f-]{27}|\S*/tmp\.\w+")
 
 
 @dataclass(frozen=True)
 class StageKey:
-    """All values except ``job`` are hashes, because a command may contain secrets. An empty ``loops`` means that there are none."""
+    """All values except ``job`` are hashes, because a command may contain secrets. Empty means that there is none."""
 
     job: str
-    command: str = ""  # see ``stable_words``
+    command: str = ""  # with the variables that a shell script has set; see ``stable_words``
     place: str = ""
     loops: str = ""
-    details: str = ""  # the whole command and the variables that a shell script has set; a restart may change them
+    details: str = ""  # the whole command and the exact lines; a restart may change them
+    program: str = ""  # the command up to its first option
+    shell: str = ""  # the job's command, if that has started this process
     sources: str = ""  # "file:content" for each file on the way to the place, separated by spaces
 
 
-def stable_words(argv: Sequence[str]) -> list[str]:
+def stable_words(words: Sequence[str]) -> list[str]:
     """Return the words of a command without those that may differ at each start, such as ports, times and the checkpoint to resume."""
     kept, is_value = [], False
-    for word in argv:
+    for word in words:
         name, has_value, _ = word.partition("=")
-        if _CHANGING_OPTION.fullmatch(name if name.startswith("-") or not has_value else f"--{name}"):
+        is_option = word.startswith("-")
+        if (is_option or has_value) and _CHANGING_NAME.fullmatch(name):
             is_value = not has_value
             continue
-        if not is_value or word.startswith("-"):
+        if is_option or not is_value:
             kept.append(_TIME_OR_ID.sub("#", word))
         is_value = False
     return kept
@@ -46,8 +49,20 @@ def stable_words(argv: Sequence[str]) -> list[str]:
 
 def find_stage(key: StageKey, saved: Sequence[StageKey], used: Collection[int]) -> int | None:
     """Return the index of the saved stage that ``key`` continues, or None for a new stage. ``used``: stages that this start has passed."""
-    free = [index for index in range(len(saved)) if index not in used]
-    return next((index for fits in _RULES for index in free if fits(key, saved[index])), None)
+    equal = (index for index, other in enumerate(saved) if index not in used and _is_same(key, other) and key.details == other.details)
+    later = range(max(used, default=-1) + 1, len(saved))  # the script has skipped those before
+    return next(equal, next((index for fits in _WEAKER_RULES for index in later if fits(key, saved[index])), None))
+
+
+def guess_stage(key: StageKey, saved: Sequence[StageKey], used: Collection[int]) -> int | None:
+    """Return the index of the next saved stage if only its command differs, as with ``--seed $RANDOM``. Else return None."""
+    index = max(used, default=-1) + 1
+    fits = index < len(saved) and (key.program, key.place, key.loops) == (saved[index].program, saved[index].place, saved[index].loops)
+    return index if fits else None
+
+
+def _is_same(now: StageKey, saved: StageKey) -> bool:
+    return (now.command, now.place, now.loops) == (saved.command, saved.place, saved.loops)
 
 
 def _may_have_changed(now: StageKey, saved: StageKey) -> bool:
@@ -56,13 +71,14 @@ def _may_have_changed(now: StageKey, saved: StageKey) -> bool:
     return not now.job or now.job != saved.job or any(before[file] != after[file] for file in before.keys() & after.keys())
 
 
-def _is_same(now: StageKey, saved: StageKey) -> bool:
-    return (now.command, now.place, now.loops) == (saved.command, saved.place, saved.loops)
+def _may_follow(now: StageKey, saved: StageKey) -> bool:
+    """A job may start from the checkpoint of any other script. But within one shell script, another program is another stage."""
+    other_program = now.program != saved.program and bool(now.shell) and now.shell == saved.shell
+    return not other_program and (now.loops == saved.loops or not (now.loops and saved.loops))
 
 
-_RULES: tuple[Callable[[StageKey, StageKey], bool], ...] = (  # the strongest first
-    lambda now, saved: _is_same(now, saved) and now.details == saved.details,
+_WEAKER_RULES: tuple[Callable[[StageKey, StageKey], bool], ...] = (  # the strongest first
     _is_same,
     lambda now, saved: _may_have_changed(now, saved) and (now.command, now.loops) == (saved.command, saved.loops),
-    lambda now, saved: _may_have_changed(now, saved) and (now.loops == saved.loops or not (now.loops and saved.loops)),
+    lambda now, saved: _may_have_changed(now, saved) and _may_follow(now, saved),
 )

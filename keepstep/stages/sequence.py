@@ -16,8 +16,8 @@ from keepstep.snapshot.elastic import CONSENT
 from keepstep.snapshot.reader import Restored
 from keepstep.snapshot.tree import StateError
 from keepstep.stages.caller import NAME_VARIABLE, Caller, find_caller
-from keepstep.stages.handover import Handover, Outcome, read_handover
-from keepstep.stages.keys import StageKey, find_stage
+from keepstep.stages.handover import Handover, Outcome, has_finished, hold, note_finished, read_handover, release
+from keepstep.stages.keys import StageKey, find_stage, guess_stage
 from keepstep.stages.saved import SavedStage, pack, unpack
 
 BROKEN_OFF = (
@@ -30,6 +30,10 @@ NOT_RESUMED = (
     "Stage {old} had not finished at its step {steps}, but the script went on with another command, place or loop value ({label}). "
     "So this is a new stage, and it starts from scratch. If it is the same training, give it a name with the variable " + NAME_VARIABLE
 )
+GUESSED = (
+    "The command of stage {number} ({label}) differs from before the restart. KeepStep takes it for the same training, and resumes its "
+    "step {steps}. If it is another one, the result is wrong. Give each stage a name with the variable " + NAME_VARIABLE
+)
 TRAINS_AGAIN = (
     "Stage {number} ({label}) had finished at its step {steps}, but it trains on after the restart. Unless you raised its length, the "
     "result differs. Check the condition that ends its loop before each step, and base it on `run.steps` and the parts"
@@ -38,10 +42,10 @@ TRAINS_AGAIN = (
 
 class Stages:
     """``started_at`` tells this start of the rank from others. Raises StateError if an earlier stage broke off, and SystemExit if it was
-    stopped. ``warn`` is ``Run.warn``."""
+    stopped. ``store`` is the adapter's, and ``warn`` is ``Run.warn``."""
 
-    def __init__(self, environment: Environment, started_at: float, warn: Callable[[EventReason, str, str], None]) -> None:
-        self._environment, self._warn = environment, warn
+    def __init__(self, environment: Environment, started_at: float, store: Any, warn: Callable[[EventReason, str, str], None]) -> None:
+        self._environment, self._store, self._warn = environment, store, warn
         shm, place = environment.shm, environment.place
         earlier = read_handover(shm, place.rank, place.generation) if shm else None
         self._handover = earlier if earlier and earlier.started_at == started_at else Handover(place.generation, started_at)
@@ -89,8 +93,9 @@ class Stages:
                 return begin.step
             self._remember(unpack(state.step, state.shared, state.own or state.ranks[0])[0])
         assert handover.restored is not None
-        anywhere = replace(find_caller().key, job="")  # the script asks in another place than it restores
-        index = find_stage(anywhere, [StageKey(*key) for key, _ in handover.restored], handover.used)
+        key = find_caller().key  # the script asks in another place than it restores, and maybe outside its loops
+        saved = [StageKey(*fields) for fields, _ in handover.restored]
+        index, _ = self._find(key, [replace(each, place=key.place, loops=key.loops and each.loops) for each in saved], saved)
         return 0 if index is None else handover.restored[index][1]
 
     def begin(self, parts: Mapping[str, Any], elastic: bool) -> SavedStage | None:
@@ -99,8 +104,9 @@ class Stages:
         if self._environment.shm is None:
             return None
         self.caller, handover = find_caller(), self._handover
-        stages, last = self._read(parts, elastic)
-        index = find_stage(self.caller.key, [stage.key for stage in stages], handover.used)
+        stages, last = self._read(elastic)
+        keys = [stage.key for stage in stages]
+        index, is_guess = self._find(self.caller.key, keys, keys)
         saved = None if index is None else stages[index]
         self._current, self._saved_last = len(stages) if index is None else index, index in (None, last)
         generators = [name for name, part in parts.items() if is_generator(part)]
@@ -112,12 +118,16 @@ class Stages:
             raise StateError(
                 f"restore: step {saved.steps} has the parts {sorted(names)}, but the script passes {sorted(parts)}. Pass the same parts"
             )
+        if is_guess:
+            self._say(EventReason.STATE_CHANGED, GUESSED)
         self._announce(saved)
         return saved
 
     def first_step(self) -> None:
         """Note that the current stage, or a script without state, has trained in this process."""
         self._restored, self._saved_last = None, True
+        if self._environment.shm and self._environment.restore and self._environment.restore.staged:
+            release(self._environment.shm)
         if self._all and self._all[self._current].finished:
             self._say(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
 
@@ -127,24 +137,40 @@ class Stages:
         stages[self._current] = SavedStage(mine.key, steps, mine.generators, shared, own)
         return pack(stages, self._current)
 
-    def end(self, job_steps: int, snapshot: int | None, stopped: bool) -> None:
-        """End the current stage. ``snapshot`` is the job's step of the snapshot with its final state, or None if it has written none."""
-        handover = self._handover
-        if snapshot is not None:
-            handover.snapshot, handover.is_final = snapshot, snapshot == job_steps
-        elif self._saved_last and self._all and self._all[self._current].steps and job_steps == handover.step:
-            handover.is_final = True  # the restored state was its last
+    def end(self, job_steps: int, regular: int, last: int, stopped: bool) -> None:
+        """End the current stage. ``regular`` and ``last`` are the job's steps of its snapshots: the last one that its loop took, and the
+        one with its final state. 0: there is none."""
+        handover, shm = self._handover, self._environment.shm
+        if job_steps > handover.step and self._all:
+            handover.fallback, handover.snapshot = regular or handover.snapshot, last or handover.snapshot
+        if self._all and self._saved_last and (job_steps > handover.step or self._all[self._current].steps):
+            handover.trained_to = job_steps
+        if self._all and shm is not None and not stopped:
+            with contextlib.suppress(OSError):
+                note_finished(shm, self.caller.key)
         handover.step, self._all, self._saved_last = job_steps, [], True
         self._write(Outcome.STOPPED if stopped else Outcome.FINISHED)
+
+    def _find(self, key: StageKey, keys: list[StageKey], saved: list[StageKey]) -> tuple[int | None, bool]:
+        """Return (the index that ``key`` continues or None, whether that is a guess). ``keys`` stand for ``saved`` in the comparison."""
+        if (index := find_stage(key, keys, self._handover.used)) is not None:
+            return index, False
+        index = guess_stage(key, keys, self._handover.used)
+        return (index, True) if index == len(keys) - 1 and not self._has_finished(saved[-1]) else (None, False)
+
+    def _has_finished(self, key: StageKey) -> bool:
+        return self._environment.shm is not None and has_finished(self._environment.shm, key)
 
     def _leave_if_stopped(self) -> None:
         if self._handover.outcome == Outcome.STOPPED:
             raise SystemExit(0)  # the next stage would build on a half-trained one
 
-    def _read(self, parts: Mapping[str, Any], elastic: bool) -> tuple[list[SavedStage], int | None]:
+    def _read(self, elastic: bool) -> tuple[list[SavedStage], int | None]:
         """Return the newest state of all stages, and the index of the one that saved it."""
         handover, begin = self._handover, self._environment.restore
-        if handover.snapshot is not None:
+        if handover.outcome == Outcome.FINISHED and self._environment.place.world_size > 1:
+            handover.agree_on_snapshot(self._store, self._environment.place.world_size)
+        if handover.snapshot:
             state = self._read_handed_over(handover.snapshot)
         elif begin is not None:
             state = self._read_restored(begin)
@@ -152,14 +178,17 @@ class Stages:
             handover.restored = []
             return [], None
         self._restored, handover.step = None, max(handover.step, state.step)
-        stages, last = stages_of(self._environment, state, parts, elastic)
+        stages, last = stages_of(self._environment, state, elastic)
         if handover.restored is None:
             self._remember(stages)
-        stages[last] = replace(stages[last], finished=handover.is_final)
+        stages[last] = replace(stages[last], finished=handover.trained_to == state.step)
         return stages, last
 
     def _read_restored(self, begin: RestoreFrom) -> Restored:
-        self._restored = self._restored or read_state(self._environment, begin)
+        if self._restored is None:
+            assert self._environment.shm is not None
+            staged = begin.staged and hold(self._environment.shm, begin.staged)
+            self._restored = read_state(self._environment, replace(begin, staged=staged))
         return self._restored
 
     def _read_handed_over(self, step: int) -> Restored:
@@ -182,7 +211,7 @@ class Stages:
         elif saved is None and self.has_others:
             self._say(EventReason.STAGE_STARTED, STARTED)
             for index, stage in enumerate(self._all):
-                if index not in self._handover.used and not stage.finished:
+                if index not in self._handover.used and not stage.finished and not self._has_finished(stage.key):
                     text = NOT_RESUMED.format(old=index + 1, steps=stage.steps, label=self.caller.label)
                     self._warn(EventReason.STATE_CHANGED, f"stage {index}", text)
 

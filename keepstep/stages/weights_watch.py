@@ -16,14 +16,12 @@ class WeightsWatch:
         kind = sys.modules["torch"].nn.Module if "torch" in sys.modules else ()
         self._modules = [part for part in parts.values() if isinstance(part, kind)]
         self._tensors = self._sample()
-        self._versions: list[int] | None = None
+        self.step_finished()
 
     def step_finished(self) -> None:
         self._versions = [tensor._version for tensor in self._tensors]
 
     def changed_since_step(self) -> bool:
-        if self._versions is None:
-            return False
         return [(id(tensor), tensor._version) for tensor in self._sample()] != list(
             zip(map(id, self._tensors), self._versions, strict=True)
         )

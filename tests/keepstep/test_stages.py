@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -25,14 +26,15 @@ from keepstep.stages.keys import StageKey, find_stage, stable_words
 from tests.keepstep.test_elastic import checkpoint
 from tests.keepstep.test_exact import steps
 from tests.keepstep.warm import Warm
-from workers.checkpoint.catalog import stage, unstage
+from workers.checkpoint.catalog import stage
 from workers.metrics.history import History
 from workers.metrics.recorder import MetricRecorder
 
 # -- recognizing a stage
 
-A = StageKey("job-1", command="a", place="p", details="d", sources="train:1")
+A = StageKey("job-1", command="a", place="p", details="d", program="train", sources="train:1")
 B = replace(A, command="b")
+SHELL = replace(A, shell="bash run.sh")
 FOLD1, FOLD2 = replace(A, loops="1"), replace(A, loops="2")
 
 
@@ -47,6 +49,9 @@ FOLD1, FOLD2 = replace(A, loops="1"), replace(A, loops="2")
         pytest.param(replace(A, place="q"), [A], [], None, id="nor the next function"),
         pytest.param(replace(A, details="e"), [A], [], 0, id="a port has changed"),
         pytest.param(replace(A, details="e"), [A, replace(A, details="e")], [], 1, id="details break a tie"),
+        pytest.param(replace(A, details="f"), [A, replace(A, details="e")], [1], None, id="a skipped stage stays behind"),
+        pytest.param(replace(SHELL, job="job-2", command="b", program="tune"), [SHELL], [], None, id="a retry skips a program"),
+        pytest.param(replace(B, job="job-2", program="tune"), [SHELL], [], 0, id="another job may start from any checkpoint"),
         pytest.param(replace(B, job="job-2"), [A], [], 0, id="a retry may change the command"),
         pytest.param(replace(B, job="job-2", place="q"), [A, B], [], 1, id="but prefers an equal one"),
         pytest.param(replace(FOLD2, job="job-2"), [FOLD1], [], None, id="and never mixes up folds"),
@@ -63,8 +68,12 @@ def test_which_saved_stage_is_continued(key: StageKey, saved: list[StageKey], us
     [
         ("t.py --master_port 29500 --node-rank=0 --lr 1", "t.py --master_port 4711 --node-rank=1 --lr 1", True),
         ("t.py --fp16", "t.py --resume_from_checkpoint out/500 --resume --fp16", True),
-        ("t.py exp-2026-01-02_10:11:12 hydra.run.dir=a", "t.py exp-2026-01-03_09:00:00 hydra.run.dir=b", True),
-        ("t.py --fold 1 --out a", "t.py --fold 2 --out b", False),
+        ("t.py exp-2026-01-02_10:11:12 /tmp/tmp.aB3", "t.py exp-2026-01-03_09:00:00 /tmp/tmp.x9Y", True),
+        ("MASTER_ADDR=a WANDB_RUN_ID=1 t.py", "MASTER_ADDR=b WANDB_RUN_ID=2 t.py", True),
+        ("t.py --fold_id 1", "t.py --fold_id 2", False),
+        ("t.py --out a", "t.py --out b", False),
+        ("FOLD=1 t.py", "FOLD=2 t.py", False),
+        ("t.py --seed 100001", "t.py --seed 100002", False),
         ("t.py --lr 0.000001", "t.py --lr 0.000002", False),
         ("t.py --lora_rank 8", "t.py --lora_rank 16", False),
         ("t.py pretrain", "t.py finetune", False),
@@ -127,6 +136,30 @@ def test_the_last_step_of_a_stage_is_kept_between_two_regular_snapshots(shm: Pat
 def test_an_unfinished_stage_that_the_script_leaves_out_is_named(shm: Path) -> None:
     assert restarted(shm, [0, 2], lambda run: add_up(run, [10 if run.steps else 1])) == [30]
     assert "Stage 1 had not finished at its step 2" in said(shm, "StateChanged")
+
+
+@pytest.mark.parametrize(("finished", "total"), [(False, 12), (True, 30)])
+def test_another_command_resumes_only_a_broken_off_stage(shm: Path, monkeypatch: pytest.MonkeyPatch, finished: bool, total: int) -> None:
+    def script(run: Run) -> int:
+        amount = 10 if (shm / "snap-0-0").exists() else 1
+        monkeypatch.setattr(sys, "orig_argv", ["python", "train.py", "--amount", str(amount)])
+        found = run.restore(total=0).total
+        while run.steps < 3:
+            run.step(total=(found := found + amount))
+        if finished:
+            run.finish()
+        return found
+
+    assert restarted(shm, [0, 2], script) == total
+    assert ("The command of stage 1" in said(shm, "StateChanged")) is not finished
+    assert "had not finished" not in said(shm, "StateChanged")
+
+
+def test_steps_after_another_start_need_another_restore(shm: Path) -> None:
+    add_up(run := start(shm), [1])
+    run.end_stage()
+    with pytest.raises(StateError, match=r"call run\.restore next"):
+        run.step()
 
 
 def test_a_name_keeps_a_stage_when_all_else_changes(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,7 +227,7 @@ class Seeds:
     shm: Path
     out: Path
 
-    def run(self, args: str, restore: Any = None, ranks: int = 2) -> dict[str, str]:
+    def run(self, args: str, restore: Any = None, ranks: int = 2, **more: str) -> dict[str, str]:
         """Return the lines of rank 0. ``restore`` may be the step of a snapshot."""
         for folder in () if restore else (self.shm, self.out):
             shutil.rmtree(folder)
@@ -202,7 +235,7 @@ class Seeds:
         restore = {"step": restore, "source": "memory"} if isinstance(restore, int) else restore
         codes = [-9 * ("kill" in args)] * ranks
         variables = {"OUT": str(self.out), "KEEPSTEP_JOB_ID": "job-1"}
-        lines = self.warm.run(self.shm, ranks, f"train_seeds.py {args}", codes, restore, **variables)[0]
+        lines = self.warm.run(self.shm, ranks, f"train_seeds.py {args}", codes, restore, **variables | more)[0]
         return {first: rest for first, rest in lines.items() if first != "keepstep:"}
 
     def assert_exact(self, args: str, kills: list[int]) -> None:
@@ -235,6 +268,14 @@ def test_kills_in_each_stage_and_between_them(seeds: Seeds, args: str, kills: li
 
 
 @pytest.mark.slow
+def test_ranks_agree_on_the_last_snapshot_if_only_one_changes_its_model(seeds: Seeds) -> None:
+    straight = seeds.run("1,2 reload", KEEPSTEP_SNAPSHOT_EVERY="2")
+    seeds.run("1,2 reload kill:8", KEEPSTEP_SNAPSHOT_EVERY="2")
+    lines = seeds.run("1,2 reload", 8, KEEPSTEP_SNAPSHOT_EVERY="2")
+    assert [lines[f"weights{seed}="] for seed in (1, 2)] == [straight[f"weights{seed}="] for seed in (1, 2)]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [2, 1])
 def test_a_checkpoint_has_the_finished_stages_too(seeds: Seeds, ranks: int, tmp_path_factory: pytest.TempPathFactory) -> None:
     straight = seeds.run("1,2,3")
@@ -243,7 +284,7 @@ def test_a_checkpoint_has_the_finished_stages_too(seeds: Seeds, ranks: int, tmp_
     for file in (*seeds.shm.glob("snap-*"), *seeds.out.iterdir()):
         file.unlink()
     assert stage(url, seeds.shm, "staged", list(range(ranks)), ranks) is None
-    lines = seeds.run("1,2,3", {"step": 10, "source": "storage", "staged": "staged"}, ranks)
-    unstage(seeds.shm, "staged")
+    lines = seeds.run("1,2,3 unstage", {"step": 10, "source": "storage", "staged": "staged"}, ranks)
+    assert not [*seeds.shm.glob("held-*")]
     assert list(steps(lines)) == list(steps(straight))[10:]
     assert [lines[f"weights{seed}="] == straight[f"weights{seed}="] for seed in (1, 2, 3)] == [True, True, ranks == 2]

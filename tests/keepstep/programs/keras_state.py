@@ -47,7 +47,8 @@ def warnings():
     return " ".join(text for _, _, text in notes(Path.cwd(), ()).values())
 
 
-def test_a_module_saves_the_keras_objects_in_it():
+def test_a_module_saves_the_keras_objects_in_it(monkeypatch):
+    monkeypatch.setenv("KEEPSTEP_STAGE", "one")  # this loop stands for restarts
     for step in (0, 1):
         run, model, _ = start(keras, step)
         module, noise, scale = tf.Module(), tf.random.Generator.from_seed(1), keras.Variable(1.0)

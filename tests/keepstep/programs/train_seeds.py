@@ -2,10 +2,12 @@
 
 ARGS: the seeds, such as 3,5, then options. ``kill:N`` kills the ranks after step N of the job. ``skip`` leaves out finished seeds.
 ``processes`` trains each seed in a process of its own, as a shell script would. ``own_group`` joins the process group itself.
+``reload`` loads the file again on rank 0. ``unstage`` frees the staged checkpoint after the second stage, as an agent would.
 """
 
 import hashlib
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -48,6 +50,10 @@ def train(seed):
             os.kill(os.getpid(), signal.SIGKILL)
     if run.rank == 0:
         torch.save(net.state_dict(), f"{OUT}/{seed}.pt")
+        if "reload" in options:
+            net.load_state_dict(torch.load(f"{OUT}/{seed}.pt"))
+        if "unstage" in options and seed == 2:
+            shutil.rmtree(f"{os.environ['KEEPSTEP_SHM']}/staged")
     torch.distributed.barrier()
     print(
         f"weights{seed}=", hashlib.sha256(b"".join(value.numpy().tobytes() for value in net.state_dict().values())).hexdigest(), flush=True
