@@ -22,9 +22,10 @@ from types import FrameType, MethodType, SimpleNamespace
 from typing import Any, NoReturn
 
 from keepstep.frameworks.model_files import Move, location
-from keepstep.frameworks.plain import replaces
+from keepstep.frameworks.plain import refill, replaces
 from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, Serves, StepListener, Tunes, adapter_of, framework_of
 from keepstep.frameworks.settings import Settings
+from keepstep.position.epoch_ends import EpochEnds
 from keepstep.position.sources import PREFETCHING, Feeds
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.claim import claim
@@ -123,6 +124,9 @@ class Run:
         self._snapshot_step = self._regular_step = 0  # the job's steps of this stage's newest snapshot, and of its loop's newest
         self._watch: Watch | None = None
         self._feeds = Feeds(partial(self.warn, EventReason.STATE_NOT_SAVED))
+        self._epoch_ends = EpochEnds({}, (), lambda *_: None)
+        self._in_place: dict[str, Any] = {}  # plain parts that the script has never replaced
+        self._pin_overdue = False
         self._slots = SLOTS  # number that fit into memory, as last reported
         self._overdue = False  # a snapshot was due while ranks were out of step
         self._step_ended: float | None = None
@@ -155,8 +159,8 @@ class Run:
     def restore(self, *, elastic: bool = False, **parts: Any) -> SimpleNamespace:
         """Restore the newest valid state into the given parts, bit for bit, and save these parts from now on.
 
-        A part can be any object with ``state_dict`` and ``load_state_dict``, a Keras model, a random generator, or a tree of arrays. Trees
-        are not changed in place: use the returned one, and pass the new tree to each ``step``. Call ``restore`` after creating
+        A part can be any object with ``state_dict`` and ``load_state_dict``, a Keras model, a random generator, or a tree of arrays. Use
+        the returned tree, and pass the new one to each ``step``, unless you only change it in place. Call ``restore`` after creating
         everything and before the first step. Calling it again begins the next stage, with its own state and steps. With ``elastic=True``,
         the job may resume with a different number of ranks.
 
@@ -175,14 +179,14 @@ class Run:
         self._framework.begin(parts)
         self._settings = self._framework.settings(parts) if isinstance(self._framework, Tunes) else Settings(parts)
         with self.phase(RankPhase.RESTORE):
-            saved = self._stages.begin(parts, elastic)
+            saved, given = self._stages.begin(parts, elastic), parts
             if saved is not None:
                 parts = self._framework.apply(parts, saved.shared, saved.own)
                 self._framework.reseed(saved.reseed, parts, self.rank)
                 self._restored_extras = saved.own.get("attached", {})
             self.job_steps = self._stages.job_steps
             self._steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
-            parts = self._adapt_to_script(parts)
+            parts = self._refill(given, self._adapt_to_script(parts))
             self._parts, self._elastic = parts, elastic and self._stages.others_are_elastic
             self._structure = self._framework.structure(parts)
             self._find_counters()
@@ -190,7 +194,8 @@ class Run:
                 self._feeds.resume(self.attach(PREFETCHING, self._feeds.state) or {})
             if self._environment.shm:
                 self._writer = SnapshotWriter(self._environment.shm, self._environment.place, self.job_steps, self._environment.neighbor)
-                self._watch = Watch(self._framework, partial(self.warn, EventReason.STATE_NOT_SAVED), self.steps)
+                self._watch = Watch(self._framework, partial(self.warn, EventReason.STATE_NOT_SAVED), self.steps, self._in_place)
+                self._epoch_ends = EpochEnds(parts, self._stages.caller.loops, partial(self.warn, EventReason.STATE_CHANGED))
         if self._board and self._elastic and (problem := indivisible(parts)):
             self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
             self._elastic = False
@@ -233,6 +238,13 @@ class Run:
         if not (self._asked_step and move.is_same_job):  # such a script may build its parts differently for each step
             self._settings.load(record, not move.is_same_job, self._asked_step)
         return self._settings.merge(parts)
+
+    def _refill(self, given: dict[str, Any], restored: dict[str, Any]) -> dict[str, Any]:
+        """Put restored values into the lists, dicts and arrays that the script changes in place. Return the parts."""
+        names = self.attach("in_place", lambda: [*self._in_place])
+        names = (names or ()) if self.steps else given
+        self._in_place = {name: given[name] for name in names if refill(given[name], restored[name])}
+        return restored | self._in_place
 
     def _find_counters(self) -> None:
         self._feeds.follow(self._parts or {})
@@ -287,6 +299,8 @@ class Run:
         if self._parts is not None:
             replaced = any(hasattr(part, "load_state_dict") and part is not self._parts[name] for name, part in fresh.items())
             self._parts |= fresh
+            for name in [name for name, part in fresh.items() if self._in_place.get(name, part) is not part]:
+                del self._in_place[name]
             if replaced:  # trees are new at each step, other parts are not
                 self._framework.begin(self._parts)
                 self._settings.follow(self._parts)
@@ -294,6 +308,7 @@ class Run:
         for part in self._counters:
             part.step_finished()
         self._weights.step_finished()
+        self._epoch_ends.step_finished()
         if self._watch:
             self._watch.step_finished(self.steps)
         self._agree()
@@ -330,10 +345,12 @@ class Run:
             self._steps_elsewhere = self.job_steps
         else:
             self._report_restore()
+        if self._watch and self._watch.owners is None:  # a callback counts a step only after the end of its epoch
+            self._epoch_ends.first_step(resumed=self.steps > 0)
 
     def _pause(self, requested_step: int) -> None:
         """Take a snapshot and wait until KeepStep ends this process to move the job. Continue only if the job is being stopped."""
-        if self._stop_requested:
+        if self._stop_requested or self._epoch_ends.is_now:
             return
         if self._writer is not None:
             # Gradients of an open accumulation window cannot be divided among another number of ranks.
@@ -368,6 +385,10 @@ class Run:
         every = self._environment.every_steps
         pin = (every is not None and self.job_steps % every == 0) or self._board.checkpoint_request == self.job_steps
         self._overdue = self._overdue or self._interval.due(self.job_steps)
+        pin, self._pin_overdue = pin or self._pin_overdue, pin and self._epoch_ends.is_now
+        if self._epoch_ends.is_now:
+            self._overdue |= self._agreement.stop_at == self.job_steps
+            return
         # Ranks that do not wait for each other may be steps apart, and no step would be complete on all. Then only pinned snapshots help.
         due = self._overdue and not self._framework.ranks_may_drift(self._parts or {}) and not self._feeds.may_clear_up()
         if pin or self._agreement.stop_at == self.job_steps or due:
@@ -432,7 +453,7 @@ class Run:
     @property
     def should_stop(self) -> bool:
         """True if the job is being stopped: leave the training loop. All ranks see it after the same step."""
-        if not self._stop_requested:
+        if not self._stop_requested or self._epoch_ends.is_now:
             return False
         alone = self.world_size == 1 or self._framework.store is None
         self._stop_seen = alone or (self._agreement.stop_at is not None and self.job_steps >= self._agreement.stop_at)
@@ -478,6 +499,8 @@ class Run:
 
     def save_last_step(self, is_regular: bool = True) -> None:
         """Take a snapshot of the last step now, unless the next step has begun. ``is_regular``: no other code has run since that step."""
+        if self._epoch_ends.is_now and (is_regular or self._stop_requested):
+            return
         if self._writer is not None and self._writer.newest < self.job_steps and not self._stages.is_replayed and self._between_steps():
             with self.phase(RankPhase.SAVE):
                 self._snapshot(pin=True, is_regular=is_regular)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Literal
 
 from keepstep.client.differences import Difference, Runs, States, find_differences
@@ -68,14 +69,24 @@ def read_trace(logs: Mapping[tuple[int, int], str], warnings: Iterable[TrialWarn
     return Trace(states, tuple(step - 1 for step in list(first_steps.values())[1:]), tuple(warnings), frozenset(events))
 
 
-def pauses(steps: int) -> tuple[int, int]:
-    """Return after how many of ``steps`` to kill and to suspend. Primes avoid the ends of epochs, where resuming is easiest."""
+def epoch_ends(trace: Trace) -> list[int]:
+    """Return after how many of a trial's steps a saved counter of epochs has moved on."""
+    states = [trace.states.get((step, 0), {}) for step in trace.steps]
+    counters = [[one for entry, one in state.items() if entry.kind is Kind.DISCRETE and entry.path.endswith("/epoch")] for state in states]
+    return [number for number, (before, now) in enumerate(pairwise(counters), 2) if before != now]
+
+
+def pauses(steps: int, ends: Sequence[int] = ()) -> tuple[int, int]:
+    """Return after how many of ``steps`` to kill and to suspend.
+
+    Scripts go wrong in other ways at the ``ends`` of epochs than within them. So the kill prefers an end, and the suspend a prime."""
 
     def prime_up_to(limit: int) -> int:
         return next((n for n in range(limit, 1, -1) if all(n % divisor for divisor in range(2, int(n**0.5) + 1))), 1)
 
     kill = prime_up_to(steps * 4 // 10)
-    return kill, max(kill + 1, prime_up_to(steps * 7 // 10))
+    suspend = max(kill + 1, prime_up_to(steps * 7 // 10))
+    return min((end for end in ends if end < suspend - 1), key=lambda end: abs(end - kill), default=kill), suspend
 
 
 def judge_alone(undisturbed: Trace) -> Answer | None:
@@ -127,11 +138,11 @@ def _blame(differences: Sequence[Difference], disturbed: Trace) -> Answer:
     ranks = f" on rank {first.rank}" if any(rank for _, rank in disturbed.states) else ""
     what = "differs" if None in (first.found, first.expected) else f"is {first.found} instead of {first.expected}"
     if first.kind is Kind.METRIC:
-        advice = "No part explains that, so the script uses data or state that is in no part. Pass it to `run.restore` or the callback."
+        advice = "All saved state was equal before, so the script uses data or state that is not saved. Pass it to `run.restore`."
     elif first.path.startswith("random/"):
-        advice = "The script draws other random numbers after a restart. Look for a loader or sampler that is in no part."
+        advice = "The script draws other random numbers after a restart. Look for a loader, sampler or replay buffer that is not saved."
     else:
-        advice = f"Check whether the script changes {first.part} after it is restored, or updates it from state that is in no part."
+        advice = f"Check whether the script changes {first.part} after it is restored, or updates it from state that is not saved."
     if any(warning.reason == EventReason.STATE_NOT_SAVED for warning in disturbed.warnings):
         advice += " The warnings name such state."
     return Answer("differs", f"{where}, {first.path} {what}{ranks}. {advice}", first.step, first.part, first.rank, differences)

@@ -15,7 +15,7 @@ from typing import Any
 
 from keepstep.rank.agreement import Store
 from keepstep.rank.environment import Environment
-from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.tree import StateError, is_torch
 
 
 class Plain:
@@ -85,6 +85,21 @@ def load_into(part: Any, state: Any) -> Any:
     else:
         return state
     return part
+
+
+def refill(part: Any, state: Any) -> bool:
+    """Give a list, a dict or an array the contents of ``state``. Return False for any other part, or if they do not fit."""
+    if isinstance(part, list | dict) and type(state) is type(part) and not hasattr(part, "state_dict"):
+        if state is not part:
+            part.clear()
+            part.extend(state) if isinstance(part, list) else part.update(state)
+        return True
+    is_numpy = type(part).__name__ == "ndarray" and part.flags.writeable
+    if not (is_numpy or is_torch(part)) or (getattr(state, "shape", None), getattr(state, "dtype", None)) != (part.shape, part.dtype):
+        return False
+    if state is not part:
+        (part if is_numpy else part.detach())[...] = state
+    return True
 
 
 def replaces(value: Any, part: Any) -> bool:

@@ -18,7 +18,7 @@ GUESSED = (
     "repeated. To avoid that, iterate over {name} in the training loop, or in one thread that hands each batch over through a queue.Queue"
 )
 _TORCHDATA = "torchdata.stateful_dataloader.stateful_dataloader"
-_BATCHES, _LOADER = _SOURCES = "keepstep.data.Batches", f"{_TORCHDATA}.StatefulDataLoader"
+BATCHES, LOADER = _SOURCES = "keepstep.data.Batches", f"{_TORCHDATA}.StatefulDataLoader"
 _loaders: weakref.WeakKeyDictionary[Any, _LoaderStates] = weakref.WeakKeyDictionary()
 
 
@@ -36,9 +36,9 @@ class Feeds:
             held = {f"{part_name}.{key}": value for key, value in getattr(part, "__dict__", {}).items() if is_a(value, *_SOURCES)}
             for name, source in ({part_name: part} | held).items():
                 warn = partial(self.warn, name)
-                if is_a(source, _BATCHES):
+                if is_a(source, BATCHES):
                     feed = source.feed or source.follow(Feed(warn))
-                elif is_a(source, _LOADER):
+                elif is_a(source, LOADER):
                     feed = (_loaders.get(source) or _LoaderStates(source, Feed(warn))).feed
                 else:
                     continue

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
+from typing import NamedTuple
 
 Lines = tuple[int, int]  # first and last line
 NEGLIGIBLE_CALLS = frozenset({
@@ -38,6 +39,38 @@ def surroundings(source: str, line: int) -> tuple[int, dict[int, list[str]]]:
     )
     loops = [node for node in inside if isinstance(node, ast.For) and not _uses_position(node.iter, set())]
     return next(choices, line), {loop.lineno: [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)] for loop in loops}
+
+
+class Epochs(NamedTuple):
+    """A loop over batches inside one over epochs, with work after the inner one. ``*_call`` are indices of calls."""
+
+    loop_call: int
+    counter: str  # the variable of the inner loop if that runs over a range, else ""
+    work_call: int
+    work_line: int
+
+
+def find_epochs(calls: Sequence[tuple[str, int, Collection[int]]]) -> Epochs | None:
+    """``calls`` lead to ``run.step``, innermost first: (source, line, lines of loops over stages). Return None for any other shape."""
+    inner: tuple[int, str] | None = None
+    work: list[tuple[int, int]] = []
+    for number, (source, line, over_stages) in enumerate(calls):
+        path = _path_in_function(source, line)
+        for parent, child in zip(path[-2::-1], path[:0:-1], strict=True):
+            if inner is not None:
+                work += [(number, after.lineno) for after in _siblings_after(parent, child) if _changes_anything(after)]
+            if isinstance(parent, ast.For | ast.While):
+                if parent.lineno in over_stages:
+                    return None
+                if inner is not None:
+                    return Epochs(*inner, *work[0]) if work else None
+                counts = isinstance(parent, ast.For) and _name(parent.iter) == "range"
+                inner = number, getattr(getattr(parent, "target", None), "id", "") if counts else ""
+    return None
+
+
+def _changes_anything(statement: ast.stmt) -> bool:
+    return _does_work(statement) or any(isinstance(node, ast.AugAssign) for node in ast.walk(statement))
 
 
 def _path_in_function(source: str, line: int) -> list[ast.AST]:

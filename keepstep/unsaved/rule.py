@@ -9,7 +9,7 @@ import random
 import sys
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from types import FunctionType
@@ -41,7 +41,10 @@ class Mark:
 class Look:
     """Judges what one walk has found. ``listed`` has the ids of variables that the adapter saves."""
 
-    def __init__(self, script: Script, walk: Walk, parts: dict[str, Any], trees: Trees | None, listed: set[int]) -> None:
+    def __init__(
+        self, script: Script, walk: Walk, parts: dict[str, Any], trees: Trees | None, listed: set[int], in_place: Collection[str]
+    ) -> None:
+        self._dropped = script.dropped - {*in_place}
         self._script, self._walk, self._parts, self._listed = script, walk, parts, listed
         self._shared, self._own = trees or ({}, {"parts": {}})
         self._part_ids = {id(part) for part in parts.values()}
@@ -62,8 +65,8 @@ class Look:
         return {id(weight) for found in self._walk.found if found.kind is Kind.OPTIMIZER for weight in _weights_of(found.value)}
 
     def _index(self, names: Iterable[str]) -> Saved:
-        # A restart does not change a plain tree in place, so the script must take the restored one.
-        names = [name for name in names if not (name in self._script.dropped and advice.is_tree(self._parts[name]))]
+        # A restart does not change every plain tree in place, so the script must take the restored one.
+        names = [name for name in names if not (name in self._dropped and advice.is_tree(self._parts[name]))]
         rest = [tree for key, tree in self._own.get("attached", {}).items() if key not in _NOT_STATE]
         return Saved([*rest, *(states.get(name) for name in names for states in (self._shared, self._own["parts"]))])
 

@@ -10,7 +10,7 @@ import linecache
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from keepstep.frameworks.registry import Adapter, ListsSaved, WatchesOptimizers
@@ -28,10 +28,12 @@ MAX_WARNINGS = 8
 
 
 class Watch:
-    """Watches one training. ``warn`` takes a key and a text. ``step`` is the restored step."""
+    """Watches one training. ``warn`` takes a key and a text. ``step`` is the restored step.
 
-    def __init__(self, framework: Adapter, warn: Callable[[str, str], None], step: int) -> None:
-        self._framework, self._warn, self._start = framework, warn, step
+    ``in_place`` names the plain parts that a restart fills in place. It may shrink."""
+
+    def __init__(self, framework: Adapter, warn: Callable[[str, str], None], step: int, in_place: Collection[str] = ()) -> None:
+        self._framework, self._warn, self._start, self._in_place = framework, warn, step, in_place
         self.owners: list[Any] | None = None  # objects whose attributes a callback of ours saves; None in a plain loop
         self._script, self._files = Script(), set[str]()
         self._marks: dict[str, Mark] = {}
@@ -88,7 +90,7 @@ class Watch:
         walk.variables((type(one).__name__, one) for one in hidden)
         self._next = self._start + (step - self._start) * (2 if len(walk) < LARGE else 16) if self._looked else 0
         listed = self._framework.saved_variables(parts) if isinstance(self._framework, ListsSaved) else ()
-        look = Look(self._script, walk, parts, trees, {id(variable) for variable in listed})
+        look = Look(self._script, walk, parts, trees, {id(variable) for variable in listed}, self._in_place)
         before, self._marks, lost = self._marks, {}, []
         for found in look.candidates():
             self._marks[found.place.path] = now = mark_of(found)

@@ -13,7 +13,7 @@ from api.cli.commands.options import AsJson, SpecFile, StateDir
 from api.cli.commands.trials import Trials, failure, job_step, trials_of
 from keepstep.client.client import Client
 from keepstep.client.errors import ApiError
-from keepstep.client.resume import FEWEST_STEPS, NO_STEPS, Answer, Trace, TrialWarning, judge, judge_alone, pauses, read_trace
+from keepstep.client.resume import FEWEST_STEPS, NO_STEPS, Answer, Trace, TrialWarning, epoch_ends, judge, judge_alone, pauses, read_trace
 from keepstep.rank.roles import serves
 from keepstep.reasons import Reason
 
@@ -60,7 +60,7 @@ def _study(trials: Trials, steps: int, seed: int) -> Answer:
         return undisturbed
     if answer := judge_alone(undisturbed):
         return answer
-    if isinstance(disturbed := run("disturbed", pauses(len(undisturbed.steps))), Answer):
+    if isinstance(disturbed := run("disturbed", pauses(len(undisturbed.steps), epoch_ends(undisturbed))), Answer):
         return disturbed
     if (answer := judge(undisturbed, disturbed)).verdict == "exact":
         return answer

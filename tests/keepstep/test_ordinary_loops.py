@@ -1,0 +1,115 @@
+"""Loops as tutorials write them: work between epochs, and lists and arrays that change in place."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from keepstep.client.resume import pauses
+from keepstep.data import Batches
+from keepstep.rank.loops import Epochs, find_epochs
+from keepstep.run import Run
+from keepstep.snapshot.slots import holdings, pinned_steps
+from tests.keepstep.test_run import again, rank
+from tests.keepstep.test_stages import said
+
+
+class Died(Exception):
+    pass
+
+
+def epochs(run: Run, dies_after: int = 0, batch_size: int = 2, stops_after: int = 0) -> list[Any]:
+    """Three epochs of six samples. The rate halves after each."""
+    data, seen, rate = Batches(6, batch_size), [], np.ones(1)
+    run.restore(data=data, seen=seen, rate=rate)
+    for _ in range(data.epoch, 3):
+        for batch in data:
+            seen.append((batch * rate).tolist())
+            run._stop_requested |= run.steps + 1 == stops_after
+            run.step()
+            if run.steps == dies_after:
+                raise Died
+            if run.should_stop:
+                return seen
+        rate /= 2
+    return seen
+
+
+def newest(shm: Path) -> int:
+    return max(held.step for held in holdings(shm, [0], verify=False))
+
+
+def break_off(train: Callable[[], Any]) -> None:
+    with contextlib.suppress(Died):
+        train()
+
+
+@pytest.mark.parametrize(("dies_after", "resumes_after"), [(2, 2), (3, 2), (4, 4), (6, 5)])
+def test_the_work_between_two_epochs_survives_a_restart(shm: Path, dies_after: int, resumes_after: int) -> None:
+    break_off(lambda: epochs(rank(shm), dies_after))
+    assert newest(shm) == resumes_after
+    assert epochs(again(shm, resumes_after)) == epochs(rank(None))
+    assert not said(shm, "StateChanged") + said(shm, "StateNotSaved")
+
+
+def test_a_checkpoint_and_a_stop_come_one_step_after_the_end_of_an_epoch(shm: Path) -> None:
+    break_off(lambda: epochs(rank(shm, KEEPSTEP_EVERY_STEPS="3"), 5))
+    assert pinned_steps(shm, [0]) == {0: 4}
+    assert len(epochs(rank(shm), stops_after=6)) == newest(shm) == 7
+
+
+def test_epochs_of_one_step_get_snapshots_and_a_warning(shm: Path) -> None:
+    break_off(lambda: epochs(rank(shm), 3, batch_size=6))
+    assert newest(shm) == 3
+    assert "Each step is a whole epoch" in said(shm, "StateChanged")
+
+
+@pytest.mark.parametrize(("resumes_after", "warns"), [(2, False), (3, True)])
+def test_without_a_known_source_the_skipped_work_is_named(shm: Path, resumes_after: int, warns: bool) -> None:
+    def train(run: Run, last: int) -> None:
+        run.restore()
+        for _ in range(run.steps // 3, 2):
+            for _index in range(run.steps % 3, 3):
+                run.step()
+                if run.steps == last:
+                    return
+            np.save(shm / "evaluation", 1)
+
+    train(rank(shm), resumes_after)
+    train(again(shm, resumes_after), 6)
+    assert ("was skipped" in said(shm, "StateChanged")) is warns
+
+
+@pytest.mark.parametrize(
+    ("calls", "found"),
+    [
+        ([("def train():\n for i in range(3):\n  step()", 3, []), ("while more:\n train()\n validate()", 2, [])], Epochs(0, "i", 1, 3)),
+        ([("for e in es:\n for b in bs:\n  step()\n print(e)\n if stop:\n  break", 3, [])], None),
+        ([("for seed in seeds:\n for b in bs:\n  step()\n save()", 3, [1])], None),
+        ([("for b in bs:\n step()\nsave()", 2, [])], None),
+    ],
+)
+def test_which_loops_have_work_between_epochs(calls: list[Any], found: Epochs | None) -> None:
+    assert find_epochs(calls) == found
+
+
+def test_a_study_kills_at_the_end_of_an_epoch_if_it_can() -> None:
+    assert (pauses(30, range(3, 31, 3)), pauses(30, [25])) == ((12, 19), (11, 19))
+
+
+def test_only_what_the_script_changes_in_place_is_restored_in_place(shm: Path) -> None:
+    def parts() -> dict[str, Any]:
+        return {"counts": {"a": 0}, "alpha": torch.nn.Parameter(torch.zeros(1)), "initial": [0]}
+
+    (run := rank(shm)).restore(**(first := parts()))
+    first["counts"]["b"], first["alpha"].data[0] = 1, 2
+    run.step(initial=[3])
+    found = again(shm, 1).restore(**(second := parts()))
+    assert (second["counts"], second["alpha"].item(), second["initial"]) == ({"a": 0, "b": 1}, 2, [0])
+    assert (found.counts is second["counts"], found.initial) == (True, [3])
