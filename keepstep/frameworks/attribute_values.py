@@ -186,7 +186,7 @@ def _function(value: Any) -> Node:
 def _name(value: Any) -> list[str]:
     name = [value.__module__, value.__qualname__]
     try:
-        if (isinstance(value, type) and "<locals>" in name[1]) or _find(name) is value:
+        if isinstance(value, type) if "<locals>" in name[1] else _find(name) is value:
             return name
     except (KeyError, AttributeError):
         pass

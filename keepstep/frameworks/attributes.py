@@ -108,12 +108,12 @@ class Attributes:
                 try:
                     if node := self._change(watch, now[key], f"{path}.{key}", saver, unsaved):
                         found[key] = node
-                except Unsaved as error:
+                except Exception as error:  # the script's objects can be anything, and must not end training
                     while len(saver.seen) > seen:  # nothing may refer to the parts of this value
                         saver.seen.popitem()
                     found[key] = {"lost": True}
                     if not _only_tools(now[key]):
-                        unsaved[f"{path}.{key}"] = error.value
+                        unsaved[f"{path}.{key}"] = error.value if isinstance(error, Unsaved) else now[key]
         return found
 
     def _change(self, watch: Watch | None, value: Any, path: str, saver: Saver, unsaved: dict[str, Any]) -> Node | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
 import traceback
 from collections.abc import Iterator
@@ -21,6 +22,7 @@ from keepstep.stages.keys import StageKey, stable_words
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
 _SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD"})
+_SETTING = re.compile(r"^--|=|^[-+.\de]*\d$")
 _DEPTH, _ITEMS = 3, 32  # of a loop's value, which may be a dataset
 
 
@@ -56,7 +58,7 @@ def find_caller() -> Caller:
         place=_hash(places),
         loops=_hash(values) if values else "",
         details=_hash([variables, argv, lines]),
-        program=_hash([*takewhile(lambda word: not word.startswith("--") and "=" not in word, stable_words(argv))]),
+        program=_hash([*takewhile(lambda word: not _SETTING.search(word), argv)]),
         shell=shell,
         sources=" ".join(sources),
     )
@@ -91,7 +93,8 @@ def _shell() -> tuple[str, list[str]]:
     """Return (a hash of the job's command, the variables that it has given to this process). Both are empty if this is that command."""
     with contextlib.suppress(OSError):
         if (rank := os.getsid(0)) != os.getpid():
-            added = set(_read("self", "environ")) - set(_read(rank, "environ"))
+            is_fork = os.path.samefile(f"/proc/{rank}/exe", "/proc/self/exe")  # of the launcher, whose variables /proc would show
+            added = set() if is_fork else set(_read("self", "environ")) - set(_read(rank, "environ"))
             return _hash(_read(rank, "cmdline")), sorted(entry for entry in added if entry.partition("=")[0] not in _SET_BY_SHELLS)
     return "", []
 

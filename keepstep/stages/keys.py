@@ -27,7 +27,7 @@ class StageKey:
     place: str = ""
     loops: str = ""
     details: str = ""  # the whole command and the exact lines; a restart may change them
-    program: str = ""  # the command up to its first option
+    program: str = ""  # the command up to its first option or number
     shell: str = ""  # the job's command, if that has started this process
     sources: str = ""  # "file:content" for each file on the way to the place, separated by spaces
 
@@ -73,7 +73,7 @@ def _may_have_changed(now: StageKey, saved: StageKey) -> bool:
 
 def _may_follow(now: StageKey, saved: StageKey) -> bool:
     """A job may start from the checkpoint of any other script. But within one shell script, another program is another stage."""
-    other_program = now.program != saved.program and bool(now.shell) and now.shell == saved.shell
+    other_program = now.program != saved.program and bool(now.job and now.shell) and now.shell == saved.shell
     return not other_program and (now.loops == saved.loops or not (now.loops and saved.loops))
 
 

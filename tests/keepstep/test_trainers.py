@@ -43,7 +43,7 @@ class Script:
     def warnings(self) -> str:
         return "\n".join(text for _, reason, text in notes(self.shm, ()).values() if reason != "StageStarted")
 
-    def assert_exact(self, args: str, ranks: int, kills: list[int]) -> None:
+    def assert_exact(self, args: str, ranks: int, kills: list[int], warning: str = "") -> None:
         straight = self.run(args, ranks)
         assert len(steps(straight[0])) == kills[-1]
         assert {"val_loss" in line for line in steps(straight[0]).values()} == {True, False}
@@ -53,7 +53,7 @@ class Script:
         last = self.run(args, ranks, kills[-1])
         assert [*losses, *steps(last[0]).items()] == list(steps(straight[0]).items())
         assert results(last) == results(straight)
-        assert not self.warnings()
+        assert not [line for line in self.warnings().splitlines() if not (warning and warning in line)]
 
 
 def results(outputs: list[dict[str, str]]) -> list[str]:
@@ -96,7 +96,7 @@ def test_kills_within_an_epoch_at_its_end_and_after_the_last_step(
 
 @pytest.mark.parametrize(("library", "kills"), [("lightning", [14, 16]), ("transformers", [14, 24])])
 def test_one_trainer_trains_twice(script: Script, library: str, kills: list[int]) -> None:
-    script.assert_exact(f"{library} twice", 1, kills)
+    script.assert_exact(f"{library} twice", 1, kills, "but it is gone")  # the second training replaces the best model of the first
 
 
 @both

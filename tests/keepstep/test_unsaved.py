@@ -212,8 +212,8 @@ CASES: dict[str, tuple[list[str], dict[str, str]]] = {
         {"setup": "parts |= dict(carry=rows[:4], n=0)", "after": "carry, n = found.carry, found.n", "passed": "carry=carry, n=n"}
         | {"body": "n += 1; carry = carry.roll(1) + n; train(carry)"},
     ),
-    "tree whose restored copy is not used": (
-        ["state['n']"],
+    "tree that changes in place": (
+        [],
         {"setup": "state = {'n': 0}", "restore": "run.restore(state=state, **parts)", "body": "state['n'] += 1; train(scale=state['n'])"},
     ),
     "plain loader": (["loader"], {"setup": LOADER, "loop": "for i, x in enumerate(loader)", "body": "train(x)"}),
