@@ -124,7 +124,7 @@ class Run:
         self._snapshot_step = self._regular_step = 0  # the job's steps of this stage's newest snapshot, and of its loop's newest
         self._watch: Watch | None = None
         self._feeds = Feeds(partial(self.warn, EventReason.STATE_NOT_SAVED))
-        self._epoch_ends = EpochEnds({}, (), lambda *_: None)
+        self._epoch_ends = EpochEnds({}, 1, (), lambda *_: None)
         self._in_place: dict[str, Any] = {}  # plain parts that the script has never replaced
         self._pin_overdue = False
         self._slots = SLOTS  # number that fit into memory, as last reported
@@ -195,7 +195,9 @@ class Run:
             if self._environment.shm:
                 self._writer = SnapshotWriter(self._environment.shm, self._environment.place, self.job_steps, self._environment.neighbor)
                 self._watch = Watch(self._framework, partial(self.warn, EventReason.STATE_NOT_SAVED), self.steps, self._in_place)
-                self._epoch_ends = EpochEnds(parts, self._stages.caller.loops, partial(self.warn, EventReason.STATE_CHANGED))
+                self._epoch_ends = EpochEnds(
+                    parts, self.world_size, self._stages.caller.loops, partial(self.warn, EventReason.STATE_CHANGED)
+                )
         if self._board and self._elastic and (problem := indivisible(parts)):
             self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
             self._elastic = False
@@ -453,7 +455,7 @@ class Run:
     @property
     def should_stop(self) -> bool:
         """True if the job is being stopped: leave the training loop. All ranks see it after the same step."""
-        if not self._stop_requested or self._epoch_ends.is_now:
+        if not self._stop_requested or self._epoch_ends.delays_stop():
             return False
         alone = self.world_size == 1 or self._framework.store is None
         self._stop_seen = alone or (self._agreement.stop_at is not None and self.job_steps >= self._agreement.stop_at)

@@ -9,6 +9,7 @@ import math
 import random
 import struct
 import sys
+from collections import Counter
 from collections.abc import Collection
 from numbers import Real
 from typing import Any
@@ -91,8 +92,7 @@ def refill(part: Any, state: Any) -> bool:
     """Give a list, a dict or an array the contents of ``state``. Return False for any other part, or if they do not fit."""
     if isinstance(part, list | dict) and type(state) is type(part) and not hasattr(part, "state_dict"):
         if state is not part:
-            part.clear()
-            part.extend(state) if isinstance(part, list) else part.update(state)
+            _refill_items(part, state)
         return True
     is_numpy = type(part).__name__ == "ndarray" and part.flags.writeable
     if not (is_numpy or is_torch(part)) or (getattr(state, "shape", None), getattr(state, "dtype", None)) != (part.shape, part.dtype):
@@ -100,6 +100,18 @@ def refill(part: Any, state: Any) -> bool:
     if state is not part:
         (part if is_numpy else part.detach())[...] = state
     return True
+
+
+def _refill_items(part: Any, state: Any) -> None:
+    """Keep the items that can be refilled too, because the script may hold them under other names."""
+    old, new = (dict(each.items() if isinstance(each, dict) else enumerate(each)) for each in (part, state))
+    shared = {key for key, count in Counter(map(id, old.values())).items() if count > 1}  # as in [zeros] * 3
+    items = {key: old[key] if key in old and id(old[key]) not in shared and refill(old[key], item) else item for key, item in new.items()}
+    part.clear()
+    if isinstance(part, list):
+        part.extend(items.values())
+    else:
+        part.update(items)
 
 
 def replaces(value: Any, part: Any) -> bool:

@@ -45,28 +45,34 @@ class Epochs(NamedTuple):
     """A loop over batches inside one over epochs, with work after the inner one. ``*_call`` are indices of calls."""
 
     loop_call: int
+    loop: range  # lines of the inner loop
     counter: str  # the variable of the inner loop if that runs over a range, else ""
     work_call: int
-    work_line: int
+    work: range  # lines
 
 
 def find_epochs(calls: Sequence[tuple[str, int, Collection[int]]]) -> Epochs | None:
     """``calls`` lead to ``run.step``, innermost first: (source, line, lines of loops over stages). Return None for any other shape."""
-    inner: tuple[int, str] | None = None
-    work: list[tuple[int, int]] = []
+    inner: tuple[int, range, str] | None = None
+    work: list[tuple[int, range]] = []
     for number, (source, line, over_stages) in enumerate(calls):
         path = _path_in_function(source, line)
         for parent, child in zip(path[-2::-1], path[:0:-1], strict=True):
             if inner is not None:
-                work += [(number, after.lineno) for after in _siblings_after(parent, child) if _changes_anything(after)]
+                work += [(number, _lines(after)) for after in _siblings_after(parent, child) if _changes_anything(after)]
             if isinstance(parent, ast.For | ast.While):
                 if parent.lineno in over_stages:
                     return None
                 if inner is not None:
-                    return Epochs(*inner, *work[0]) if work else None
+                    lines = [found for call, found in work if call == work[-1][0]]
+                    return Epochs(*inner, work[-1][0], range(lines[0].start, lines[-1].stop)) if work else None
                 counts = isinstance(parent, ast.For) and _name(parent.iter) == "range"
-                inner = number, getattr(getattr(parent, "target", None), "id", "") if counts else ""
+                inner = number, _lines(parent), getattr(getattr(parent, "target", None), "id", "") if counts else ""
     return None
+
+
+def _lines(statement: ast.stmt) -> range:
+    return range(statement.lineno, (statement.end_lineno or statement.lineno) + 1)
 
 
 def _changes_anything(statement: ast.stmt) -> bool:

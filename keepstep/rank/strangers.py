@@ -32,7 +32,9 @@ def trust(shm: Path, hosts: Iterable[str], networks: str) -> None:
 def stranger(shm: Path, local: End, remote: End) -> str | None:
     """Describe who has connected from ``remote`` to our ``local``. None: the job itself. Empty: unknown, because the caller has hung up."""
     theirs = find_socket(remote, local)
-    if (theirs is not None and theirs.user in (os.geteuid(), 0)) or _is_trusted(shm, remote[0]):  # root needs no port to read our memory
+    if (theirs is not None and theirs.user in (os.geteuid(), 0)) or _is_trusted(
+        shm, remote[0], is_local=theirs is not None
+    ):  # root needs no port
         return None
     if theirs is not None:
         return "" if theirs.user is None else f"user {theirs.user} of this machine"
@@ -40,7 +42,8 @@ def stranger(shm: Path, local: End, remote: End) -> str | None:
     return f"the address {remote[0]}, which is not a node of the job," if ours is not None and ours.state == ESTABLISHED else ""
 
 
-def _is_trusted(shm: Path, address: Address) -> bool:
+def _is_trusted(shm: Path, address: Address, is_local: bool) -> bool:
+    """A whole network admits no user of this machine. Only an entry for this very address does, as a local proxy needs."""
     try:
         hosts, _, networks = (shm / _FILE).read_text().partition("\n")
     except OSError:
@@ -49,7 +52,8 @@ def _is_trusted(shm: Path, address: Address) -> bool:
         return True
     for network in networks.split():
         with contextlib.suppress(ValueError):  # a mistyped network trusts no one, and the event about the refusal names the variable
-            if address in ip_network(network, strict=False):
+            trusted = ip_network(network, strict=False)
+            if address in trusted and not (is_local and trusted.num_addresses > 1):
                 return True
     return False
 

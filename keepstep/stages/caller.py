@@ -62,7 +62,11 @@ def find_caller() -> Caller:
         shell=shell,
         sources=" ".join(sources),
     )
-    return Caller(key, ", ".join([*lines[-1:], *values])[:200] or os.path.basename(sys.argv[0]), frozenset(loops))
+    return Caller(
+        key,
+        ", ".join([*lines[-1:], *(value for value in values[:4] if len(value) <= 60)]) or os.path.basename(sys.argv[0]),
+        frozenset(loops),
+    )
 
 
 def _script_frames() -> Iterator[FrameType]:

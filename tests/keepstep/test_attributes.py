@@ -190,6 +190,7 @@ def test_a_flag_does_not_claim_that_a_lost_file_is_open() -> None:
         (np.array(["text"]), "type ndarray"),
         (torch.ones(2).to_sparse(), "type Tensor"),
         (Callback(rule=lambda: 1), "local function"),
+        (Callback(rule=(lambda: lambda: 1)()), "local function"),
     ],
 )
 def test_what_cannot_be_saved_is_named(value: Any, words: str) -> None:

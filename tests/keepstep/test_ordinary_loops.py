@@ -64,6 +64,17 @@ def test_a_checkpoint_and_a_stop_come_one_step_after_the_end_of_an_epoch(shm: Pa
     assert len(epochs(rank(shm), stops_after=6)) == newest(shm) == 7
 
 
+def test_a_script_that_asks_once_per_epoch_stops_after_its_validation(shm: Path) -> None:
+    run, data, held_out = rank(shm), Batches(6, 2), Batches(4, 2)
+    run.restore(data=data, held_out=held_out)
+    while data.epoch < 9 and not run.should_stop:
+        for _ in data:
+            run._stop_requested = run.steps >= 7
+            run.step()
+        list(held_out)
+    assert (run.steps, said(shm, "StateChanged")) == (9, "")
+
+
 def test_epochs_of_one_step_get_snapshots_and_a_warning(shm: Path) -> None:
     break_off(lambda: epochs(rank(shm), 3, batch_size=6))
     assert newest(shm) == 3
@@ -89,7 +100,10 @@ def test_without_a_known_source_the_skipped_work_is_named(shm: Path, resumes_aft
 @pytest.mark.parametrize(
     ("calls", "found"),
     [
-        ([("def train():\n for i in range(3):\n  step()", 3, []), ("while more:\n train()\n validate()", 2, [])], Epochs(0, "i", 1, 3)),
+        (
+            [("def train():\n for i in range(3):\n  step()", 3, []), ("while more:\n train()\n validate()", 2, [])],
+            Epochs(0, range(2, 4), "i", 1, range(3, 4)),
+        ),
         ([("for e in es:\n for b in bs:\n  step()\n print(e)\n if stop:\n  break", 3, [])], None),
         ([("for seed in seeds:\n for b in bs:\n  step()\n save()", 3, [1])], None),
         ([("for b in bs:\n step()\nsave()", 2, [])], None),
@@ -105,11 +119,14 @@ def test_a_study_kills_at_the_end_of_an_epoch_if_it_can() -> None:
 
 def test_only_what_the_script_changes_in_place_is_restored_in_place(shm: Path) -> None:
     def parts() -> dict[str, Any]:
-        return {"counts": {"a": 0}, "alpha": torch.nn.Parameter(torch.zeros(1)), "initial": [0]}
+        return {"counts": {"a": 0}, "weights": [np.zeros(1)], "alpha": torch.nn.Parameter(torch.zeros(1)), "initial": [0]}
 
     (run := rank(shm)).restore(**(first := parts()))
     first["counts"]["b"], first["alpha"].data[0] = 1, 2
+    first["weights"][0] += 5
     run.step(initial=[3])
-    found = again(shm, 1).restore(**(second := parts()))
+    (weight,) = (second := parts())["weights"]
+    found = again(shm, 1).restore(**second)
+    assert weight == 5
     assert (second["counts"], second["alpha"].item(), second["initial"]) == ({"a": 0, "b": 1}, 2, [0])
     assert (found.counts is second["counts"], found.initial) == (True, [3])
