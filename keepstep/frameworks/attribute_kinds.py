@@ -48,7 +48,7 @@ def has_state_dict(value: Any) -> bool:
 
 
 def is_tool(value: Any) -> bool:
-    """Whether the value is no training state, such as a function, a file, a tracker or a dataset."""
+    """Whether the value is a tool rather than training state, such as a function, a file, a tracker or a dataset."""
     kind: type = type(value)
     return isinstance(value, _TOOL_TYPES) or (not is_module(value) and not isinstance(value, CONTAINERS) and _is_tool_type(kind))
 

@@ -1,7 +1,7 @@
 """Decides whether a curve jumps at a resume. PURE.
 
 It looks at losses and learning rates, which it knows by their names. Other metrics, such as speed and memory, may change at any restart.
-A correct resume is not always exact: GPUs round differently each time, and some loaders shuffle again. So a difference alone is no jump.
+A correct resume is not always exact: GPUs round differently each time, and some loaders shuffle again. A mere difference does not count.
 The limits come from simulated trainings. After you change one, run the soak test in ``test_jumps.py``.
 """
 
@@ -255,7 +255,7 @@ def _sigmas(values: Values) -> float:
 
 
 def _rate_jump(curve: _Curve) -> Jump | None:
-    """A schedule may lower the rate at any step, so a drop alone is no jump."""
+    """A schedule may lower the rate at any step, so a drop alone does not count."""
     same = np.isclose(curve.first, curve.second, rtol=ROUNDING, atol=0)
     if curve.resume.repeatable and not same.all():
         return curve.repeated_jump(int(same.argmin()))
