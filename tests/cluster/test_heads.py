@@ -78,7 +78,7 @@ def kill_head(server: Server) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("again", [False, True], ids=["once", "and again while no server runs"])
+@pytest.mark.parametrize("again", [False, pytest.param(True, marks=pytest.mark.soak)], ids=["once", "and again while no server runs"])
 def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own_server: Server, again: bool) -> None:
     job = alone(own_server)
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
@@ -213,7 +213,7 @@ def joined(existing: ExistingRay, tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lost", ["", "gcs_server"], ids=["all of it", "its control service only"])
+@pytest.mark.parametrize("lost", ["", pytest.param("gcs_server", marks=pytest.mark.soak)], ids=["all of it", "its control service only"])
 def test_an_existing_ray_goes_away_and_comes_back_anew(existing: ExistingRay, joined: Server, lost: str) -> None:
     job = alone(joined, resources={"nodes": 1, "processes_per_node": 2})
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
