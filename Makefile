@@ -8,6 +8,8 @@ FOR_TESTS := torch,tensorflow,jax,postgres,s3,tensorboard,dev
 BIN := $(VENV)/bin
 # Two cores must do for tests; libraries that take all of them only slow each other down.
 export OMP_NUM_THREADS ?= 1
+# Tests start thousands of processes. Without bytecode, each of them would compile KeepStep again.
+unexport PYTHONDONTWRITEBYTECODE
 # One worker more than cores, because many tests mostly wait.
 PARALLEL := -n 3 --dist worksteal
 
