@@ -94,6 +94,8 @@ class Batches:
     def counted(self, batches: Iterable[Any]) -> Iterator[Any]:
         """Yield the batches that are left in the epoch, and move on with each."""
         is_early = self.feed is None
+        if self.feed is not None:
+            self.feed.begin_fetch()
         for batch in batches:
             self._advance()
             if self.feed is not None:

@@ -14,7 +14,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.position.sources import BATCHES, LOADER
+from keepstep.position.sources import BATCHES, LOADER, progress_of
 from keepstep.rank.loops import Epochs, find_epochs
 from keepstep.rank.user_code import locals_of, user_frames
 
@@ -22,6 +22,7 @@ _Lines = tuple[CodeType | None, range]
 REMEDY = "Move that work before run.step, under a condition for the last batch"
 EVERY_STEP = f"Each step is a whole epoch, so a restart skips the work after it once, at {{place}}. {REMEDY}"
 SKIPPED = f"Training resumed at the start of an epoch, so the work that ends the epoch before, at {{place}}, was skipped. {REMEDY}"
+AT_END = f"Training resumed after the last batch of an epoch. Check that the work at {{place}} ran once for each epoch. {REMEDY}"
 
 
 class EpochEnds:
@@ -31,6 +32,7 @@ class EpochEnds:
         self, parts: Mapping[str, Any], world_size: int, stage_loops: Collection[tuple[str, int]], warn: Callable[[str, str], None]
     ) -> None:
         self._sources = [part for part in parts.values() if _has_common_ends(part, world_size)]
+        self._others = [part for part in parts.values() if is_a(part, LOADER) and not _has_common_ends(part, world_size)]
         self._stage_loops, self._warn = stage_loops, warn
         self._positions = [*map(_position, self._sources)]
         self._place: str | None = None  # of that work
@@ -56,6 +58,8 @@ class EpochEnds:
         self._loop, self._until_done = (loop.f_code, epochs.loop), (work.f_code, range(work.f_lineno, epochs.work.stop))
         if resumed and type(index := locals_of(loop).get(epochs.counter)) is int and index == 0:  # its epochs are not those of a source
             self._warn(place, SKIPPED.format(place=place))
+        elif resumed and any(progress_of(loader)[0].began_at_end for loader in self._others):
+            self._warn(place, AT_END.format(place=place))
 
     def step_finished(self) -> None:
         if self._place is None:
@@ -99,5 +103,5 @@ def _position(source: Any) -> tuple[Any, bool]:
     if is_a(source, BATCHES):
         state = source.state_dict()
         return (state["epoch"], state["sample"]), not state["sample"]
-    count = getattr(source._iterator, "_num_yielded", 0)
-    return (id(source._iterator), count), count in (0, len(source))
+    feed, count = progress_of(source)
+    return feed.used(), count in (0, len(source))

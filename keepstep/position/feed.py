@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Any
 
 from keepstep.position import handover
+from keepstep.position.draws import AHEAD, global_generators
 from keepstep.position.lookahead import Lookahead, Step
 from keepstep.position.signs import Prints, ScriptSigns, callers, prints_of
 
@@ -44,6 +45,10 @@ class Feed:
         self._prints: dict[int, Prints] = {}
         self._paths: list[Hashable] = []
         self._fetched_by: list[FrameType] = []
+        self._ended_at, self._was_between_passes = 0, True  # the batch after which an iteration ended last; at the last step
+        self.began_at_end = False  # the first iteration had no batch left
+        self._generators: list[Any] | None = None  # before the first batch, until training gets that
+        self._drew_inside = self._drew_between = False  # for the first batch: in the source; up to the second batch or the handover
 
     @property
     def may_lag(self) -> bool:
@@ -67,6 +72,11 @@ class Feed:
         """Whether a snapshot may need the position before a later batch than the one that this thread fetches now."""
         return self.may_lag or get_ident() != self._trainer
 
+    def begin_fetch(self) -> None:
+        """Call it before the source prepares a batch, at least the first one."""
+        if not self.handed_out:
+            self._generators = global_generators()
+
     def hand_out(self, batch: Any) -> None:
         """Count a batch. Call it in the thread that fetches."""
         self.handed_out = number = self.handed_out + 1
@@ -76,13 +86,26 @@ class Feed:
             self._prints[number] = prints_of(batch)
         if get_ident() == self._trainer:
             self._fetches_itself = True
+            self._note_draws(number)
         else:
             self.threaded = True
             handover.note(self._receive, number)
         self._receive(number, False)
 
+    def _note_draws(self, number: int) -> None:
+        if self._generators is None:
+            return
+        now = global_generators()
+        if self._generators not in (None, now):  # another thread may have reached ``end`` meanwhile
+            self._drew_inside |= number == 1
+            self._drew_between = True
+        if number > 1 or self.threaded:
+            self._generators = None
+
     def end(self) -> None:
         """Note that an iteration over the source has ended."""
+        self._ended_at, self._generators = self.handed_out, None  # the next iteration draws its seed
+        self.began_at_end |= not self.handed_out
         if self.may_lag:
             self._ends.add(self.handed_out)
 
@@ -93,6 +116,8 @@ class Feed:
             self.warn(UNKNOWN)  # several threads overtake each other
         if number > newest:
             self._received[thread] = number
+            if thread == self._trainer and self.threaded and self._generators is not None:
+                self._note_draws(1)
             if thread == self._trainer and self.lookahead.calibrating and len(self._paths) < REMEMBERED:
                 self._fetched_by = callers()
                 self._paths.append(tuple((frame.f_code, frame.f_lineno) for frame in self._fetched_by))
@@ -113,10 +138,16 @@ class Feed:
     def changed_since_step(self) -> bool:
         return self._received.get(self._trainer, 0) != self._at_step
 
+    def is_inside_step(self) -> bool:
+        """Like ``changed_since_step``, but whole passes since the last step do not count: they are a validation."""
+        return self.changed_since_step() and not (self._was_between_passes and self._received[self._trainer] == self._ended_at)
+
     def step_finished(self) -> None:
         self._trainer = get_ident()
         received, lookahead = self._received.get(self._trainer, 0), self.lookahead
         count, self._at_step = received - self._at_step, received
+        self._generators = None if received else self._generators
+        self._was_between_passes = received == self._ended_at
         if not self.may_lag:
             lookahead.trained = received
         else:
@@ -126,10 +157,18 @@ class Feed:
                 lookahead.trained, lookahead.certain = held[-1] if held else min(lookahead.trained + 1, self.handed_out), bool(held)
             else:
                 lookahead.step_finished(Step(received, count, received in self._ends, self._paths), signs)
+            self._warn_about_draws(signs)
             self._forget(lookahead.trained - REMEMBERED_AFTER if self.may_lag else received + 1)
         self._doubts = 0 if lookahead.certain else self._doubts + 1
         if self._doubts and not self.may_clear_up:
             self.warn(UNKNOWN)
+
+    def _warn_about_draws(self, signs: ScriptSigns) -> None:
+        """Warn if a prefetcher draws. Without one in between, it is the loop that drew after the first batch, for dropout."""
+        is_ahead = (self.threaded or self.lookahead.ahead) and self.lookahead.certain and not self._was_between_passes
+        if is_ahead and (self._drew_inside or (self._drew_between and signs.may_buffer())):
+            self._drew_inside = self._drew_between = False
+            self.warn(AHEAD)
 
     def _forget(self, before: int) -> None:
         self._paths = []

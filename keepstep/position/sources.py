@@ -6,9 +6,10 @@ import sys
 import weakref
 from collections.abc import Callable, Mapping
 from functools import cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from keepstep.frameworks.arrays import is_a
+from keepstep.position.draws import IN_WORKERS, WatchedCollate
 from keepstep.position.feed import EARLY, REMEMBERED_AFTER, Feed
 from keepstep.snapshot.elastic import copied
 
@@ -17,6 +18,11 @@ GUESSED = (
     "When this state was saved, KeepStep could not tell which batch of {name} training had reached. A few samples may now be skipped or "
     "repeated. To avoid that, iterate over {name} in the training loop, or in one thread that hands each batch over through a queue.Queue"
 )
+NEW_ORDER = (
+    "The sampler of {name} cannot save its order, so a restart shuffles the current epoch again: some samples are repeated and others "
+    "skipped. Use shuffle=True, a DistributedSampler, or a sampler with state_dict and load_state_dict"
+)
+_FORGETFUL = [f"torch.utils.data.sampler.{kind}Sampler" for kind in ("Random", "WeightedRandom", "SubsetRandom")]
 _TORCHDATA = "torchdata.stateful_dataloader.stateful_dataloader"
 BATCHES, LOADER = _SOURCES = "keepstep.data.Batches", f"{_TORCHDATA}.StatefulDataLoader"
 _loaders: weakref.WeakKeyDictionary[Any, _LoaderStates] = weakref.WeakKeyDictionary()
@@ -28,10 +34,11 @@ class Feeds:
     def __init__(self, warn: Callable[[str, str], None]) -> None:
         self._warn = warn
         self.by_name: dict[str, Feed] = {}
+        self._loaders: dict[str, _LoaderStates] = {}
 
     def follow(self, parts: Mapping[str, Any]) -> None:
         """Follow the sources among the parts and their attributes, from their current position on."""
-        self.by_name = {}
+        self.by_name, self._loaders = {}, {}
         for part_name, part in parts.items():
             held = {f"{part_name}.{key}": value for key, value in getattr(part, "__dict__", {}).items() if is_a(value, *_SOURCES)}
             for name, source in ({part_name: part} | held).items():
@@ -39,7 +46,8 @@ class Feeds:
                 if is_a(source, BATCHES):
                     feed = source.feed or source.follow(Feed(warn))
                 elif is_a(source, LOADER):
-                    feed = (_loaders.get(source) or _LoaderStates(source, Feed(warn))).feed
+                    self._loaders[name] = _loaders.get(source) or _LoaderStates(source, Feed(warn))
+                    feed = self._loaders[name].feed
                 else:
                     continue
                 if feed not in self.by_name.values():
@@ -50,11 +58,19 @@ class Feeds:
 
     def state(self) -> dict[str, Any]:
         """Return what a restart should know about each position."""
-        return {name: {"guessed": feed.is_guessed, "ahead": feed.lookahead.learned} for name, feed in self.by_name.items()}
+        return {
+            name: {"guessed": feed.is_guessed, "ahead": feed.lookahead.learned, "generator": self._generator_of(name)}
+            for name, feed in self.by_name.items()
+        }
+
+    def _generator_of(self, name: str) -> Any:
+        return self._loaders[name].generator_state() if name in self._loaders else None
 
     def resume(self, state: Mapping[str, Any]) -> None:
         for name in state.keys() & self.by_name.keys():
             self.by_name[name].lookahead.learned = state[name]["ahead"]
+            if name in self._loaders:
+                self._loaders[name].restore_generator(state[name]["generator"])
             if state[name]["guessed"]:
                 self.warn(name, GUESSED)
 
@@ -63,11 +79,26 @@ class Feeds:
             feed.step_finished()
 
     def changed_since_step(self) -> bool:
-        return any(feed.changed_since_step() for feed in self.by_name.values())
+        return any(feed.is_inside_step() for feed in self.by_name.values())
 
     def may_clear_up(self) -> bool:
         """Whether a snapshot should wait for a later step."""
         return any(feed.may_clear_up for feed in self.by_name.values())
+
+
+class _After(NamedTuple):
+    """A loader after one of its batches."""
+
+    state: Any
+    yielded: int  # in this epoch
+    generator: Any
+
+
+def progress_of(loader: Any) -> tuple[Feed, int]:
+    """Return (the feed of a loader among the parts, the batches of the current epoch that training has used)."""
+    states = _loaders[loader]
+    after = states.lagging()
+    return states.feed, getattr(loader._iterator, "_num_yielded", 0) if after is None else after.yielded
 
 
 class _LoaderStates:
@@ -76,35 +107,66 @@ class _LoaderStates:
     def __init__(self, loader: Any, feed: Feed) -> None:
         _patch_iterators()
         self.feed, self._loader = feed, weakref.ref(loader)
-        self._states: dict[int, Any] = {}
+        self._states: dict[int, _After] = {}
         started = loader._iterator is not None and not loader._initial_iter_for_state_dict
         self._early: Callable[[], Any] = weakref.ref(loader._iterator) if started else lambda: None
         _loaders[loader], loader.state_dict = self, self._state_dict
+        if loader.num_workers:
+            loader.collate_fn = WatchedCollate(loader.collate_fn, lambda: feed.warn(IN_WORKERS))
+        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+        if is_a(sampler, *_FORGETFUL) and not hasattr(sampler, "state_dict"):
+            feed.warn(NEW_ORDER)
+
+    def lagging(self) -> _After | None:
+        """Return the loader as training has left it, or None if it has not moved since."""
+        return self._states.get(self.feed.used()) if self.feed.threaded or self.feed.used() < self.feed.handed_out else None
 
     def _state_dict(self) -> Any:
         loader: Any = self._loader()
-        state = self._states.get(self.feed.used()) if self.feed.threaded or self.feed.used() < self.feed.handed_out else None
-        return type(loader).state_dict(loader) if state is None else state
+        after = self.lagging()
+        return type(loader).state_dict(loader) if after is None else after.state
+
+    def generator_state(self) -> Any:
+        after = self.lagging()
+        return _generator_state(self._loader()) if after is None else after.generator
+
+    def restore_generator(self, state: Any) -> None:
+        """torchdata restores the loader's ``generator`` without the seed that each epoch draws, so later epochs would get another order."""
+        loader: Any = self._loader()
+        if state is not None and loader.generator is not None:
+            type(loader).state_dict(loader)  # creates the iterator, which draws
+            loader.generator.set_state(state)
+
+    def _remember(self, number: int, iterator: Any) -> None:
+        self._states[number] = _After(copied(iterator.state_dict()), iterator._num_yielded, _generator_state(self._loader()))
 
     def fetch(self, iterator: Any, fetch: Callable[[Any], Any]) -> Any:
-        feed, loader = self.feed, self._loader()
+        feed = self.feed
+        loader: Any = self._loader()
         # Persistent workers start again with the same iterator.
         if iterator is self._early() and (iterator._num_yielded or not getattr(loader, "persistent_workers", False)):
             feed.warn(EARLY)
         self._early = lambda: None
         if not feed.handed_out:
-            self._states[0] = copied(iterator.state_dict())
+            self._remember(0, iterator)
+            if isinstance(loader.collate_fn, WatchedCollate):  # the workers of one epoch are enough
+                loader.collate_fn = loader.collate_fn.collate
+        feed.begin_fetch()
         try:
             batch = fetch(iterator)
         except StopIteration:
             feed.end()
             raise
         if feed.needs_history():
-            self._states[feed.handed_out + 1] = copied(iterator.state_dict())
+            self._remember(feed.handed_out + 1, iterator)
         for number in [number for number in list(self._states) if number < feed.trained - REMEMBERED_AFTER or not feed.needs_history()]:
             del self._states[number]
         feed.hand_out(batch)
         return batch
+
+
+def _generator_state(loader: Any) -> Any:
+    return None if loader.generator is None else loader.generator.get_state()
 
 
 @cache

@@ -23,7 +23,10 @@ def is_user_file(file: str) -> bool:
 @lru_cache(maxsize=256)
 def _has_packages(folder: str) -> bool:
     """Whether ``pip install --target`` has filled this folder."""
-    return any(Path(folder).glob("*.dist-info"))
+    try:
+        return any(name.endswith(".dist-info") for name in os.listdir(folder))
+    except OSError:
+        return False
 
 
 def user_files(code: type | FunctionType | FrameType) -> tuple[str, ...]:
@@ -41,12 +44,13 @@ def _class_files(kind: type) -> tuple[str, ...]:
 
 
 def user_frames() -> list[FrameType]:
-    """Return the frames of the user's code in this thread, innermost first."""
+    """Return the frames of the user's code in this thread, innermost first. They end at the script: the launcher is no user code."""
     frames, frame = [], sys._getframe(1).f_back
     while frame is not None:
         if user_files(frame):
             frames.append(frame)
-        frame = frame.f_back
+        is_script = frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__"
+        frame = None if is_script else frame.f_back
     return frames
 
 

@@ -6,8 +6,6 @@ import contextlib
 import os
 import re
 import sys
-import traceback
-from collections.abc import Iterator
 from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import takewhile
@@ -17,7 +15,7 @@ from types import FrameType
 from typing import Any
 
 from keepstep.rank.loops import surroundings
-from keepstep.rank.user_code import locals_of, user_files
+from keepstep.rank.user_code import locals_of, user_frames
 from keepstep.stages.keys import StageKey, stable_words
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
@@ -38,7 +36,7 @@ class Caller:
 def find_caller() -> Caller:
     """Describe the place in the user's script that has led to this call."""
     places, lines, values, sources, loops = [], [], [], [], set()
-    for frame in _script_frames():
+    for frame in user_frames():
         file, line = os.path.abspath(frame.f_code.co_filename), frame.f_lineno
         lines.append(f"{os.path.basename(file)}:{line}")
         with contextlib.suppress(OSError, ValueError, SyntaxError, RecursionError):
@@ -67,15 +65,6 @@ def find_caller() -> Caller:
         ", ".join([*lines[-1:], *(value for value in values[:4] if len(value) <= 60)]) or os.path.basename(sys.argv[0]),
         frozenset(loops),
     )
-
-
-def _script_frames() -> Iterator[FrameType]:
-    """Yield the frames of the user's code, innermost first. Those of the launcher differ between warm and cold starts."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if user_files(frame):
-            yield frame
-        if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
-            return
 
 
 def _values(frame: FrameType, names: list[str]) -> list[str]:

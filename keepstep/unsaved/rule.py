@@ -171,9 +171,10 @@ class Look:
             return id(value) in self._walk.in_parts
         sampler = fields.get("batch_sampler") or fields.get("_index_sampler")
         inner = (value, sampler, getattr(sampler, "sampler", None), fields.get("sampler"), fields.get("dataset"), fields.get("_dataset"))
-        owned = [getattr(part, "_iterator", None) for part in self._parts.values() if is_source(part)]
+        # Not by the loader's iterator: a thread may begin the next epoch while we look.
+        owned = (getattr(part, "_index_sampler", part) is fields.get("_index_sampler") for part in self._parts.values() if is_source(part))
         stateful = (id(one) in self._walk.in_parts and hasattr(type(one), "state_dict") for one in inner)
-        return any(stateful) or any(one is value for one in owned) or type(sampler).__module__.startswith("keepstep.")
+        return any(stateful) or any(owned) or type(sampler).__module__.startswith("keepstep.")
 
 
 def mark_of(found: Found) -> Mark:

@@ -10,12 +10,14 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 from keepstep.client.resume import pauses
 from keepstep.data import Batches
 from keepstep.rank.loops import Epochs, find_epochs
 from keepstep.run import Run
 from keepstep.snapshot.slots import holdings, pinned_steps
+from tests.keepstep.test_prefetching import delayed, threaded
 from tests.keepstep.test_run import again, rank
 from tests.keepstep.test_stages import said
 
@@ -73,6 +75,49 @@ def test_a_script_that_asks_once_per_epoch_stops_after_its_validation(shm: Path)
             run.step()
         list(held_out)
     assert (run.steps, said(shm, "StateChanged")) == (9, "")
+
+
+def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
+    run, data, held_out = rank(shm, KEEPSTEP_SNAPSHOT_EVERY="4"), Batches(6, 2), Batches(4, 2)
+    run.restore(data=data, held_out=held_out)
+    for _ in range(2):
+        for _batch in data:
+            run.step()
+        list(held_out)
+    run.finish()
+    assert newest(shm) == 6
+
+
+@pytest.mark.parametrize("wrap", [delayed, threaded])
+def test_the_end_of_an_epoch_is_found_behind_a_prefetcher(shm: Path, wrap: Any) -> None:
+    run, data, saved = rank(shm), StatefulDataLoader(torch.arange(28.0), 4, shuffle=True), []
+    run.restore(data=data)
+    for _ in range(2):
+        for _batch in wrap(data):
+            run.step()
+            saved.append(run.steps > 2 and newest(shm))
+        np.save(shm / "evaluation", 1)
+    assert ({6, 8, 13} <= set(saved), {7, 14} & set(saved)) == (True, set())
+
+
+@pytest.mark.parametrize(("resumes_after", "warns"), [(2, False), (3, True)])
+def test_a_resume_after_the_last_batch_of_a_stream_is_named(shm: Path, resumes_after: int, warns: bool) -> None:
+    class Stream(torch.utils.data.IterableDataset[int]):
+        def __iter__(self) -> Any:
+            yield from range(3)
+
+    def train(run: Run, last: int) -> None:
+        run.restore(data=(data := StatefulDataLoader(Stream())))
+        while True:
+            for _batch in data:
+                run.step()
+                if run.steps == last:
+                    return
+            np.save(shm / "evaluation", 1)
+
+    train(rank(shm), resumes_after)
+    train(again(shm, resumes_after), 5)
+    assert ("ran once for each epoch" in said(shm, "StateChanged")) is warns
 
 
 def test_epochs_of_one_step_get_snapshots_and_a_warning(shm: Path) -> None:

@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import multiprocessing
 import queue
+import random
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -13,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -138,7 +140,7 @@ def train(shm: Path, step: int, last: int, wrap: Wrap, way: str) -> dict[int, li
     data: Any = Batches(ROWS, 4, seed=3)
     if "stateful" in way:
         torch.manual_seed(3)
-        data = StatefulDataLoader(ROWS, 4, shuffle=True)
+        data = StatefulDataLoader(ROWS, 4, shuffle=True, generator=torch.Generator().manual_seed(1) if "generator" in way else None)
     run.restore(data=data)
     source = data.loader(ROWS) if "loader" in way else data
     batches = epochs(lambda: wrap(source)) if "per epoch" in way else wrap(epochs(lambda: source))
@@ -152,6 +154,7 @@ def train(shm: Path, step: int, last: int, wrap: Wrap, way: str) -> dict[int, li
             del batch
         trained[run.steps + 1] = samples
         run.step()
+    getattr(batches, "close", list)()  # ends its thread, as a kill would
     return trained
 
 
@@ -188,6 +191,7 @@ WRAPS = [iter, threaded, pooled, filled_first, delayed, lined_up, Preloader, fil
 WAYS = ["", "per epoch", "holds nothing", "accumulates", "skips", "loader, per epoch, holds nothing", "stateful", "stateful, per epoch"]
 WAYS += ["accumulates, per epoch", "skips, per epoch", "stateful, accumulates, skips"]
 FAST = [(threaded, "stateful, accumulates, skips"), (delayed, "stateful, per epoch"), (lined_up, "holds nothing"), (iter, "skips")]
+FAST += [(iter, "stateful, generator, per epoch"), (lined_up, "stateful, generator")]
 SLOW = [pytest.param(wrap, way, marks=pytest.mark.slow) for wrap, way in zip(WRAPS, WAYS, strict=False)]
 
 
@@ -262,3 +266,48 @@ def test_a_reader_in_another_process_is_reported(shm: Path) -> None:
         reader.start()
         reader.join()
     assert "Another process reads data" in warnings(shm)
+
+
+class Noisy(torch.utils.data.Dataset[Any]):
+    def __init__(self, draw: Callable[[], Any]) -> None:
+        self.draw = draw
+
+    def __len__(self) -> int:
+        return len(ROWS)
+
+    def __getitem__(self, index: int) -> Any:
+        return ROWS[index] + self.draw()
+
+
+def jittered(batches: Any) -> Iterator[Any]:
+    return (batch + torch.rand(1) for batch in batches)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.parametrize(
+    ("draw", "workers", "wrap", "warning"),
+    [
+        (random.random, 0, iter, ""),
+        (float, 0, jittered, ""),
+        (float, 0, threaded, ""),
+        (float, 0, delayed, ""),
+        (float, 1, iter, ""),
+        (random.random, 0, threaded, "before training reaches them"),
+        (np.random.rand, 0, Preloader, "before training reaches them"),
+        (float, 0, lambda batches: Preloader(jittered(batches)), "before training reaches them"),
+        (float, 0, lambda batches: threaded(jittered(batches)), "before training reaches them"),
+        (np.random.rand, 1, iter, "The workers of data draw random numbers"),
+    ],
+)
+def test_random_numbers_that_no_snapshot_sees_are_reported(shm: Path, draw: Any, workers: int, wrap: Wrap, warning: str) -> None:
+    run, data = start(shm, 0), StatefulDataLoader(Noisy(draw), 4, shuffle=True, num_workers=workers)
+    run.restore(data=data)
+    for _batch in itertools.islice(wrap(data), 4):
+        torch.rand(1)  # dropout
+        run.step()
+    assert warning in warnings(shm) if warning else warnings(shm) == ""
+
+
+def test_a_sampler_that_forgets_its_order_is_reported(shm: Path) -> None:
+    start(shm, 0).restore(data=StatefulDataLoader(ROWS, 4, sampler=torch.utils.data.WeightedRandomSampler([1.0] * 28, 28)))
+    assert "The sampler of data cannot save its order" in warnings(shm)
