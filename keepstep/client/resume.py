@@ -144,7 +144,7 @@ def _blame(differences: Sequence[Difference], disturbed: Trace) -> Answer:
     else:
         advice = f"Check whether the script changes {first.part} after it is restored, or updates it from state that is not saved."
     if any(warning.reason == EventReason.STATE_NOT_SAVED for warning in disturbed.warnings):
-        advice += " The warnings name such state."
+        advice = advice.removesuffix(" Pass it to `run.restore`.") + " The warnings name such state."
     return Answer("differs", f"{where}, {first.path} {what}{ranks}. {advice}", first.step, first.part, first.rank, differences)
 
 

@@ -43,7 +43,7 @@ def warnings(lost: Iterable[Found], parts: dict[str, Any], step: int) -> Iterato
         elif first.kind is Kind.DATA:
             yield key, DATA.format(**facts) + (BATCHES if hasattr(first.value, "state_dict") else LOADER)
         else:
-            what = first.place.path + (f" (like {len(others)} more in {first.place.holder})" if others else "")
+            what = first.place.path + (f" (and {len(others)} more in {first.place.holder})" if others else "")
             yield key, CHANGES.format(what=what) + _remedy(first, parts)
 
 

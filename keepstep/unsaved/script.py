@@ -107,7 +107,7 @@ class Script:
             else:
                 targets, value = ([f"{function}()", f".{function}"], node.value) if isinstance(node, ast.Return) else _assignment(node)
                 for key in targets if value else ():
-                    self._sources[key] |= guards | _keys(value)
+                    self._sources[key] |= guards | _keys(value) | _indices(node)
                     if (_CLOCKS | self.clocks) & _keys(value):
                         self.clocks.add(key)
                 if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Div):
@@ -161,7 +161,7 @@ class _Effects:
         """``guards`` is None outside of any condition."""
         for node in body:
             if isinstance(node, ast.If):
-                self._read([*node.body, *node.orelse], (guards or set()) | self._origins(_keys(node.test)))
+                self._read_branches(node, (guards or set()) | self._origins(_keys(node.test)))
             elif isinstance(node, ast.For):
                 self._aliases |= dict(_items(node.target, node.iter))
                 self._set(_targets(node.target), set(), guards)
@@ -178,6 +178,14 @@ class _Effects:
                     key, read = change
                     owner = self._aliases.get(key, key)
                     self._set([owner], {owner if each == key else each for each in read}, guards)
+
+    def _read_branches(self, node: ast.If, guards: set[str]) -> None:
+        """Neither branch sees what the other one sets."""
+        before = dict(self._needs)
+        self._read(node.body, guards)
+        first, self._needs = self._needs, before
+        self._read(node.orelse, guards)
+        self._needs |= {key: needs | self._needs.get(key, set()) for key, needs in first.items()}
 
     def _origins(self, keys: Iterable[str]) -> set[str]:
         return {origin for key in keys for origin in self._needs.get(key, {key})}
@@ -217,6 +225,13 @@ def _assignment(node: ast.AST) -> tuple[list[str], ast.AST | None]:
     if isinstance(node, ast.AnnAssign | ast.NamedExpr):
         return _targets(node.target), node.value
     return (_targets(node.target), node) if isinstance(node, ast.AugAssign) else ([], None)
+
+
+def _indices(node: ast.AST) -> set[str]:
+    """Return the keys that decide where an assignment writes, such as the pointer into a ring buffer."""
+    targets = getattr(node, "targets", [getattr(node, "target", None)])
+    places = (inner for target in targets if target for inner in ast.walk(target) if isinstance(inner, ast.Subscript))
+    return {key for place in places for key in _keys(place.slice)}
 
 
 def _fetches(value: ast.AST) -> bool:

@@ -196,6 +196,13 @@ CASES: dict[str, tuple[list[str], dict[str, str]]] = {
         ["net[3].center"],
         {"setup": WARMS % "self.center.lerp_(self.last.mean(0), 0.5); return x - self.center"},
     ),
+    "pointer into a ring buffer": (
+        ["slot"],
+        {
+            "setup": "parts['ring'] = ring = torch.ones(7); slot = 0; result = ring.tolist",
+            "body": "ring[slot] = train(scale=ring.sum().item()); slot = (slot + 2) % 7",
+        },
+    ),
     "scratch on a module": ([], {"setup": WARMS % "return x"}),
     "counter": (["global_step"], {"setup": "global_step = 0; result = lambda: global_step", "body": "train(); global_step += 1"}),
     "counter from run.steps": ([], {"after": "done = run.steps", "body": "done += 1; train(scale=done)"}),
@@ -228,7 +235,7 @@ CASES: dict[str, tuple[list[str], dict[str, str]]] = {
     "bookkeeping": ([], {"setup": BOOKKEEPING, "body": KEEPS_BOOKS}),
 }
 FAST = ("master weights", "an adapter that copies them", "second model", "counter on a module", "plain loader", "bookkeeping")
-NAMED = re.compile(r"It is (\S+)\. |comes from (\S+) |^(\S+) (?:\(like .*\) )?changes")
+NAMED = re.compile(r"It is (\S+)\. |comes from (\S+) |^(\S+) (?:\(and .*\) )?changes")
 
 
 def execute(shm: Path, script: Path, last: int, restored: int | None = None) -> str:
@@ -299,6 +306,7 @@ def test_a_look_keeps_no_tensor_alive(shm: Path) -> None:
         ("if x is not None: y, x = x, next(it)", set()),
         ("state = train(state, *next(it))", {"state"}),
         ("if score > best: best = score", {"best"}),
+        ("if score > best: best, waited = score, 0\n    else: waited += 1", {"best", "waited"}),
         ("if now: score = evaluate()", set()),
         ("for e, p in zip(ema, params): e.mul_(0.9).add_(p)", {"ema"}),
         ("for g, p in zip(flat, params): g.zero_(); g.add_(p)", set()),
@@ -306,5 +314,5 @@ def test_a_look_keeps_no_tensor_alive(shm: Path) -> None:
 )
 def test_what_a_loop_carries(body: str, carried: set[str]) -> None:
     script = Script()
-    script.add(f"while True:\n    {body}\n    run.step()", [3])
+    script.add(f"while True:\n    {body}\n    run.step()", [3 + body.count("\n")])
     assert script.carried == carried

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.rank.loops import repeats_fully, work_after
+from keepstep.rank.report import RankPhase
 from keepstep.rank.step_calls import note_calls
 from tests.workers.make import NOW, ended, rank
 from workers.contract.messages import RankReport
@@ -54,6 +55,7 @@ SCRIPT = textwrap.dedent("""
         pytest.param(ended(0, -9, NOW, step_at=NOW - 0.4), None, id="right after a step"),
         pytest.param(ended(0, -9, NOW, step_at=NOW - 9, step_seconds=5.0), None, id="in a step that takes long"),
         pytest.param(ended(0, -9, NOW, step=None, step_at=None), None, id="before its first step"),
+        pytest.param(ended(0, -9, NOW, step_at=NOW - 9, phase=RankPhase.DONE), None, id="after the end of its script"),
         pytest.param(rank(0), None, id="it lives"),
         pytest.param(ended(1, -9, NOW, step_at=NOW - 9), None, id="it has left no calls"),
     ],

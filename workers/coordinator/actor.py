@@ -335,7 +335,7 @@ class Coordinator:
             index, (message, status) = await self._ask_agent_of(rank, "drill", fault, rank)
         except RayActorError:
             if fault != "agent":
-                raise
+                raise ValueError(f"rank {rank} is not running; try again when the job trains") from None
             return f"the agent of rank {rank} has died"  # on a busy node, it kills itself before its answer is sent
         self.agents.heard(index, status)
         return str(message)

@@ -23,7 +23,7 @@ def unrepeated_work(shm: Path, rank: RankReport, frames: Sequence[str] | None) -
     """Return the place of the work after ``run.step()`` in which the rank was probably interrupted, such as "train.py:16"; else None.
 
     ``frames``: its stack, if taken since its last step. Without one, we assume that a rank that died long after a step was in that work."""
-    if rank.step is None or rank.step_at is None or rank.ended_at is None:
+    if rank.step is None or rank.step_at is None or rank.ended_at is None or rank.phase is RankPhase.DONE:
         return None
     soon = rank.ended_at - rank.step_at < max(MIN_SECONDS_AFTER_STEP, MIN_STEPS_AFTER_STEP * (rank.step_seconds or 0.0))
     if soon and rank.phase is not RankPhase.PAUSED:
