@@ -34,14 +34,9 @@ gpu: $(VENV)/.all  ## the PyTorch, TensorFlow and JAX examples on a GPU, with a 
 test-hosts: $(VENV)/.all  ## several machines made of Linux namespaces: systemd, a lost machine, Slurm. Needs root
 	$(BIN)/python -m pytest tests/cluster/test_hosts.py tests/cluster/test_slurm.py $(ARGS)
 
-# Everything but `soak` tests, whose schedule is random or very long. Tests that fail get a second chance, alone: a machine of two cores that
-# also does something else may be too slow for them once.
-CI_TESTS = $(BIN)/python -m pytest -m "not soak" $(ARGS)
-ALONE = tests/cluster tests/api/test_overload.py
-AGAIN = --last-failed --last-failed-no-failures none
-ci: check audit  ## what must pass before a change lands: everything that is deterministic
-	$(CI_TESTS) $(ALONE:%=--ignore %) $(PARALLEL) || $(CI_TESTS) $(ALONE:%=--ignore %) $(AGAIN)
-	$(CI_TESTS) $(ALONE) || $(CI_TESTS) $(ALONE) $(AGAIN)
+CI_BEGAN := $(or $(CI_BEGAN),$(shell date +%s))
+ci: $(VENV)/.all  ## what must pass before a change lands: check, audit and all tests but the soaks; lists the tests that needed a second run
+	PARALLEL="$(PARALLEL)" $(BIN)/python -m tests.ci $(CI_BEGAN) $(ARGS)
 
 sim: $(VENV)/.all  ## the simulation over many seeds: make sim SIM_SEEDS=5000, or one: make sim SIM_SEED=17
 	$(BIN)/python -m pytest tests/simulation --timeout=0 --sim-seeds $(or $(SIM_SEEDS),1000) $(if $(SIM_SEED),--sim-seed $(SIM_SEED)) $(ARGS)
@@ -101,10 +96,12 @@ clean:
 	rm -rf $(VENV) dist .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
 # Says what is installed and how long it takes, then shows in one line what pip does, if there is a terminal.
+# pip would compile on one core, and the tests of all libraries too. A few files are for other Pythons, so they do not compile.
 define install
 @echo "Installing $(2) into $(VENV), which takes a few minutes the first time ..."
-@set -o pipefail; $(PYTHON) -m pip --python $(BIN)/python install --progress-bar off -c constraints.txt -e '.[$(1)]' \
+@set -o pipefail; $(PYTHON) -m pip --python $(BIN)/python install --no-compile --progress-bar off -c constraints.txt -e '.[$(1)]' \
   | while IFS= read -r line; do [ ! -t 1 ] || printf '\r\033[K%.78s' "$$line"; done && { [ ! -t 1 ] || printf '\r\033[K'; }
+@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/site-packages/.*/tests/' $(VENV)/lib || true
 endef
 
 # The system's pip fills the environment, since Debian's Python has no ensurepip to put one into it.
