@@ -6,6 +6,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -34,3 +35,16 @@ def warm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
     made = Warm(tmp_path_factory.mktemp("warm"))
     yield made
     made.close()
+
+
+@pytest.fixture(scope="session")
+def warm_tensorflow(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+    with closing(Warm(tmp_path_factory.mktemp("tensorflow"), framework="tensorflow")) as made:
+        yield made
+
+
+@pytest.fixture(scope="session")
+def warm_trainers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+    """Has imported Lightning and transformers too."""
+    with closing(Warm(tmp_path_factory.mktemp("trainers"), "chosen_trainer.py")) as made:
+        yield made

@@ -23,7 +23,6 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from keepstep.frameworks.attributes import Attributes, by_class
 from keepstep.frameworks.model_files import Move, location
 from keepstep.snapshot.tree import flatten, unflatten
-from tests.keepstep.group import alone
 
 
 class Mode(enum.Enum):
@@ -238,7 +237,3 @@ def test_a_retry_gets_copies_of_the_model_files_that_attributes_name(tmp_path: P
     Move(earlier).copy_best_files()  # as a finished stage does at every restart
     assert Path("best.pth").read_text() == "better"
     assert list(retry.warnings) == [str(tmp_path / "first/b.pt")]
-
-
-def test_a_fit_may_begin_with_a_batch_that_replicas_cannot_share_evenly(tmp_path: Path) -> None:
-    assert alone("fit_uneven.py", cwd=tmp_path) == {"batches=[4]": "epoch=1"}

@@ -10,7 +10,6 @@ import pytest
 from keepstep.rank.report import StepTimes
 from keepstep.rank.status_page import StatusPage
 from orchestrator.core.bottleneck import Bottleneck
-from tests.keepstep.group import Group
 from tests.keepstep.warm import Warm
 from tests.orchestrator.test_bottleneck import judge
 
@@ -47,13 +46,9 @@ def test_pytorch(warm: Warm, shm: Path, arguments: str, ranks: int, kind: str, r
 
 
 @pytest.mark.parametrize(("devices", "otherwise"), [("1", "compute"), ("2", "unknown")])
-def test_keras(shm: Path, devices: str, otherwise: str) -> None:
-    group = Group(shm, 1, KEEPSTEP_DEVICES=devices)
-    group.start("fit_bound.py")
-    try:
-        printed = group.wait([0])[0]
-    finally:
-        group.end()
+def test_keras(warm_tensorflow: Warm, shm: Path, devices: str, otherwise: str) -> None:
+    (output,) = warm_tensorflow.run(shm, 1, "fit_bound.py", [0], KEEPSTEP_DEVICES=devices)
+    printed = {key: text for key, text in output.items() if key.startswith("bound=")}
     times = {bound.removeprefix("bound="): StepTimes(**json.loads(text)) for bound, text in printed.items()}
     kinds = {bound: judge(found, framework="tensorflow").kind for bound, found in times.items()}
     assert kinds == {"data": "data", "checkpoint": "checkpoint", "compute": otherwise}, times

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
-from tests.keepstep.group import Group
-
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 
-@pytest.mark.parametrize("library", ["pytorch", "lightning", "transformers", "keras"])
-def test_each_batch_of_an_evaluation_counts(shm: Path, library: str) -> None:
-    group = Group(shm, 1)
-    with ExitStack() as stack:
-        stack.callback(group.end)
-        group.start("evaluate_silently.py", library)
-        counts = [int(count) for count in group.wait([0])[0]["counts="].split()]
+@pytest.mark.parametrize(
+    ("library", "launcher"),
+    [("pytorch", "warm"), ("lightning", "warm_trainers"), ("transformers", "warm_trainers"), ("keras", "warm_tensorflow")],
+)
+def test_each_batch_of_an_evaluation_counts(request: pytest.FixtureRequest, shm: Path, library: str, launcher: str) -> None:
+    (output,) = request.getfixturevalue(launcher).run(shm, 1, f"evaluate_silently.py {library}", [0], CWD=str(shm))
+    counts = [int(count) for count in output["counts="].split()]
     assert [later > earlier for earlier, later in pairwise(counts)] == [True] * 3

@@ -13,8 +13,11 @@ from keepstep.rank.report import RankPhase
 from keepstep.rank.status_page import StatusPage
 from keepstep.snapshot.slots import holdings, pinned_steps
 from tests.keepstep.group import Group, alone
+from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share
+
+TWO_DEVICES = {"KEEPSTEP_FRAMEWORK": "tensorflow", "KEEPSTEP_STRATEGY": "mirrored", "KEEPSTEP_DEVICES": "2"}
 
 
 @pytest.fixture
@@ -33,6 +36,10 @@ def steps(output: dict[str, str]) -> dict[str, str]:
     return {key: rest for key, rest in output.items() if key.startswith("step=")}
 
 
+def from_memory(step: int) -> dict[str, object]:
+    return {"step": step, "source": "memory", "staged": None}
+
+
 def complete(shm: Path, ranks: int) -> int:
     """The newest step that every rank holds whole."""
     found = [{h.step for h in holdings(shm, [rank], verify=True) if h.valid} for rank in range(ranks)]
@@ -40,29 +47,24 @@ def complete(shm: Path, ranks: int) -> int:
 
 
 @pytest.mark.slow
-def test_torch_killed_twice(shm: Path, groups: list[Group], tmp_path: Path) -> None:
+def test_torch_killed_twice(warm: Warm, shm: Path, tmp_path: Path) -> None:
     straight = alone("train_torch.py", "12", cwd=tmp_path)
     assert not list(tmp_path.iterdir())  # alone it leaves nothing behind
-    group = Group(shm, 1, KEEPSTEP_EVERY_STEPS="5")
-    groups.append(group)
 
-    group.start("train_torch.py", "12", "kill:0:7")
-    (first,) = group.wait([-9])
+    (first,) = warm.run(shm, 1, "train_torch.py 12 kill:0:7", [-9], KEEPSTEP_EVERY_STEPS="5")
     assert "restored=0" in first
     assert pinned_steps(shm, [0]) == {0: 5}
-    share = write_share(shm, str(tmp_path), 5, 1, 0, 0, 1, [0])
-    record = commit(str(tmp_path), "job", 1, 0, 5, 1, [share], 0.0, 1.0)
+    share = write_share(shm, str(tmp_path), 5, 1, warm.generation, 0, 1, [0])
+    record = commit(str(tmp_path), "job", 1, warm.generation, 5, 1, [share], 0.0, 1.0)
 
     assert complete(shm, 1) == 7
-    group.start("train_torch.py", "12", "kill:0:9", restore={"step": 7, "source": "memory", "staged": None})
-    (second,) = group.wait([-9])
+    (second,) = warm.run(shm, 1, "train_torch.py 12 kill:0:9", [-9], from_memory(7), KEEPSTEP_EVERY_STEPS="5")
     assert second["restored=7"] == "source=memory"
     board = StatusPage.open(shm / "board-0").read()
     assert (board.restored, board.step, board.reports_steps) == (7, 9, True)
 
     assert stage(record.url, shm, "staged", [0], 1) is None
-    group.start("train_torch.py", "12", restore={"step": 5, "source": "storage", "staged": "staged"})
-    (third,) = group.wait([0])
+    (third,) = warm.run(shm, 1, "train_torch.py 12", [0], {"step": 5, "source": "storage", "staged": "staged"}, KEEPSTEP_EVERY_STEPS="5")
     assert third["restored=5"] == "source=storage"
     assert result(third) == result(straight)
     assert steps(first) | steps(second) | steps(third) == steps(straight)
@@ -71,31 +73,22 @@ def test_torch_killed_twice(shm: Path, groups: list[Group], tmp_path: Path) -> N
     assert StatusPage.open(shm / "board-0").read().phase is RankPhase.DONE
 
 
-def test_two_ranks_with_gloo(shm: Path, groups: list[Group], tmp_path: Path) -> None:
-    plain = tmp_path / "straight"
-    plain.mkdir()
-    group = Group(plain, 2)
-    groups.append(group)
-    group.start("train_torch.py", "9")
-    straight = group.wait([0, 0])
-    assert straight[0].keys() != straight[1].keys()  # other random numbers, other batch norm statistics
+def test_two_ranks_with_gloo(warm: Warm, shm: Path, tmp_path: Path) -> None:
+    straight = warm.run(tmp_path, 2, "train_torch.py 9", [0, 0])
+    assert result(straight[0]) != result(straight[1])  # other random numbers, other batch norm statistics
 
-    group = Group(shm, 2)
-    groups.append(group)
-    group.start("train_torch.py", "9", "kill:1:5")
-    group.processes[1].wait(60)
-    group.processes[0].kill()
-    broken = group.wait([-9, -9])
+    broken = warm.run(shm, 2, "train_torch.py 9 kill:1:5", [-9, -9])
     step = complete(shm, 2)
-    assert step == 5
-    group.start("train_torch.py", "9", restore={"step": step, "source": "memory", "staged": None})
-    resumed = group.wait([0, 0])
+    assert step in (4, 5)  # rank 0 is killed right after rank 1
+    resumed = warm.run(shm, 2, "train_torch.py 9", [0, 0], from_memory(step))
     for rank in range(2):
         assert result(resumed[rank]) == result(straight[rank])
-        assert steps(broken[rank]) | steps(resumed[rank]) == steps(straight[rank])
+        assert steps(broken[rank]).items() <= steps(straight[rank]).items()
+        assert list(steps(resumed[rank]).items()) == list(steps(straight[rank]).items())[step:]
     assert {h.step for h in holdings(shm, [0, 1], verify=True) if h.valid} >= {9}
 
 
+@pytest.mark.slow
 def test_sigterm_ends_both_ranks_after_the_same_step_with_a_last_snapshot(shm: Path, groups: list[Group]) -> None:
     group = Group(shm, 2, KEEPSTEP_SNAPSHOT_EVERY="100")
     groups.append(group)
@@ -117,18 +110,15 @@ def test_sigterm_ends_both_ranks_after_the_same_step_with_a_last_snapshot(shm: P
     assert complete(shm, 2) == last
 
 
-def test_an_exception_keeps_the_last_good_snapshot(shm: Path, groups: list[Group]) -> None:
-    group = Group(shm, 1, KEEPSTEP_SNAPSHOT_EVERY="4")
-    groups.append(group)
-    group.start("train_torch.py", "12", "raise:0:6")
-    group.wait([1])
+def test_an_exception_keeps_the_last_good_snapshot(warm: Warm, shm: Path) -> None:
+    warm.run(shm, 1, "train_torch.py 12 raise:0:6", [1], KEEPSTEP_SNAPSHOT_EVERY="4")
     assert complete(shm, 1) == 4  # the state at an exception may be half a step
-    group.start("train_torch.py", "6", restore={"step": 4, "source": "memory", "staged": None})
-    group.wait([0])
+    warm.run(shm, 1, "train_torch.py 6", [0], from_memory(4), KEEPSTEP_SNAPSHOT_EVERY="4")
     assert complete(shm, 1) == 6
     assert pinned_steps(shm, [0]) == {0: 6}
 
 
+@pytest.mark.slow
 def test_a_checkpoint_request_pins_that_step(shm: Path, groups: list[Group]) -> None:
     group = Group(shm, 1, KEEPSTEP_SNAPSHOT_EVERY="100")
     groups.append(group)
@@ -146,18 +136,13 @@ def test_a_checkpoint_request_pins_that_step(shm: Path, groups: list[Group]) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["script", "callback"])
-def test_keras_in_the_middle_of_an_epoch(shm: Path, groups: list[Group], tmp_path: Path, way: str) -> None:
-    group = Group(shm, 1, KEEPSTEP_FRAMEWORK="tensorflow", KEEPSTEP_STRATEGY="mirrored", KEEPSTEP_DEVICES="2")
-    groups.append(group)
-    group.start("train_keras.py", "3", way)
-    (straight,) = group.wait([0])
+def test_keras_in_the_middle_of_an_epoch(warm_tensorflow: Warm, shm: Path, tmp_path: Path) -> None:
+    """The script restores. In the next test, the callback does."""
+    (straight,) = warm_tensorflow.run(tmp_path, 1, "train_keras.py 3", [0], **TWO_DEVICES)
     assert len(steps(straight)) == 21
-    group.start("train_keras.py", "3", way, "kill:10")
-    (broken,) = group.wait([-9])
+    (broken,) = warm_tensorflow.run(shm, 1, "train_keras.py 3 kill:10", [-9], **TWO_DEVICES)
     assert complete(shm, 1) == 9  # the other callbacks were not done with step 10
-    group.start("train_keras.py", "3", way, restore={"step": 9, "source": "memory", "staged": None})
-    (resumed,) = group.wait([0])
+    (resumed,) = warm_tensorflow.run(shm, 1, "train_keras.py 3", [0], from_memory(9), **TWO_DEVICES)
     assert list(steps(resumed)) == [f"step={n}" for n in range(10, 22)]
     assert steps(broken) | steps(resumed) == steps(straight)
     assert result(resumed) == result(straight)
@@ -165,24 +150,22 @@ def test_keras_in_the_middle_of_an_epoch(shm: Path, groups: list[Group], tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_keras_callbacks_go_on_through_two_fits(shm: Path, groups: list[Group]) -> None:
+def test_keras_callbacks_go_on_through_two_fits(warm_tensorflow: Warm, shm: Path) -> None:
     """Killed in the middle of an epoch, in ``on_epoch_end`` and in the second fit, and told to end: all ends as in an undisturbed run."""
     ends = []
     for kills in ([], ["batch:6", "epoch:1:1", "stop:10", "epoch:2:0", "batch:22"]):
         home = shm / f"run-{len(ends)}"
         home.mkdir()
-        group = Group(home, 1, KEEPSTEP_FRAMEWORK="tensorflow", KEEPSTEP_STRATEGY="mirrored", KEEPSTEP_DEVICES="2")
-        groups.append(group)
-        restore, begun = None, set()
+        restore, begun, variables = None, set(), TWO_DEVICES | {"CWD": str(home)}
         for kill in kills:
-            group.start("train_callbacks.py", kill, restore=restore)
-            (broken,) = group.wait([0 if "stop" in kill else -9])
+            (broken,) = warm_tensorflow.run(home, 1, f"train_callbacks.py {kill}", [0 if "stop" in kill else -9], restore, **variables)
             begun |= {key for key in broken if key.endswith("=begins")}
-            restore = {"step": complete(home, 1), "source": "memory", "staged": None}
-        group.start("train_callbacks.py", restore=restore)
-        (ended,) = group.wait([0])
+            restore = from_memory(complete(home, 1))
+        (ended,) = warm_tensorflow.run(home, 1, "train_callbacks.py", [0], restore, **variables)
         assert notes(home, ()) == {}  # nothing was left out
-        ends.append(({key: rest for key, rest in ended.items() if not key.endswith("=begins")}, begun | ended.keys()))
+        facts = {key: rest for key, rest in ended.items() if key.startswith(("csv", "history", "diary", "reports", "stop", "weights"))}
+        assert len(facts) == 8
+        ends.append((facts, begun | {key for key in ended if key.endswith("=begins")}))
     (straight, heard), (resumed, heard_again) = ends
     assert resumed == straight
     assert heard_again == heard

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+
+from tests.keepstep.warm import Warm
 
 GUIDE = Path(__file__).parents[2] / "docs" / "parameter-servers.md"
 
 
 @pytest.mark.slow
-def test_the_script_of_the_guide_runs_alone_and_a_step_waits_for_its_work(tmp_path: Path) -> None:
+def test_the_script_of_the_guide_runs_alone_and_a_step_waits_for_its_work(warm_tensorflow: Warm, tmp_path: Path) -> None:
     script = GUIDE.read_text().split("```python\n")[1].split("```")[0].replace("< 1000", "< 2")
-    script += "[coordinator.schedule(train_batch, next(batches)) for _ in range(20)]\nrun.step()\nprint(int(optimizer.iterations))\n"
+    script += "[coordinator.schedule(train_batch, next(batches)) for _ in range(20)]\nrun.step()\n"
+    script += "print('updates=', int(optimizer.iterations))\n"
     (tmp_path / "train.py").write_text(script)
-    done = subprocess.run([sys.executable, "train.py"], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (0, "36\n"), done.stderr
+    assert warm_tensorflow.alone(str(tmp_path / "train.py"), tmp_path)["updates="] == "36"

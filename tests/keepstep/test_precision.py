@@ -14,7 +14,7 @@ import pytest
 from keepstep.client.precision import compare
 from keepstep.client.trials import trial_spec
 from orchestrator.core.spec import JobSpec
-from tests.keepstep.group import CLEAN, QUIET
+from tests.keepstep.group import CLEAN
 from tests.keepstep.test_parts import broken_and_uninterrupted
 from tests.keepstep.warm import Warm
 
@@ -85,9 +85,10 @@ assert "model still uses torch.bfloat16" in fp32_problem({"model": torch.nn.Line
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("script", [KERAS, COMPILED], ids=["keras", "compiled"])
-def test_fp32_can_be_forced(script: str, tmp_path: Path) -> None:
-    subprocess.run([sys.executable, "-c", script], env=CLEAN | QUIET | trial(True) | {"TMPDIR": str(tmp_path)}, check=True)
+@pytest.mark.parametrize(("script", "launcher"), [(KERAS, "warm_tensorflow"), (COMPILED, "warm")], ids=["keras", "compiled"])
+def test_fp32_can_be_forced(request: pytest.FixtureRequest, script: str, launcher: str, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(script)
+    request.getfixturevalue(launcher).alone(str(tmp_path / "train.py"), tmp_path, **trial(True))
 
 
 @pytest.mark.parametrize(

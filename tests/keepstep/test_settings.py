@@ -175,8 +175,11 @@ def test_a_loop_may_set_its_rate_by_hand(shm: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("library", ["keras", "optax"])
-def test_a_new_rate_in_other_frameworks(shm: Path, library: str) -> None:
-    found = alone("new_rate.py", library, str(shm), cwd=shm)
+def test_a_new_rate_in_other_frameworks(request: pytest.FixtureRequest, shm: Path, library: str) -> None:
+    if library == "keras":
+        found = request.getfixturevalue("warm_tensorflow").alone(f"new_rate.py keras {shm}", shm)
+    else:
+        found = alone("new_rate.py", library, str(shm), cwd=shm)
     assert found["rates="] == "0.25 0.0625 0.0625"
     assert found["events="].count("learning_rate") == 1
     assert found["events="].endswith(" from 0.5 to 0.125 (its schedule is now at 0.0625)")

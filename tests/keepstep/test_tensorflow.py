@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -13,7 +11,7 @@ import pytest
 from keepstep.data import Batches
 from keepstep.rank.notes import notes
 from keepstep.snapshot.reader import read_snapshot
-from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, alone
+from tests.keepstep.group import alone
 from tests.keepstep.test_exact import complete, result, steps
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
@@ -24,11 +22,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 Train = Callable[..., list[dict[str, str]]]
 
 
-@pytest.fixture(scope="module")
-def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
-    made = Warm(tmp_path_factory.mktemp("tensorflow"), framework="tensorflow")
-    yield made
-    made.close()
+@pytest.fixture
+def launcher(warm_tensorflow: Warm) -> Warm:
+    return warm_tensorflow
 
 
 @pytest.fixture
@@ -67,9 +63,9 @@ def test_tf_keras_fit_resumes_with_its_metrics_rate_and_loss_scale(train: Train,
     assert (steps(ended), result(ended)) == ({}, result(first))
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_the_loss_of_tf_keras_does_not_grow_with_the_replicas(train: Train, ranks: int) -> None:
-    assert len(steps(train("tf_keras fit watched", ranks)[0])) == 12
+def test_the_loss_of_tf_keras_does_not_grow_with_the_replicas(train: Train) -> None:
+    """The test of stopping workers watches the loss of two ranks."""
+    assert len(steps(train("tf_keras fit watched", 1)[0])) == 12
 
 
 def test_a_custom_loop_resumes_and_the_workers_split_each_batch(train: Train) -> None:
@@ -90,7 +86,7 @@ def test_other_combinations_resume(train: Train, args: str, ranks: int) -> None:
 
 
 def test_workers_stop_after_the_same_step_and_fewer_may_continue(train: Train, launcher: Warm, shm: Path, tmp_path: Path) -> None:
-    stopped = train("tf_keras fit elastic stop:4", KEEPSTEP_SNAPSHOT_EVERY="100")
+    stopped = train("tf_keras fit elastic watched stop:4", KEEPSTEP_SNAPSHOT_EVERY="100")
     assert ([len(steps(output)) for output in stopped], complete(shm, 2)) == ([6, 6], 6)
     share = write_share(shm, str(tmp_path), 6, 1, launcher.generation, 0, 1, [0, 1])
     record = commit(str(tmp_path), "job", 1, launcher.generation, 6, 2, [share], 0.0, 1.0)
@@ -120,9 +116,17 @@ def test_what_cannot_work_is_explained_before_the_first_step(train: Train, launc
     assert remedy in launcher.text(0)
 
 
-def test_state_in_one_process(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "pytest", "--noconftest", "--basetemp=tmp", str(PROGRAMS / "keras_state.py")]
-    subprocess.run(command, cwd=tmp_path, env=CLEAN | QUIET, check=True)
+def test_state_in_one_process(launcher: Warm, tmp_path: Path) -> None:
+    launcher.alone("keras_state.py", tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+
+
+def test_what_all_replicas_share_is_read_from_one(launcher: Warm, tmp_path: Path) -> None:
+    """Snapshots of replicated variables must be cheap, because they are taken after every step."""
+    assert {"equal=True", "asked=[]"} <= launcher.alone("read_replicas.py", tmp_path).keys()
+
+
+def test_a_fit_may_begin_with_a_batch_that_replicas_cannot_share_evenly(launcher: Warm, tmp_path: Path) -> None:
+    assert launcher.alone("fit_uneven.py", tmp_path)["batches=[4]"] == "epoch=1"
 
 
 def test_keras_on_another_backend_is_refused(tmp_path: Path) -> None:

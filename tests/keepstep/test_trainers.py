@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -60,16 +59,9 @@ def results(outputs: list[dict[str, str]]) -> list[str]:
     return [output["result="] for output in outputs]
 
 
-@pytest.fixture(scope="module")
-def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
-    made = Warm(tmp_path_factory.mktemp("trainers"), "train_trainers.py")
-    yield made
-    made.close()
-
-
 @pytest.fixture
-def script(launcher: Warm, shm: Path, tmp_path: Path) -> Script:
-    return Script(launcher, shm, tmp_path)
+def script(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Script:
+    return Script(warm_trainers, shm, tmp_path)
 
 
 @both

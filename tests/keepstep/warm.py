@@ -21,7 +21,7 @@ from workers.launcher.launcher import MESSAGE_BYTES, launcher_command
 
 
 class Warm:
-    """A launcher for all programs that take their arguments from the variable ARGS."""
+    """A launcher for all programs that take their arguments from ``sys.argv`` or the variable ARGS."""
 
     def __init__(self, home: Path, script: str = "chosen.py", framework: str = "pytorch") -> None:
         self.home, self.framework = home, framework
@@ -50,7 +50,7 @@ class Warm:
         """Start the ranks of ``command`` (a program's name and its arguments), wait for all, and give each one's lines; asserts the exit
         codes. A rank that outlives another's death is killed, as an agent would. ``shm`` None: no snapshots."""
         self.generation += 1
-        program, args = command.split(" ", 1)
+        program, _, args = command.partition(" ")
         self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         for rank in range(world_size):
             place = {"RANK": rank, "WORLD_SIZE": world_size, "LOCAL_RANK": rank, "LOCAL_WORLD_SIZE": world_size}
@@ -76,6 +76,10 @@ class Warm:
         texts = [self.text(rank) for rank in range(world_size)]
         assert [codes[rank] for rank in range(world_size)] == list(expected), "\n".join(text[-3000:] for text in texts)
         return [lines(text) for text in texts]
+
+    def alone(self, command: str, cwd: Path, **variables: str) -> dict[str, str]:
+        """Run ``command`` outside of a job, and return its lines. It must succeed."""
+        return self.run(None, 1, command, [0], CWD=str(cwd), **variables)[0]
 
     def _fork(self, rank: int, env: dict[str, str]) -> None:
         self._log(rank).unlink(missing_ok=True)

@@ -2,5 +2,14 @@
 
 import os
 import runpy
+import sys
 
+if tf := sys.modules.get("tensorflow"):
+    # On a busy machine, the autotuner of tf.data can miss that its iterator has ended. The script then waits for up to a minute.
+    untuned = tf.data.Options()
+    untuned.autotune.enabled = False
+    tf.data.Dataset._apply_debug_options = lambda dataset: dataset.with_options(untuned)  # each new iterator calls it
+
+sys.argv[1:] = os.environ["ARGS"].split()
+os.chdir(os.environ.get("CWD", "."))
 runpy.run_path(os.environ["PROGRAM"], run_name="__main__")

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import re
+import sys
 from pathlib import Path
 
 import keras
@@ -19,6 +20,7 @@ from keepstep.rank.environment import read_environment
 from keepstep.rank.notes import notes
 from keepstep.rank.status_page import StatusPage
 from keepstep.run import Run
+from keepstep.snapshot.slots import holdings
 from keepstep.snapshot.tree import StateError
 
 GUIDE = Path(__file__).parents[3] / "docs" / "tensorflow.md"
@@ -31,13 +33,13 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def start(package, step=0):
+def start(package, step=0, every="1"):
     """Return (run, model, data) as in a new process that resumes after ``step``."""
     package.backend.clear_session()
     package.utils.set_random_seed(1)
     StatusPage.create(Path("board-0"), 0, 0)
     restore = json.dumps({"step": step, "source": "memory"} if step else None)
-    environment = read_environment({"KEEPSTEP_SHM": str(Path.cwd()), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore})
+    environment = read_environment({"KEEPSTEP_SHM": str(Path.cwd()), "KEEPSTEP_SNAPSHOT_EVERY": every, "KEEPSTEP_RESTORE": restore})
     model = package.Sequential([package.Input((2,)), package.layers.Dense(3), package.layers.Dense(2)])
     model.compile("sgd", "mse")
     return Run(environment, TensorFlow("none", None)), model, Batches((X, X), 4)
@@ -143,3 +145,20 @@ def test_each_model_of_a_cross_validation_is_a_stage():
 def test_partial_sums_keep_their_total_on_more_devices(aggregation, expected):
     variable = tf.Variable(0.0, synchronization=tf.VariableSynchronization.ON_READ, aggregation=tf.VariableAggregation[aggregation])
     assert [value for _, value in spread(variable, "abc", [np.array(1.0), np.array(2.0)])] == expected
+
+
+@pytest.mark.parametrize(("half", "kept"), [(False, 3), (True, 2)])
+def test_a_step_that_never_ended_is_not_kept(half, kept):
+    run, model, _ = start(keras, every="2")
+    run.restore(model=model)
+    for _ in range(3):
+        model.train_on_batch(X, X)
+        run.step()
+    if half:
+        model.train_on_batch(X, X)
+    run.finish()
+    assert max(h.step for h in holdings(Path.cwd(), [0], verify=True)) == kept
+
+
+if __name__ == "__main__":
+    sys.exit(pytest.main(["-c", "/dev/null", "-p", "no:cacheprovider", "--noconftest", "--tb=short", "--basetemp=tmp", __file__]))

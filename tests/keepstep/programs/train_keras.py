@@ -1,5 +1,6 @@
-"""Keras fit over two logical devices with dropout and shuffled data. Arguments: epochs, then ``kill:<step>`` or ``callback`` (the callback
-restores, not the script). Prints ``step=N sum=X`` for each batch and at the end ``weights=<hash>``."""
+"""Keras fit over two logical devices with dropout and shuffled data. Arguments: epochs, then ``kill:<step>``.
+
+Prints ``step=N sum=X`` for each batch and at the end ``weights=<hash>``."""
 
 from __future__ import annotations
 
@@ -39,12 +40,9 @@ class Tell(keras.callbacks.Callback):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-if "callback" in faults:
-    model.fit(data.dataset(), epochs=epochs, callbacks=[keepstep.keras.KeepStep(run, data=data), Tell()], verbose=0)
-else:
-    found = run.restore(model=model, data=data)
-    print(f"restored={found.step} source={found.source}", flush=True)
-    model.fit(data.dataset(), epochs=epochs, initial_epoch=data.epoch, callbacks=[keepstep.keras.KeepStep(run), Tell()], verbose=0)
+found = run.restore(model=model, data=data)
+print(f"restored={found.step} source={found.source}", flush=True)
+model.fit(data.dataset(), epochs=epochs, initial_epoch=data.epoch, callbacks=[keepstep.keras.KeepStep(run), Tell()], verbose=0)
 
 digest = hashlib.sha256(b"".join(v.numpy().tobytes() for v in [*model.variables, *model.optimizer.variables]))
 print(f"weights={digest.hexdigest()}", flush=True)
