@@ -17,6 +17,7 @@ from workers.policy.group import Stage
 STEPS = 70
 LED_AT = 30  # a step after the first checkpoint, which is of step 20
 ENDS_S = 900.0  # within which every job must have ended
+QUIET_S = 2.0  # between two passes while the group just trains; passes are most of what these tests cost
 SPEC = {
     "name": "moment",
     "framework": "plain",
@@ -201,9 +202,9 @@ def test_every_state_has_its_moment() -> None:
     assert {moment.stage for moment in MOMENTS.values()} == set(Stage)
 
 
-# The default run takes an eleventh of the pairs, so that every fault and every moment is in some of them.
+# The default run takes one pair for each moment, and every fault is in one of them.
 PAIRS = [
-    pytest.param(moment, fault, marks=[pytest.mark.slow] * bool((m + f) % 11))
+    pytest.param(moment, fault, marks=[pytest.mark.slow] * bool((m + f) % len(FAULTS)))
     for m, moment in enumerate(MOMENTS)
     for f, fault in enumerate(FAULTS)
 ]
@@ -241,6 +242,7 @@ def _right(scene: Scene, fault: str) -> set[JobState]:
 def _to_the_end(scene: Scene) -> Job:
     run = scene.run
     until, calm_at = scene.now + ENDS_S, None
+    trained, turned_at = False, scene.now
     while scene.now < until:
         run.clock.at += 0.5
         run.cluster.advance()
@@ -250,7 +252,11 @@ def _to_the_end(scene: Scene) -> Job:
             for end in scene.calm:
                 end()
             scene.calm, calm_at = [], None
+        trains = calm_at is None and any(group.group.stage is Stage.TRAINING for group in run.cluster.groups.values())
+        if trains and trained and scene.now < turned_at + QUIET_S:
+            continue
         run.turn()
+        trained, turned_at = trains, scene.now
         run.check_now()
         job = run.job(run.jobs[0])
         if job.state is JobState.SUSPENDED:

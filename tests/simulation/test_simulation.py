@@ -8,7 +8,7 @@ import pytest
 
 from tests.simulation.driver import Run
 
-QUICK_SEEDS = 20  # the others are slow tests
+QUICK_SEEDS = 6  # the others are slow tests
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
