@@ -9,12 +9,13 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
+import typer.main
 import uvicorn
 
 from api.server import auth, connections
@@ -31,6 +32,7 @@ from workers.contract.secrets import Secrets
 from workers.system.clock import SteadyClock
 
 TOKEN = "test-token-of-enough-length"
+_FIRST: dict[str, Any] = {}
 
 
 class NoCluster:
@@ -114,6 +116,14 @@ class _Thread(uvicorn.Server):
         return int(self.servers[0].sockets[0].getsockname()[1])
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _commands_built_once() -> Iterator[None]:
+    """Typer would build all commands again for each call."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(typer.main, "get_command", cache(typer.main.get_command))
+        yield
+
+
 @pytest.fixture
 def prompt_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that send many requests without the token."""
@@ -136,13 +146,16 @@ def serving(folder: Path, upgraded: Path, cluster: Any) -> Iterator[Running]:
         store, cluster, cluster, SteadyClock(), str(folder / "storage"), threading.Event(), SqlLeases(engine), "none", keys, sole=True
     )
     control.leadership.beat()
-    config = connections.config(create_app(control, TOKEN), port=0, timeout_graceful_shutdown=1)
+    app = create_app(control, TOKEN)
+    app.router = _FIRST.setdefault("router", app.router)  # routes hold no state, and FastAPI would prepare them again for each test
+    config = connections.config(app, port=0, timeout_graceful_shutdown=1)
     running = _Thread(config)
     thread = threading.Thread(target=running.run_here)
     thread.start()
     assert running.up.wait(20)
     address = f"http://127.0.0.1:{running.port}"
-    with httpx.Client(base_url=address, headers={"Authorization": f"Bearer {TOKEN}"}, trust_env=False, timeout=30) as http:
+    headers = {"Authorization": f"Bearer {TOKEN}"}
+    with httpx.Client(base_url=address, headers=headers, trust_env=False, verify=False, timeout=30) as http:  # certificates load slowly
         yield Running(address, control, http, folder)
     running.should_exit = True
     thread.join(20)

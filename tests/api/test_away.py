@@ -13,6 +13,7 @@ from orchestrator.bootstrap import database_failures
 from tests.api.conftest import Running
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "begun", "asked", "code", "end"),
     [

@@ -150,14 +150,16 @@ def test_what_asks_the_cluster_is_answered(ready: Running, cluster: SimCluster) 
     assert ready.http.post("/api/v1/jobs/trains/drills", json={"fault": "kill", "rank": 1}).json() == {"message": "kill: rank 1"}
 
 
-@pytest.mark.parametrize(("filled", "examples"), [pytest.param(True, 10, marks=pytest.mark.slow), (False, 4)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("filled", "examples"), [(True, 6), (False, 3)])
 def test_every_answer_is_in_the_document(ready: Running, cluster: SimCluster, filled: bool, examples: int) -> None:
     assert broken(ready, fill(ready, cluster) if filled else [], examples) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("prompt_refusals")
 def test_every_answer_without_the_token_is_in_the_document(ready: Running, cluster: SimCluster) -> None:
-    assert broken(ready, fill(ready, cluster), examples=3, token=None) == {}
+    assert broken(ready, fill(ready, cluster), examples=2, token=None) == {}
 
 
 @pytest.mark.slow

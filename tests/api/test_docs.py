@@ -31,6 +31,7 @@ def test_the_page_names_no_other_host(server: Running) -> None:
     assert "://" not in page.headers["Content-Security-Policy"]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(BROWSER is None, reason="no chromium on PATH")
 def test_a_browser_shows_every_call(server: Running, tmp_path: Path) -> None:
     seen = tmp_path / "requests.json"

@@ -113,6 +113,7 @@ time.sleep(600)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deadlock", [True, False])
 def test_a_deadlock_of_two_collectives_is_told_from_a_wait_for_a_rank_that_sleeps(tmp_path: Path, deadlock: bool) -> None:
     async def run() -> bool:

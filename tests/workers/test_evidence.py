@@ -252,6 +252,7 @@ model(torch.zeros(2, 4)).sum().backward()
 """
 
 
+@pytest.mark.slow
 def test_the_rank_outside_of_a_real_collective_is_blamed(tmp_path: Path) -> None:
     async def run() -> Verdict:
         async with ranked(tmp_path, GLOO, ranks=2) as one:

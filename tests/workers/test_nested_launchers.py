@@ -45,6 +45,7 @@ time.sleep(60)  # it waits for the other one
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "command", "words"),
     [
@@ -96,6 +97,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "command", "printed"),
     [

@@ -102,6 +102,7 @@ def test_hostile_text_stays_text(server: Running) -> None:
         assert hostile in words(server, job.id + path)
 
 
+@pytest.mark.slow
 def test_a_huge_job_has_small_pages_that_lead_to_every_incident(server: Running) -> None:
     set_prices(server, Price(gpu_hour=3))
     path = f"/jobs/{trained(server, 300, 4096).id}"

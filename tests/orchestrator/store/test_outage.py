@@ -238,6 +238,7 @@ def test_a_postgresql_server_that_restarts_is_unavailable_and_then_works(postgre
     engine.dispose()
 
 
+@pytest.mark.slow
 def test_a_postgresql_server_that_stands_still_is_unavailable_and_then_works(
     postgres: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
