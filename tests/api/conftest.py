@@ -18,6 +18,7 @@ import pytest
 import typer.main
 import uvicorn
 
+from api.pages import app as pages
 from api.server import auth, connections
 from api.server.app import create_app
 from orchestrator.adapters.db.engine import open_engine
@@ -32,6 +33,7 @@ from workers.contract.secrets import Secrets
 from workers.system.clock import SteadyClock
 
 TOKEN = "test-token-of-enough-length"
+_USUAL_PAGES = pages.ROUTERS
 _FIRST: dict[str, Any] = {}
 
 
@@ -147,7 +149,8 @@ def serving(folder: Path, upgraded: Path, cluster: Any) -> Iterator[Running]:
     )
     control.leadership.beat()
     app = create_app(control, TOKEN)
-    app.router = _FIRST.setdefault("router", app.router)  # routes hold no state, and FastAPI would prepare them again for each test
+    if pages.ROUTERS is _USUAL_PAGES:  # some tests add a page
+        app.router = _FIRST.setdefault("router", app.router)  # routes hold no state, and FastAPI would prepare them again for each test
     config = connections.config(app, port=0, timeout_graceful_shutdown=1)
     running = _Thread(config)
     thread = threading.Thread(target=running.run_here)
