@@ -18,7 +18,7 @@ from typing import Any
 
 Address = IPv4Address | IPv6Address
 End = tuple[Address, int]
-ESTABLISHED, LISTEN = 1, 10  # the kernel's numbers for these TCP states
+ESTABLISHED, CLOSE_WAIT, LISTEN = 1, 8, 10  # the kernel's numbers for these TCP states
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _NLMSG_ERROR = 4, 20, 1, 2
 _HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence number, port id
 _ANSWER = struct.Struct("=xB62xII")  # state, user id, inode
@@ -104,6 +104,19 @@ def own_sockets() -> Iterator[socket.socket]:
                 and copy.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM
             ):
                 yield copy
+
+
+def is_own_address(address: Address) -> bool:
+    """Whether the address belongs to this machine: then the route to it starts at the same address, or in loopback."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as one:
+        one.connect((str(address), 9))  # sends nothing
+        return address.is_loopback or end_of(one.getsockname())[0] == address
+    return address.is_loopback
+
+
+def was_reset(one: socket.socket) -> bool:
+    """Whether the other end has aborted. What it sent before can still be read, but its port may belong to someone else by now."""
+    return one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] not in (ESTABLISHED, CLOSE_WAIT)
 
 
 def is_listening(one: socket.socket) -> bool:

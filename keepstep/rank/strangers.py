@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 from pathlib import Path
 
-from keepstep.rank.connections import ESTABLISHED, Address, End, end_of, find_socket, is_listening, own_sockets, tcp_sockets
+from keepstep.rank.connections import ESTABLISHED, Address, End, end_of, find_socket, is_listening, is_own_address, own_sockets, tcp_sockets
 from keepstep.rank.notes import leave_note
 from keepstep.reasons import EventReason
 
@@ -32,9 +32,10 @@ def trust(shm: Path, hosts: Iterable[str], networks: str) -> None:
 def stranger(shm: Path, local: End, remote: End) -> str | None:
     """Describe who has connected from ``remote`` to our ``local``. None: the job itself. Empty: unknown, because the caller has hung up."""
     theirs = find_socket(remote, local)
-    if (theirs is not None and theirs.user in (os.geteuid(), 0)) or _is_trusted(
-        shm, remote[0], is_local=theirs is not None
-    ):  # root needs no port
+    if theirs is not None and theirs.user in (os.geteuid(), 0):  # root needs no port
+        return None
+    # The kernel does not find a socket that is bound to a device, so the address counts too.
+    if _is_trusted(shm, remote[0], is_local=theirs is not None or is_own_address(remote[0])):
         return None
     if theirs is not None:
         return "" if theirs.user is None else f"user {theirs.user} of this machine"

@@ -364,9 +364,9 @@ def _settle(d: JobDecision) -> None:
             JobState.CANCELLED, Reason.CANCELLED, f"cancelled; all its processes have ended{unsaved_remark(job, attempt)}", ended_at=d.now
         )
     elif attempt.outcome is Outcome.FAILED or attempt.reason == Reason.RUN_TIMEOUT:
-        d.job_is(JobState.FAILED, attempt.reason, attempt.message, ended_at=attempt.ended_at)
+        d.job_is(JobState.FAILED, attempt.reason, attempt.message + unsaved_remark(job, attempt), ended_at=attempt.ended_at)
     elif attempt.outcome is Outcome.LOST and (verdict := give_up(job, attempt, d.now)) is not None:
-        d.job_is(JobState.FAILED, *verdict, ended_at=attempt.ended_at)
+        d.job_is(JobState.FAILED, verdict[0], verdict[1] + unsaved_remark(job, attempt), ended_at=attempt.ended_at)
     elif job.desired is Desired.SUSPEND:
         suspend(d, "suspended; all its processes have ended")
     elif attempt.reason == Reason.SUSPEND_REQUESTED:

@@ -123,6 +123,8 @@ def test_a_cancel_waits_for_the_final_checkpoint_unless_it_is_forced(forced: boo
         pytest.param({"best_step": 47}, "", id="the script saves its own state"),
     ],
 )
-def test_a_cancelled_job_names_the_steps_that_it_did_not_save(facts: dict[str, Any], remark: str) -> None:
+def test_a_cancelled_or_failed_job_names_the_steps_that_it_did_not_save(facts: dict[str, Any], remark: str) -> None:
     step = look(job(S.CANCELLING, **CANCEL, **facts), attempt(A.REMOVING, outcome=Outcome.STOPPED), ABSENT, removed=True)
     assert step.job.message == f"cancelled; all its processes have ended{remark}"
+    failed = attempt(A.REMOVING, outcome=Outcome.FAILED, reason="UserError", message="a typo")
+    assert look(job(S.RUNNING, **facts), failed, ABSENT, removed=True).job.message == f"a typo{remark}"

@@ -79,7 +79,7 @@ class SimTasks:
     def _end(self, task: Task, agents: list[SimAgent], now: float) -> Result:
         away = not all(agent.answers for agent in agents)
         if away and not isinstance(task, ReadBack | Prune):
-            return Failed(task, "an agent is away")
+            return Failed(task, "an agent is away", agent_died=True)
         match task:
             case SaveCheckpoint(generation, step):
                 if generation != self.committing:

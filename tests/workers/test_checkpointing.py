@@ -263,6 +263,8 @@ LAST = replace(SAVE, last=True)
         pytest.param({"checkpoints": (AT_40,)}, {"results": (BytesRead(READ, "torn", 0.1),)}, None, "is damaged", id="it does not"),
         pytest.param({}, {"results": (Failed(SAVE, "full"),)}, (LAST,), "", id="a write before failed: it has its own try"),
         pytest.param({}, {"results": (Failed(LAST, "full"),)}, None, "could not be written: step 40: full", id="one try"),
+        pytest.param({}, {"results": (Failed(LAST, "died", agent_died=True),)}, (LAST,), "", id="another try with the next agent"),
+        pytest.param({}, {"results": (Failed(LAST, "died", agent_died=True),) * 3}, None, "step 40: died", id="agents keep dying"),
     ],
 )
 def test_the_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: Any, told: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import struct
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ import psutil
 import pytest
 
 from keepstep.rank import connections
-from keepstep.rank.connections import end_of
+from keepstep.rank.connections import end_of, was_reset
 from keepstep.rank.notes import notes
 from keepstep.rank.report import Source
 from keepstep.rank.strangers import MAX_NOTES, report, report_strangers_at, stranger, trust
@@ -94,6 +95,27 @@ def test_only_the_machines_of_the_job_may_connect(tmp_path: Path, other_machine:
         assert who(tmp_path, line) is None
         trust(tmp_path, [], "192.168.0.0/16, 10.213.0.0/16")
         assert who(tmp_path, line) is None
+
+
+def test_a_trusted_network_admits_no_local_socket_that_hides_behind_a_device(tmp_path: Path) -> None:
+    trust(tmp_path, [], "127.0.0.0/8")
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as hidden:
+        hidden.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
+        os.fchown(hidden.fileno(), NOBODY, NOBODY)
+        hidden.connect(listener.getsockname())
+        with listener.accept()[0] as line:
+            assert who(tmp_path, line)
+
+
+def test_a_connection_that_was_reset_is_told_from_ours_on_the_same_port(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        with socket.create_connection(listener.getsockname()) as theirs:
+            source = theirs.getsockname()
+            theirs.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        with socket.create_connection(listener.getsockname(), source_address=source), listener.accept()[0] as dead:
+            assert (stranger(tmp_path, end_of(listener.getsockname()), end_of(source)), was_reset(dead)) == (None, True)
+            with listener.accept()[0] as ours:
+                assert not was_reset(ours)
 
 
 def test_a_stranger_at_a_port_without_a_gate_is_reported(tmp_path: Path) -> None:

@@ -13,6 +13,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from ray.exceptions import RayActorError
+
 from keepstep.snapshot.format import FileEntry, NodeShare, SavedTree
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.catalog import committed, discard
@@ -80,6 +82,8 @@ class Committer:
     def _failure(self, task: SaveCheckpoint, error: BaseException) -> Failed:
         if isinstance(error, TimeoutError):
             return Failed(task, str(error) or self._hung(), stalled=True)
+        if isinstance(error, RayActorError):
+            return Failed(task, "KeepStep's agent on a node died during the write", agent_died=True)
         return Failed(task, _failure_text(error, self.spec.storage_url), unwanted=isinstance(error, Abandoned))
 
     async def _tidy(self, task: SaveCheckpoint, given_up: _Commit) -> None:

@@ -19,7 +19,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from keepstep.rank.connections import end_of
+from keepstep.rank.connections import end_of, was_reset
 from keepstep.rank.notes import leave_note
 from keepstep.rank.strangers import report, stranger
 from keepstep.reasons import EventReason
@@ -81,11 +81,12 @@ class Gate:
         while True:
             with contextlib.suppress(ConnectionError):
                 outer, peer = await asyncio.get_running_loop().sock_accept(self._listener)
-                if (who := stranger(self._shm, end_of(outer.getsockname()), end_of(peer))) is None:
+                who = stranger(self._shm, end_of(outer.getsockname()), end_of(peer))
+                if who is None and not was_reset(outer):  # in this order
                     relays.add(relay := asyncio.create_task(self._relay(outer)))
                     relay.add_done_callback(relays.discard)
                 else:
-                    report(self._shm, 0, who, "the ranks' rendezvous store", "KeepStep refused the connection, so it got nothing")
+                    report(self._shm, 0, who or "", "the ranks' rendezvous store", "KeepStep refused the connection, so it got nothing")
                     outer.close()
             await asyncio.sleep(0)  # a flood of connections must not stall the relays
 

@@ -40,6 +40,7 @@ from workers.policy.group import KEPT_RECORDS, Group, Observation, Stage
 from workers.policy.locating import newest_in_memory
 
 COMMITS_IN = frozenset({Stage.TRAINING, Stage.FINISHING, Stage.ENDING, Stage.SAVING})
+LAST_TRIES = 3  # for the final checkpoint, because the write itself may be what kills an agent
 
 
 def committing(group: Group) -> int | None:
@@ -239,7 +240,7 @@ def _take_failure(group: Group, failed: Failed, now: float) -> Group:
             if not failed.unwanted:
                 failures = group.checkpointing.failures + 1
                 group = _note(group, failures=failures, retry_at=now + pause(failures))
-            if last:
+            if last and not (failed.agent_died and group.checkpointing.failures < LAST_TRIES):
                 group = _note(group, last_problem=text)
             return group.say(now, EventReason.CHECKPOINT_STALLED if failed.stalled else EventReason.CHECKPOINT_FAILED, text)
         case TryRestore(url, step):
