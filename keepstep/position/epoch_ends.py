@@ -43,6 +43,7 @@ class EpochEnds:
     def first_step(self, resumed: bool) -> None:
         """Read the loops around the call of ``run.step``."""
         frames = user_frames() if self._sources or resumed else []
+        frames = [frame for frame in frames if os.path.isfile(frame.f_code.co_filename)]  # not `python -c` or a generated wrapper
         with contextlib.suppress(OSError, ValueError, SyntaxError, RecursionError):
             files = [os.path.abspath(frame.f_code.co_filename) for frame in frames]
             calls = [

@@ -60,6 +60,11 @@ def test_the_work_between_two_epochs_survives_a_restart(shm: Path, dies_after: i
     assert not said(shm, "StateChanged") + said(shm, "StateNotSaved")
 
 
+def test_code_without_a_source_file_may_call_the_loop(shm: Path) -> None:
+    break_off(lambda: eval("epochs(run, 3)", {"epochs": epochs, "run": rank(shm)}))
+    assert newest(shm) == 2
+
+
 def test_a_checkpoint_and_a_stop_come_one_step_after_the_end_of_an_epoch(shm: Path) -> None:
     break_off(lambda: epochs(rank(shm, KEEPSTEP_EVERY_STEPS="3"), 5))
     assert pinned_steps(shm, [0]) == {0: 4}

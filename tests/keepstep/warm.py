@@ -97,6 +97,7 @@ class Warm:
 
     def close(self) -> None:
         self._ports.free()
+        self.link.shutdown(socket.SHUT_RDWR)  # a forked data loader of another test may hold a copy
         self.link.close()
         self.process.wait(20)
         self.tmp.cleanup()
