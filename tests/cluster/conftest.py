@@ -1,4 +1,7 @@
-"""A real server with two local Ray nodes for the end-to-end tests, and small scripts as jobs."""
+"""A real server with local Ray nodes for the end-to-end tests, and small scripts as jobs.
+
+Use the ``server`` fixture if you can: a new cluster and its import of a framework cost more than most tests.
+"""
 
 from __future__ import annotations
 
@@ -29,16 +32,18 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 STEPS = 120  # of the training that `shakespeare` starts
 FINAL = ("SUCCEEDED", "FAILED", "CANCELLED")
 KEEPSTEP = str(Path(sys.executable).with_name("keepstep"))
+# Otherwise each restart of a server or node starts monitors, which check their nodes and import all frameworks.
+MONITORS_ON_DEMAND = "start_delay_seconds = 3600\npoll_seconds = 1\n"
 
 
 def wait_for(what: str, check: Callable[[], Any], limit_s: float = 60.0) -> Any:
-    """The first true answer of ``check``."""
+    """Return the first true answer of ``check``. Expensive checks run less often, so that jobs get the CPU."""
     deadline = time.monotonic() + limit_s
-    while time.monotonic() < deadline:
+    while (began := time.monotonic()) < deadline:
         answer = check()
         if answer:
             return answer
-        time.sleep(0.05)
+        time.sleep(min(0.05 + 10 * (time.monotonic() - began), 0.25))
     raise AssertionError(f"not within {limit_s:.0f} s: {what}; last answer {answer!r}")
 
 
@@ -91,6 +96,30 @@ class Server:
         assert done.returncode == 0, done.stdout + done.stderr
         if self.process is not None:
             self.process.wait(20)
+
+    def reset(self) -> None:
+        """Undo what a test may leave behind: a dead server, open jobs, and nodes that are lost, suspect or cordoned."""
+        assert self.process is not None
+        if self.process.poll() is not None:
+            self.up()
+        jobs = [Job(self, job["id"]) for job in self.get("/jobs")["items"] if job["state"] not in FINAL]
+        for job in jobs:
+            self.post(f"/jobs/{job.id}/cancel", {"force": True})
+        for job in jobs:
+            job.wait()
+        wait_for("all nodes are back", lambda: [node["state"] for node in self.get("/nodes")["items"]] == ["READY"] * (1 + self.nodes))
+        self.forgive_nodes()
+
+    def forgive_nodes(self) -> None:
+        """Without this, KeepStep would cordon a node that failed in the jobs of two tests."""
+        for node in self.get("/nodes")["items"]:
+            for verb in ("clear", "uncordon"):
+                self.post(f"/nodes/{node['name']}/{verb}", {"reason": "the next test"})
+
+    def start_monitor(self, name: str) -> None:
+        """Start a node's monitor by asking for a check, and wait for the result."""
+        self.post(f"/nodes/{name}/check", {"reason": "a test"}).raise_for_status()
+        wait_for("the check has ended", lambda: not self.get(f"/nodes/{name}")["pending_check"])
 
     def get(self, path: str, **params: Any) -> Any:
         response = self.http.get(f"/api/v1{path}", params=params)
@@ -277,9 +306,9 @@ def weights(job: Job) -> str:
 
 
 @pytest.fixture(scope="session")
-def uninterrupted(server: Server) -> str:
+def uninterrupted(shared: Server) -> str:
     """Weights of the training that nothing happened to."""
-    job = shakespeare(server)
+    job = shakespeare(shared)
     assert job.wait(200)["state"] == "SUCCEEDED"
     assert job.items("incidents") == []
     return weights(job)
@@ -289,6 +318,8 @@ def uninterrupted(server: Server) -> str:
 def running(state_dir: Path, nodes: int = 2, gpus: int = 0, **settings: str) -> Iterator[Server]:
     """A server that is up, with a cluster of its own unless the settings name one; afterwards there is neither."""
     state_dir.mkdir(exist_ok=True)
+    if not gpus and not (rules := state_dir / "health.toml").exists():  # GPU nodes need a check before their first job
+        rules.write_text(MONITORS_ON_DEMAND)
     server = Server(state_dir, nodes=nodes, gpus=gpus, **settings)
     try:
         server.up()
@@ -297,15 +328,33 @@ def running(state_dir: Path, nodes: int = 2, gpus: int = 0, **settings: str) -> 
         server.down(force=True)
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Run the tests of the shared cluster last, so that it never runs beside another one."""
+    items.sort(key=lambda item: "shared" in getattr(item, "fixturenames", ()))
+
+
 @pytest.fixture(scope="session")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with running(tmp_path_factory.mktemp("server")) as server:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """For fixtures that outlive a test. Tests use ``server``."""
+    with running(tmp_path_factory.mktemp("server"), nodes=3) as server:
         yield server
 
 
 @pytest.fixture
+def server(shared: Server) -> Iterator[Server]:
+    """The shared server with three nodes. A test may kill the server and its nodes, but not the head."""
+    yield shared
+    try:
+        shared.reset()
+    except Exception:  # the next tests must not fail too
+        shared.down(force=True)
+        shared.up()
+        raise
+
+
+@pytest.fixture
 def own_server(tmp_path: Path) -> Iterator[Server]:
-    """For a test that ends it, or leaves its cluster with a node less."""
+    """For a test that needs a new cluster."""
     with running(tmp_path / "state") as server:
         yield server
 

@@ -34,6 +34,16 @@ def wait_event(job: Job, reason: str, count: int = 1, limit_s: float = 120) -> s
     return messages()[count - 1]
 
 
+def curve(job: Job, name: str = "loss") -> list[tuple[int, float]]:
+    items = job.server.get(f"/jobs/{job.id}/metrics", names=name, points=10_000)["items"]
+    return [(step, value) for metric in items for step, _, value, _, _ in metric["points"]]
+
+
+def expected(first: int, last: int) -> list[tuple[int, float]]:
+    """Return the loss that the scripts ``moves`` and ``measures`` report for these steps."""
+    return [(step, 2 * step) for step in range(first, last + 1)]
+
+
 def assert_replaced(job: Job, count: int, node_id: str) -> None:
     incident = job.recovered(count, 120)
     assert (incident["cause"], incident["blamed_node"]) == ("node_lost", node_id)

@@ -16,8 +16,7 @@ def between(start: str, end: str) -> float:
     return (datetime.fromisoformat(end) - datetime.fromisoformat(start)).total_seconds()
 
 
-def test_five_kills_a_suspension_and_a_move(own_server: Server) -> None:
-    server = own_server
+def test_five_kills_a_suspension_and_a_move(server: Server) -> None:
     job = moving(server, {"nodes": 1, "processes_per_node": 2}, checkpoint={"snapshot_every_steps": 10}, success={"steps": 10**5})
     for count in range(1, 6):
         job.wait_step(job.get()["best_step"] + 12)
@@ -26,7 +25,7 @@ def test_five_kills_a_suspension_and_a_move(own_server: Server) -> None:
 
     end_at = wait_for("an estimated end", lambda: job.get()["estimated_end_at"])
     assert between(job.get()["created_at"], end_at) > 0.1 * 10**5  # each step sleeps for 0.1 s
-    waiting = server.counting(resources={"nodes": 2, "cpus_per_node": node_of(job, 0)["cpus"]})
+    waiting = server.counting(resources={"nodes": server.nodes, "cpus_per_node": node_of(job, 0)["cpus"]})
     start_at = wait_for("an estimated start", lambda: waiting.get()["estimated_start_at"])
     assert between(job.get()["created_at"], start_at) > 0.1 * 10**5
     server.post(f"/jobs/{waiting.id}/cancel")

@@ -175,6 +175,7 @@ def test_two_live_side_by_side_and_one_goes_with_all_that_it_started_and_alone(
     assert not embedded_cluster.stop(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_control_service_that_is_silent_is_unavailable_until_it_speaks(cluster: embedded_cluster.Cluster, nodes: RayCluster) -> None:
     gcs = _one(cluster, "gcs_server")
     gcs.suspend()

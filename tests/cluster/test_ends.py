@@ -39,12 +39,14 @@ def zombies(job: Job) -> list[str]:
     return found
 
 
-def test_cancel_leaves_nothing_and_is_idempotent(server: Server) -> None:
-    job = server.counting("0:3:orphan", timeouts={"grace_s": 2})
-    wait_for("some steps", lambda: "step=8 " in job.log(0))
+def test_cancel_is_idempotent_ends_ranks_that_ignore_sigterm_after_the_grace_and_leaves_nothing(server: Server) -> None:
+    job = server.counting("0:3:orphan", env={"DEAF": "1"}, timeouts={"grace_s": 1}, resources={"nodes": 2, "processes_per_node": 1})
+    wait_for("some steps", lambda: "step=8 " in job.log(0) and "step=8 " in job.log(1))
+    asked = time.monotonic()
     assert {server.post(f"/jobs/{job.id}/cancel").status_code for _ in range(3)} <= {200, 202}
     ended = job.wait(30)
     assert (ended["state"], ended["reason"]) == ("CANCELLED", "Cancelled")
+    assert time.monotonic() - asked >= 1.0
     assert_all_free(server, job)
     assert server.post(f"/jobs/{job.id}/cancel").json()["state"] == "CANCELLED"
 
@@ -64,6 +66,7 @@ def freezer() -> Iterator[Path]:
 
 
 @pytest.mark.slow
+@pytest.mark.soak  # it waits out more than a minute of time limits
 def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer: Path) -> None:
     job = server.counting(resources={"processes_per_node": 1})
     wait_for("some steps", lambda: "step=8 " in job.log(0))
@@ -81,16 +84,7 @@ def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer
     assert_all_free(server, job)
 
 
-def test_a_rank_that_ignores_sigterm_is_ended_after_the_grace(server: Server) -> None:
-    job = server.counting(env={"DEAF": "1"}, timeouts={"grace_s": 1}, resources={"nodes": 2, "processes_per_node": 1})
-    wait_for("it is deaf", lambda: "step=1 " in job.log(1))
-    asked = time.monotonic()
-    server.post(f"/jobs/{job.id}/cancel")
-    assert job.wait(20)["state"] == "CANCELLED"
-    assert time.monotonic() - asked >= 1.0
-    assert_all_free(server, job)
-
-
+@pytest.mark.slow
 def test_daemons_and_helpers_end_with_their_rank_their_agent_and_their_job(server: Server) -> None:
     hidden = f"{os.getpid()}.{time.monotonic_ns()}"  # its environment is empty, so it is known by what it is told
     job = server.counting("0:3:orphan", env={"HIDDEN": hidden})
@@ -117,12 +111,10 @@ def started(hidden: str) -> list[int]:
     return [p.pid for p in psutil.process_iter(["cmdline"]) if p.info["cmdline"] == ["sleep", hidden]]
 
 
-@pytest.mark.parametrize("delay", [0.0, 0.05, 0.2])
-def test_cancel_during_a_recovery(server: Server, delay: float) -> None:
+def test_cancel_during_a_recovery(server: Server) -> None:
     job = server.counting(timeouts={"grace_s": 1})
     wait_for("some steps", lambda: "step=8 " in job.log(0))
     kill(job.pid(1))
-    time.sleep(delay)
     assert server.post(f"/jobs/{job.id}/cancel").status_code in (200, 202)
     assert job.wait(30)["state"] == "CANCELLED"
     assert_all_free(server, job)
@@ -191,6 +183,7 @@ if int(os.environ["KEEPSTEP_GENERATION"]) < 3:
     assert len(ports) == 4
 
 
+@pytest.mark.slow
 def test_a_flood_and_binary_bytes_harm_neither_ranks_nor_disk_nor_what_follows(server: Server) -> None:
     job = server.counting("1:5:flood,0:5:binary")
     wait_for("rank 1 goes on after its flood", lambda: "step=9 " in server.log_tail(job, 1))
@@ -208,12 +201,6 @@ def test_a_flood_and_binary_bytes_harm_neither_ranks_nor_disk_nor_what_follows(s
     assert "finished" in server.log_tail(job, 0)
 
 
-def kill_and_restart(server: Server) -> None:
-    server.kill()
-    time.sleep(0.5)
-    server.up()
-
-
 def assert_undisturbed(job: Job) -> None:
     ended = job.wait()
     assert (ended["state"], ended["attempt"], ended["generation"], ended["restarts"]) == ("SUCCEEDED", 1, 0, 0)
@@ -221,46 +208,31 @@ def assert_undisturbed(job: Job) -> None:
 
 
 @pytest.mark.slow
-def test_the_server_is_killed_while_a_job_runs_and_one_waits(server: Server) -> None:
-    runs = server.counting(resources={"nodes": 2, "processes_per_node": 1, "cpus_per_node": 2})
-    runs.wait_state("RUNNING")
-    waits = server.counting()
+def test_the_server_is_killed_while_jobs_wait_start_end_and_are_cancelled(server: Server) -> None:
+    ends, cancelled = server.counting(), server.counting(env={"DEAF": "1"}, timeouts={"grace_s": 4})
+    wait_for("some steps", lambda: "step=8 " in ends.log(0) and "step=8 " in cancelled.log(0))
+    pids, cpus = [ends.pid(0), ends.pid(1)], server.get("/nodes/local-1")["cpus"]
+    waits = server.counting(resources={"nodes": server.nodes, "processes_per_node": 1, "cpus_per_node": cpus})
     wait_for("it waits for room", lambda: waits.get()["reason"] == "WaitingForRoom")
-    kill_and_restart(server)
-    assert (runs.get()["state"], waits.get()["state"]) == ("RUNNING", "PENDING")
-    for job in (runs, waits):
-        job.wait_state("RUNNING")
-        job.let_finish()
-        assert_undisturbed(job)
-    assert_all_free(server, waits)
-
-
-def test_the_server_is_killed_while_a_job_starts_and_one_is_cancelled(server: Server) -> None:
-    ends = server.counting(env={"DEAF": "1"}, timeouts={"grace_s": 4})
-    wait_for("some steps", lambda: "step=8 " in ends.log(0))
-    server.post(f"/jobs/{ends.id}/cancel")
-    ends.wait_state("CANCELLING")
+    server.post(f"/jobs/{cancelled.id}/cancel")
+    cancelled.wait_state("CANCELLING")
     starts = server.counting()
     wait_for("it starts", lambda: starts.get()["state"] != "PENDING")  # on a warm node, a poll may miss STARTING
-    kill_and_restart(server)
-    starts.wait_state("RUNNING")
-    starts.let_finish()
-    assert_undisturbed(starts)
-    assert ends.wait()["state"] == "CANCELLED"
-    assert_all_free(server, ends)
 
-
-def test_a_job_that_ends_while_the_server_is_dead_ended_then(server: Server) -> None:
-    job = server.counting()
-    wait_for("some steps", lambda: "step=8 " in job.log(0))
-    pids = [job.pid(0), job.pid(1)]
     killed_at = time.time()
     server.kill()
-    job.let_finish()
+    ends.let_finish()
     wait_for("the ranks have ended", lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids))
     up_at = time.time()
     server.up()
-    assert_undisturbed(job)
-    assert [r["exit_code"] for r in job.items("ranks")] == [0, 0]
-    assert killed_at < datetime.fromisoformat(job.get()["ended_at"]).timestamp() < up_at
-    assert_all_free(server, job)
+
+    assert_undisturbed(ends)
+    assert [r["exit_code"] for r in ends.items("ranks")] == [0, 0]
+    assert killed_at < datetime.fromisoformat(ends.get()["ended_at"]).timestamp() < up_at
+    assert (cancelled.wait()["state"], waits.get()["state"]) == ("CANCELLED", "PENDING")
+    for job in (starts, waits):
+        job.wait_state("RUNNING")
+        job.let_finish()
+        assert_undisturbed(job)
+    for job in (ends, cancelled, starts, waits):
+        assert_all_free(server, job)

@@ -24,8 +24,8 @@ def evaluations(job: Job) -> set[str]:
 
 
 @pytest.fixture(scope="module")
-def undisturbed(server: Server) -> tuple[str, set[str]]:
-    job = evaluating(server)
+def undisturbed(shared: Server) -> tuple[str, set[str]]:
+    job = evaluating(shared)
     assert job.wait(200)["state"] == "SUCCEEDED"
     assert len(evaluations(job)) == 8
     return weights(job), evaluations(job)

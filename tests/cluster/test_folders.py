@@ -42,11 +42,13 @@ def opened(path: Path) -> bool:
         return False
 
 
+@pytest.mark.slow
 def test_another_user_can_neither_read_nor_write_what_a_running_cluster_has(server: Server) -> None:
     """By the permissions of the whole path, and by the kernel's own word where the test can ask as another user."""
     resources = {"nodes": 2, "processes_per_node": 1}
     files = {"train.py": SEES + (SCRIPTS / "trains.py").read_text()}
     job = server.submit(files, resources=resources, checkpoint={"every_steps": 20, "snapshot_every_steps": 1})
+    server.start_monitor("local-1")
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
     cluster = embedded_cluster.Cluster(**json.loads((server.state_dir / "cluster.json").read_text()))
     used = in_use(cluster)
@@ -61,5 +63,5 @@ def test_another_user_can_neither_read_nor_write_what_a_running_cluster_has(serv
         assert any(path.match(kind) for path in paths), f"no {kind} among {len(paths)} paths"
     assert used
     assert reached == set()
-    assert readable == {"up.log"}  # the test's own
+    assert readable == {"up.log", "health.toml"}  # the test's own
     assert json.loads(job.log(0).splitlines()[0]) == [False, False, True]  # as in `python train.py`

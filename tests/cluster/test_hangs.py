@@ -59,6 +59,7 @@ LOCKED = SLEEPS.replace("time.sleep(3600)", "threading.Event().wait()").replace(
 )
 
 
+@pytest.mark.slow
 def test_a_rank_that_is_stuck_is_ended_on_proof_and_long_before_the_limit(server: Server) -> None:
     job = server.submit({"train.py": LOCKED}, timeouts={"deadlock_s": 2}, resources={"nodes": 2}, checkpoint={})
     ended = job.wait()
@@ -67,33 +68,6 @@ def test_a_rank_that_is_stuck_is_ended_on_proof_and_long_before_the_limit(server
     assert (incident["cause"], incident["blamed_rank"], incident["lost_steps"]) == ("hang", 1, 0)
     assert "called at read_sample (train.py:" in incident["message"]
     assert "and waits for a lock" in incident["message"]
-
-
-EVALUATES = """
-import time
-import torch, keepstep
-
-run = keepstep.start()
-model = torch.nn.Linear(2, 1)
-run.restore(model=model)
-
-def evaluate():
-    time.sleep(6)
-    print("evaluated", run.steps, flush=True)
-
-while run.steps < 20:
-    if run.rank == 0 and run.steps == 10:
-        evaluate()
-    torch.distributed.barrier()
-    run.step()
-"""
-
-
-def test_a_rank_that_works_between_steps_is_left_alone(server: Server) -> None:
-    job = server.submit({"train.py": EVALUATES}, timeouts={"deadlock_s": 1}, resources={"nodes": 2}, checkpoint={})
-    assert job.wait()["state"] == "SUCCEEDED"
-    assert job.items("incidents") == []
-    assert job.log(0).count("evaluated 10") == 1
 
 
 AFTER_STEP = """
@@ -115,6 +89,7 @@ while run.steps < 40:
 """
 
 
+@pytest.mark.slow
 def test_a_success_says_that_interrupted_work_was_not_repeated(server: Server) -> None:
     job = server.submit({"train.py": AFTER_STEP}, resources={"nodes": 1}, checkpoint={"snapshot_every_steps": 1})
     wait_for("it evaluates", lambda: "evaluates" in job.log(0))

@@ -24,6 +24,7 @@ import pytest
 from orchestrator.adapters.ray import embedded_cluster
 from tests.cluster.conftest import SCRIPTS, Job, Server, running, wait_for
 from tests.cluster.test_leaks import ray_view
+from workers.system.processes import clean_up_groups
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 MARK_S = 4.0  # from the loss to the mark in every answer
@@ -75,77 +76,6 @@ def kill_head(server: Server) -> float:
     for process in head.values():
         process.kill()
     return time.time()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("again", [False, pytest.param(True, marks=pytest.mark.soak)], ids=["once", "and again while no server runs"])
-def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own_server: Server, again: bool) -> None:
-    job = alone(own_server)
-    wait_for("a checkpoint", lambda: job.items("checkpoints"))
-    ranks, before = [job.pid(0), job.pid(1)], ray_view(own_server.state_dir / "cluster.json")
-    watch = Watch(job)
-    lost_at = kill_head(own_server)
-
-    told = wait_for("it is told", lambda: own_server.http.get("/readyz").json()["cluster_problem"], 10)
-    assert "the processes of its head have ended (gcs_server" in told  # and the raylet, if that was seen in the same look
-    incident = job.recovered(1)
-    assert_truthful(watch.end(), lost_at, attempt=1)
-    assert (incident["cause"], incident["class"], incident["restored_from"]) == ("group_lost", "infrastructure", "storage")
-    assert not any(psutil.pid_exists(pid) for pid in ranks)
-    first, second = sorted(job.items("attempts"), key=lambda attempt: attempt["attempt"])
-    assert (first["outcome"], first["state"]) == ("LOST", "ENDED")
-    assert {n["node_id"] for n in first["nodes"]}.isdisjoint(n["node_id"] for n in second["nodes"])
-    assert own_server.http.get("/readyz").json()["cluster_problem"] is None
-
-    if again:
-        own_server.kill()
-        kill_head(own_server)
-        own_server.up()
-        job.recovered(2)
-    job.let_finish()
-    ended = job.wait()
-    assert (ended["state"], ended["attempt"]) == ("SUCCEEDED", 3 if again else 2)
-    assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
-    assert set(job.noted(0)) >= set(range(1, ended["step"] + 1)), "every step was made"
-    job.assert_nothing_left()
-    after = wait_for(
-        "Ray has all its resources", lambda: (view := ray_view(own_server.state_dir / "cluster.json"))["free"] == view["total"] and view, 20
-    )
-    assert sorted(r.get("CPU", 0) for r in after["total"].values()) == sorted(r.get("CPU", 0) for r in before["total"].values())
-    assert after["actors"] == after["placement_groups"] == []
-
-
-@pytest.mark.slow
-def test_a_job_that_is_cancelled_while_the_head_is_away_leaves_nothing(own_server: Server) -> None:
-    job = own_server.counting(timeouts={"grace_s": 1})
-    job.wait_state("RUNNING")
-    kill_head(own_server)
-    assert own_server.post(f"/jobs/{job.id}/cancel").status_code == 200
-    assert job.wait()["state"] == "CANCELLED"
-    job.assert_nothing_left()
-    record = own_server.state_dir / "cluster.json"
-    view = wait_for("Ray has all its resources", lambda: (seen := ray_view(record))["free"] == seen["total"] and seen, 20)
-    assert view["actors"] == view["placement_groups"] == []
-
-
-@pytest.mark.slow
-def test_a_run_that_had_ended_unseen_before_the_head_was_lost_is_not_begun_again(own_server: Server) -> None:
-    job = own_server.counting()
-    job.wait_state("RUNNING")
-    own_server.kill()
-    job.let_finish()
-    wait_for("its outcome is in storage", (job.home / "outcome.json").exists)
-    said, lost_at = job.log(0), kill_head(own_server)
-    own_server.up()
-    ended = job.wait()
-    assert (ended["state"], ended["reason"], ended["attempt"]) == ("SUCCEEDED", "Completed", 2)
-    assert "attempt 1 had already ended" in ended["message"]
-    assert datetime.fromisoformat(ended["ended_at"]).timestamp() < lost_at
-    assert job.log(0) == said, "no rank was started again"
-    first = own_server.get(f"/jobs/{job.id}/ledger")["attempts"][0]
-    assert first["buckets"]["ending"] > 0 == first["buckets"]["recovery"], "its timesheet came from storage"
-    assert datetime.fromisoformat(first["created_at"]).timestamp() + first["held_seconds"] < lost_at
-    job.assert_nothing_left()
 
 
 class ExistingRay:
@@ -213,8 +143,13 @@ def joined(existing: ExistingRay, tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lost", ["", pytest.param("gcs_server", marks=pytest.mark.soak)], ids=["all of it", "its control service only"])
-def test_an_existing_ray_goes_away_and_comes_back_anew(existing: ExistingRay, joined: Server, lost: str) -> None:
+@pytest.mark.parametrize(
+    ("lost", "until_relaunch"),
+    [("", False), pytest.param("", True, marks=pytest.mark.soak), pytest.param("gcs_server", True, marks=pytest.mark.soak)],
+    ids=["all of it", "until the relaunch", "its control service only"],
+)
+def test_an_existing_ray_goes_away_and_comes_back_anew(existing: ExistingRay, joined: Server, lost: str, until_relaunch: bool) -> None:
+    """The relaunch waits 75 s for ranks that may have outlived the old Ray."""
     job = alone(joined, resources={"nodes": 1, "processes_per_node": 2})
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
     ranks, watch = [job.pid(0), job.pid(1)], Watch(job)
@@ -232,12 +167,84 @@ def test_an_existing_ray_goes_away_and_comes_back_anew(existing: ExistingRay, jo
     held = wait_for("it is marked", lambda: (seen := job.get())["reason"] == "Unreachable" and seen, 20)
     assert (held["state"], held["attempt"]) == ("RUNNING", 1)
     assert "the job starts again once all its old ranks have ended" in held["message"]
-    incident = wait_for("the relaunch", lambda: [i for i in job.items("incidents") if i["recovery_seconds"]], 120)[0]
-    assert (incident["cause"], incident["restored_from"]) == ("group_lost", "storage")
-    assert not any(psutil.pid_exists(pid) for pid in ranks)
-    job.let_finish()
-    assert job.wait()["state"] == "SUCCEEDED"
-    job.assert_nothing_left()
-    assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
+    if until_relaunch:
+        incident = wait_for("the relaunch", lambda: [i for i in job.items("incidents") if i["recovery_seconds"]], 120)[0]
+        assert (incident["cause"], incident["restored_from"]) == ("group_lost", "storage")
+        assert not any(psutil.pid_exists(pid) for pid in ranks)
+        job.let_finish()
+        assert job.wait()["state"] == "SUCCEEDED"
+        job.assert_nothing_left()
+        assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
+    else:
+        clean_up_groups([f"{job.id}.1"])
     assert_truthful(watch.end(), lost_at, attempt=1)
     assert json.loads((joined.state_dir / "server.json").read_text())["pid"] == joined.process.pid, "the same server all the time"
+
+
+@pytest.fixture(scope="module")
+def own_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    with running(tmp_path_factory.mktemp("heads")) as server:
+        yield server
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("again", [False, pytest.param(True, marks=pytest.mark.soak)], ids=["once", "and again while no server runs"])
+def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own_server: Server, again: bool) -> None:
+    job, cancelled = alone(own_server), own_server.counting(timeouts={"grace_s": 1})
+    before = sorted(node["cpus"] for node in own_server.get("/nodes")["items"])
+    wait_for("a checkpoint", lambda: job.items("checkpoints"))
+    cancelled.wait_state("RUNNING")
+    ranks = [job.pid(0), job.pid(1)]
+    watch = Watch(job)
+    lost_at = kill_head(own_server)
+    assert own_server.post(f"/jobs/{cancelled.id}/cancel").status_code == 200
+
+    told = wait_for("it is told", lambda: own_server.http.get("/readyz").json()["cluster_problem"], 10)
+    assert "the processes of its head have ended (gcs_server" in told  # and the raylet, if that was seen in the same look
+    incident = job.recovered(1)
+    assert_truthful(watch.end(), lost_at, attempt=1)
+    assert (incident["cause"], incident["class"], incident["restored_from"]) == ("group_lost", "infrastructure", "storage")
+    assert not any(psutil.pid_exists(pid) for pid in ranks)
+    first, second = sorted(job.items("attempts"), key=lambda attempt: attempt["attempt"])
+    assert (first["outcome"], first["state"]) == ("LOST", "ENDED")
+    assert {n["node_id"] for n in first["nodes"]}.isdisjoint(n["node_id"] for n in second["nodes"])
+    assert own_server.http.get("/readyz").json()["cluster_problem"] is None
+    assert cancelled.wait()["state"] == "CANCELLED"
+    cancelled.assert_nothing_left()
+
+    if again:
+        own_server.kill()
+        kill_head(own_server)
+        own_server.up()
+        job.recovered(2)
+    job.let_finish()
+    ended = job.wait()
+    assert (ended["state"], ended["attempt"]) == ("SUCCEEDED", 3 if again else 2)
+    assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
+    assert set(job.noted(0)) >= set(range(1, ended["step"] + 1)), "every step was made"
+    job.assert_nothing_left()
+    after = wait_for(
+        "Ray has all its resources", lambda: (view := ray_view(own_server.state_dir / "cluster.json"))["free"] == view["total"] and view, 20
+    )
+    assert sorted(r.get("CPU", 0) for r in after["total"].values()) == before
+    assert after["actors"] == after["placement_groups"] == []
+
+
+@pytest.mark.slow
+def test_a_run_that_had_ended_unseen_before_the_head_was_lost_is_not_begun_again(own_server: Server) -> None:
+    job = own_server.counting()
+    job.wait_state("RUNNING")
+    own_server.kill()
+    job.let_finish()
+    wait_for("its outcome is in storage", (job.home / "outcome.json").exists)
+    said, lost_at = job.log(0), kill_head(own_server)
+    own_server.up()
+    ended = job.wait()
+    assert (ended["state"], ended["reason"], ended["attempt"]) == ("SUCCEEDED", "Completed", 2)
+    assert "attempt 1 had already ended" in ended["message"]
+    assert datetime.fromisoformat(ended["ended_at"]).timestamp() < lost_at
+    assert job.log(0) == said, "no rank was started again"
+    first = own_server.get(f"/jobs/{job.id}/ledger")["attempts"][0]
+    assert first["buckets"]["ending"] > 0 == first["buckets"]["recovery"], "its timesheet came from storage"
+    assert datetime.fromisoformat(first["created_at"]).timestamp() + first["held_seconds"] < lost_at
+    job.assert_nothing_left()

@@ -73,6 +73,8 @@ model = torch.nn.Linear(8, 1)
 run.restore(model=model)
 
 def work(step):
+    if os.environ["ROUNDS"] == "1" and step not in (9, 10):
+        return
     if run.rank == 0:
         with run.phase("eval") if announced == "announced" else contextlib.nullcontext():
             globals()[kind]()
@@ -95,7 +97,7 @@ if where == "end":
         print("did end", flush=True)
 """
 KERAS = """
-import time
+import os, time
 import keras, numpy as np, keepstep
 from keepstep.data import Batches
 from keepstep.keras import KeepStep
@@ -108,27 +110,28 @@ data = Batches((np.ones((40, 2), "float32"), np.ones((40, 1), "float32")), batch
 
 class Report(keras.callbacks.Callback):
     def on_epoch_end(self, epoch, logs=None):
-        time.sleep(12)
-        print("did", epoch, flush=True)
+        if os.environ["ROUNDS"] == "3" or epoch == 1:
+            time.sleep(12)
+            print("did", epoch, flush=True)
 
 model.fit(data.dataset(), epochs=3, verbose=0, callbacks=[KeepStep(run, data=data), Report()])
 """
 JOBS = [
+    ("sleep", "-", "end", 2), ("sleep", "-", "end", 1),
     ("evaluate", "announced", "before", 2), ("evaluate", "-", "after", 2), ("sleep", "-", "before", 2), ("sleep", "-", "epoch", 1),
     ("save", "-", "before", 2), ("download", "-", "before", 2), ("upload", "-", "before", 1), ("build", "-", "epoch", 2),
-    ("sleep", "-", "end", 2), ("sleep", "-", "end", 1),
 ]  # fmt: skip
 
 
-def submit(server: Server) -> dict[str, Job]:
-    small = {"nodes": 1, "cpus_per_node": 0.05, "memory_gb": 0.1}
-    jobs = {
+def submit(server: Server, rounds: int) -> dict[str, Job]:
+    """``rounds``: how often each job does its work, 1 or 3."""
+    small, env = {"nodes": 1, "cpus_per_node": 0.05, "memory_gb": 0.1}, {"ROUNDS": str(rounds)}
+    return {"keras": server.submit({"train.py": KERAS}, framework="tensorflow", resources=small, env=env)} | {
         " ".join(map(str, how)): server.submit(
-            {"train.py": TORCH}, command=["python", "train.py", *how[:3]], resources={"processes_per_node": how[3], **small}
+            {"train.py": TORCH}, command=["python", "train.py", *how[:3]], resources={"processes_per_node": how[3], **small}, env=env
         )
         for how in JOBS
     }
-    return jobs | {"keras": server.submit({"train.py": KERAS}, framework="tensorflow", resources=small)}
 
 
 @contextlib.contextmanager
@@ -152,12 +155,12 @@ def burn(parent: int) -> None:
             pass
 
 
-@pytest.mark.parametrize("load", [0, pytest.param(30, marks=pytest.mark.soak)])
-def test_work_between_steps_is_done_once_and_no_job_is_harmed(server: Server, load: int) -> None:
+@pytest.mark.parametrize(("load", "rounds"), [(0, 1), pytest.param(30, 3, marks=pytest.mark.soak)])
+def test_work_between_steps_is_done_once_and_no_job_is_harmed(server: Server, load: int, rounds: int) -> None:
     with loaded(load):
-        jobs = submit(server)
+        jobs = submit(server, rounds)
         ended = {name: job.wait(1000) for name, job in jobs.items()}
     for name, job in jobs.items():
         assert (ended[name]["state"], ended[name]["restarts"], job.items("incidents")) == ("SUCCEEDED", 0, []), name
         did = re.findall(r"did \w+", "".join(job.log(rank) for rank in range(2 if " 2" in name else 1)))
-        assert len(did) == len(set(did)) == (1 if " end " in name else 3), (name, did)
+        assert len(did) == len(set(did)) == (1 if " end " in name else rounds), (name, did)

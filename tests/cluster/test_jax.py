@@ -90,7 +90,11 @@ def test_cancel_ends_ranks_that_wait_in_a_collective(server: Server) -> None:
 
 @pytest.mark.parametrize(
     "command",
-    [["python", "train.py"], ["sh", "-c", "python train.py"], pytest.param(["python", "-B", "train.py"], marks=pytest.mark.soak)],
+    [
+        ["python", "train.py"],
+        pytest.param(["sh", "-c", "python train.py"], marks=pytest.mark.soak),
+        pytest.param(["python", "-B", "train.py"], marks=pytest.mark.soak),
+    ],
     ids=["forked", "shell", "new interpreter"],
 )
 def test_an_unmodified_script_finds_its_peers_and_ends_on_sigterm(server: Server, command: list[str]) -> None:

@@ -80,9 +80,11 @@ def planting(stores: list[TCPStore], first: int, last: int) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.slow
 def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
     script = "import os; print(os.environ['KEEPSTEP_NEIGHBOR'])\n" + (SCRIPTS / "trains.py").read_text()
     job = server.submit({"train.py": script}, checkpoint={})
+    server.start_monitor("local-1")
     job.wait_step(5)
     ranks, gloo, stores = {job.pid(0), job.pid(1)}, [], []
     inboxes = [json.loads(job.log(rank).splitlines()[0])["port"] for rank in (0, 1)]

@@ -2,25 +2,14 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
-from tests.cluster.conftest import Job, Server, kill, running, wait_for
-from tests.cluster.moving import finish, moving, node_of, wait_event
-from tests.cluster.test_replacing import kill_everything, order
+from tests.cluster.conftest import Job, Server, kill, wait_for
+from tests.cluster.moving import curve, expected, wait_event
+from tests.cluster.test_replacing import kill_everything
 from workers.metrics.history import History
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
-
-
-def curve(job: Job, name: str = "loss") -> list[tuple[int, float]]:
-    items = job.server.get(f"/jobs/{job.id}/metrics", names=name, points=10_000)["items"]
-    return [(step, value) for metric in items for step, _, value, _, _ in metric["points"]]
-
-
-def expected(first: int, last: int) -> list[tuple[int, float]]:
-    return [(step, 2 * step) for step in range(first, last + 1)]
 
 
 def test_a_short_job_has_all_steps_when_it_ends_and_its_retry_continues(server: Server) -> None:
@@ -44,51 +33,31 @@ def test_the_incident_says_that_the_curve_jumped_just_before_the_job_ended(serve
     assert [incident["warnings"] for incident in job.items("incidents")] == [[], [warning]]
 
 
-def test_one_curve_through_kills_of_rank_agent_coordinator_server_and_node(tmp_path: Path) -> None:
-    with running(tmp_path, nodes=3) as server:
-        checkpoint = {"snapshot_every_steps": 1, "every_steps": 100}
-        job = server.script("measures", framework="plain", resources={"processes_per_node": 1}, checkpoint=checkpoint)
-        wait_for("a curve while it runs", lambda: curve(job))
-        kill(job.pid(0))
-        job.recovered(1)
-        kill(*job.actors("Agent"))
-        job.recovered(2)
-        kill(*job.actors("Coordinator"))
-        wait_event(job, "CoordinatorRestarted")
+def test_one_curve_through_kills_of_rank_agent_coordinator_server_and_node(server: Server) -> None:
+    checkpoint = {"snapshot_every_steps": 1, "every_steps": 100}
+    job = server.script("measures", framework="plain", resources={"processes_per_node": 1}, checkpoint=checkpoint)
+    wait_for("a curve while it runs", lambda: curve(job))
+    kill(job.pid(0))
+    job.recovered(1)
+    kill(*job.actors("Agent"))
+    job.recovered(2)
+    kill(*job.actors("Coordinator"))
+    wait_event(job, "CoordinatorRestarted")
 
-        step = job.get()["best_step"] + 100
-        server.kill()
-        wait_for("new steps without a server", lambda: History(str(job.home)).page((), step)[0])
-        server.up()
-        before = curve(job)
-        assert before == expected(1, len(before))
+    step = job.get()["best_step"] + 100
+    server.kill()
+    wait_for("new steps without a server", lambda: History(str(job.home)).page((), step)[0])
+    server.up()
+    before = curve(job)
+    assert before == expected(1, len(before))
 
-        wait_for("a new checkpoint", lambda: any(found["step"] > len(before) for found in job.items("checkpoints")))
-        kill_everything(job, 0)
-        job.recovered(3, 120)
-        job.let_finish()
-        ended = job.wait()
-        assert (ended["state"], ended["attempt"], curve(job)) == ("SUCCEEDED", 2, expected(1, ended["step"]))
-        generations = [value for _, value in curve(job, "generation")]
-        assert (generations, len(set(generations))) == (sorted(generations), 4)
-        job.assert_nothing_left()
+    wait_for("a new checkpoint", lambda: any(found["step"] > len(before) for found in job.items("checkpoints")))
+    kill_everything(job, 0)
+    job.recovered(3, 120)
+    job.let_finish()
+    ended = job.wait()
+    assert (ended["state"], ended["attempt"], curve(job)) == ("SUCCEEDED", 2, expected(1, ended["step"]))
+    generations = [value for _, value in curve(job, "generation")]
+    assert (generations, len(set(generations))) == (sorted(generations), 4)
+    job.assert_nothing_left()
     assert len(History(str(job.home)).overview((), 0, 10_000, 10_000)["loss"]) == ended["step"]
-
-
-def test_the_curve_follows_rank_0_to_other_nodes(tmp_path: Path) -> None:
-    with running(tmp_path, nodes=3) as server:
-        job = moving(server, {"nodes": 2})
-        drained = node_of(job, 0)["name"]
-        order(server, "drain", drained)
-        wait_event(job, "Moved")
-        order(server, "uncordon", drained)
-        step = job.get()["step"]
-        wait_for("a curve without a gap", lambda: curve(job)[:step] == expected(1, step))
-
-        kill_everything(job, 0)  # the values of its last second die with it
-        job.recovered(1, 120)
-        resumed = job.get()["step"] + 1
-        job.wait_step(resumed)
-        last = finish(job)
-        assert curve(job) == sorted(set(curve(job)))
-        assert {*expected(1, step), *expected(resumed, last)} <= {*curve(job)} <= {*expected(1, last)}

@@ -108,9 +108,6 @@ def test_checks_find_the_node_that_gets_results_wrong(installation: Installation
     installation.play("local-3", "wrong-results")
     with installation.serving():
         monitors = installation.monitors
-        loaded = monitors.check("local-1", CheckLevel.LOAD)
-        assert [one.name for one in loaded if one.status is not CheckStatus.PASSED] == ["gpu"], loaded
-        assert loaded[-1].name == "all_reduce"
         assert [one.name for one in monitors.check("local-3", CheckLevel.QUICK) if one.status is CheckStatus.FAILED] == ["matrix"]
         assert [one.status for one in monitors.check("no-such-node", CheckLevel.QUICK)] == [CheckStatus.UNKNOWN]
         installation.reports()

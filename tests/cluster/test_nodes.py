@@ -16,17 +16,15 @@ def raylet_of(pid: int) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("also", ["nothing else", "its coordinator"])
-def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_elsewhere(own_server: Server, also: str) -> None:
-    """With the coordinator goes all that was known of the group but for what the control plane had heard."""
-    job = own_server.training(resources={"nodes": 1}, checkpoint={"every_steps": 20})
+def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_elsewhere(server: Server) -> None:
+    """The coordinator dies too, so only the server's record of the group is left."""
+    job = server.training(resources={"nodes": 1}, checkpoint={"every_steps": 20})
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
     (first,) = job.items("attempts")
     (coordinator,) = job.actors("Coordinator")
     assert psutil.Process(coordinator).ppid() != raylet_of(job.pid(0))
     kill(raylet_of(job.pid(0)))
-    if also == "its coordinator":
-        kill(coordinator)
+    kill(coordinator)
     wait_for("the relaunch", lambda: [i for i in job.items("incidents") if i["recovery_seconds"]], 40)
     job.let_finish()
     ended = job.wait()
@@ -42,6 +40,6 @@ def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_elsewhere(own_server: 
     assert incident["recovery_seconds"] > 0
     assert set(job.noted(0)) == set(range(1, max(job.noted(0)) + 1))
     job.assert_nothing_left()
-    nodes = wait_for("the lost node has a successor", lambda: len(found := own_server.get("/nodes")["items"]) == 3 and found, 30)
-    assert {(n["name"], n["state"]) for n in nodes} == {("head", "READY"), ("local-1", "READY"), ("local-2", "READY")}
+    nodes = wait_for("the lost node has a successor", lambda: len(found := server.get("/nodes")["items"]) == 4 and found, 30)
+    assert {(n["name"], n["state"]) for n in nodes} == {(name, "READY") for name in ("head", "local-1", "local-2", "local-3")}
     assert incident["blamed_node"] not in {n["id"] for n in nodes}

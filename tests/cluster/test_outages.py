@@ -47,7 +47,7 @@ def assert_told(server: Server, job: Job) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("outage_s", [1, 8, pytest.param(60, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("outage_s", [8, pytest.param(1, marks=pytest.mark.soak), pytest.param(60, marks=pytest.mark.soak)])
 def test_jobs_outlive_their_database_and_the_record_is_whole(own_server: Server, postgres: PostgresServer, outage_s: int) -> None:
     trains = own_server.training(checkpoint={"every_steps": 20})
     ends = own_server.counting()
@@ -135,7 +135,8 @@ def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server, 
 
 
 @pytest.mark.slow
-def test_a_job_is_seen_and_recovers_while_rays_control_service_stands_still(own_server: Server) -> None:
+@pytest.mark.parametrize("seconds", [12, pytest.param(40, marks=pytest.mark.soak)])
+def test_a_job_is_seen_and_recovers_while_rays_control_service_stands_still(own_server: Server, seconds: int) -> None:
     job = own_server.training(checkpoint={"every_steps": 20})
     job.wait_step(10)
     victim, cluster = job.pid(1), embedded_cluster.find(own_server.state_dir)
@@ -146,13 +147,13 @@ def test_a_job_is_seen_and_recovers_while_rays_control_service_stands_still(own_
     try:
         kill(victim)
         incident = job.recovered(1)
-        step = job.get()["step"]
-        goes_on(job, still_since + 40)
+        goes_on(job, still_since + seconds)
+        job.wait_step(job.get()["step"] + 1)
         now = job.get()
     finally:
         service.resume()
     assert incident["recovery_seconds"] < 20
-    assert (now["state"], now["unreachable_since"], now["attempt"], now["step"] > step) == ("RUNNING", None, 1, True)
+    assert (now["state"], now["unreachable_since"], now["attempt"]) == ("RUNNING", None, 1)
     job.let_finish()
     assert job.wait()["state"] == "SUCCEEDED"
     job.assert_nothing_left()

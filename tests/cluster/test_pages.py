@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 
 import pytest
 from playwright.sync_api import Page, expect
 
 from tests.api.pages.test_submit import zipped
 from tests.browser import browser, log_in
-from tests.cluster.conftest import SCRIPTS, Job, Server, running, wait_for
+from tests.cluster.conftest import SCRIPTS, Job, Server, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 SPEC = """\
@@ -21,13 +20,6 @@ working_dir: .
 resources: {memory_gb: 1}
 checkpoint: {every_steps: 10}
 """
-
-
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """A server that the tests may kill."""
-    with running(tmp_path_factory.mktemp("pages")) as server:
-        yield server
 
 
 def act(page: Page, link: str, button: str) -> None:
@@ -89,9 +81,9 @@ def act_on_node(page: Page, node: str, action: str) -> None:
     press(page, action)
 
 
-def test_a_night_with_a_kill_and_a_server_restart(site: Server) -> None:
-    with browser(str(site.http.base_url)) as page:
-        job, main = log_in_and_submit(page, site), page.get_by_role("main")
+def test_a_night_with_a_kill_and_a_server_restart(server: Server) -> None:
+    with browser(str(server.http.base_url)) as page:
+        job, main = log_in_and_submit(page, server), page.get_by_role("main")
         first = wait_for("a loss", lambda: loss(page))
         wait_for("the loss moves", lambda: loss(page) > first + 30)
 
@@ -102,9 +94,9 @@ def test_a_night_with_a_kill_and_a_server_restart(site: Server) -> None:
         lowest, second, *_ = sorted(axis(page))
         assert lowest <= second - lowest, "the curve still begins within one tick of step 0"
 
-        site.kill()
+        server.kill()
         expect(page.get_by_role("alert")).to_contain_text("No answer from the server")
-        site.up(port=site.http.base_url.port)
+        server.up(port=server.http.base_url.port)
         watch_new_steps(page, job)
         expect(page.get_by_text("No answer from the server")).to_be_hidden()
         steps = logged(page)
@@ -122,13 +114,13 @@ def test_a_night_with_a_kill_and_a_server_restart(site: Server) -> None:
         node = job.recovered(1)["blamed_node_name"]
         act_on_node(page, node, "Cordon")
         expect(main).to_contain_text("the fan rattles")
-        assert site.get(f"/nodes/{node}")["wish"] == "cordoned"
+        assert server.get(f"/nodes/{node}")["wish"] == "cordoned"
         act_on_node(page, node, "Uncordon")
 
 
-def test_the_main_path_without_javascript(site: Server) -> None:
-    with browser(str(site.http.base_url), script=False) as page:
-        job, main = log_in_and_submit(page, site), page.get_by_role("main")
+def test_the_main_path_without_javascript(server: Server) -> None:
+    with browser(str(server.http.base_url), script=False) as page:
+        job, main = log_in_and_submit(page, server), page.get_by_role("main")
         wait_for("a checkpoint", lambda: job.items("checkpoints"))
         wait_for("a loss and a curve", lambda: page.reload() and loss(page) and axis(page))
         act(page, "Drill", "Inject the fault")
@@ -149,7 +141,7 @@ def test_the_main_path_without_javascript(site: Server) -> None:
         page.reload()
         act(page, "Retry", "Show the plan")
         (promised,) = numbers(r"Starts from\s+Step ([\d,]+)", main.inner_text())
-        retry = start(page, site)
+        retry = start(page, server)
         assert wait_for("a step", lambda: retry.steps(0))[0] == promised + 1
         act(page, "Cancel", "Cancel the job")
         assert retry.wait()["state"] == "CANCELLED"

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
 import yaml
 
-from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, wait_for, weights
+from tests.cluster.conftest import EXAMPLES, Job, Server, kill, wait_for, weights
 from tests.cluster.moving import assert_replaced, node_of
 from tests.cluster.test_nodes import raylet_of
 
@@ -55,26 +54,25 @@ def assert_learned(job: Job, repeated: int) -> None:
     job.assert_nothing_left()
 
 
-def test_workers_restart_alone_and_other_losses_restore_the_state(tmp_path: Path) -> None:
-    with running(tmp_path, nodes=3) as server:
-        job = submit(server, success={"steps": 30, "files": ["enough"]})
-        job.wait_step(30, 180)
-        before = job.items("ranks")
-        assert [(r["role"], r["state"]) for r in before] == [(role, "RUNNING") for role in ("chief", "worker", "worker", "ps")]
+def test_workers_restart_alone_and_other_losses_restore_the_state(server: Server) -> None:
+    job = submit(server, success={"steps": 30, "files": ["enough"]})
+    job.wait_step(30, 180)
+    before = job.items("ranks")
+    assert [(r["role"], r["state"]) for r in before] == [(role, "RUNNING") for role in ("chief", "worker", "worker", "ps")]
 
-        assert survive(job, "kill", 1) == ("signal", "restart_rank", 1, "none")
-        assert survive(job, "stop", 2) == ("hang", "restart_rank", 2, "none")
-        assert [job.pid(r["rank"]) == r["pid"] for r in before] == [True, False, False, True]
-        assert survive(job, "kill", 3) == ("signal", "restart_in_place", 3, "memory")
-        assert survive(job, "agent", 2) == ("agent_lost", "restart_in_place", None, "memory")
-        lost = node_of(job, 0)["id"]
-        kill(raylet_of(job.pid(0)))
-        assert_replaced(job, 5, lost)
+    assert survive(job, "kill", 1) == ("signal", "restart_rank", 1, "none")
+    assert survive(job, "stop", 2) == ("hang", "restart_rank", 2, "none")
+    assert [job.pid(r["rank"]) == r["pid"] for r in before] == [True, False, False, True]
+    assert survive(job, "kill", 3) == ("signal", "restart_in_place", 3, "memory")
+    assert survive(job, "agent", 2) == ("agent_lost", "restart_in_place", None, "memory")
+    lost = node_of(job, 0)["id"]
+    kill(raylet_of(job.pid(0)))
+    assert_replaced(job, 5, lost)
 
-        job.let_finish()
-        assert_learned(job, repeated=3)
-        assert "RestoreTested" in job.reasons()
-        print(*((i["message"], i["lost_steps"], i["recovery_seconds"]) for i in job.items("incidents")), sep="\n")
+    job.let_finish()
+    assert_learned(job, repeated=3)
+    assert "RestoreTested" in job.reasons()
+    print(*((i["message"], i["lost_steps"], i["recovery_seconds"]) for i in job.items("incidents")), sep="\n")
 
 
 @pytest.mark.soak

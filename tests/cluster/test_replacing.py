@@ -11,19 +11,11 @@ import psutil
 import pytest
 
 import workers.health
-from tests.cluster.conftest import Job, Server, kill, running, wait_for
-from tests.cluster.moving import assert_replaced, assert_undisturbed, finish, moving, node_of, wait_event
+from tests.cluster.conftest import Job, Server, kill, wait_for
+from tests.cluster.moving import assert_replaced, assert_undisturbed, curve, expected, finish, moving, node_of, wait_event
 from tests.cluster.test_nodes import raylet_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
-
-
-@pytest.fixture
-def three(tmp_path: Path) -> Iterator[Server]:
-    """A cluster for each test, because KeepStep cordons nodes that die again and again."""
-    (tmp_path / "health.toml").write_text("poll_seconds = 1")
-    with running(tmp_path, nodes=3) as server:
-        yield server
 
 
 def order(server: Server, verb: str, name: str) -> None:
@@ -42,11 +34,12 @@ def kill_everything(job: Job, rank: int) -> None:
                 send(process)
 
 
-def test_a_free_node_takes_over_also_under_a_new_coordinator(three: Server) -> None:
-    job = moving(three, {"nodes": 2, "processes_per_node": 2})
-    lost = node_of(job, 0)["id"]
-    kill(raylet_of(job.pid(0)))
+def test_a_free_node_takes_over_also_under_a_new_coordinator(server: Server) -> None:
+    job = moving(server, {"nodes": 2, "processes_per_node": 2})
+    lost, recorded = node_of(job, 0)["id"], wait_for("a curve", lambda: curve(job))
+    kill(raylet_of(job.pid(0)))  # the metrics of its last second die with rank 0's node
     assert_replaced(job, 1, lost)
+    resumed = job.get()["step"] + 1
     wait_for("the lost node is released", lambda: [node["index"] for node in job.items("attempts")[0]["nodes"]] == [1, 2])
 
     kill(*job.actors("Coordinator"))
@@ -58,30 +51,33 @@ def test_a_free_node_takes_over_also_under_a_new_coordinator(three: Server) -> N
     kill(*job.actors("Coordinator"))  # none of the nodes with which it was created is left
     wait_event(job, "CoordinatorRestarted", 2)
     assert_undisturbed(job)
+    points, last = curve(job), job.get()["step"]
+    assert points == sorted(set(points))
+    assert {*recorded, *expected(resumed, last)} <= {*points} <= {*expected(1, last)}
     job.assert_nothing_left()
 
 
-def test_a_spare_takes_over_without_the_server(three: Server) -> None:
-    job = moving(three, {"nodes": 2, "spare_nodes": 1})
+def test_a_spare_takes_over_without_the_server(server: Server) -> None:
+    job = moving(server, {"nodes": 2, "spare_nodes": 1})
     wait_for("the spare has an agent", lambda: len(job.actors("Agent")) == 3)
     lost, raylet = node_of(job, 1)["id"], raylet_of(job.pid(1))
-    three.kill()
+    server.kill()
     kill(raylet)
     try:
         wait_for("a step of generation 1", lambda: ", 1, 1, [" in (job.home / "work" / "samples").read_text(), 120)
     finally:
-        three.up()
+        server.up()
     assert_replaced(job, 1, lost)
     wait_event(job, "NodeGranted", 2)  # the next spare
     finish(job)
     job.assert_nothing_left()
 
 
-def test_a_job_loses_two_of_three_nodes_goes_on_alone_and_grows_back(three: Server) -> None:
-    job = moving(three, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1"}, timeouts={"shrink_s": 0})
+def test_a_job_loses_two_of_three_nodes_goes_on_alone_and_grows_back(server: Server) -> None:
+    job = moving(server, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1"}, timeouts={"shrink_s": 0})
     names = [node_of(job, rank)["name"] for rank in (0, 1)]
     for count, name in enumerate(names, 1):
-        order(three, "cordon", name)  # or it would be its own replacement, because the server restarts it
+        order(server, "cordon", name)  # or it would be its own replacement, because the server restarts it
         kill_everything(job, 0)
         incident = job.recovered(count, 120)
         assert (incident["action"], incident["restored_from"]) == ("resize", "peer")
@@ -89,16 +85,16 @@ def test_a_job_loses_two_of_three_nodes_goes_on_alone_and_grows_back(three: Serv
         wait_event(job, "Resized", count)
     assert "training on 1 of 3 nodes" in job.get()["message"]
     for name in names:
-        order(three, "uncordon", name)
+        order(server, "uncordon", name)
     wait_for("three ranks", lambda: len(job.items("ranks")) == 3 and job.get()["state"] == "RUNNING", 180)
     assert wait_event(job, "Moved").endswith("from peer; 0 steps lost")
     finish(job)
     job.assert_nothing_left()
 
 
-def test_a_size_with_which_the_script_fails_is_skipped(three: Server) -> None:
-    job = moving(three, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1", "BAD_SIZE": "2"}, timeouts={"shrink_s": 0})
-    order(three, "drain", node_of(job, 1)["name"])
+def test_a_size_with_which_the_script_fails_is_skipped(server: Server) -> None:
+    job = moving(server, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1", "BAD_SIZE": "2"}, timeouts={"shrink_s": 0})
+    order(server, "drain", node_of(job, 1)["name"])
     incident = job.recovered(1, 120)
     assert (incident["cause"], incident["lost_steps"], incident["restored_from"]) == ("cannot_resize", 0, "peer")
     assert [checkpoint["step"] for checkpoint in job.items("checkpoints")] == [incident["resumed_step"]]
@@ -107,23 +103,37 @@ def test_a_size_with_which_the_script_fails_is_skipped(three: Server) -> None:
     job.assert_nothing_left()
 
 
-def test_a_drain_moves_a_job_without_losing_a_step(three: Server) -> None:
+def test_a_drain_moves_a_job_without_losing_a_step(server: Server) -> None:
     """The job has no snapshot except the one that it takes for the move, and no other node that could hold a copy."""
-    job = moving(three, {"nodes": 1, "processes_per_node": 2}, checkpoint={"snapshot_every_steps": 10**6})
+    job = moving(server, {"nodes": 1, "processes_per_node": 2}, checkpoint={"snapshot_every_steps": 10**6})
     drained = node_of(job, 0)
-    order(three, "drain", drained["name"])
+    order(server, "drain", drained["name"])
     assert wait_event(job, "Moved").endswith("from peer; 0 steps lost")
     assert (node_of(job, 0)["id"] != drained["id"], job.items("incidents")) == (True, [])
-    wait_for("the node is empty", lambda: not three.get(f"/nodes/{drained['name']}")["jobs"] and len(job.actors("Agent")) == 1)
+    wait_for("the node is empty", lambda: not server.get(f"/nodes/{drained['name']}")["jobs"] and len(job.actors("Agent")) == 1)
     assert_undisturbed(job)
+    assert curve(job) == expected(1, job.get()["step"]), "the curve follows rank 0 to its new node"
     job.assert_nothing_left()
 
 
-def test_ranks_that_fail_on_a_broken_gpu_before_its_monitor_knows_move_to_another_node(three: Server) -> None:
-    (devices := three.state_dir / "devices").mkdir(exist_ok=True)
-    job = moving(three, {"nodes": 2})
+@pytest.fixture
+def devices(server: Server) -> Iterator[Path]:
+    """The folder of recorded devices. Their faults end with the test."""
+    (folder := server.state_dir / "devices").mkdir()
+    yield folder
+    shutil.rmtree(folder)
+
+    def healthy() -> bool:
+        server.forgive_nodes()
+        return all(node["wish"] == "schedulable" for node in server.get("/nodes")["items"])
+
+    wait_for("all nodes take jobs again", healthy)
+
+
+def test_ranks_that_fail_on_a_broken_gpu_before_its_monitor_knows_move_to_another_node(server: Server, devices: Path) -> None:
+    job = moving(server, {"nodes": 2})
     sick = node_of(job, 1)
-    wait_for("its monitor runs", lambda: len(job.actors("NodeMonitor")) == 3)
+    server.start_monitor(sick["name"])
     (job.home / "work" / "broken-1").touch()
     shutil.copy(Path(workers.health.__file__).parent / "recordings" / "xid-79.yaml", devices / f"{sick['name']}.yaml")
     wait_event(job, "NodeReplaced")

@@ -142,22 +142,13 @@ def test_api_and_reconciler_run_apart(environment: dict[str, str], tmp_path: Pat
         assert keepstep(environment, "db", "check", "--state-dir", str(folder)).returncode == 0
         down = keepstep(environment, "down", "--json", "--state-dir", str(folder))
         assert json.loads(down.stdout) == {"server": True, "reconciler": False, "cluster": False, "jobs": []}
+
+        reconciler.end()
+        reconciler = None
+        api = Server(folder, environment | {"KEEPSTEP_RAY_ADDRESS": "127.0.0.1:1"}, "api")  # it starts without Ray, and knows the nodes
+        node = api.http.post("/api/v1/nodes/local-1/cordon", json={"reason": "new fan"}).json()
+        assert (node["status"], node["stale"]) == ("cordoned", True)
     finally:
         for server in (api, reconciler):
             if server is not None:
                 server.end()
-
-
-@pytest.mark.slow
-def test_the_api_starts_without_ray_and_knows_the_nodes(environment: dict[str, str], tmp_path: Path) -> None:
-    server = Server(tmp_path / "one", environment)
-    try:
-        wait_for(lambda: server.http.get("/readyz").status_code == 200)
-    finally:
-        server.end()
-    api = Server(tmp_path / "two", environment | {"KEEPSTEP_RAY_ADDRESS": "127.0.0.1:1"}, "api")
-    try:
-        node = api.http.post("/api/v1/nodes/local-1/cordon", json={"reason": "new fan"}).json()
-        assert (node["status"], node["stale"]) == ("cordoned", True)
-    finally:
-        api.end()

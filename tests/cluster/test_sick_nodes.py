@@ -75,12 +75,17 @@ def test_xid_79_drains_a_node_although_the_server_keeps_dying(site: Server, rece
     site.up()
     back = wait_node(site, name, wish="schedulable")
     assert {"all_reduce", "network"} <= {result["name"] for result in back["last_check"]["results"] if result["status"] == "passed"}
+    assert [result["name"] for result in back["last_check"]["results"] if result["status"] != "passed"] == ["gpu"]
     story = [event["reason"] for event in back["history"] if not event["reason"].startswith("Condition")]
     assert story[-4:] == ["NodeDraining", "Cleared", "CheckEnded", "NodeUncordoned"]
     wait_for("the webhook", lambda: {"NodeDraining", "NodeUncordoned"} <= {n["event"] for n in receiver.received if n["node"] == name})
 
 
-@pytest.mark.parametrize(("only_with", "condition"), [("", "CheckFailed"), ("OF_A_JOB", "Suspect")], ids=["obvious", "hidden from checks"])
+@pytest.mark.parametrize(
+    ("only_with", "condition"),
+    [pytest.param("", "CheckFailed", marks=pytest.mark.soak), ("OF_A_JOB", "Suspect")],
+    ids=["obvious", "hidden from checks"],
+)
 def test_a_black_hole_gets_no_fourth_job_and_returns_through_a_check(site: Server, only_with: str, condition: str) -> None:
     hole, flag = site.get("/nodes/local-1"), Path(site.settings["PYTHONPATH"]) / "local-1"
     flag.write_text(only_with)

@@ -41,7 +41,7 @@ def command(server: Server, folder: Path, dtype: str, *options: str) -> list[str
     [
         ("bfloat16", "--seed=3", 0, "agree within 2 % up to step 40"),
         ("float16", "--json", 1, '"parts_at": 1,'),
-        ("bfloat16", "--metric=los", 3, "one that it has: loss"),
+        pytest.param("bfloat16", "--metric=los", 3, "one that it has: loss", marks=pytest.mark.soak),
         pytest.param("float32", "--steps=1", 3, "found no autocast", marks=pytest.mark.soak),
         ("mistyped", "--seed=3", 3, "small-fp32 ended as FAILED"),
     ],
@@ -53,7 +53,7 @@ def test_verdict(server: Server, tmp_path: Path, dtype: str, option: str, code: 
 
 def test_a_script_without_steps_is_cancelled(server: Server, tmp_path: Path) -> None:
     call = command(server, tmp_path, "")
-    spec = {"name": "silent", "framework": "plain", "command": ["sleep", "900"], "timeouts": {"start_s": 20}}
+    spec = {"name": "silent", "framework": "plain", "command": ["sleep", "900"], "timeouts": {"start_s": 10}}
     (tmp_path / "job.json").write_text(json.dumps(spec))
     assert "no step within timeouts.start_s" in subprocess.run(call, capture_output=True, text=True, check=False).stdout
     assert [Job(server, job["id"]).wait()["state"] for job in server.get("/jobs", limit=2)["items"]] == ["CANCELLED"] * 2

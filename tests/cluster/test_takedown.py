@@ -22,22 +22,6 @@ def stop(server: Server) -> None:
     assert server.process.wait(30) == 0
 
 
-@pytest.mark.slow
-def test_a_run_that_ended_without_a_server_is_not_begun_again_and_one_that_goes_on_is(own_server: Server) -> None:
-    ends, goes_on = own_server.counting(), own_server.counting()
-    for job in (ends, goes_on):
-        job.wait_state("RUNNING")
-    stop(own_server)
-    ends.let_finish()
-    wait_for("both ranks have finished", lambda: all("finished" in ends.log(rank) for rank in (0, 1)))
-    own_server.down()
-    own_server.up()
-    goes_on.let_finish()
-    first, second = ends.wait(), goes_on.wait()
-    assert (first["state"], first["attempt"], ends.reasons().count("Placed")) == ("SUCCEEDED", 1, 1)
-    assert (second["state"], second["attempt"], goes_on.items("incidents")) == ("SUCCEEDED", 2, [])
-
-
 ADDS = """
 import os, time, keepstep
 run = keepstep.start()
@@ -53,15 +37,25 @@ print("until", run.steps, "total is right:", total == sum(range(run.steps)))
 
 
 @pytest.mark.slow
-def test_after_down_and_a_bare_up_jobs_go_on_from_their_last_step_on_the_same_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_after_down_and_a_bare_up_jobs_go_on_on_the_same_gpus_unless_they_had_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "7,6,GPU-a,3,1")
-    with running(tmp_path / "state", nodes=2, gpus=2) as server:
+    (tmp_path / "health.toml").write_text("start_delay_seconds = 0")  # jobs wait for the first check of a node with GPUs
+    with running(tmp_path, nodes=2, gpus=2) as server:
         spec = {"framework": "plain", "checkpoint": {"every_steps": 100_000}, "resources": {"nodes": 1, "gpus_per_node": 2}}
         jobs = [server.submit({"train.py": ADDS}, **spec) for _ in range(2)]
+        ends = server.counting()
         for job in jobs:
             job.wait_step(5, 120)
+        ends.wait_state("RUNNING")
+        stop(server)
+        ends.let_finish()
+        wait_for("both ranks have finished", lambda: all("finished" in ends.log(rank) for rank in (0, 1)))
         server.down()
         server.up(with_size=False)
+        ended = ends.wait()
+        assert (ended["state"], ended["attempt"], ends.reasons().count("Placed")) == ("SUCCEEDED", 1, 1)
         seen = []
         for job in jobs:
             assert (job.wait()["state"], job.get()["attempt"], job.items("incidents")) == ("SUCCEEDED", 2, [])
@@ -79,7 +73,7 @@ def test_after_down_and_a_bare_up_jobs_go_on_from_their_last_step_on_the_same_gp
 @pytest.mark.slow
 def test_jobs_in_an_existing_ray_go_on_when_the_embedded_one_from_before_is_ended(own_server: Server, tmp_path: Path) -> None:
     stop(own_server)
-    existing = embedded_cluster.start(tmp_path / "existing", nodes=2)
+    existing = embedded_cluster.start(tmp_path / "existing", nodes=1)
     joined = Server(own_server.state_dir, KEEPSTEP_RAY_ADDRESS=existing.address, **ray_environment(existing.token))
     try:
         joined.up()

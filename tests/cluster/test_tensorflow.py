@@ -5,13 +5,12 @@ from __future__ import annotations
 import random
 import re
 import socket
-from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
 
-from tests.cluster.conftest import Job, Server, kill, running, wait_for, weights
+from tests.cluster.conftest import Job, Server, kill, wait_for, weights
 from tests.cluster.test_replacing import kill_everything
 from tests.cluster.test_suspend import verb
 
@@ -30,30 +29,29 @@ def make_steps(job: Job, count: int) -> None:
     ("strategy", "resources"),
     [("multi_worker_mirrored", {"nodes": 2}), pytest.param("mirrored", {"nodes": 1, "devices_per_node": 2}, marks=pytest.mark.soak)],
 )
-def test_the_example_survives_the_loss_of_a_rank_an_agent_and_a_node(tmp_path: Path, strategy: str, resources: dict[str, int]) -> None:
+def test_the_example_survives_the_loss_of_a_rank_an_agent_and_a_node(server: Server, strategy: str, resources: dict[str, int]) -> None:
     command = ["python", "with_tensorflow/train.py", "--steps", "200", "--layers", "1", "--sample", "2"]
     spec = WORKERS | {"strategy": strategy, "resources": resources, "checkpoint": {"every_steps": 20, "snapshot_every_steps": 1}}
     last = resources["nodes"] - 1
-    with running(tmp_path, nodes=resources["nodes"] + 1) as server:
-        job = server.example("shakespeare", command, **spec)
-        faults = (
-            lambda: kill(job.pid(last)),
-            lambda: verb(server, job.id, "drills", body={"fault": "agent"}),
-            lambda: kill_everything(job, 0),
-        )
-        for count, fault in enumerate(faults, 1):
-            make_steps(job, random.randint(10, 25))
-            fault()
-            job.recovered(count, 180)
-        assert job.wait(180)["state"] == "SUCCEEDED"
-        rank, agent, node = job.items("incidents")
-        assert (rank["cause"], rank["blamed_rank"], agent["cause"]) == ("signal", last, "agent_lost")
-        assert max(rank["lost_steps"], agent["lost_steps"]) <= 1
-        if last:
-            assert (node["action"], node["restored_from"], node["lost_steps"] <= 1) == ("replace_node", "peer", True)
-        whole = server.example("shakespeare", command, **spec)
-        assert (whole.wait(180)["state"], whole.items("incidents")) == ("SUCCEEDED", [])
-        assert weights(job) == weights(whole)
+    job = server.example("shakespeare", command, **spec)
+    faults = (
+        lambda: kill(job.pid(last)),
+        lambda: verb(server, job.id, "drills", body={"fault": "agent"}),
+        lambda: kill_everything(job, 0),
+    )
+    for count, fault in enumerate(faults, 1):
+        make_steps(job, random.randint(10, 25))
+        fault()
+        job.recovered(count, 180)
+    assert job.wait(180)["state"] == "SUCCEEDED"
+    rank, agent, node = job.items("incidents")
+    assert (rank["cause"], rank["blamed_rank"], agent["cause"]) == ("signal", last, "agent_lost")
+    assert max(rank["lost_steps"], agent["lost_steps"]) <= 1
+    if last:
+        assert (node["action"], node["restored_from"], node["lost_steps"] <= 1) == ("replace_node", "peer", True)
+    whole = server.example("shakespeare", command, **spec)
+    assert (whole.wait(180)["state"], whole.items("incidents")) == ("SUCCEEDED", [])
+    assert weights(job) == weights(whole)
 
 
 def assert_local(pid: int) -> None:

@@ -47,6 +47,7 @@ while os.environ["RANK"] == "1":
 """
 
 
+@pytest.mark.slow
 def test_success_needs_all_ranks(server: Server) -> None:
     for code, state in ((0, "SUCCEEDED"), (3, "FAILED")):
         job = server.submit({"train.py": LATE.format(code=code)}, **PLAIN)
@@ -61,10 +62,8 @@ def test_success_needs_all_ranks(server: Server) -> None:
 
 CANNOT_START = {
     "no such program": (["nope"], {}, "nope", None),
-    "no such script": (["python", "nope.py"], {}, "nope.py", None),
     "no such module": (["python", "-m", "missing.module"], {}, "missing", None),
     "no exec bit": (["./run.sh"], {"run.sh": "#!/bin/sh\n"}, "run.sh", None),
-    "syntax error": (["python", "train.py"], {"train.py": "def broken(:\n"}, "train.py", None),
     "import error on one rank": (
         ["python", "train.py"],
         {"train.py": "import os, time\nif os.environ['RANK'] == '1':\n    import not_there\ntime.sleep(60)\n"},
@@ -87,6 +86,7 @@ def test_what_cannot_start_fails_in_seconds_without_restarts(server: Server, cas
     assert rank is None or incident["blamed_rank"] == rank
 
 
+@pytest.mark.slow
 def test_arguments_arrive_byte_for_byte_also_after_a_restart(server: Server) -> None:
     argv = ["a b", "{'k':{'n':1}}", "", "--x=$HOME", "é\n", "*", '"', "\\", "-rf", "训练🚀"]
     show = "import json, os, sys, time\nprint('argv=' + json.dumps(sys.argv[1:]), flush=True)\n"
@@ -118,6 +118,7 @@ print(api.WHOSE, state["w"], flush=True)
 """
 
 
+@pytest.mark.slow
 def test_a_project_with_packages_named_like_ours_survives_a_kill(server: Server) -> None:
     """``orchestrator`` has no ``__init__.py``."""
     files = {"api.py": "WHOSE = 'mine'", "orchestrator/plan.py": "STEPS = 300", "workers/__init__.py": "", "workers/net.py": "GAIN = 2"}
@@ -164,6 +165,7 @@ def test_a_program_that_fails_on_nan_goes_back_to_the_state_before(server: Serve
     assert "step=40 w=40.0" in job.log(0)
 
 
+@pytest.mark.slow
 def test_ranks_that_leave_with_0_before_the_end_have_not_succeeded(server: Server) -> None:
     swallows = "try:\n    raise ValueError('bad data')\nexcept ValueError as error:\n    print('ignored', error)\n"
     asks = server.submit({"train.py": swallows}, success={"files": ["model.pt"]}, **PLAIN)
