@@ -1,4 +1,4 @@
-"""A real server on a real port over a real SQLite store. Where a test file gives it no ``cluster``, jobs are accepted and wait."""
+"""A real server on a real port, with a real SQLite store. Without a ``cluster`` fixture, it accepts jobs but never starts them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _FIRST: dict[str, Any] = {}
 
 
 class NoCluster:
-    """The Groups and Nodes ports while Ray does not answer, which is a state that every server must live with."""
+    """The Groups and Nodes ports while Ray is unavailable. Every server must cope with this state."""
 
     def observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
         raise Unavailable("ray: no response")
@@ -67,7 +67,7 @@ class NoCluster:
 
 @dataclass(frozen=True)
 class Running:
-    """A server that answers at ``address``, and what is inside of it."""
+    """A server that listens at ``address``, with access to its internals."""
 
     address: str
     control: Control
@@ -139,7 +139,7 @@ def cluster() -> NoCluster:
 
 @contextmanager
 def serving(folder: Path, upgraded: Path, cluster: Any) -> Iterator[Running]:
-    """``folder`` becomes its state folder."""
+    """Run a server with ``folder`` as its state folder."""
     shutil.copy(upgraded, folder)
     engine = open_engine(f"sqlite:///{folder / 'keepstep.db'}")
     store = SqlStore(engine)
@@ -167,7 +167,7 @@ def serving(folder: Path, upgraded: Path, cluster: Any) -> Iterator[Running]:
 
 @pytest.fixture
 def server(tmp_path: Path, upgraded: Path, monkeypatch: pytest.MonkeyPatch, cluster: Any) -> Iterator[Running]:
-    """The command line finds it too."""
+    """A running server that the command line can find too."""
     with serving(tmp_path, upgraded, cluster) as running:
         monkeypatch.setenv("KEEPSTEP_SERVER", running.address)
         monkeypatch.setenv("KEEPSTEP_TOKEN", TOKEN)

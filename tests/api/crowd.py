@@ -1,4 +1,4 @@
-"""A program: many clients that send the request on stdin at the same time, for some seconds, and then count what they got.
+"""A load generator: many clients send the request on stdin at once for a few seconds, then count their responses.
 
 ``python crowd.py PORT CLIENTS SECONDS MANNER``. A client ``reads`` its answer and asks again; ``leaves`` after its first bytes and comes
 back; or ``stays`` without reading more of it.

@@ -1,4 +1,4 @@
-"""Every route asks for the token before it looks at anything else."""
+"""Every route checks the token before it looks at anything else."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def _calls(server: Running) -> list[tuple[str, str]]:
 
 
 def _answer_before_the_body(server: Running, method: str, path: str, authorization: str | None) -> HTTPResponse:
-    """What comes when a body is announced and never sent."""
+    """Return the response to a request that announces a body and never sends it."""
     connection = HTTPConnection(server.address.removeprefix("http://"), timeout=20)
     connection.putrequest(method, path)
     connection.putheader("Content-Length", "1000")
@@ -61,7 +61,7 @@ def test_no_route_answers_without_the_token(server: Running, monkeypatch: pytest
                 problem = json.loads(answer.body)  # type: ignore[attr-defined]
                 assert (problem["status"], problem["code"]) == (401, "not_authenticated")
                 assert TOKEN not in str(problem)
-    assert set(compared) == {(32, 32)}  # what is compared in constant time has one length
+    assert set(compared) == {(32, 32)}  # the constant-time comparison gets values of equal length
 
 
 def test_token_in_the_address_does_not_count(server: Running) -> None:

@@ -1,4 +1,4 @@
-"""The database is away for some seconds while somebody waits for a job or follows it: he waits on, and sees the end."""
+"""Commands that wait for a job or follow it survive a short database outage, and still see the job end."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.api.conftest import Running
 @pytest.mark.parametrize(
     ("command", "begun", "asked", "code", "end"),
     [
-        (["wait"], "is suspended; still waiting", 5, 3, "CANCELLED: "),  # a question is asked four times before it counts as not answered
+        (["wait"], "is suspended; still waiting", 5, 3, "CANCELLED: "),  # the client tries a request four times before it gives up
         (["events", "-f"], "SuspendRequested", 3, 0, "Cancelled: "),
         (["logs", "-f"], "SUSPENDED: ", 3, 0, "CANCELLED: "),
     ],
 )
-def test_whoever_waits_or_follows(
+def test_waiting_and_following_survive_a_database_outage(
     server: Running, caplog: pytest.LogCaptureFixture, command: list[str], begun: str, asked: int, code: int, end: str
 ) -> None:
     job = server.submit()["id"]

@@ -1,4 +1,4 @@
-"""Zips from strangers: what must be refused is refused, and nothing of it stays."""
+"""Untrusted zip files: the server refuses bad ones and keeps no part of them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.api.conftest import TOKEN, Running
 def make(*entries: tuple[str, bytes] | tuple[zipfile.ZipInfo, bytes]) -> bytes:
     buffer = io.BytesIO()
     with warnings.catch_warnings(), zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
-        warnings.simplefilter("ignore")  # names that come twice are the point
+        warnings.simplefilter("ignore")  # the duplicate names are intentional
         for name, data in entries:
             archive.writestr(name, data)
     return buffer.getvalue()
@@ -141,7 +141,7 @@ def test_bad_archives_are_refused_and_leave_nothing(server: Running, what: str) 
     assert left_over(server) == []
 
 
-def test_good_one_is_kept_once(server: Running) -> None:
+def test_a_good_archive_is_stored_once(server: Running) -> None:
     sha = hashlib.sha256(GOOD).hexdigest()
     assert server.http.head(f"/api/v1/bundles/{sha}").status_code == 404
     assert [put(server, GOOD).json() for _ in range(2)] == [{"bundle": sha}] * 2
@@ -169,7 +169,7 @@ def test_an_upload_is_written_once_to_the_temporary_folder(server: Running, monk
     assert len(copies) == 1
 
 
-def test_a_bundle_that_is_there_is_taken_where_storage_is_full(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_existing_bundle_is_accepted_when_storage_is_full(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     sha = put(server, GOOD).json()["bundle"]
     os.utime(server.state_dir / "storage" / "bundles" / f"{sha}.zip", (1, 1))
 
@@ -181,7 +181,7 @@ def test_a_bundle_that_is_there_is_taken_where_storage_is_full(server: Running, 
     assert server.submit(bundle=sha)["spec"]["bundle"] == sha
 
 
-def test_a_submit_has_an_answer_where_the_storage_of_its_bundle_hangs(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_submit_responds_when_bundle_storage_hangs(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     sha = put(server, GOOD).json()["bundle"]
     free = threading.Event()
     monkeypatch.setattr(threads, "ANSWER_S", 0.5)
@@ -224,7 +224,7 @@ def test_bombs(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("claimed", "real"), [(60_000, 60_000), (1, 60_000), (0xFFFF, 50_001)])
-def test_too_many_entries_are_refused_before_objects_are_made_of_them(
+def test_too_many_entries_are_refused_before_they_are_parsed(
     server: Running, monkeypatch: pytest.MonkeyPatch, claimed: int, real: int
 ) -> None:
     monkeypatch.setattr(zipfile, "ZipFile", None)
@@ -271,7 +271,7 @@ def stalled(server: Running, count: int) -> Iterator[list[socket.socket]]:
         yield uploads
 
 
-def test_stalled_uploads_hold_up_nobody(server: Running) -> None:
+def test_stalled_uploads_do_not_block_other_requests(server: Running) -> None:
     with stalled(server, 45):
         for _ in range(2):
             for path, status in (("/readyz", 503), ("/metrics", 200), ("/api/v1/jobs", 200)):  # 503: no pass was made yet
@@ -279,7 +279,7 @@ def test_stalled_uploads_hold_up_nobody(server: Running) -> None:
         assert put(server, GOOD).status_code == 200
 
 
-def test_a_stalled_upload_is_given_up(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stalled_upload_times_out(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(body, "STALLED_S", 0.1)
     with stalled(server, 1) as (upload,), upload.makefile("rb") as answer:
         said = answer.read().decode()  # to the end: the connection is closed

@@ -1,4 +1,4 @@
-"""`keepstep retry` with other settings: how values are read, and what a server makes of them."""
+"""`keepstep retry` with changed settings: how the client parses values, and how the server applies them."""
 
 from __future__ import annotations
 

@@ -72,7 +72,7 @@ def listed(ask: Ask) -> list[tuple[int, bool, str | None, bool]]:
     return [(c["step"], c["verified_at"] is not None, c["problem"], c["pinned"]) for c in ask("GET").json()["items"]]
 
 
-def test_verify_tells_and_keeps_what_it_found(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
+def test_verify_reports_and_saves_its_result(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
     assert listed(ask) == [(20, False, None, False), (10, False, None, False)]
     assert [c["finite"] for c in ask("GET").json()["items"]] == [True, True]
     assert ask("POST", "/20/verify").json()["problem"] is None
@@ -95,7 +95,7 @@ def test_a_pin_keeps_it_from_retention(ask: Ask, job: tuple[str, list[Checkpoint
     assert not Path(job[1][0].url).exists()
 
 
-def test_download_is_a_tar_of_all_of_it(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
+def test_download_is_a_tar_of_the_whole_checkpoint(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
     answer = ask("GET", "/20/download")
     assert (answer.status_code, answer.headers["content-type"]) == (200, "application/x-tar")
     with tarfile.open(fileobj=io.BytesIO(answer.content)) as tar:
@@ -107,7 +107,7 @@ def test_download_is_a_tar_of_all_of_it(ask: Ask, job: tuple[str, list[Checkpoin
     assert len(answer.content) % tarfile.RECORDSIZE == 0
 
 
-def test_a_download_of_damaged_bytes_breaks_off(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
+def test_a_download_of_damaged_data_is_aborted(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
     corrupt_byte(job[1][1].url)
     with pytest.raises(httpx.RemoteProtocolError):
         ask("GET", "/20/download")
@@ -117,7 +117,7 @@ def test_a_download_of_damaged_bytes_breaks_off(ask: Ask, job: tuple[str, list[C
 
 
 @pytest.mark.parametrize("leave", [socket.socket.close, lambda client: None], ids=["gone", "reads nothing"])
-def test_downloads_that_are_not_read_hold_up_nothing(server: Running, leave: Callable[[socket.socket], None]) -> None:
+def test_stalled_downloads_block_nothing(server: Running, leave: Callable[[socket.socket], None]) -> None:
     job_id = server.submit()["id"]
     stored(server, job_id, [10], 8_000_000)  # more than any socket buffer holds
     path = f"/api/v1/jobs/{job_id}/checkpoints/10"
@@ -164,18 +164,18 @@ def test_the_command(job: tuple[str, list[CheckpointRecord]], tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("finite", "said"), [(True, "not verified yet"), (False, "not verified yet, with NaN or infinite metrics")])
-def test_the_list_tells_of_metrics_that_were_not_finite(finite: bool, said: str) -> None:
+def test_the_list_shows_non_finite_metrics(finite: bool, said: str) -> None:
     assert condition({"problem": None, "verified_at": None, "finite": finite, "ruined": False}) == said
 
 
-def test_one_that_retention_removed_while_it_was_read_is_gone_and_not_damaged(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
+def test_a_checkpoint_that_retention_removes_during_a_read_is_gone_not_damaged(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
     assert remove(job[1][0].url)
     answer = ask("POST", "/10/verify")
     assert (answer.status_code, answer.json()["code"]) == (404, "checkpoint_not_found")
     assert listed(ask) == [(20, False, None, False)]
 
 
-def test_a_folder_that_is_not_there_is_storage_that_is_away(ask: Ask, server: Running, job: tuple[str, list[CheckpointRecord]]) -> None:
+def test_a_missing_folder_means_that_storage_is_unavailable(ask: Ask, server: Running, job: tuple[str, list[CheckpointRecord]]) -> None:
     folder = server.state_dir / "storage" / "jobs" / job[0]
     folder.rename(folder.with_name("elsewhere"))
     answer = ask("POST", "/10/verify")

@@ -27,7 +27,7 @@ from tests.api.test_logs import Logs
 
 
 def keepstep(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """In this process, for another one would import for a second, unless it needs an interpreter of its own."""
+    """Run the command in this process, which saves a second of imports, unless it needs its own interpreter."""
     command = ["keepstep", *arguments]
     if any(name.startswith("PYTHON") for name in environment):
         program = [sys.executable, "-m", "api.cli.main", *arguments]
@@ -78,7 +78,7 @@ def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:
     assert server.http.get(f"/api/v1/jobs/{job_id}").status_code == 404
 
 
-def test_submit_and_plan_tell_what_is_uploaded(server: Running, tmp_path: Path) -> None:
+def test_submit_and_plan_summarize_the_upload(server: Running, tmp_path: Path) -> None:
     code = tmp_path / "code"
     code.mkdir()
     (code / ".gitignore").write_text("*.bin\n")
@@ -177,7 +177,7 @@ def test_retry(server: Running) -> None:
     assert (keepstep("retry", job_id, "--step", "5").returncode, job_id in keepstep("get", child["id"]).stdout) == (2, True)
 
 
-def test_what_is_asked_for_as_json_is_json(server: Running, tmp_path: Path) -> None:
+def test_json_output_is_valid_json(server: Running, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "api.cli.main", "submit", "--json", "--wait", "-f", str(job_file(tmp_path))]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as waits:
         assert waits.stdout is not None
@@ -208,7 +208,7 @@ def test_one_line_for_each_bad_field_and_nothing_uploaded(server: Running, tmp_p
         ("name: x\nframework: plain\ncommand: [a]\nworking_dir: nowhere", "is not a folder"),
     ],
 )
-def test_files_that_are_no_spec(server: Running, tmp_path: Path, text: str, expected: str) -> None:
+def test_files_that_are_not_specs_are_refused(server: Running, tmp_path: Path, text: str, expected: str) -> None:
     path = tmp_path / "job.yaml"
     path.write_text(text)
     done = keepstep("submit", "-d", "-f", str(path))
@@ -227,9 +227,9 @@ REST = "name: a\nframework: plain\ncommand: [a]\n"
         (f"{REST}resources: {{nodes: 4}}\nenv: {{A: '1'}}\nresources: {{memory_gb: 8}}", ["resources"]),
         (f"{REST}name: b\nresources:\n  nodes: 4\n  nodes: 4", ["name", "resources.nodes"]),
         ('{"name": "a", "framework": "plain", "command": ["a"], "env": {"A": "1", "A": "1"}}', ["env.A"]),
-        (f"{REST}secrets: {{sk-1: x, sk-1: y}}\nsecrets: {{A: x}}", ["secrets"]),  # what was taken for a name may be a value
+        (f"{REST}secrets: {{sk-1: x, sk-1: y}}\nsecrets: {{A: x}}", ["secrets"]),  # the apparent name may be a secret value
         (f"{REST}env: &some {{A: '1', B: '1'}}\nsecrets: {{C: x}}", []),
-        (f"{REST}labels: {{<<: {{a: '1', b: '1'}}, a: '2'}}", []),  # a merged name may be given anew
+        (f"{REST}labels: {{<<: {{a: '1', b: '1'}}, a: '2'}}", []),  # a merged key may be overridden
     ],
 )
 def test_names_that_occur_twice_in_a_file(tmp_path: Path, text: str, fields: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""``keepstep.Client`` against a real server, and its types against what that server says of itself."""
+"""``keepstep.Client`` against a real server, and its types against the server's OpenAPI document."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def of_python(kind: Any) -> Any:
 
 
 def of_schema(schema: dict[str, Any], known: dict[str, Any]) -> Any:
-    """The same of a JSON schema."""
+    """Return the same comparable form for a JSON schema."""
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
         return of_schema(known[name], known) if "enum" in known[name] else name.removesuffix("Out")
@@ -62,7 +62,7 @@ def test_every_answer_has_the_fields_and_types_of_the_api(server: Running) -> No
 
 
 def test_no_answer_lacks_a_type(server: Running) -> None:
-    """What the client never asks for aside."""
+    """Except for responses that the client never requests."""
     others = {"Bundle", "Health", "Ready", "Version"}
     known = server.http.get("/openapi.json").json()["components"]["schemas"]
     assert {name.removesuffix("Out") for name in known if name.endswith("Out")} - others <= TYPED.keys()

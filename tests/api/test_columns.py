@@ -1,4 +1,4 @@
-"""What commands print in a terminal of 80 columns, and what they print where there is none."""
+"""What commands print in an 80-column terminal, and what they print without a terminal."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def cluster() -> NoCluster:
 
 @pytest.fixture
 def jobs(server: Running) -> tuple[str, str]:
-    """One that runs and one that has ended, with much to say."""
+    """One running job and one ended job, both with long texts."""
     ids = []
     for number, state in enumerate((JobState.RUNNING, JobState.FAILED)):
         new = new_job(number)
@@ -94,7 +94,7 @@ def in_terminal(*arguments: str) -> str:
 
 def test_every_command_fits_and_breaks_nothing_that_is_copied(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
     calls = commands(tmp_path, *jobs)
-    del calls["delete"], calls["retry"], calls["submit"]  # twice they do not say the same
+    del calls["delete"], calls["retry"], calls["submit"]  # their output differs between two runs
     del calls["open"]  # its link is new each time, and must stay on one line
     for name, arguments in calls.items():
         plain = keepstep(name, *arguments)
@@ -104,7 +104,7 @@ def test_every_command_fits_and_breaks_nothing_that_is_copied(server: Running, j
             assert text in shown, (name, text)
 
 
-def test_where_there_is_no_terminal_nothing_is_cut_or_broken(server: Running, jobs: tuple[str, str]) -> None:
+def test_output_without_a_terminal_is_not_cut_or_wrapped(server: Running, jobs: tuple[str, str]) -> None:
     named = server.http.get(f"/api/v1/jobs/{jobs[0]}").json()["name"]
     assert named in keepstep("ls").stdout
     assert len(keepstep("ls").stdout.splitlines()) == 3

@@ -73,7 +73,7 @@ def long_log(server: Running) -> str:
     return f"/api/v1/jobs/{job_id}/logs?rank=0"
 
 
-def test_an_answer_that_nobody_reads_ends(server: Running, monkeypatch: pytest.MonkeyPatch, long_log: str) -> None:
+def test_an_unread_response_times_out(server: Running, monkeypatch: pytest.MonkeyPatch, long_log: str) -> None:
     monkeypatch.setattr(connections, "UNREAD_S", 1)
     with server.connection() as client:
         client.sendall(f"GET {long_log} {SHOWN}\r\n".encode())
@@ -85,7 +85,7 @@ def test_an_answer_that_nobody_reads_ends(server: Running, monkeypatch: pytest.M
             time.sleep(0.1)
 
 
-def test_a_slow_reader_gets_all_of_it(server: Running, monkeypatch: pytest.MonkeyPatch, long_log: str) -> None:
+def test_a_slow_reader_gets_the_whole_response(server: Running, monkeypatch: pytest.MonkeyPatch, long_log: str) -> None:
     for limit in ("REQUEST_S", "LINGER_S"):
         monkeypatch.setattr(connections, limit, 0.1)
     with server.connection() as client:
@@ -97,7 +97,9 @@ def test_a_slow_reader_gets_all_of_it(server: Running, monkeypatch: pytest.Monke
     assert came > LENGTH
 
 
-def test_the_operator_is_answered_whoever_else_holds_connections(server: Running, monkeypatch: pytest.MonkeyPatch, long_log: str) -> None:
+def test_the_operator_gets_a_response_while_others_hold_connections(
+    server: Running, monkeypatch: pytest.MonkeyPatch, long_log: str
+) -> None:
     monkeypatch.setattr(connections, "most", lambda: 20)
     with ExitStack() as stack:
         follower = stack.enter_context(server.connection())
@@ -128,7 +130,7 @@ def test_room_is_made_for_several_at_once(server: Running, monkeypatch: pytest.M
 
 
 def test_no_connection_escapes_the_limits_as_a_websocket(monkeypatch: pytest.MonkeyPatch) -> None:
-    """uvicorn takes WebSockets as soon as any other program has brought a library for them."""
+    """uvicorn accepts WebSockets as soon as any other package installs a library for them."""
     monkeypatch.setattr("uvicorn.protocols.websockets.auto.AutoWebSocketsProtocol", asyncio.Protocol)
     config = connections.config(FastAPI())
     config.load()
@@ -151,7 +153,7 @@ def test_what_anyone_can_send_is_not_logged(server: Running, caplog: pytest.LogC
     assert {record.name for record in caplog.records} <= {"api.server.auth"}
 
 
-def test_the_lines_of_a_body_are_no_headers(server: Running) -> None:
+def test_body_lines_do_not_count_as_headers(server: Running) -> None:
     lines = "\n" * 1000
     body = f"{lines}{json.dumps(server.spec())}"
     with server.connection() as client:

@@ -1,4 +1,4 @@
-"""The whole OpenAPI document against a real server: nothing is answered that the document does not tell.
+"""The whole OpenAPI document against a real server: every response must be documented.
 
 Every call is generated from the document, valid and invalid ones, to a server whose jobs are in several states and to one that has none,
 with the token and without. A simulated cluster stands behind these servers, so nothing is a reason for 503.
@@ -106,7 +106,7 @@ def operations(server: Running) -> Iterator[Any]:
 
 
 def broken(server: Running, refs: list[str], examples: int, token: str | None = TOKEN) -> dict[str, str]:
-    """What is wrong, by operation."""
+    """Return the contract violations by operation."""
     found = {}
     for operation in operations(server):
         run = hypothesis.settings(

@@ -1,4 +1,4 @@
-"""No program of ours imports from the folder in which it is started: that may be a cloned repository, or a place where others write."""
+"""Our programs never import from the current folder. It may be a cloned repository, or writable by other users."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_commands(server: Running, trapped: Path, command: list[str]) -> None:
 
 
 def test_the_server(trapped: Path, tmp_path: Path) -> None:
-    """As far as Ray, which does not answer. All that it has written by then can be read by its user only."""
+    """The server runs until it needs Ray, which is unavailable. Only its user can read the files that it wrote by then."""
     environment = os.environ | {"KEEPSTEP_RAY_ADDRESS": "127.0.0.1:1"}
     command = [KEEPSTEP, "up", "--port", "0", "--state-dir", str(tmp_path / "state")]
     done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment, timeout=60)

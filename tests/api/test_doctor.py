@@ -1,4 +1,4 @@
-"""`keepstep doctor`: each kind of trouble is found, named, and has a remedy."""
+"""`keepstep doctor` finds each kind of problem, names it, and suggests a fix."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.orchestrator.store.values import new_job, submitted
 
 @pytest.fixture
 def settings(tmp_path: Path) -> Settings:
-    """Of a server that has been up, on a port that is free."""
+    """Settings of a server that has run before, with a free port."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     made = load(tmp_path / "state", port=port)
@@ -50,7 +50,7 @@ def problems(settings: Settings) -> dict[str, str]:
     return {f.name: f.detail for f in found if not f.ok and f.name not in ("open files", "shared memory")}  # those are the machine's
 
 
-def test_a_sound_installation_has_no_problem_and_is_left_as_it_was(settings: Settings) -> None:
+def test_a_healthy_installation_has_no_problems_and_stays_unchanged(settings: Settings) -> None:
     before = sorted(settings.state_dir.rglob("*"))
     assert problems(settings) == {}
     assert [path for path in sorted(settings.state_dir.rglob("*")) if path.name not in ("keepstep.db-wal", "keepstep.db-shm")] == [
@@ -91,7 +91,7 @@ def test_a_port_that_another_program_holds(settings: Settings, busy: int) -> Non
     assert set(problems(load(settings.state_dir, port=busy))) == {"port"}
 
 
-def test_a_database_that_is_no_database(settings: Settings) -> None:
+def test_a_file_that_is_not_a_database(settings: Settings) -> None:
     (settings.state_dir / "keepstep.db").write_bytes(b"not a database at all" * 99)
     assert "not a database" in problems(settings)["database"]
 
@@ -138,7 +138,7 @@ def test_a_server_that_runs(server: Running) -> None:
     assert "does not answer" in problems(settings)["server"]
 
 
-def test_the_command_tells_by_its_exit_code(settings: Settings) -> None:
+def test_the_exit_code_shows_the_result(settings: Settings) -> None:
     runner = CliRunner()
     arguments = ["doctor", "--json", "--state-dir", str(settings.state_dir)]
     (settings.state_dir / "token").chmod(0o644)

@@ -1,4 +1,4 @@
-"""The embedded cluster as `keepstep up` and `keepstep down` take it, with programs that only wait in place of Ray's head."""
+"""How `keepstep up` and `keepstep down` treat the embedded cluster. Idle programs stand in for Ray's head."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def like_a_head(cluster_id: str, **options: Any) -> list[subprocess.Popen[bytes]
 
 @pytest.fixture
 def head(tmp_path: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
-    """Lives, but nobody listens at its address."""
+    """A head whose processes run, but do not listen at its address."""
     cluster_id = secrets.token_hex(8)  # tests that run at the same time must not find, and end, each other's processes
     record = {"id": cluster_id, "address": "127.0.0.1:1", "token": "t", "temp_dir": str(tmp_path / "ray"), "nodes": 1}
     (tmp_path / "cluster.json").write_text(json.dumps(record))
@@ -67,7 +67,7 @@ def test_a_cluster_that_takes_no_connection_is_not_lost_as_long_as_its_head_runs
 
 
 @needs_root
-def test_processes_of_another_user_are_not_taken_for_the_head(tmp_path: Path) -> None:
+def test_processes_of_another_user_are_not_mistaken_for_the_head(tmp_path: Path) -> None:
     """The id of a cluster is in the names of its folders."""
     cluster = embedded_cluster.Cluster(secrets.token_hex(8), "127.0.0.1:1", "t", str(tmp_path), 1)
     theirs = like_a_head(cluster.id, cwd="/", **AS_NOBODY)
@@ -94,9 +94,7 @@ def left_running(settings: Settings, cluster: str) -> SqlStore:
     return store
 
 
-def test_down_tells_of_jobs_that_their_cluster_is_ended_and_another_one_may_follow(
-    head: list[subprocess.Popen[bytes]], tmp_path: Path
-) -> None:
+def test_down_marks_jobs_as_taken_down_and_allows_a_new_cluster(head: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     settings, elsewhere = load(tmp_path), load(tmp_path, ray_address="127.0.0.1:1")
     store = left_running(settings, embedded_name(settings))
     with (

@@ -56,7 +56,7 @@ def test_a_bad_id_is_refused_and_a_job_that_is_not_there_is_not_found(server: Ru
     assert server.http.get("/api/v1/jobs/none/events", headers={"Accept": "text/event-stream"}).status_code == 404
 
 
-def test_a_silent_stream_shows_that_it_lives(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_idle_stream_sends_keepalives(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(eventstream, "ALIVE_S", 0.0)
     job = server.submit()["id"]
     with server.http.stream("GET", f"/api/v1/jobs/{job}/events", headers={"Accept": "text/event-stream"}) as answer:

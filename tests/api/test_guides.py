@@ -1,4 +1,4 @@
-"""The guides name every error code, command and metric that there is, and no others."""
+"""The guides list every error code, command and metric, and no others."""
 
 from __future__ import annotations
 

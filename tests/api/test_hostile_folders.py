@@ -1,4 +1,4 @@
-"""Jobs write in their folders whatever they like. What the server reads, keeps and deletes there never lies elsewhere, and never hangs."""
+"""A job can write anything into its folder. The server must not hang there, or read, keep or delete files outside that folder."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def piped(path: Path) -> None:
 
 
 def rewritten(**changes: Any) -> Callable[[Path, Path], None]:
-    """A manifest with a sound checksum that says something else."""
+    """Write a manifest with changed content and a valid checksum."""
 
     def write(step: Path, outside: Path) -> None:
         path = step / "manifest.json"

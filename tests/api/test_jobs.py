@@ -42,7 +42,7 @@ def test_submit_get_list_cancel(server: Running) -> None:
     assert len({event["id"] for event in events}) == len(events)
 
 
-def test_a_job_whose_record_cannot_be_read_is_told_and_concerns_no_other(server: Running) -> None:
+def test_an_unreadable_job_record_is_reported_and_affects_no_other_job(server: Running) -> None:
     bad, good = server.submit(name="bad")["id"], server.submit(name="good")["id"]
     with sqlite3.connect(server.state_dir / "keepstep.db") as connection:
         connection.execute("UPDATE jobs SET state = 'DREAMING' WHERE id = ?", (bad,))
@@ -105,7 +105,7 @@ def test_retry(server: Running) -> None:
     assert (reused.status_code, reused.json()["code"]) == (409, "idempotency_key_reused")
 
 
-def test_delete_takes_an_ended_job_with_all_that_is_kept_of_it(server: Running) -> None:
+def test_delete_removes_an_ended_job_and_all_its_data(server: Running) -> None:
     job = server.submit(name="gone")
     path = f"/api/v1/jobs/{job['id']}"
     folder = server.state_dir / "storage" / "jobs" / job["id"]
@@ -191,12 +191,12 @@ def test_nonsense_sizes_give_one_error_for_each_field(server: Running) -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"[]", b"null", b'"x"', b'{"name": "\xff"}', b'{"name": "\\ud800"}', b"[" * 100_000])
-def test_bodies_that_are_no_spec(server: Running, body: bytes) -> None:
+def test_bodies_that_are_not_specs_are_refused(server: Running, body: bytes) -> None:
     answer = server.http.post("/api/v1/jobs", content=body)
     assert (answer.status_code, answer.json()["code"]) == (422, "invalid_input")
 
 
-def test_body_limit_holds_on_what_comes(server: Running) -> None:
+def test_body_limit_applies_to_received_bytes(server: Running) -> None:
     def endless() -> Any:
         for _ in range(300):
             yield b" " * 65536
@@ -205,7 +205,7 @@ def test_body_limit_holds_on_what_comes(server: Running) -> None:
     assert (answer.status_code, answer.json()["code"]) == (413, "body_too_large")
 
 
-def test_a_key_knows_its_body_by_what_was_chosen() -> None:
+def test_the_idempotency_fingerprint_ignores_default_values() -> None:
     """So a field that a later version adds changes no key."""
     chosen = {"name": "a", "framework": "plain", "command": ["true"], "resources": {"nodes": 2}}
     written_out = {**chosen, "priority": 50, "secrets": {}, "resources": {"nodes": 2, "gpus_per_node": 0}}
@@ -240,7 +240,7 @@ def test_twenty_at_once_with_one_key_make_one_job(server: Running) -> None:
 
 
 @pytest.mark.parametrize("key", ["", "x" * 201, "a b"])
-def test_keys_that_are_none(server: Running, key: str) -> None:
+def test_invalid_idempotency_keys(server: Running, key: str) -> None:
     answer = server.http.post("/api/v1/jobs", json=server.spec(), headers={"Idempotency-Key": key})
     assert answer.status_code == 422
     assert answer.json()["errors"][0]["field"] == "Idempotency-Key"
@@ -262,7 +262,7 @@ def test_pages_and_bad_parameters(server: Running) -> None:
         assert (answer.status_code, answer.json()["errors"][0]["field"]) == (422, field)
 
 
-def test_what_is_not_there_and_what_does_not_answer(server: Running) -> None:
+def test_not_found_and_unavailable_errors(server: Running) -> None:
     for path in ("", "/ranks", "/attempts", "/events", "/incidents", "/checkpoints", "/logs"):
         answer = server.http.get(f"/api/v1/jobs/nobody{path}")
         assert (answer.status_code, answer.json()["code"]) == (404, "job_not_found")

@@ -1,4 +1,4 @@
-"""With --json, whatever goes wrong is one JSON object on stderr, in the form of the REST API."""
+"""With --json, every error is one JSON object on stderr, in the format of the REST API."""
 
 from __future__ import annotations
 
@@ -54,5 +54,5 @@ def test_a_wait_that_takes_too_long(server: Running) -> None:
     assert (done.returncode, json.loads(done.stderr)["code"]) == (4, "timed_out")
 
 
-def test_words_of_a_job_are_no_options(server: Running) -> None:
+def test_job_arguments_are_not_parsed_as_options(server: Running) -> None:
     assert keepstep("retry", "nobody", "-d", "--", "python", "a.py", "--json").stderr.startswith("error: no job")

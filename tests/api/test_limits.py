@@ -1,4 +1,4 @@
-"""Every text that a client sends is bounded and understood in one way, or refused with its field, the limit and the remedy."""
+"""Every input from a client is bounded and unambiguous. Otherwise the error names the field, the limit and the remedy."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.api.conftest import NoCluster, Running, serving
 REST = '"framework": "plain", "command": ["true"]'
 LONG = "x" * 201
 
-SPECS = {  # what stands beside a sound spec -> (field, part of the message)
+SPECS = {  # fields added to a valid spec -> (field, part of the message)
     '"name": "a", "name": "b"': ("name", "is given twice"),
     '"name": "a", "env": {"A": "1", "A": "1"}': ("env.A", "is given twice"),
     '"name": "a", "resources": {"cpus_per_node": NaN}': ("resources.cpus_per_node", "must be a finite number"),
@@ -59,7 +59,7 @@ def test_specs(strict: Running, beside: str) -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"null", b"[]", b'"x"', b"{}x", b"[" * 100_000, "{}".encode("utf-16"), b'{"name": "a\xed\xa0\x80"}'])
-def test_bodies_that_are_no_mapping(strict: Running, body: bytes) -> None:
+def test_bodies_that_are_not_mappings_are_refused(strict: Running, body: bytes) -> None:
     answer = strict.http.post("/api/v1/jobs", content=body)
     assert (answer.status_code, [problem["field"] for problem in answer.json()["errors"]]) == (422, [""])
 
@@ -94,7 +94,7 @@ def test_bodies_are_counted_as_they_come(server: Running) -> None:
         assert "1048576 bytes" in answer.json()["detail"]
 
 
-def test_of_many_bad_fields_a_hundred_are_told(strict: Running) -> None:
+def test_at_most_a_hundred_bad_fields_are_reported(strict: Running) -> None:
     for bad, more in ((30, "13 others"), (4000, "more than 80 others")):  # name, framework and command are missing too
         answer = strict.http.post("/api/v1/jobs", json={f"f{number}": 1 for number in range(bad)})
         assert len(answer.json()["errors"]) == min(bad + 3, 100)
@@ -122,13 +122,13 @@ def test_a_body_that_is_wrong_all_over_takes_no_longer_than_a_good_one(strict: R
 
 
 @pytest.mark.parametrize("text", ['"' * 900_000, '"' + '\\"' * 450_000, "\\" * 900_000, '"a"1' * 200_000, "[" * 900_000])
-def test_a_body_that_is_no_json_takes_no_time(strict: Running, text: str) -> None:
+def test_invalid_json_is_refused_quickly(strict: Running, text: str) -> None:
     began = time.process_time()
     assert strict.http.post("/api/v1/jobs", content=text).status_code == 422
     assert time.process_time() - began < 1
 
 
-def test_commas_in_text_are_no_entries(strict: Running) -> None:
+def test_commas_in_strings_do_not_count_as_entries(strict: Running) -> None:
     text = 'print([1, 2, {"a": 3}])\n' * 3000
     assert "fits" in strict.http.post("/api/v1/jobs/plan", json=strict.spec(command=["python", "-c", text])).text
 

@@ -27,7 +27,7 @@ sys.stdin.read()
 
 @contextmanager
 def held(server: Running) -> Iterator[Callable[[], None]]:
-    """The file is locked by another process until what this gives is called."""
+    """Lock the file from another process until the test calls the yielded function."""
     holder = subprocess.Popen(
         [sys.executable, "-c", HOLDER, server.state_dir / "keepstep.db"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
@@ -76,7 +76,7 @@ def test_submits_wait_for_a_lock_of_eight_seconds(looked_after: Running) -> None
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_lock_that_stays_is_told_and_the_loop_goes_on_behind_it(looked_after: Running) -> None:
+def test_a_lasting_lock_gives_503_and_the_loop_continues_after_it(looked_after: Running) -> None:
     assert submit(looked_after, "before").status_code == 201
     until_seen(looked_after, "before")
     with held(looked_after) as release:

@@ -58,7 +58,7 @@ class Logs:
             client.close()
 
     def end(self) -> None:
-        """The job becomes final, by the way that the reconciler takes."""
+        """Move the job to a final state, the same way as the reconciler."""
         self._save(state=JobState.CANCELLED, reason="Cancelled")
 
     def _save(self, **facts: Any) -> None:
@@ -251,7 +251,7 @@ def test_a_progress_bar_is_followed(server: Running) -> None:
     assert logs.read() == "[rank 0] begin\n[rank 0]  30%\n"
 
 
-def test_what_rotation_removed_is_told(server: Running) -> None:
+def test_output_lost_to_rotation_is_marked(server: Running) -> None:
     logs = Logs(server)
     logs.write(b"still here\n")
     logs.end()
@@ -259,7 +259,7 @@ def test_what_rotation_removed_is_told(server: Running) -> None:
     assert [event.data["text"] for event in events if event.kind == "log"] == [SKIPPED, "still here\n"]
 
 
-def test_what_went_to_make_room_is_told(server: Running) -> None:
+def test_output_deleted_to_make_room_is_marked(server: Running) -> None:
     logs = Logs(server)
     logs.write(b"one\ntwo\n")
     logs.end()
@@ -273,7 +273,7 @@ def test_what_went_to_make_room_is_told(server: Running) -> None:
     assert rest == [SKIPPED, GONE.decode()]
 
 
-def test_a_part_that_was_given_the_inode_of_a_removed_one_is_another(server: Running) -> None:
+def test_a_part_that_reuses_an_inode_counts_as_new(server: Running) -> None:
     logs = Logs(server)
     path = logs.write(b"".join(b"line %d\n" % n for n in range(50)))
     logs.end()
@@ -300,7 +300,7 @@ def test_a_part_that_is_rotated_between_listing_and_reading_is_read_at_the_next_
     assert (chunk.data, chunk.skipped) == (b"3\n4\n5\n6\n7\n", False)
 
 
-def test_storage_that_became_something_else_is_told_before_the_stream_begins(server: Running) -> None:
+def test_broken_storage_is_reported_before_the_stream_begins(server: Running) -> None:
     logs = Logs(server)
     logs.folder.parent.mkdir(parents=True)
     logs.folder.touch()
@@ -312,7 +312,7 @@ def test_storage_that_became_something_else_is_told_before_the_stream_begins(ser
 
 
 class Hanging(MemoryFileSystem):
-    """Storage that does not answer before it is let go."""
+    """Storage that hangs until the test releases it."""
 
     asked, free = threading.Event(), threading.Event()
     held: ClassVar[list[str]] = []
@@ -324,7 +324,7 @@ class Hanging(MemoryFileSystem):
         return super().ls(path, detail, **options)
 
 
-def test_storage_that_hangs_holds_up_the_logs_in_it_only(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_storage_blocks_only_its_own_logs(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "ANSWER_S", 1.0)
     fsspec.register_implementation("hanging", Hanging, clobber=True)
     path = f"/api/v1/jobs/{server.submit(checkpoint={'storage': 'hanging://x'})['id']}"
@@ -345,7 +345,7 @@ def test_storage_that_hangs_holds_up_the_logs_in_it_only(server: Running, monkey
     assert {(answer.status_code, answer.json()["detail"]) for answer in answers} == {(503, "storage: no answer within 1 s; try again")}
 
 
-def test_ranks_that_start_anew_are_told(server: Running) -> None:
+def test_restarts_of_ranks_are_reported(server: Running) -> None:
     logs = Logs(server)
     told: list[int] = []
 
@@ -364,7 +364,7 @@ def test_ranks_that_start_anew_are_told(server: Running) -> None:
     assert told[:2] == [9, 10]
 
 
-def test_a_stream_that_waits_shows_that_it_lives(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_idle_stream_sends_keepalives(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logstream, "ALIVE_S", 0.0)
     logs = Logs(server)
     path, headers = f"/api/v1/jobs/{logs.id}/logs", {"Accept": "text/event-stream"}
@@ -379,7 +379,7 @@ def test_text_follow_ends_with_the_job(server: Running) -> None:
     assert logs.read(follow=True, rank=0) == "all\n"
 
 
-def test_logs_that_cannot_be(server: Running) -> None:
+def test_invalid_log_requests(server: Running) -> None:
     logs = Logs(server)
     path = f"/api/v1/jobs/{logs.id}/logs"
     assert logs.read() == ""

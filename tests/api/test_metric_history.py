@@ -1,4 +1,4 @@
-"""A job's metrics through REST, the client and the command line, while there is no cluster."""
+"""A job's metrics through REST, the client and the command line, without a cluster."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ def mode(path: Path) -> int:
 
 
 def found(check: str, state: Path, **settings: str) -> tuple[str, str | None] | None:
-    """What doctor says of it; None: it is fine."""
+    """Return the detail and remedy of doctor's finding, or None if the check passed."""
     (finding,) = (finding for finding in doctor.examine(load(state, **settings)) if finding.name == check)
     return None if finding.ok else (finding.detail, finding.remedy)
 

@@ -1,4 +1,4 @@
-"""Others are answered while one client asks for whatever costs the server most, a hundred times at once.
+"""The server stays responsive while one client sends its most expensive requests, a hundred at a time.
 
 Each server is a process of its own over a real database and storage. The machine may be busy with other things. So the time for a list
 of jobs is compared with that of another server, which is asked at the same moments and has no such client. And a crowd that seemed to

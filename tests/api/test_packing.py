@@ -1,4 +1,4 @@
-"""What of a working directory goes into a bundle, and which folders are refused before anything is sent."""
+"""Which files of a working directory go into a bundle, and which folders are refused before the upload."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_folders_exist_though_nothing_of_them_is_uploaded(tmp_path: Path) -> Non
     assert pack(code).sha256 == first.sha256, "what is left out does not change the bundle"
 
 
-def test_what_is_left_out_is_told_with_its_rule(tmp_path: Path) -> None:
+def test_each_excluded_file_names_its_rule(tmp_path: Path) -> None:
     fill(
         tmp_path, _DOT_git__HEAD="x" * 10, _DOT_gitignore="# data\n\n*.bin\n!keep.bin\ndata/\n", train_DOT_bin="x" * 50, keep_DOT_bin="x",
         data__a__b="x" * 60, data__c="x" * 40, sub___DOT_keepstepignore="*.npy  \n", sub__x_DOT_npy="x" * 20, sub__y_DOT_bin="x" * 5,
@@ -106,7 +106,7 @@ def test_an_environment_that_is_left_out_brings_no_folders(tmp_path: Path) -> No
     assert names(tmp_path) == [".gitignore", "train.py", "venv/"]
 
 
-def test_what_a_job_remembers_of_it_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_saved_list_of_exclusions_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keepstep.client.upload_survey.WEIGH_S", 0.0)
     fill(tmp_path, _DOT_gitignore="*.bin\nbig\n", big__x="x", **{f"{n:03}__x_DOT_bin": "x" * n for n in range(300)})
     fill(tmp_path, **{f"many__{n}_DOT_bin": "x" * 100 for n in range(300)})
@@ -151,7 +151,7 @@ def test_special_and_unreadable_files_are_named(tmp_path: Path) -> None:
 
 @contextmanager
 def nobody() -> Iterator[None]:
-    """Root may read everything, so it is somebody else for a while."""
+    """Switch to another user for a while, because root can read everything."""
     mine = os.getresuid()
     if os.geteuid() == 0:
         os.setresuid(65534, 65534, 0)

@@ -1,4 +1,4 @@
-"""The server's port from the moment that it is taken. The server listens there only when its cluster has started, which takes a while."""
+"""The server reserves its port early, but listens only once its cluster has started."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def settings(tmp_path: Path) -> Settings:
         return load(tmp_path, host="127.0.0.1", port=free.getsockname()[1])
 
 
-def test_nobody_else_can_listen_there_while_the_server_starts(settings: Settings) -> None:
+def test_the_port_stays_reserved_while_the_server_starts(settings: Settings) -> None:
     with _listening(settings) as listener, pytest.raises(OSError, match="Address already in use"):
         socket.create_server(listener.getsockname()).close()  # some kernels refuse its bind, others only its listen
 

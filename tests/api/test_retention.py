@@ -1,4 +1,4 @@
-"""Old jobs and unused bundles go; what is pinned, young, named or in use stays."""
+"""Retention deletes old jobs and unused bundles. It keeps those that are pinned, recent, referenced or in use."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ DAY = 24 * 3600.0
 
 @dataclass
 class Yard:
-    """A server with a retention that looks when it is told to."""
+    """A server whose retention runs only when the test calls it."""
 
     server: Running
     leads: bool = True
@@ -78,7 +78,7 @@ def yard(server: Running) -> Yard:
     return Yard(server)
 
 
-def test_jobs_that_ended_long_ago_are_deleted_with_what_is_kept_of_them(yard: Yard) -> None:
+def test_old_jobs_are_deleted_with_their_data(yard: Yard) -> None:
     old, young, open_job = yard.ended_job(8), yard.ended_job(6), str(yard.server.submit()["id"])
     yard.look(None)
     assert yard.ids() == {old, young, open_job}
@@ -91,7 +91,7 @@ def test_jobs_that_ended_long_ago_are_deleted_with_what_is_kept_of_them(yard: Ya
     assert (yard.folder(old).exists(), yard.folder(young).exists()) == (False, True)
 
 
-def test_an_end_that_was_heard_of_late_counts_from_then_on(yard: Yard) -> None:
+def test_an_end_that_was_reported_late_counts_from_the_report(yard: Yard) -> None:
     job_id = yard.ended_job(30)
     with yard.server.control.store._engine.begin() as connection:
         newest = select(func.max(EVENTS.c.id)).where(EVENTS.c.job_id == job_id).scalar_subquery()
@@ -100,7 +100,7 @@ def test_an_end_that_was_heard_of_late_counts_from_then_on(yard: Yard) -> None:
     assert yard.ids() == {job_id}
 
 
-def test_a_job_that_cannot_be_read_is_kept_and_keeps_no_other(yard: Yard) -> None:
+def test_an_unreadable_job_is_kept_and_blocks_no_other_deletion(yard: Yard) -> None:
     bad, good = yard.ended_job(9), yard.ended_job(8)
     with yard.server.control.store._engine.begin() as connection:
         connection.execute(update(JOBS).where(JOBS.c.id == bad).values(spec="{}"))
@@ -108,7 +108,7 @@ def test_a_job_that_cannot_be_read_is_kept_and_keeps_no_other(yard: Yard) -> Non
     assert (yard.folder(bad).exists(), yard.folder(good).exists()) == (True, False)
 
 
-def test_a_server_at_work_looks_by_itself(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_running_server_applies_retention_on_its_own(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "INTERVAL_S", 0.01)
     deleted = threading.Event()
 
@@ -125,7 +125,7 @@ def test_a_server_at_work_looks_by_itself(yard: Yard, monkeypatch: pytest.Monkey
     assert (yard.ids(), yard.folder(old).exists()) == (set(), False)
 
 
-def test_a_folder_that_cannot_be_removed_is_told_and_tried_again(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_folder_removal_is_reported_and_retried(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
     """An open file on a network drive, for instance, keeps its folder."""
     job_id = yard.ended_job(0)
     with monkeypatch.context() as held:
@@ -153,7 +153,7 @@ def test_a_pinned_checkpoint_keeps_its_job(yard: Yard) -> None:
     assert yard.ids() == {job_id}
 
 
-def test_a_bundle_goes_when_no_job_has_named_it_for_a_day(yard: Yard) -> None:
+def test_a_bundle_is_deleted_after_a_day_without_references(yard: Yard) -> None:
     unused, fresh, named = yard.bundle(b"1", days_ago=2), yard.bundle(b"2"), yard.bundle(b"3", days_ago=2)
     again = yard.bundle(b"4", days_ago=2)
     yard.bundle(b"4")  # its submit comes
@@ -167,7 +167,7 @@ def test_a_bundle_goes_when_no_job_has_named_it_for_a_day(yard: Yard) -> None:
     assert job_id not in yard.ids()
 
 
-def test_what_a_killed_server_has_left_of_a_bundle_goes_after_a_day(yard: Yard) -> None:
+def test_partial_bundles_of_a_killed_server_are_deleted_after_a_day(yard: Yard) -> None:
     whole = yard.path(yard.bundle(b"1"))
     old, young = (whole.with_name(f"{whole.name}.part-{digit * 32}") for digit in "ab")
     for part in (old, young):

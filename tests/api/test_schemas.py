@@ -1,4 +1,4 @@
-"""What is shown of a rank that failed."""
+"""How the API shows a failed rank."""
 
 from __future__ import annotations
 

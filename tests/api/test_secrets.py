@@ -75,7 +75,7 @@ def test_without_secrets_no_key_is_made(server: Running) -> None:
         ({"secret": {"A": VALUE}}, {"secret": "unknown field"}),
     ],
 )
-def test_each_bad_field_is_told_once_without_its_value(
+def test_each_bad_field_is_reported_once_without_its_value(
     server: Running, path: str, fields: dict[str, Any], expected: dict[str, str]
 ) -> None:
     status, problem = post(server, path, **fields)
@@ -147,7 +147,7 @@ def test_the_command_line_says_where_a_secret_belongs(server: Running, tmp_path:
 
 
 @pytest.mark.parametrize("text", [f"*{VALUE}", f"!{VALUE} x", f'"{VALUE}', f"{VALUE}: {VALUE}: x", f"@{VALUE}", f"[{VALUE}"])
-def test_a_file_that_is_no_yaml_is_told_without_its_lines(tmp_path: Path, text: str) -> None:
+def test_a_yaml_error_does_not_quote_the_file(tmp_path: Path, text: str) -> None:
     path = tmp_path / "job.yaml"
     path.write_text(f"name: a\nsecrets:\n  TOKEN: {text}\n")
     done = keepstep("submit", "-f", str(path))
@@ -156,7 +156,7 @@ def test_a_file_that_is_no_yaml_is_told_without_its_lines(tmp_path: Path, text: 
 
 
 @pytest.mark.parametrize("text", [f"{{{VALUE}}}", f"{{{VALUE}: x}}", f"[{VALUE}]", VALUE, f"{{? {VALUE}, ? {VALUE}}}"])
-def test_a_value_in_the_place_of_a_name_is_not_told(server: Running, tmp_path: Path, text: str) -> None:
+def test_a_value_in_place_of_a_name_is_not_printed(server: Running, tmp_path: Path, text: str) -> None:
     path = tmp_path / "job.yaml"
     path.write_text(f"name: a\nframework: plain\ncommand: [a]\nsecrets: {text}")
     done = keepstep("submit", "-f", str(path))

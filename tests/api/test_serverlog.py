@@ -11,7 +11,7 @@ from api.server.serve import JsonLines
 from tests.api.conftest import Running
 
 
-def test_a_line_tells_what_it_is_about_and_nothing_empty() -> None:
+def test_a_log_line_has_its_context_and_no_empty_fields() -> None:
     record = logging.LogRecord("a.b", logging.WARNING, "file.py", 1, "50 %% of %s", ("it",), None)
     record.__dict__.update(job="job-x", attempt=2, generation=None)
     line = json.loads(JsonLines().format(record))
@@ -29,7 +29,7 @@ def test_an_error_is_one_line() -> None:
     assert "ValueError: first\nsecond" in json.loads(text)["exc_info"]
 
 
-def test_what_is_recorded_of_a_job_is_logged(server: Running, caplog: pytest.LogCaptureFixture) -> None:
+def test_job_events_are_logged(server: Running, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "orchestrator.jobs.event_log")
     for _ in range(2):
         answer = server.http.post("/api/v1/jobs", json=server.spec(secrets={"A": "hunter2"}), headers={"Idempotency-Key": "k"})

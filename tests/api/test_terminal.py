@@ -1,4 +1,4 @@
-"""Nothing that a job, a file or a server says steers the terminal of whoever reads it."""
+"""Text from a job, a file or a server cannot send control sequences to the user's terminal."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def cluster() -> NoCluster:
 
 @pytest.fixture
 def jobs(server: Running) -> tuple[str, str]:
-    """One that runs and one that has ended; whatever can be text is hostile."""
+    """One running job and one ended job, with hostile text in every text field."""
     ids = []
     for number, state in enumerate((JobState.RUNNING, JobState.FAILED)):
         old = JobSpec.model_validate(
@@ -88,7 +88,7 @@ def steering(text: str) -> set[str]:
     return {c for c in text if c not in "\n\t" and unicodedata.category(c) in ("Cc", "Cf", "Zl", "Zp")}
 
 
-def test_no_command_lets_a_job_steer_the_terminal(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
+def test_no_command_lets_a_job_control_the_terminal(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
     calls = commands(tmp_path, *jobs)
     known = {command.name or command.callback.__name__ for command in app.registered_commands if command.callback is not None}
     assert calls.keys() | ON_THIS_MACHINE >= known, "how does the new command show what a job says?"
@@ -110,7 +110,7 @@ def test_a_name_from_before_it_was_refused_is_shown_as_text(jobs: tuple[str, str
 
 
 def test_only_these_print_around_the_guard() -> None:
-    """``own`` is for output whose control characters are all KeepStep's; a download to stdout is bytes by wish."""
+    """``own`` is for output whose control characters all come from KeepStep. A download to stdout is raw on purpose."""
     around = re.compile(r"\bown\(|\.buffer\b|__stdout__|__stderr__|os\.write\(")
     found = {str(path.relative_to(API)) for path in API.rglob("*.py") if around.search(path.read_text())}
     assert found == {"terminal.py", "commands/show.py", "commands/follow.py", "commands/checkpoints.py", "demo.py"}
@@ -135,12 +135,12 @@ def test_json_stays_exact(capsys: pytest.CaptureFixture[str]) -> None:
         ("\x1b\x1b[31mx\x1b", "\\x1b\x1b[31mx\\x1b"),
         ("\x1b]0;no end\n\x07\x00\b\x7f", "\\x1b]0;no end\n\\x07\\x00\\x08\\x7f"),
         ("\x9b31m\x9d0;t\x9c\x85", "\\x9b31m\\x9d0;t\\x9c\\x85"),
-        ("\x1b\x1b[Ac", "\\x1bc"),  # what is left out joins nothing
+        ("\x1b\x1b[Ac", "\\x1bc"),  # removing a sequence must not form a new one
         ("\x1b[\x1b[2Jm", "\\x1b[m"),
     ],
 )
 def test_logs_keep_colors_and_nothing_else(written: str, shown: str) -> None:
-    for size in (1, 2, 3, 5, len(written)):  # wherever a chunk ends
+    for size in (1, 2, 3, 5, len(written)):  # at different chunk boundaries
         with redirect_stdout(io.StringIO()) as told:
             log = Log()
             for start in range(0, len(written), size):

@@ -1,4 +1,4 @@
-"""Requests of one kind that hang hold up no others."""
+"""Hanging requests of one kind do not block other kinds."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ def state(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.mark.parametrize("name", ["127.0.0.1:8765", "localhost:8765/", "LOCALHOST:8765", "[::1]:8765//"])
 def test_another_name_of_the_local_server_means_that_server(state: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """At the address where it listens: at the same port of ::1 may listen somebody else."""
+    """Use the address where the server listens. Another program may listen on the same port of ::1."""
     monkeypatch.setenv("KEEPSTEP_SERVER", f"http://{name}")
     assert finding.find(state) == ("http://127.0.0.1:8765", TOKEN)
 
@@ -92,7 +92,7 @@ def test_the_command_sends_no_token_to_another_server(state: Path) -> None:
     assert done.stderr.startswith("error: KEEPSTEP_TOKEN: is not set")
 
 
-def test_a_redirect_is_told_and_not_followed() -> None:
+def test_a_redirect_is_reported_and_not_followed() -> None:
     with listening(200) as (other, seen), listening(302, f"{other}/x") as (address, asked):
         for command in (["ls"], ["logs", "a"], ["events", "-f", "a"]):
             done = keepstep(*command, KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
@@ -103,7 +103,7 @@ def test_a_redirect_is_told_and_not_followed() -> None:
 
 
 @pytest.mark.parametrize("body", [b"<html>", b"[" * 100_000, b"\xff", b"null", b"[]"])
-def test_what_is_no_keepstep_is_told(body: bytes) -> None:
+def test_a_foreign_server_is_reported(body: bytes) -> None:
     with listening(200, body=body) as (address, _):
         done = keepstep("get", "a", KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1)
@@ -111,14 +111,14 @@ def test_what_is_no_keepstep_is_told(body: bytes) -> None:
 
 
 @pytest.mark.parametrize("body", [b"[" * 100_000, b"[]", b'{"errors": [5]}', b'{"errors": "no"}', b'{"errors": {"a": 1}}'])
-def test_a_refusal_that_is_not_from_keepstep_is_told(body: bytes) -> None:
+def test_an_error_from_a_foreign_server_is_reported(body: bytes) -> None:
     with listening(500, body=body) as (address, _):
         done = keepstep("get", "a", KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1)
     assert done.stderr.startswith("error: HTTP 500: ")
 
 
-def test_a_token_in_clear_text_is_warned_of(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_token_in_clear_text_causes_a_warning(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
     monkeypatch.setenv("KEEPSTEP_TOKEN", TOKEN)
     for address, warned in (("http://127.0.0.1:1", 0), ("https://example.org", 0), ("http://example.org:1", 1)):

@@ -1,4 +1,4 @@
-"""Warnings about a wrong resume stay visible wherever a user looks at a job."""
+"""Warnings about a wrong resume stay visible in every view of a job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No text that is given as YAML, JSON or TOML ends in a traceback, fills the memory or takes for ever."""
+"""No YAML, JSON or TOML input causes a traceback, fills the memory or takes forever."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ REST = "name: a\nframework: plain\ncommand: [a]\n"
 BOMB = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]\n" for n in range(1, 12))
 MERGED = "a0: &a0 {x: 1}\n" + "".join(f"a{n}: &a{n} {{<<: [{', '.join([f'*a{n - 1}'] * 10)}]}}\n" for n in range(1, 12))
 CHAIN = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [*a{n - 1}]\n" for n in range(1, 500))
-TEXTS = {  # what a file holds -> what is told of it
+TEXTS = {  # file content -> expected error
     "[" * 100_000: "line 1, column 51: more than 50 levels",
     "a: " + "{a: " * 5000: "line 1, column",
     "- " * 400: "line 1, column 101: more than 50 levels",
@@ -68,7 +68,7 @@ def test_a_job_file(address: str, tmp_path: Path, text: str) -> None:
     assert any(TEXTS[text] in line for line in lines), lines
 
 
-def test_a_value_that_is_too_deep_to_be_repeated_is_told() -> None:
+def test_a_value_too_deep_to_show_is_summarized() -> None:
     nested: list[object] = []
     for _ in range(5000):
         nested = [nested]

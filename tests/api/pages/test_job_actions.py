@@ -1,4 +1,4 @@
-"""Confirmations say what is lost, and only their POST acts."""
+"""Confirmation pages say what you would lose, and only their POST has an effect."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_job_offers_what_its_state_permits(state: JobState, desired: Desired, 
     assert job_actions.offered(Job("job-a", "a", spec, state, "", "", 0.0, desired=desired)) == actions.split()
 
 
-def test_every_fault_has_words() -> None:
+def test_every_fault_has_a_description() -> None:
     assert tuple(job_actions.FAULTS) == FAULTS
 
 

@@ -1,4 +1,4 @@
-"""The rules behind the words and charts of a job's page."""
+"""The rules behind the texts and charts of a job's page."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from workers.contract.messages import FailureClass, FollowUp
 from workers.contract.timesheet import Bucket
 
 
-def test_everything_has_words() -> None:
+def test_everything_has_a_description() -> None:
     tables = {FollowUp: incidents.ACTIONS, Source: incidents.SOURCES, FailureClass: incidents.CLASSES, RankPhase: performance.PHASES}
     assert all({*kind} == {*table} for kind, table in tables.items())
     assert sorted(bucket for *_, buckets in performance.USES.values() for bucket in buckets) == sorted(Bucket)
