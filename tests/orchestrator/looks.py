@@ -1,4 +1,4 @@
-"""Short ways to let the lifecycle decide, and to write down what it decided."""
+"""Helpers that run a lifecycle decision and summarize its result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Short ways to write down jobs, attempts, nodes and reports for the tables of the core tests."""
+"""Factories for the jobs, attempts, nodes and reports in the tables of the core tests."""
 
 from __future__ import annotations
 

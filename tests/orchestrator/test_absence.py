@@ -1,4 +1,4 @@
-"""What the lifecycle makes of groups that it does not see: silent, unknown, lost or cut off."""
+"""How the lifecycle handles groups that it cannot see: silent, unknown, lost or cut off."""
 
 from __future__ import annotations
 
@@ -47,9 +47,7 @@ def test_a_new_ray_does_not_know_the_group_and_it_is_over_when_its_ranks_are(
 
 @pytest.mark.parametrize(("missing", "over_s"), [(Missing.RAY, 75), (Missing.NODE, 25)])
 @pytest.mark.parametrize("outcome", [Outcome.LOST, Outcome.STOPPED, Outcome.FAILED, None])
-def test_what_is_being_removed_is_over_when_ranks_that_cannot_be_reached_are(
-    missing: Missing, over_s: float, outcome: Outcome | None
-) -> None:
+def test_removal_completes_only_when_unreachable_ranks_have_ended(missing: Missing, over_s: float, outcome: Outcome | None) -> None:
     step = look(running(), attempt(A.REMOVING, outcome=outcome, reason="UserError"), absent(missing), removed=True)
     for seconds in (1.0, over_s - 0.1):
         step = look(step.job, step.attempt, absent(missing, seconds), now=NOW + seconds)
@@ -76,14 +74,14 @@ def test_a_cancelled_group_that_ray_has_forgotten_is_cancelled_when_its_ranks_ar
         assert step.job.state is state
 
 
-def test_why_ray_does_not_answer_is_told() -> None:
+def test_the_message_says_why_ray_is_unreachable() -> None:
     away = replace(UNKNOWN, problem="ray: away since then: its head is gone")
     step = look(running(unreachable_since=NOW - 10), attempt(), away)
     assert (step.job.state, step.job.reason) == (S.RUNNING, "Unreachable")
     assert step.job.message.endswith("its ranks are left running (ray: away since then: its head is gone)")
 
 
-def test_silence_is_told_once_and_taken_back() -> None:
+def test_silence_is_reported_once_and_then_cleared() -> None:
     step = look(running(), attempt(), SILENT)
     assert (step.job.unreachable_since, step.events) == (NOW, ())
     step = look(step.job, step.attempt, SILENT, now=NOW + 10)
@@ -94,7 +92,7 @@ def test_silence_is_told_once_and_taken_back() -> None:
     assert (short(back), back.job.unreachable_since) == ((S.RUNNING, "Training", A.ACTIVE), None)
 
 
-def test_a_job_does_not_run_for_ever_in_a_cluster_that_is_gone() -> None:
+def test_a_job_does_not_run_forever_in_a_cluster_that_is_gone() -> None:
     away = replace(UNKNOWN, problem="ray: away since then: nobody listens")
     for seconds, state in ((0.0, S.RUNNING), (74.0, S.RUNNING), (76.0, S.RECOVERING)):
         step = look(running(unreachable_since=NOW - 9999), attempt(), replace(away, absence=Absence(Missing.RAY, seconds)))

@@ -1,4 +1,4 @@
-"""How long a group may take to end, and what is told of the state that it leaves."""
+"""How long a group may take to end, and what the job reports about its last state."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def test_a_group_that_does_not_end_is_removed_after_grace_and_margin(answered: i
     assert short(look(before, ending, replace(view, in_state_s=limit_s)))[2:] == (A.REMOVING, REMOVE)
 
 
-def test_a_group_that_is_told_to_end_has_its_time_from_then_on() -> None:
+def test_the_deadline_starts_when_the_group_is_asked_to_end() -> None:
     """Ray was away for an hour when the cancel was asked for."""
     step = look(running(**CANCEL), attempt(), replace(seen(), in_state_s=3600.0))
     assert short(step)[2:] == (A.ENDING, END)
 
 
 @pytest.mark.parametrize(("answered", "saves_s"), [(5, FINAL_SAVE_S), (0, 0)])
-def test_a_group_that_cannot_be_saved_in_its_time_is_removed_and_that_is_told(answered: int, saves_s: float) -> None:
+def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int, saves_s: float) -> None:
     ending, view = replace(HALFWAY, report_version=answered), replace(SILENT, in_state_s=30 + saves_s + END_MARGIN_S)
     before = running(**SUSPEND, reason="SuspendRequested", best_step=47, checkpoint_step=40)
     assert short(look(before, ending, replace(view, in_state_s=view.in_state_s - 1)))[2:] == (A.ENDING, END)
@@ -61,7 +61,7 @@ def test_a_group_that_cannot_be_saved_in_its_time_is_removed_and_that_is_told(an
         ({"origin": Origin("job-p", "/c/7", 7)}, "it continues from the checkpoint of step 7, its last step"),
     ],
 )
-def test_what_a_job_goes_on_from_is_told_where_its_group_was_gone(facts: dict[str, Any], told: str) -> None:
+def test_the_resume_point_is_reported_when_the_group_has_vanished(facts: dict[str, Any], told: str) -> None:
     step = look(running(**SUSPEND, **facts), HALFWAY, GONE)
     assert step.job.failures == step.job.open_incidents == ()
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
@@ -69,7 +69,7 @@ def test_what_a_job_goes_on_from_is_told_where_its_group_was_gone(facts: dict[st
 
 
 @pytest.mark.parametrize(("unsaved", "told"), [("full", "its newest state could not be saved: full; "), (None, "")])
-def test_why_the_last_state_of_a_suspended_job_is_not_saved_is_told(unsaved: str | None, told: str) -> None:
+def test_a_suspended_job_says_why_its_last_state_was_not_saved(unsaved: str | None, told: str) -> None:
     view = ended(Outcome.STOPPED, reason="Stopped", message="ended on request", unsaved=unsaved)
     step = look(running(**SUSPEND, best_step=47, checkpoint_step=40), HALFWAY, view)
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
@@ -78,7 +78,7 @@ def test_why_the_last_state_of_a_suspended_job_is_not_saved_is_told(unsaved: str
     )
 
 
-def test_a_group_that_does_not_answer_is_told_once_while_it_is_being_ended() -> None:
+def test_a_silent_group_is_reported_once_while_it_ends() -> None:
     for wanted in (CANCEL, SUSPEND):
         step = look(running(**wanted, unreachable_since=NOW - 60), HALFWAY, SILENT)
         assert "unreachable, last seen 2027-01-15T07:59:00Z" in step.job.message

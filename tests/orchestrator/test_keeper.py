@@ -1,4 +1,4 @@
-"""The process that speaks to Ray gets stuck: calls end in time and another one takes its place. A program without Ray stands in for it."""
+"""If the Ray driver process gets stuck, calls time out and a new driver replaces it. A program without Ray stands in for it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ time.sleep(100)
 
 
 class Here:
-    """A cluster that lives all the time."""
+    """A cluster that is always alive."""
 
     here: ClassVar[dict[str, str]] = {}
 
@@ -61,7 +61,7 @@ def answers(cluster: RayCluster) -> bool:
 
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("keys", [1, 100_000], ids=["a message that it has taken", "one that it takes only in part"])
-def test_another_one_takes_the_place_of_one_that_is_stuck(cluster: RayCluster, keys: int) -> None:
+def test_a_stuck_driver_is_replaced(cluster: RayCluster, keys: int) -> None:
     assert answers(cluster)
     for _ in range(2):  # the first stops it
         with pytest.raises(Unavailable):

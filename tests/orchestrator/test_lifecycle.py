@@ -1,4 +1,4 @@
-"""Each rule of the lifecycle: what is seen -> the job's state, its reason, the attempt's state and the action."""
+"""Each lifecycle rule: observation -> job state, reason, attempt state and action."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ AFTER = [
 
 
 @pytest.mark.parametrize(("before", "facts", "state", "reason"), [row[1:] for row in AFTER], ids=[row[0] for row in AFTER])
-def test_a_job_goes_on_only_when_nothing_is_left(before: Job, facts: dict[str, Any], state: S, reason: str) -> None:
+def test_a_job_continues_only_after_its_old_group_is_gone(before: Job, facts: dict[str, Any], state: S, reason: str) -> None:
     last = attempt(A.REMOVING, ended_at=NOW - 5, **facts)
     before = replace(before, state=S.RECOVERING if facts is LOST and before.state is S.RUNNING else before.state)
     assert look(before, last, ABSENT, removed=False).attempt == last
@@ -193,7 +193,7 @@ def test_an_incident_closes_also_when_its_successor_trained_unseen() -> None:
     assert (step.job.open_incidents, closed.attempt, closed.recovered_at, closed.lost_steps) == ((), 1, NOW - 60, 2)
 
 
-def test_a_job_that_has_gained_steps_is_not_given_up_for_what_was_lost_before_or_ended_on_purpose() -> None:
+def test_earlier_losses_and_planned_stops_do_not_fail_a_job_that_made_progress() -> None:
     before = running(attempt=4, best_step=9000, stalled=3)
     trained = attempt(number=4, prior_best_step=10)
     down = taken_down(before, trained, NOW)
@@ -227,7 +227,7 @@ def test_a_cluster_that_is_ended_on_purpose_costs_a_job_nothing(before: Job, las
     ("before", "last"),
     [(job(S.PENDING), None), (ASKED, attempt(A.ENDING)), (RUNNING, attempt(A.REMOVING))],
 )
-def test_what_does_not_run_is_not_taken_down(before: Job, last: Attempt | None) -> None:
+def test_a_job_that_is_not_running_is_not_taken_down(before: Job, last: Attempt | None) -> None:
     assert taken_down(before, last, NOW) is None
 
 
@@ -301,7 +301,7 @@ def test_an_outcome_counts_whatever_its_version() -> None:
     assert (step.job.best_step, step.attempt and step.attempt.state) == (50, A.REMOVING)
 
 
-def test_a_new_attempt_counts_on() -> None:
+def test_a_new_attempt_continues_the_counts() -> None:
     before = job(attempt=1, generation=4, best_step=30, failures=INFRA, spec=spec(bundle="a" * 64, timeouts={"hang_s": 9, "silence_s": 7}))
     step = place(before, attempt(A.ENDED), Placement((NodePlace(0, "n7"),)), NOW, ROOTS)
     assert short(step) == (S.STARTING, "Placed", A.PLANNED, "create")
@@ -322,7 +322,7 @@ def test_two_attempts_at_once_are_impossible() -> None:
         place(job(attempt=1), attempt(A.REMOVING), Placement(()), NOW, ROOTS)
 
 
-def test_what_cannot_be_removed_is_told_of_a_job_that_has_not_ended() -> None:
+def test_a_failed_removal_is_reported_only_for_an_active_job() -> None:
     last = attempt(A.REMOVING, outcome=Outcome.SUCCEEDED)
     step = decide_job(running(), last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time")
     assert short(step) == (S.RUNNING, "NotRemoved", *LEAVES)
@@ -341,7 +341,7 @@ def test_a_final_job_stays_as_it_is() -> None:
         assert (step.job.state, step.attempt and step.attempt.state) == (state, A.ENDED)
 
 
-def test_both_budgets_are_told_each_by_its_payer() -> None:
+def test_each_budget_reports_its_own_failures() -> None:
     kinds = [FailureClass.USER, FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN, FailureClass.OUT_OF_MEMORY]
     failures = (*(Failure(NOW - 60, k, "x", "x", 1) for k in kinds), Failure(NOW - 90_000, FailureClass.USER, "x", "old", 1))
     told = budgets(job(failures=failures, spec=spec(restart={"max_user_errors": 2, "max_infrastructure": 9})), NOW)
@@ -353,7 +353,7 @@ def test_both_budgets_are_told_each_by_its_payer() -> None:
     }
 
 
-def test_what_success_asks_for_reaches_the_group() -> None:
+def test_success_criteria_reach_the_group() -> None:
     asked = spec(success={"steps": 500, "files": ["out.pt"]}, restart={"stop_on_nan": True})
     made = group_spec(job(attempt=1, spec=asked), attempt(), ROOTS)
     assert (made.success, made.restart.stop_on_nan) == (Success(500, ("out.pt",)), True)

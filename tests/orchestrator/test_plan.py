@@ -14,7 +14,7 @@ from tests.orchestrator.make import NOW, ROOTS, SILENT, attempt, job, node, seen
 A, B, C = "job-aaaaaaaaaaaa", "job-bbbbbbbbbbbb", "job-cccccccccccc"
 
 
-def test_one_bad_job_stops_nobody_else() -> None:
+def test_one_bad_job_does_not_block_others() -> None:
     bad = replace(job(JobState.RUNNING, A, attempt=1), spec=None)  # type: ignore[arg-type]
     world = World((bad, job(id=B)), {A: attempt()}, {(A, 1): seen()}, (node("n1"),))
     decided = plan(world, NOW, ROOTS)
@@ -45,7 +45,7 @@ def test_a_cancelled_job_takes_no_room() -> None:
     assert steps == {B: JobState.CANCELLED, C: JobState.STARTING}
 
 
-def test_what_was_found_before_outlives_a_look_without_an_answer() -> None:
+def test_an_earlier_reason_survives_a_pass_without_an_answer() -> None:
     waits = job(id=B, reason="WaitingForRoom", message="needs more")
     new = job(id=C)
     steps = {s.job.id: s for s in plan(World((waits, new), {}, {}, None), NOW, ROOTS).steps}

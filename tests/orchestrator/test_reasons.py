@@ -1,4 +1,4 @@
-"""The tables of reasons are those that users are told."""
+"""The guide's tables of reasons match the code."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ def tokens(since: str, until: str) -> set[str]:
     return set(re.findall(r"`([A-Z][a-z]\w+)`", told))
 
 
-def test_the_guide_tells_every_reason_and_no_other() -> None:
+def test_the_guide_lists_every_reason_and_no_other() -> None:
     assert tokens(STATES, "What can be asked of a job") == {*Reason}
 
 
-def test_the_guide_tells_every_event_and_no_other() -> None:
+def test_the_guide_lists_every_event_and_no_other() -> None:
     assert tokens(EVENTS, INCIDENTS) == {*EventReason}
 
 

@@ -44,7 +44,7 @@ def test_a_pass_without_a_database_says_so(place: Place) -> None:
     assert loop.last_pass_at is None
 
 
-def test_a_job_that_cannot_be_saved_stops_nobody_else(place: Place) -> None:
+def test_a_job_that_cannot_be_saved_does_not_block_others(place: Place) -> None:
     bad, good = place.submit(), place.submit()
 
     class Picky(SqlStore):
@@ -59,7 +59,7 @@ def test_a_job_that_cannot_be_saved_stops_nobody_else(place: Place) -> None:
     assert (loop.errors, sorted(place.cluster.groups)) == (1, [(good.id, 1)])
 
 
-def test_a_row_that_cannot_be_read_stops_nobody_else_and_keeps_its_group(place: Place) -> None:
+def test_an_unreadable_row_keeps_its_group_and_does_not_block_others(place: Place) -> None:
     bad, good = place.submit(), place.submit()
     place.look(3)
     with place.store._engine.begin() as connection:
@@ -70,7 +70,7 @@ def test_a_row_that_cannot_be_read_stops_nobody_else_and_keeps_its_group(place: 
 
 
 def test_groups_of_jobs_or_attempts_that_no_record_knows_are_removed(place: Place) -> None:
-    """As after a database was restored from a copy that is older than they."""
+    """This happens after a database is restored from a backup that predates them."""
     kept, gone, back = place.submit(), place.submit(), place.submit()
     place.look(5)
     assert len(place.cluster.groups) == 3
@@ -86,7 +86,7 @@ def test_groups_of_jobs_or_attempts_that_no_record_knows_are_removed(place: Plac
 
 
 class Slow:
-    """``submit`` of an executor whose actions end when told, one by one."""
+    """The ``submit`` of an executor whose actions the test completes one by one."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[Any, Future[bool]]] = []
@@ -100,12 +100,12 @@ class Slow:
         future.set_result(at_once(work).result())
 
 
-def test_a_slow_action_holds_up_nothing_and_has_no_second_beside_it(place: Place) -> None:
+def test_a_slow_action_blocks_nothing_and_is_not_duplicated(place: Place) -> None:
     slow = Slow()
     place.loop = place.reconciler(submit=slow)
     first = place.submit(resources={"cpus_per_node": 1})
     place.look(3)
-    assert len(slow.calls) == 1  # the group is made for three passes, and nobody asks for it again
+    assert len(slow.calls) == 1  # creating the group spans three passes, but is requested only once
     second = place.submit(resources={"cpus_per_node": 1})
     place.look()
     assert [place.service.job(job.id).state for job in (first, second)] == [JobState.STARTING, JobState.STARTING]
@@ -131,7 +131,7 @@ def test_a_slow_action_holds_up_nothing_and_has_no_second_beside_it(place: Place
     assert place.loop.errors == 0
 
 
-def test_a_removal_that_fails_is_told_and_tried_again(place: Place) -> None:
+def test_a_failed_removal_is_reported_and_retried(place: Place) -> None:
     job, remove = place.submit(), place.cluster.remove
     place.look(8)
     place.cluster.remove = lambda *_: _stuck()  # type: ignore[method-assign]
@@ -162,7 +162,7 @@ def test_a_step_that_finds_another_version_does_nothing(place: Place) -> None:
     assert (place.service.job(job.id).state, place.cluster.groups) == (JobState.PENDING, {})
 
 
-def test_the_thread_wakes_when_told_and_stops(place: Place) -> None:
+def test_the_thread_wakes_on_request_and_stops(place: Place) -> None:
     loop = place.reconciler(submit=None)
     passed = threading.Event()
     place.cluster.in_between = passed.set
@@ -175,7 +175,7 @@ def test_the_thread_wakes_when_told_and_stops(place: Place) -> None:
     assert loop.last_pass_at is not None
 
 
-def test_a_queue_that_moves_is_told_without_events(place: Place) -> None:
+def test_queue_positions_update_without_events(place: Place) -> None:
     first, *waiting = [place.submit(name=f"job {number}", resources={"cpus_per_node": 4}) for number in range(4)]
     place.look(2)
     before = [place.service.job(job.id) for job in waiting]
@@ -189,7 +189,7 @@ def test_a_queue_that_moves_is_told_without_events(place: Place) -> None:
     assert place.service.job(first.id).state is JobState.STARTING
 
 
-def test_a_job_whose_secrets_cannot_be_opened_waits_and_tells_why_until_the_key_is_back(place: Place) -> None:
+def test_a_job_with_locked_secrets_waits_with_a_reason_until_the_key_is_back(place: Place) -> None:
     job = place.submit(secrets={"TOKEN": "hunter2"})
     other_key = JobSecrets(place.store, FernetVault(lambda make: (Fernet.generate_key().decode(),)))
     elsewhere = place.reconciler(secrets=other_key)

@@ -1,4 +1,4 @@
-"""What is saved of a report that tells the whole attempt again: each record once, whatever clocks say, and no incident stays open."""
+"""Each report repeats the whole attempt. Every record is saved once, regardless of clocks, and no incident stays open."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_incidents_of_failures_in_a_row_end_when_a_later_generation_trains() -> 
     assert told.report(generation=5, incidents=ended).incidents == ended[2:]
 
 
-def test_incidents_that_nobody_looked_at_end_too() -> None:
+def test_incidents_that_the_server_never_saw_open_end_too() -> None:
     told = Told()
     told.job = replace(told.job, generation=2)
     ended = tuple(incident(g, NOW + 3) for g in (1, 2, 3, 4))
@@ -90,7 +90,7 @@ def test_events_that_a_coordinator_keeps_no_more_are_counted() -> None:
     assert report(0, 1, 2) == [("Recovered", "2")]
     assert report(9, 10) == [gone, ("Recovered", "9"), ("Recovered", "10")]
     assert report(9, 10) == []
-    term += TERM_NUMBERS  # another coordinator, and nobody heard the last words of the one before
+    term += TERM_NUMBERS  # a new coordinator; the last events of the old one were never received
     assert report(0) == [("Recovered", "0")]
 
 

@@ -70,7 +70,7 @@ def test_why_one_waits() -> None:
     )
 
 
-def test_a_head_without_cores_is_no_place_for_jobs() -> None:
+def test_a_head_without_cores_gets_no_jobs() -> None:
     assert [found.id for found in rooms([node("head", cpus=0), node("n1")], [], {})] == ["n1"]
 
 
@@ -85,7 +85,7 @@ def test_places_count_from_zero() -> None:
     [
         ((), 1, ["n1"]),
         (("n1",), 1, ["n2"]),
-        (("n1", "n2", "n3"), 1, ["n1"]),  # all are: better than to wait for ever
+        (("n1", "n2", "n3"), 1, ["n1"]),  # all are suspect: better than waiting forever
         (("n1",), 3, ["n2", "n3", "n1"]),
         (("other",), 1, ["n1"]),
     ],
@@ -103,7 +103,7 @@ LOST = {"state": AttemptState.ENDED, "outcome": Outcome.LOST, "nodes": (NodePlac
     ("of_attempt", "blamed", "expected"),
     [
         (None, None, set()),
-        (LOST, None, {"n1", "n2"}),  # it never trained, and nobody knows why
+        (LOST, None, {"n1", "n2"}),  # it never trained, and the cause is unknown
         (LOST, "n2", {"n2"}),
         (LOST | {"started_at": NOW - 9}, "n2", {"n2"}),
         (LOST | {"started_at": NOW - 9}, None, set()),  # it trained there

@@ -56,7 +56,7 @@ def test_a_bundle_must_have_been_uploaded(place: Place) -> None:
     assert code(place.service.submit, spec(bundle="b" * 64), None, "") == "bundle_not_found"
 
 
-def test_plan_tells_and_changes_nothing(place: Place) -> None:
+def test_plan_predicts_the_placement_and_changes_nothing(place: Place) -> None:
     assert isinstance(place.service.plan(spec()), Placement)
     place.submit(resources={"cpus_per_node": 4})
     place.clock.at += 1
@@ -118,7 +118,7 @@ def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> Non
 
 
 @pytest.mark.parametrize("looks", range(14))
-def test_suspend_at_any_moment_comes_to_rest_and_goes_on(place: Place, looks: int) -> None:
+def test_a_job_can_suspend_and_resume_at_any_moment(place: Place, looks: int) -> None:
     job = place.submit(command=["train", "30"], timeouts={"grace_s": 2})
     place.look(looks, seconds=0.7)
     place.service.suspend(job.id)
@@ -156,7 +156,7 @@ def failed(place: Place, **changes: Any) -> Job:
     return ended
 
 
-def test_a_retry_is_a_new_job_that_goes_on_from_the_newest_checkpoint(place: Place) -> None:
+def test_a_retry_is_a_new_job_that_continues_from_the_newest_checkpoint(place: Place) -> None:
     parent = failed(place, secrets={"TOKEN": "hunter2"})
     assert code(place.service.retry, place.submit().id) == "job_not_final"
     child, created = place.service.retry(parent.id)
@@ -218,7 +218,7 @@ def test_a_retry_skips_states_that_nan_has_ruined(place: Place, marks: list[dict
     assert place.service.retry_starts_from(place.service.job(job.id), 20) is not None
 
 
-def test_a_retry_starts_where_it_is_told(place: Place) -> None:
+def test_a_retry_starts_from_the_requested_step(place: Place) -> None:
     parent = failed(place)
     known = place.service.checkpoints(parent.id, 9, None)[0]
     assert code(place.service.retry, parent.id, 7) == "checkpoint_not_found"
@@ -252,7 +252,7 @@ def test_a_retry_of_a_retry_that_made_nothing_starts_where_that_one_did(place: P
     assert code(place.service.retry, child.id) == "parent_deleted"
 
 
-def test_a_retry_of_a_job_without_checkpoints_begins_anew(place: Place) -> None:
+def test_a_retry_of_a_job_without_checkpoints_starts_from_zero(place: Place) -> None:
     job = place.submit()
     place.service.cancel(job.id)
     place.look()
@@ -261,7 +261,7 @@ def test_a_retry_of_a_job_without_checkpoints_begins_anew(place: Place) -> None:
     assert place.service.events(child.id, 9, None)[0][0].message == f"submitted as a retry of job {job.id}; starts from zero"
 
 
-def test_a_retry_goes_on_with_other_settings(place: Place) -> None:
+def test_a_retry_continues_with_other_settings(place: Place) -> None:
     parent = failed(place, secrets={"TOKEN": "hunter2", "OLD": "x"}, env={"LR": "1e-3"})
     same, _ = place.service.retry(parent.id)
     asked = {"env.LR": "1e-4", "checkpoint.every_steps": 50, "secrets.TOKEN": "new", "secrets.OLD": None}
@@ -409,7 +409,7 @@ def test_cancel_at_any_moment_leaves_nothing(place: Place, looks: int) -> None:
     assert place.cluster.groups == {}
 
 
-def test_a_name_shared_by_active_jobs_is_no_target(place: Place) -> None:
+def test_a_name_shared_by_active_jobs_is_ambiguous(place: Place) -> None:
     ids = {place.submit().id, place.submit().id}
     with pytest.raises(Refused, match=" and | ".join(ids)) as caught:
         place.service.cancel("a")
@@ -419,7 +419,7 @@ def test_a_name_shared_by_active_jobs_is_no_target(place: Place) -> None:
     assert place.service.cancel("a").id == ids.pop()
 
 
-def test_drills_need_a_running_job_and_a_rank_of_it(place: Place) -> None:
+def test_drills_need_a_running_job_and_a_valid_rank(place: Place) -> None:
     job = place.submit()
     assert code(place.service.drill, job.id, "kill", 0) == "job_not_running"
     place.look(8)
@@ -433,7 +433,7 @@ def test_ids_are_new_each_time() -> None:
     assert len({new_job_id() for _ in range(1000)}) == 1000
 
 
-def test_a_retry_starts_from_what_was_written_while_nobody_listened(place: Place) -> None:
+def test_a_retry_finds_checkpoints_that_were_never_reported(place: Place) -> None:
     parent = failed(place)
     folder = place.cluster.storage.commits[parent.id]
     old = list(folder)

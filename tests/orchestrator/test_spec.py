@@ -1,4 +1,4 @@
-"""What a job spec takes, and one clear message for each field that it does not."""
+"""What a job spec accepts, and one clear message for each invalid field."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_nonsense_is_named_by_its_field(section: str, field: str, value: object)
     assert list(told(**{section: {field: value}})) == [f"{section}.{field}"]
 
 
-def test_every_bad_field_is_told_once() -> None:
+def test_every_bad_field_is_reported_once() -> None:
     found = told(
         name="", command=[], priority="high", color="red", resources={"nodes": "2", "processes_per_node": 0}, timeouts={"hang_s": "x"}
     )
@@ -221,7 +221,7 @@ def test_a_url_with_a_secret_in_the_environment_is_not_shown() -> None:
     assert [name for name, value in shown(spec)["env"].items() if value is not None] == ["DOCS"]
 
 
-def test_names_that_are_reserved_are_told_beside_values_that_are_wrong() -> None:
+def test_reserved_names_are_reported_along_with_bad_values() -> None:
     assert sorted(told(env={"A": 1, "RANK": "0", "MASTER_PORT": "1"})) == ["env.A", "env.MASTER_PORT", "env.RANK"]
 
 

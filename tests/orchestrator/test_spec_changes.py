@@ -1,4 +1,4 @@
-"""What a retry may change of a spec: by which names, with which values, and what is refused in the words of a new spec."""
+"""Which fields of a spec a retry may change, and to which values. Bad changes get the same errors as a new spec."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_a_change_touches_what_it_names_only(changes: dict[str, Any], expected: 
         ({"working_dir": "."}, "working_dir", "which uploads the folder"),
     ],
 )
-def test_a_bad_change_is_told_as_in_a_new_spec(changes: dict[str, Any], field: str, says: str) -> None:
+def test_a_bad_change_gets_the_same_error_as_a_new_spec(changes: dict[str, Any], field: str, says: str) -> None:
     with pytest.raises(InvalidSpec) as caught:
         changed(changes)
     assert [problem.field for problem in caught.value.problems] == [field]

@@ -1,4 +1,4 @@
-"""For how long a server has seen groups as they are: only time counts in which it looked and Ray answered."""
+"""How long a server has seen a group in its state. Only time in which the server polled and Ray answered counts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HOUR = 3600.0
         ([(0, A.ENDING, ABSENT), (HOUR, A.ENDING, ABSENT)], LONGEST_S, LONGEST_S),
     ],
     ids=[
-        "a new server", "silence counts", "Ray was away", "told to end", "gone", "gone, says Ray again", "gone and being removed", "slept",
+        "a new server", "silence counts", "Ray was away", "asked to end", "gone", "gone, says Ray again", "gone and being removed", "slept",
     ],
 )  # fmt: skip
 def test_what_counts(looks: list[tuple[float, A, GroupView]], in_state_s: float, absent_s: float) -> None:

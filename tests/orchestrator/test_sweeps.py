@@ -1,4 +1,4 @@
-"""What is left of groups is ended by one task per machine at a time, however many groups wait and however often they ask."""
+"""One task per machine at a time removes the leftovers of groups, no matter how many groups wait or how often they ask."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def test_groups_that_wait_share_the_next_task_the_oldest_first(tasks: Tasks, mac
     assert tasks.begun == [("m", ["a.1"]), ("m", ["b.1", "c.1"])]
 
 
-def test_what_is_done_late_counts_for_who_asks_again(tasks: Tasks, machines: Sweeps) -> None:
-    """Else a machine that always takes longer than anybody waits would never be done."""
+def test_a_late_result_counts_for_the_next_request(tasks: Tasks, machines: Sweeps) -> None:
+    """Otherwise a machine that is always slower than the timeout would never finish."""
     assert machines.sweep("a.1", ["m"], 0.0) == ({}, ["m"])
     assert machines.sweep("b.1", ["m"], 0.0) == ({}, ["m"])
     tasks.ready.set()
@@ -72,14 +72,14 @@ def test_a_task_takes_no_more_groups_than_it_can_end_soon(tasks: Tasks, machines
     assert [key for _, batch in tasks.begun for key in batch] == keys
 
 
-def test_each_machine_has_its_own_task_and_tells_what_would_not_go(tasks: Tasks, machines: Sweeps) -> None:
+def test_each_machine_has_its_own_task_and_reports_stuck_processes(tasks: Tasks, machines: Sweeps) -> None:
     tasks.ready.set()
     tasks.stuck = {"a.1": [17]}
     assert machines.sweep("a.1", ["m", "n"], 5.0) == ({"m": [17], "n": [17]}, [])
     assert machines.sweep("b.1", ["n"], 5.0) == ({}, [])
 
 
-def test_a_task_that_fails_is_told_once_and_then_begun_again(tasks: Tasks, machines: Sweeps) -> None:
+def test_a_failed_task_is_reported_once_and_then_restarted(tasks: Tasks, machines: Sweeps) -> None:
     tasks.broken = True
     with pytest.raises(RuntimeError, match="has left"):
         machines.sweep("a.1", ["m"], 5.0)

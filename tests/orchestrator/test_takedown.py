@@ -49,7 +49,7 @@ def down(place: Place, save: bool = True, responds: bool = True) -> list[str]:
 
 
 @pytest.mark.parametrize(("bug", "state", "reason"), [(False, JobState.SUCCEEDED, "Completed"), (True, JobState.FAILED, "UserError")])
-def test_a_run_that_ended_while_no_server_looked_is_not_begun_again(place: Place, bug: bool, state: JobState, reason: str) -> None:
+def test_a_run_that_ended_while_no_server_watched_is_not_restarted(place: Place, bug: bool, state: JobState, reason: str) -> None:
     job, group = trains(place)
     if bug:
         group.rank_fails("bug", place.clock.now())
@@ -62,7 +62,7 @@ def test_a_run_that_ended_while_no_server_looked_is_not_begun_again(place: Place
 
 
 @pytest.mark.parametrize("save", [True, False], ids=["saves", "forced"])
-def test_a_run_that_goes_on_is_stopped_and_follows_at_no_cost(place: Place, save: bool) -> None:
+def test_a_running_job_is_stopped_and_later_resumes_at_no_cost(place: Place, save: bool) -> None:
     job, _ = trains(place)
     go_on(place)
     assert down(place, save) == [job.id]
@@ -109,7 +109,7 @@ def test_a_silent_group_holds_up_the_down_only_briefly(place: Place) -> None:
 
 
 @pytest.mark.parametrize("silent", [True, False], ids=["its coordinator is just starting again", "its last state is being saved"])
-def test_a_group_that_is_about_to_tell_its_end_is_waited_for(place: Place, silent: bool) -> None:
+def test_down_waits_for_a_group_that_is_about_to_report_its_end(place: Place, silent: bool) -> None:
     job, group = trains(place)
     go_on(place, 60)
     saving = GroupView(Presence.PRESENT, replace(group.report, phase=GroupPhase.RUNNING, outcome=None, ended_at=None))

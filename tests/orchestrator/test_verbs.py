@@ -1,4 +1,4 @@
-"""The table of verbs is whole, and the guide shows it as it is."""
+"""The table of verbs is complete, and the guide matches it."""
 
 from __future__ import annotations
 

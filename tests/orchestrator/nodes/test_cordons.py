@@ -1,4 +1,4 @@
-"""Who cordons a node, who lifts that, and what the operator reads meanwhile."""
+"""Who cordons and uncordons a node, and what the operator sees meanwhile."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_a_condition_leads_to_its_action_once(action: str, busy: bool, wish: str
         assert fleet.advice.next_step.startswith(follows)
         assert fleet.advice.remedy.startswith("Reboot the node.")
     assert not fleet.look().changes
-    del fleet.reports["n0"]  # silence is no news
+    del fleet.reports["n0"]  # a missing report changes nothing
     assert not fleet.look().changes
 
 

@@ -1,4 +1,4 @@
-"""Which failures count against a node, and when they take it out."""
+"""Which failures count against a node, and when they cordon it."""
 
 from __future__ import annotations
 

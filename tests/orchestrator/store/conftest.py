@@ -46,7 +46,7 @@ class PostgresServer:
 
     @cached_property
     def upgraded(self) -> str:
-        """Name of a database with all tables and nothing in them. To copy it takes a tenth of the time of an upgrade."""
+        """Return the name of a migrated, empty database. Copying it is ten times faster than migrating."""
         url = self.new_database()
         engine = open_engine(url)
         upgrade(engine)
@@ -61,7 +61,7 @@ class PostgresServer:
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        """Its processes stand still, while the kernel takes what is sent to them: as in a machine that is paused."""
+        """Suspend the server's processes, as on a paused machine. The kernel still accepts data for them."""
         postmaster = psutil.Process(self._server.get_pid())
         postmaster.suspend()
         processes = [*postmaster.children(recursive=True), postmaster]

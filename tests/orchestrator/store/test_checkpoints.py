@@ -1,4 +1,4 @@
-"""What is known of checkpoints: readings, of which the latest counts, and pins."""
+"""Checkpoint records: verification results, of which the latest counts, and pins."""
 
 from __future__ import annotations
 

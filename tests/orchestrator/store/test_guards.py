@@ -1,4 +1,4 @@
-"""Guarded writes: one writer wins, the other is told, and a decision is saved whole or not at all."""
+"""Guarded writes: one writer wins, the other gets an error, and a decision is saved atomically."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_a_report_that_comes_twice_changes_nothing(store: SqlStore, job: Job) ->
     assert len(store.attempts(job.id)) == 1
 
 
-def test_an_incident_is_told_to_its_end(store: SqlStore, job: Job) -> None:
+def test_an_open_incident_is_updated_when_it_ends(store: SqlStore, job: Job) -> None:
     seen = incident(job, resumed_step=None, recovered_at=None, recovery_seconds=None)
     at_first = store.save_step(JobStep(job, None, incidents=(seen, incident(job, generation=4))), FENCE)
     store.save_step(JobStep(at_first, None, incidents=(incident(job),)), FENCE)
@@ -149,7 +149,7 @@ def test_open_jobs_are_those_that_still_need_work(store: SqlStore) -> None:
 
 
 def spoil(engine: Engine, table: Table, job: Job, **columns: str) -> None:
-    """As a newer version, or somebody by hand, may have written it."""
+    """Corrupt a row, as a newer version or a manual edit might."""
     owner = table.c.id if table is JOBS else table.c.job_id
     with writing(engine) as connection:
         connection.execute(update(table).where(owner == job.id).values(**columns))
@@ -227,7 +227,7 @@ def test_a_reference_means_the_id_then_the_newest_active_name(store: SqlStore) -
     assert [job.id for job in store.active("same")] == [new.id, old.id]
 
 
-def test_words_are_saved_for_many_at_once_except_where_one_changed_meanwhile(store: SqlStore, job: Job) -> None:
+def test_messages_are_saved_in_bulk_except_for_jobs_that_changed_meanwhile(store: SqlStore, job: Job) -> None:
     others = [new_job(number) for number in (2, 3)]
     for other in others:
         store.add_job(other, submitted(other), None, "h")

@@ -1,4 +1,4 @@
-"""One request, one job: whatever is repeated, at whatever moment."""
+"""One request creates one job, no matter how often or when it is repeated."""
 
 from __future__ import annotations
 

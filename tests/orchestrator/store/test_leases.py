@@ -1,4 +1,4 @@
-"""One server leads, whoever lost the lease writes nothing, on both databases."""
+"""Only one server leads, and a server that lost the lease writes nothing. Runs on both databases."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .values import full_step, new_job, submitted
 
 
 class Clock:
-    """A steady clock that moves when told."""
+    """A monotonic clock that the test advances."""
 
     at = 100.0
 
@@ -122,7 +122,7 @@ def test_of_two_that_take_at_once_one_leads(engine: Engine) -> None:
     assert leases.lease().holder == "a"
 
 
-def test_who_lost_the_lease_writes_nothing(engine: Engine) -> None:
+def test_a_server_that_lost_the_lease_writes_nothing(engine: Engine) -> None:
     store, leases = SqlStore(engine), SqlLeases(engine)
     job = new_job(1)
     store.add_job(job, submitted(job), None, "h")

@@ -142,7 +142,7 @@ def test_a_lock_that_is_never_given_back_is_unavailable(quick_file: tuple[Path, 
     assert store.add_job(new_job(1), submitted(new_job(1)), None, "h")[1]
 
 
-def test_a_file_that_was_moved_away_is_not_made_anew(quick_file: tuple[Path, SqlStore]) -> None:
+def test_a_moved_database_file_is_not_recreated(quick_file: tuple[Path, SqlStore]) -> None:
     path, store = quick_file
     job = new_job(1)
     store.add_job(job, submitted(job), None, "h")
@@ -190,7 +190,7 @@ def test_a_full_disk_is_unavailable_for_writes_and_loses_nothing(sqlite_store: S
         assert connection.execute(text("PRAGMA integrity_check")).scalar() == "ok"
 
 
-def test_a_wrong_statement_is_no_outage(engine: Engine) -> None:
+def test_a_bad_statement_is_not_an_outage(engine: Engine) -> None:
     for wrong, values in (("SELECT colour FROM jobs", ()), ("SELECT colour(", ()), ("SELECT 1", (1, 2))):
         with pytest.raises(DBAPIError), engine_module.reading(engine) as connection:
             connection.exec_driver_sql(wrong, values)

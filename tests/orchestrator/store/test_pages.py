@@ -121,7 +121,7 @@ def test_histories_page_in_order(store: SqlStore) -> None:
     assert [found.step for found in checkpoints] == list(range(6, -1, -1))
 
 
-def test_the_cursor_of_one_list_is_no_cursor_of_another(store: SqlStore) -> None:
+def test_a_cursor_is_valid_only_for_its_own_list(store: SqlStore) -> None:
     job = _add(store, 1)
     _add(store, 2)
     store.save_step(JobStep(job, None, events=(Event(job.id, T0, "E", "e"),)), FENCE)
@@ -135,6 +135,6 @@ def test_the_cursor_of_one_list_is_no_cursor_of_another(store: SqlStore) -> None
 @pytest.mark.parametrize(
     "cursor", ["", "x", "é", "\0", "====", "W10", "bnVsbA", "WyJqb2JzIl0", "WyJqb2JzIiwxLDJd", "WyJqb2JzIix0cnVlLCJhIl0", "9" * 500]
 )
-def test_nonsense_is_no_cursor(sqlite_store: SqlStore, cursor: str) -> None:
+def test_a_malformed_cursor_is_refused(sqlite_store: SqlStore, cursor: str) -> None:
     with pytest.raises(BadCursor):
         sqlite_store.jobs(None, {}, 5, cursor)

@@ -1,4 +1,4 @@
-"""The same retry is made once; nothing that a job starts from is deleted under it."""
+"""A repeated retry creates one job. A job cannot be deleted while another one needs its checkpoints."""
 
 from __future__ import annotations
 

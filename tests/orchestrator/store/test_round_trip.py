@@ -1,4 +1,4 @@
-"""What is written is what is read, to the last bit and character."""
+"""The store returns exactly what was written, to the last bit and character."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_arguments_are_kept_byte_for_byte(store: SqlStore) -> None:
     assert found.spec.command == command
 
 
-def test_a_loss_that_is_no_number_is_saved(store: SqlStore) -> None:
+def test_a_nan_loss_is_saved(store: SqlStore) -> None:
     job = new_job(1)
     store.add_job(job, submitted(job), None, "h")
     store.save_step(JobStep(replace(job, metrics={"loss": math.nan, "grad": math.inf, "min": -math.inf, "ok": 1.0}), None), FENCE)

@@ -1,4 +1,4 @@
-"""The migrations make exactly the tables that the code expects, once, and refuse what is newer."""
+"""The migrations create exactly the tables that the code expects, run once, and refuse a newer database."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_parts_that_run_apart_need_a_database_of_their_version(empty_url: str, m
     engine.dispose()
 
 
-def test_what_somebody_changed_in_the_tables_is_told(engine: Engine) -> None:
+def test_schema_drift_is_reported(engine: Engine) -> None:
     assert drift(engine) == []
     with writing(engine) as connection:
         (index,) = (i["name"] for i in inspect(connection).get_indexes("jobs") if i["column_names"] == ["created_at", "id"])

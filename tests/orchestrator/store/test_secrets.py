@@ -1,4 +1,4 @@
-"""Sealed secrets lie beside their job, go with it, and open under any key that is still known."""
+"""Encrypted secrets are stored with their job and deleted with it. Any known key decrypts them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def vault(*keys: str) -> FernetVault:
     return FernetVault(lambda make: keys)
 
 
-def test_what_was_sealed_is_opened_and_goes_with_its_job(store: SqlStore, engine: Engine) -> None:
+def test_secrets_round_trip_and_are_deleted_with_their_job(store: SqlStore, engine: Engine) -> None:
     job, other = new_job(1, spec=spec("a", secrets=dict.fromkeys(VALUES))), new_job(2)
     secrets = JobSecrets(store, vault(NEW))
     store.add_job(job, submitted(job), None, "h", secrets.seal(VALUES))

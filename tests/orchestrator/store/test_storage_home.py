@@ -1,4 +1,4 @@
-"""A server with another storage than that of its jobs is refused, unless their files were moved there."""
+"""A server refuses to use other storage than its jobs do, unless their files were moved there."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ from workers.contract.messages import (
 )
 from workers.contract.timesheet import Bucket, Timesheet
 
-FENCE = 0  # of the lease that nobody has taken yet
+FENCE = 0  # of a lease that was never acquired
 T0 = 1_790_000_000.123456  # with more digits than a clock of microseconds keeps
 PERIOD = Period(1, T0 + 2, (Share(16, 3.0, (("pool", "é"),)),), 2.0, {Bucket.PRODUCTIVE: 2.0}, 7)
 
@@ -49,7 +49,7 @@ def new_job(number: int = 0, **fields: Any) -> Job:
 
 
 def retried(job: Job) -> Job:
-    """As one that was submitted as a retry, and is being deleted."""
+    """A job that was submitted as a retry and is being deleted."""
     return replace(job, parent=job_id(7), origin=Origin(job_id(7), "/store/x/checkpoints/step-5", 5), deleting_at=T0 + 13)
 
 
