@@ -1,4 +1,4 @@
-"""A place for the snapshots of a few ranks, and their boards, as an agent and the ranks would leave them."""
+"""A folder for the snapshots and status pages of a few ranks, as an agent and the ranks would leave them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the ranks of one group saved, for a rank of another: equal, put together, derived, or refused by its path."""
+"""Adapting saved state to a rank of another group: each value is copied, assembled, derived, or refused by its path."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def saved(parts: dict[str, Any], random: Any = 0, **more: Any) -> dict[str, Any]
     return {"parts": parts, "random": {"python": random}} | more
 
 
-def test_what_is_equal_is_taken_and_does_not_alias_what_was_read() -> None:
+def test_equal_values_are_copied_not_aliased() -> None:
     tree = {"w": np.array([1.0, np.nan]), "t": (torch.ones(2, dtype=torch.bfloat16), None), "n": float("nan")}
     owns = [saved({"state": tree}) for _ in range(2)]
     found = adapt(owns, 2, []).own["parts"]["state"]
@@ -40,12 +40,12 @@ def test_what_is_equal_is_taken_and_does_not_alias_what_was_read() -> None:
         ({"x": torch.zeros(1)}, {"x": torch.zeros(1, dtype=torch.float64)}, "state/x"),
     ],
 )
-def test_what_differs_is_refused_by_its_path(a: Any, b: Any, path: str) -> None:
+def test_differing_values_are_refused_by_their_path(a: Any, b: Any, path: str) -> None:
     with pytest.raises(StateError, match=f"state at {path} differs between the ranks that saved it"):
         adapt([saved({"state": a}), saved({"state": b})], 0, [])
 
 
-def test_what_was_not_foreseen_is_refused() -> None:
+def test_unexpected_state_is_refused() -> None:
     with pytest.raises(StateError, match="state at extra cannot be used"):
         adapt([saved({}, extra=1)], 0, [])
     with pytest.raises(StateError, match="middle of an accumulation window, whose gradients belong to 1 ranks"):
@@ -62,7 +62,7 @@ def test_shards_are_put_together_and_scattered_values_collected() -> None:
     assert found["zero"] == {SCATTERED: {4: {"m": 1}, 5: {"m": 0}}}
 
 
-def test_buffers_that_all_take_from_rank_0_are_its() -> None:
+def test_broadcast_buffers_come_from_rank_0() -> None:
     owns = [saved({"model": {"mean": rank}}, lead=["model"]) for rank in range(2)]
     assert adapt(owns, 1, []).own["parts"] == {"model": {"mean": 0}}
 
@@ -103,7 +103,7 @@ def test_derived_generators_depend_on_the_saved_state_and_the_rank() -> None:
         assert not set(other) & set(drawn(1, 2))
 
 
-def test_consent_is_that_of_all_ranks() -> None:
+def test_all_ranks_must_consent() -> None:
     def tree(own: dict[str, Any]) -> SavedTree:
         return SavedTree(flatten(own)[0], [])
 

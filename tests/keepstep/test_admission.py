@@ -1,4 +1,4 @@
-"""Too little memory costs snapshots, never training: what is still taken, what is told."""
+"""Low memory costs snapshots, never training: which snapshots are still taken, and which warnings appear."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from keepstep.snapshot.slots import holdings, pinned_steps, slot_path, unpin
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 
 STATE = {"w": np.zeros(100_000)}
-SLOT = 884_736  # bytes of one slot of it
+SLOT = 884_736  # bytes of one slot for STATE
 Leave = Callable[[float], None]
 
 
 @pytest.fixture
 def leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Leave:
-    """The machine has room for so many slots more, whatever it really has."""
+    """Pretend that the machine has room for this many more slots."""
 
     def left(slots: float) -> None:
         (tmp_path / "meminfo").write_text(f"MemTotal: 99 kB\nMemAvailable: {int(slots * SLOT * room.MARGIN) // 1024 + 1} kB\n")
@@ -108,7 +108,9 @@ def run(shm: Path, **variables: str) -> Run:
 
 
 @pytest.mark.parametrize(("slots", "words"), [(2, "while a checkpoint is being"), (1, "only for checkpoints"), (0, "without snapshots")])
-def test_it_is_told_once_and_training_goes_on(shm: Path, leave: Leave, capsys: pytest.CaptureFixture[str], slots: int, words: str) -> None:
+def test_low_memory_is_reported_once_and_training_continues(
+    shm: Path, leave: Leave, capsys: pytest.CaptureFixture[str], slots: int, words: str
+) -> None:
     leave(slots)
     training = run(shm)
     for _ in range(4):
@@ -138,7 +140,7 @@ def test_with_one_slot_the_last_step_still_becomes_the_final_checkpoint(shm: Pat
     assert steps(shm) == [5]
 
 
-def test_two_ranks_tell_it_once(shm: Path) -> None:
+def test_two_ranks_report_it_once(shm: Path) -> None:
     for rank, key, text in ((1, "2", "first"), (0, "2", "second"), (0, "a name / with ünusual letters", "third")):
         leave_note(shm, rank, EventReason.SNAPSHOTS_DEGRADED, key, text)
     assert sorted(notes(shm, frozenset()).values()) == [(0, "SnapshotsDegraded", "third"), (1, "SnapshotsDegraded", "first")]

@@ -1,4 +1,4 @@
-"""Reading a state again at little cost never misses what has changed in it, and what is copied is what was there."""
+"""The fast way to re-read a state never misses a change, and every copy is exact."""
 
 from __future__ import annotations
 
@@ -331,7 +331,7 @@ def test_a_copy_has_every_byte_and_its_checksum() -> None:
         arrays = {name: array * 1 if again else array for name, array in arrays.items()}
 
 
-def test_what_ddp_was_told_to_ignore_is_the_ranks_own_and_so_is_its_optimizer() -> None:
+def test_parameters_that_ddp_ignores_and_their_optimizer_are_saved_per_rank() -> None:
     framework = Torch(RankPosition(0, 1, 0, 1, 0), launched=False)
     framework._alone = False
     net = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2), torch.nn.Linear(2, 2))

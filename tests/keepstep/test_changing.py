@@ -1,4 +1,4 @@
-"""Scripts that change their parts while they train: what a restart needs of them, what it restores by itself, what is told."""
+"""Scripts that change their parts during training: what a restart needs from them, what it restores, and what it warns about."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.keepstep.test_parts import broken_and_uninterrupted
 from tests.keepstep.warm import Warm
 
 
-def test_a_script_that_asks_for_the_step_goes_on_in_every_stage(warm: Warm, shm: Path) -> None:
+def test_a_script_that_asks_for_the_step_resumes_in_every_stage(warm: Warm, shm: Path) -> None:
     kills = {3: 3, 4: 4, 5: 5, 7: 7, 9: 9}
     straight = broken_and_uninterrupted(warm, shm, 2, 10, "train_stages.py STEPS asks", kills)
     assert "trains=['0.weight', '0.bias', '2.weight', '2.bias']" in next(rest for key, rest in straight[0].items() if "weights=" in key)
@@ -28,7 +28,7 @@ def test_a_script_that_asks_for_the_step_goes_on_in_every_stage(warm: Warm, shm:
     assert told == {EventReason.STATE_CHANGED}
 
 
-def test_a_script_that_does_not_is_told_at_once(warm: Warm, shm: Path) -> None:
+def test_a_script_that_ignores_the_step_is_warned_at_once(warm: Warm, shm: Path) -> None:
     warm.run(shm, 1, "train_stages.py 8 forgets", [0])
     told = [f"{reason}: {text}" for _, reason, text in notes(shm, ()).values()]
     assert len(told) == 2, told
@@ -61,7 +61,7 @@ def test_what_the_script_freezes_before_restore_counts(shm: Path) -> None:
         assert [layer.weight.requires_grad for layer in model] == trains
 
 
-def test_an_optimizer_that_nobody_named_is_told_once(shm: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unregistered_optimizer_is_reported_once(shm: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run, model = torch_run(shm), torch.nn.Linear(1, 1)
     optimizer = torch.optim.Adam(model.parameters())
     run.restore(model=model, scheduler=torch.optim.lr_scheduler.ConstantLR(optimizer))
@@ -98,7 +98,7 @@ def test_differences_are_named_by_part() -> None:
 @pytest.mark.parametrize(
     ("restored", "loop", "told"), [(7, "range(1)", True), (7, "range(run.steps, 8)", False), (None, "range(1)", False)]
 )
-def test_a_loop_that_ignores_the_restored_step_is_told_after_a_restart(
+def test_a_loop_that_ignores_the_restored_step_is_reported_after_a_restart(
     shm: Path, tmp_path: Path, restored: int | None, loop: str, told: bool
 ) -> None:
     script = tmp_path / "train.py"

@@ -60,7 +60,7 @@ def ranks_of(node: int) -> list[int]:
 
 
 class Site:
-    """What is left on nodes and in storage of a job that trained to step 40."""
+    """The files on the nodes and in storage of a job that trained to step 40."""
 
     def __init__(self, home: Path) -> None:
         self.home, self.storage = home, home / "storage"
@@ -172,7 +172,7 @@ def damage_checkpoint(folder: Path, dice: random.Random) -> str:
 
 
 def damage_own(path: Path, dice: random.Random) -> None:
-    """Spoil what is a rank's own in a slot or a copy: no other node can make that whole."""
+    """Damage a rank's own state in a slot or a copy. No other node can repair that."""
     header = read_header(path)
     assert header is not None
     match dice.choice(["flip", "flip", "description", "cut", "empty", "gone", "header"]):
@@ -342,7 +342,7 @@ def save_slowly(shm: Path, storage: Path) -> tuple[int, int]:
 
 
 def test_a_save_that_is_killed_at_any_moment_counts_whole_or_not_at_all(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """kill -9 at 20 moments of a save: what was complete before is taken, and what was skipped is told."""
+    """kill -9 at 20 moments of a save: the last complete state is restored, and the skipped one is reported."""
     monkeypatch.setattr(writing, "PIECE_BYTES", 1024)
     for rank in (0, 1):
         writer = SnapshotWriter(shm, RankPosition(rank, 2, rank, 2, 3), 0)

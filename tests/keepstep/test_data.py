@@ -46,7 +46,7 @@ def test_epochs_and_seeds_differ() -> None:
 
 
 @pytest.mark.parametrize("stop", range(12))
-def test_resume_goes_on_with_the_very_next_batch(stop: int) -> None:
+def test_resume_continues_with_the_very_next_batch(stop: int) -> None:
     def fresh() -> Batches:
         return Batches(22, 5, seed=1, rank=0, world_size=1)
 
@@ -62,7 +62,7 @@ def test_resume_goes_on_with_the_very_next_batch(stop: int) -> None:
     assert seen == expected
 
 
-def test_resume_with_other_ranks_goes_on_at_the_same_sample() -> None:
+def test_resume_with_other_ranks_continues_at_the_same_sample() -> None:
     one = Batches(24, 6, seed=1, rank=0, world_size=1)
     batches = iter(one)
     next(batches)

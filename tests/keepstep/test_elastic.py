@@ -1,4 +1,4 @@
-"""Sharded state on the same and on another number of ranks: what is gathered after the restore has the bits of what was saved."""
+"""Sharded state is restored bit for bit, on the same or a different number of ranks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def checkpoint(shm: Path, storage: Path, step: int, ranks: int) -> str:
 
 
 def staged(shm: Path, url: str, ranks: int) -> tuple[Path, dict[str, Any]]:
-    """A node's memory for that many ranks, with the checkpoint in it."""
+    """Stage the checkpoint in a node's memory for this many ranks."""
     folder = shm / f"for-{ranks}"
     folder.mkdir()
     assert stage(url, folder, "staged", list(range(ranks)), ranks) is None
@@ -34,7 +34,7 @@ def samples(outputs: list[dict[str, str]], step: int) -> list[int]:
 
 
 @pytest.mark.parametrize("way", ["fsdp", "zero"])
-def test_two_ranks_go_on_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: Path, way: str) -> None:
+def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: Path, way: str) -> None:
     command = f"train_sharded.py STEPS {way} elastic"
     straight = warm.run(None, 2, command.replace("STEPS", "5"), [0, 0])
     warm.run(shm, 2, command.replace("STEPS", "3"), [0, 0])

@@ -1,4 +1,4 @@
-"""A run that was killed and restored ends with the bits of the uninterrupted one: real processes, gloo, TensorFlow."""
+"""A killed and restored run ends bit for bit like an uninterrupted one: real processes, gloo, TensorFlow."""
 
 from __future__ import annotations
 
@@ -150,8 +150,8 @@ def test_keras_in_the_middle_of_an_epoch(warm_tensorflow: Warm, shm: Path, tmp_p
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_keras_callbacks_go_on_through_two_fits(warm_tensorflow: Warm, shm: Path) -> None:
-    """Killed in the middle of an epoch, in ``on_epoch_end`` and in the second fit, and told to end: all ends as in an undisturbed run."""
+def test_keras_callbacks_resume_through_two_fits(warm_tensorflow: Warm, shm: Path) -> None:
+    """Kills in mid-epoch, in ``on_epoch_end`` and in the second fit, plus a stop, do not change the result."""
     ends = []
     for kills in ([], ["batch:6", "epoch:1:1", "stop:10", "epoch:2:0", "batch:22"]):
         home = shm / f"run-{len(ends)}"

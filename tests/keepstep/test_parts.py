@@ -1,4 +1,4 @@
-"""What real training scripts hold goes on bit for bit: accumulation windows, scaler, EMA, loaders with workers. Real ranks, gloo."""
+"""The parts of real scripts resume bit for bit: accumulation windows, scaler, EMA, loaders with workers. Real ranks, gloo."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes make each other's snapshots whole: the state is the same bit for bit, or it is refused."""
+"""Nodes repair each other's snapshots. The state is either identical, bit for bit, or refused."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def nodes(shm: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyP
     return start(shm, 2)
 
 
-def test_damaged_shared_parts_are_written_anew_from_the_other_node(nodes: list[Node]) -> None:
+def test_damaged_shared_parts_are_repaired_from_the_other_node(nodes: list[Node]) -> None:
     """Each node lost another half of the shared arrays, so only together they have all of them."""
     for rank in (0, 3):
         nodes[rank // PER_NODE].damage(rank, 40, SHARED)
@@ -51,7 +51,7 @@ def test_damaged_shared_parts_are_written_anew_from_the_other_node(nodes: list[N
         node.check(40)
 
 
-def test_a_node_whose_memory_is_gone_goes_on_from_its_guards_copy(nodes: list[Node]) -> None:
+def test_a_node_that_lost_its_memory_resumes_from_its_guards_copy(nodes: list[Node]) -> None:
     for node in nodes:
         node.step(41, pin=True)
     assert run(mirror(nodes, 41)) == [None] * 4
@@ -71,7 +71,7 @@ def test_a_node_whose_memory_is_gone_goes_on_from_its_guards_copy(nodes: list[No
         node.check(42)
 
 
-def test_only_what_is_lost_is_fetched_when_the_copy_is_of_the_newest_step(nodes: list[Node]) -> None:
+def test_only_lost_parts_are_fetched_when_the_copy_is_of_the_newest_step(nodes: list[Node]) -> None:
     for node in nodes:
         node.step(41, pin=True)
     run(mirror(nodes, 41))
@@ -93,7 +93,7 @@ def test_a_copy_is_offered_before_the_slot_that_its_rank_may_write_over(nodes: l
 
 @pytest.mark.parametrize("part", [SHARED, OWN])
 def test_damaged_copies_are_not_given(shm: Path, part: str) -> None:
-    """Of three nodes: another one's replica stands in for a damaged shared part, nobody's for what is a rank's own."""
+    """With three nodes, another replica can replace a damaged shared part, but not a rank's own state."""
     nodes = two_steps_after_a_memory_checkpoint(shm, 3)
     shutil.rmtree(nodes[1].shm)
     nodes[1].shm.mkdir()
@@ -130,7 +130,7 @@ class Damaging:
         return data
 
 
-def test_what_was_damaged_on_the_way_does_not_count(nodes: list[Node]) -> None:
+def test_data_damaged_in_transit_does_not_count(nodes: list[Node]) -> None:
     nodes[0].reach = Damaging
     nodes[0].damage(0, 40, SHARED)
     run(fetch(nodes))
@@ -148,7 +148,7 @@ def test_what_was_damaged_on_the_way_does_not_count(nodes: list[Node]) -> None:
     assert not whole(nodes, 41)
 
 
-def test_a_copy_that_was_damaged_on_the_way_is_no_copy(nodes: list[Node]) -> None:
+def test_a_copy_damaged_in_transit_is_discarded(nodes: list[Node]) -> None:
     nodes[0].reach = Damaging
     for node in nodes:
         node.step(41, pin=True)
@@ -286,6 +286,6 @@ def test_room_is_what_folder_machine_and_control_groups_leave(shm: Path, tmp_pat
 
 
 @pytest.mark.parametrize("name", ["../secret", "copies-1/../snap-0-0", "launcher.json", "snap-0-0/x"])
-def test_nothing_but_snapshots_is_given(shm: Path, name: str) -> None:
+def test_only_snapshots_are_served(shm: Path, name: str) -> None:
     with pytest.raises(peer_copies.StateError, match="is not a snapshot"):
         peer_copies.read(shm, name, 0, 1)

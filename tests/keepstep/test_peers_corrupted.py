@@ -1,4 +1,4 @@
-"""Snapshots and copies that went bad in any way: what nodes then call whole is right."""
+"""However snapshots and copies are corrupted, any state that the nodes accept as complete is correct."""
 
 from __future__ import annotations
 

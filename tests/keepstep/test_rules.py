@@ -15,7 +15,7 @@ from workers.policy.checkpoint_retention import to_remove
     ("newest_first", "keep", "verified", "in_use", "removed"),
     [
         ("edcba", 3, "edcba", "", "ab"),
-        ("edcba", 3, "cba", "", "ab"),  # the newest verified is within what is kept
+        ("edcba", 3, "cba", "", "ab"),  # the newest verified one is among those kept
         ("edcba", 2, "ba", "", "a"),  # all that is newer than the newest verified stays
         ("edcba", 2, "a", "", ""),
         ("edcba", 3, "", "", ""),  # none verified: nothing goes
@@ -41,7 +41,7 @@ def test_retention(newest_first: str, keep: int, verified: str, in_use: str, rem
         ("edcb", 2, ""),  # two that are not known to be damaged stay
     ],
 )
-def test_retention_counts_only_what_is_sound(damaged: str, keep: int, removed: str) -> None:
+def test_retention_counts_only_intact_checkpoints(damaged: str, keep: int, removed: str) -> None:
     assert to_remove(list("fedcba"), keep, {"f"}, set(), set(damaged)) == list(removed)
 
 

@@ -1,4 +1,4 @@
-"""What user code holds, in this process: parts, errors, the environment. Whole runs are in test_exact."""
+"""The ``Run`` object in a single process: parts, errors, the environment. Whole runs are in test_exact."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_a_metric_may_have_the_name_of_a_part(shm: Path, score: Any) -> None:
     assert (found.accuracy.running_mean.item(), found.best, found.history.tolist()) == (7, 0.25, [1])
 
 
-def test_random_generators_go_on(shm: Path) -> None:
+def test_random_generators_resume(shm: Path) -> None:
     import random
 
     run, draw = rank(shm), np.random.default_rng(3)
@@ -77,7 +77,7 @@ def test_random_generators_go_on(shm: Path) -> None:
     assert (random.random(), np.random.rand(), other.random()) == expected
 
 
-def test_a_python_generator_and_numpys_old_one_go_on(shm: Path) -> None:
+def test_python_and_legacy_numpy_generators_resume(shm: Path) -> None:
     import random
 
     run, draw, old = rank(shm), random.Random(3), np.random.RandomState(3)
@@ -169,7 +169,7 @@ def test_metrics_that_are_not_finite_are_counted_on_the_board(shm: Path) -> None
     assert board.read().nonfinite == {"loss": 2}
 
 
-def test_a_checkpoint_tells_whether_metrics_were_finite_when_it_was_taken(shm: Path, tmp_path: Path) -> None:
+def test_a_checkpoint_records_whether_its_metrics_were_finite(shm: Path, tmp_path: Path) -> None:
     run = rank(shm)
     run.restore(state=1)
     for loss in (1.0, math.nan, math.nan, math.nan, 1.0):
@@ -181,12 +181,12 @@ def test_a_checkpoint_tells_whether_metrics_were_finite_when_it_was_taken(shm: P
 
 
 @pytest.mark.parametrize("loss", ["nan", "1.5", b"1"])
-def test_a_metric_in_quotes_is_no_number(shm: Path, loss: Any) -> None:
+def test_a_string_metric_is_refused(shm: Path, loss: Any) -> None:
     with pytest.raises(ValueError, match=r"metric 'loss' is a (str|bytes). Pass a number"):
         rank(shm).step(loss=loss)
 
 
-def test_a_metric_that_is_no_number_is_named(shm: Path) -> None:
+def test_a_non_numeric_metric_is_named(shm: Path) -> None:
     with pytest.raises(ValueError, match="metric 'loss' is a list"):
         rank(shm).step(loss=[1, 2])
 
@@ -283,7 +283,7 @@ def test_the_end_keeps_the_last_step(shm: Path) -> None:
     assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (3, "done")
 
 
-def test_data_that_was_taken_for_a_step_that_never_ended_is_not_kept(shm: Path) -> None:
+def test_data_read_for_an_unfinished_step_is_not_kept(shm: Path) -> None:
     run, data = ending(shm)
     next(iter(data))
     run.finish()

@@ -1,4 +1,4 @@
-"""Snapshots in shared memory: what survives a crash, what is found to be damaged, which slot is reused."""
+"""Snapshots in shared memory: what survives a crash, which damage is detected, and which slot is reused."""
 
 from __future__ import annotations
 
@@ -156,7 +156,7 @@ def test_flipped_byte_is_found_in_its_part(shm: Path, part: str, place: int) -> 
 
 
 def test_flipped_byte_of_the_header_is_found(shm: Path) -> None:
-    """No byte of it gives the bytes of one step out as another's; only the pin may differ."""
+    """No flipped header byte may make one step's data pass as another's. Only the pin may differ."""
     snapshots = writer(shm)
     for step in (1, 2):
         snapshots.write(step, *state(step), pin=False)
@@ -205,7 +205,7 @@ def test_overwritten_while_read_is_refused(shm: Path) -> None:
         reading.__exit__(None, None, None)
 
 
-def test_foreign_files_are_no_slots(shm: Path) -> None:
+def test_foreign_files_are_not_slots(shm: Path) -> None:
     slot_path(shm, 0, 0).write_bytes(b"x" * 5000)
     slot_path(shm, 0, 1).write_bytes(struct.pack("<8sI", b"KEEPSNAP", 99) + b"\0" * 100)
     assert holdings(shm, [0, 7], verify=True) == []

@@ -56,7 +56,7 @@ FOLD1, FOLD2 = replace(A, loops="1"), replace(A, loops="2")
         pytest.param(replace(B, job="job-2", place="q"), [A, B], [], 1, id="but prefers an equal one"),
         pytest.param(replace(FOLD2, job="job-2"), [FOLD1], [], None, id="and never mixes up folds"),
         pytest.param(replace(A, place="q", sources="train:2"), [A], [], 0, id="the script was edited"),
-        pytest.param(replace(B, sources="tune:2"), [A], [], None, id="another script is no edit"),
+        pytest.param(replace(B, sources="tune:2"), [A], [], None, id="another script is not an edit"),
     ],
 )
 def test_which_saved_stage_is_continued(key: StageKey, saved: list[StageKey], used: list[int], found: int | None) -> None:

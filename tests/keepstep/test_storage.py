@@ -1,4 +1,4 @@
-"""Checkpoints in storage: complete or nothing, damage of every kind found, the previous one taken."""
+"""Checkpoints in storage are atomic. Every kind of damage is detected, and the previous checkpoint is used instead."""
 
 from __future__ import annotations
 
@@ -199,7 +199,7 @@ def test_newer_format_is_refused(shm: Path, tmp_path: Path, monkeypatch: pytest.
     assert verify(str(folder)) == ref.problem
 
 
-def test_commit_refuses_what_is_not_whole(shm: Path, tmp_path: Path) -> None:
+def test_commit_refuses_an_incomplete_checkpoint(shm: Path, tmp_path: Path) -> None:
     url = str(tmp_path)
     save(shm, url, 100)
     shares = [write_share(f, url, 100, 1, 1, i, NODES, ranks) for i, (f, ranks) in enumerate(nodes(shm))]
@@ -222,7 +222,7 @@ def test_nodes_that_differ_are_never_committed(shm: Path, tmp_path: Path) -> Non
         write_share(folder, str(tmp_path), 100, 1, 0, 0, NODES, ranks)
 
 
-def test_what_was_committed_before_is_found_as_it_was_told(shm: Path, tmp_path: Path) -> None:
+def test_an_earlier_commit_is_found_with_its_recorded_details(shm: Path, tmp_path: Path) -> None:
     url = str(tmp_path / "job")
     assert catalogue.committed(url, "job", 7, 1, 0) is None
     made = save(shm, url, 7)
@@ -276,7 +276,7 @@ def test_full_disk_leaves_the_previous_checkpoint_and_no_part(shm: Path, tmp_pat
 
 
 def test_no_room_to_stage(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the folder has free tells nothing where the machine has no memory for it."""
+    """Free space in the folder is irrelevant if the machine has no memory to back it."""
     url = save(shm, str(tmp_path), 100)
     (tmp_path / "meminfo").write_text("MemTotal: 99 kB\nMemAvailable: 0 kB\n")
     monkeypatch.setattr(room, "MEMINFO", tmp_path / "meminfo")

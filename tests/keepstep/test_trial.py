@@ -63,7 +63,7 @@ def test_damage_is_found(shm: Path, tmp_path: Path) -> None:
     assert left(shm) == []
 
 
-def test_a_checkpoint_that_is_not_the_snapshot_is_told_with_the_place(shm: Path, tmp_path: Path) -> None:
+def test_a_mismatch_with_the_snapshot_is_reported_with_its_path(shm: Path, tmp_path: Path) -> None:
     url = save(shm, str(tmp_path), 10)
     for slot in shm.glob("snap-*"):
         slot.unlink()

@@ -1,4 +1,4 @@
-"""What training changes and no snapshot holds is named, and nothing else. A restart of each script shows that the verdict is true."""
+"""Warnings name exactly the state that training changes but no snapshot holds. A restart of each script confirms the verdict."""
 
 from __future__ import annotations
 

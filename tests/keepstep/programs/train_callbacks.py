@@ -1,7 +1,7 @@
 """A fine-tuning in two fits with all kinds of callbacks, on two replicas that cannot share the last batch of an epoch evenly.
 
 Arguments: moments as ``batch:<step>`` (SIGKILL to itself when that step's batch is done), ``stop:<step>`` (SIGTERM) and
-``epoch:<fit>:<epoch>`` (SIGKILL in ``on_epoch_end``, when some of the callbacks have heard of it). Prints ``<name>=<value>`` for all that
+``epoch:<fit>:<epoch>`` (SIGKILL in ``on_epoch_end``, after some of the callbacks have run). Prints ``<name>=<value>`` for all that
 must be as in an undisturbed run.
 """
 

@@ -3,7 +3,7 @@
 ARGS: steps, and ``fsdp`` (fully_shard, uneven shards), ``zero`` (ZeroRedundancyOptimizer under DDP) or ``plain`` (the same model, whole);
 then words: ``elastic``, ``drift`` (a part that differs between the ranks), ``window`` (the optimizer takes every second step),
 ``unsynced`` (and gradients wait for it). Prints ``restored=N found=<hash>`` and, after each step, ``step=N state=<hash> samples=[...]``; a
-hash is that of gathered weights and optimizer state. ``draws`` tells what the rank's random generators give after the restore.
+hash is that of gathered weights and optimizer state. ``draws`` shows what the rank's random generators give after the restore.
 """
 
 from __future__ import annotations

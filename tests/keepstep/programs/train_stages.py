@@ -47,7 +47,7 @@ if WAY == "asks" and run.steps > NEW_OPTIMIZER:
 run.restore(model=model, optimizer=optimizer)
 while run.steps < int(STEPS):
     if run.steps == FREEZES_AGAIN:
-        middle.requires_grad_(False)  # a restart need not know of it
+        middle.requires_grad_(False)  # a restart does not depend on this
     if run.steps == UNFREEZES:
         unfreeze()
     if run.steps == NEW_OPTIMIZER:
