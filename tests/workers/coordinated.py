@@ -1,4 +1,4 @@
-"""Real coordinators over real agents with their launchers and ranks: a whole group in this process but Ray, whose part is played here."""
+"""Real coordinators, agents, launchers and ranks: a whole group run from this process, with a stand-in for Ray."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class Group:
         raise asyncio.CancelledError
 
     def kill(self) -> None:
-        """The coordinator; its agents live."""
+        """Kill the coordinator. Its agents stay alive."""
         for task in (*self.coordinator._tasks, *self.coordinator._running.values(), *self.coordinator.agents._watchers.values()):
             task.cancel()
 

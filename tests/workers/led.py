@@ -1,5 +1,4 @@
-"""Real agents with their launchers and ranks in this process, and the rules and tasks of checkpoints over them: all of a group but Ray and
-the coordinator's loop."""
+"""Real agents, launchers and ranks, driven by the checkpoint rules and tasks: a group without Ray and the coordinator's loop."""
 
 from __future__ import annotations
 
@@ -50,7 +49,7 @@ def led_spec(storage: Path, nodes: int = 1, **changes: Any) -> GroupSpec:
 
 
 class Led:
-    """``call`` is what the coordinator's is; ``orders`` names what was called."""
+    """``call`` works like the coordinator's. ``orders`` lists the calls made."""
 
     def __init__(self, given: GroupSpec, secrets: Secrets) -> None:
         self.spec = given
@@ -60,7 +59,7 @@ class Led:
         self.generation = -1
 
     async def call(self, order: str, *args: Any) -> dict[int, Any]:
-        """As over Ray, an agent goes on with an order whose answer nobody awaits any more."""
+        """Send an order to all agents. As with Ray, an agent finishes it even if the caller stops waiting."""
         if order == "guard_copies":
             raise ConnectionError("agents find each other through Ray, which is not here")
         orders = [asyncio.ensure_future(getattr(agent, order)(1, *args)) for agent in self.agents]
@@ -94,7 +93,7 @@ class Led:
                     self.tasks.start(action)
 
     async def save_last(self) -> str | None:
-        """Why the newest state of ranks that have ended is not in storage; None: it is."""
+        """Return why the newest state of the ended ranks is not in storage, or None if it is."""
         self.group = replace(self.group, stage=Stage.FINISHING)
         while isinstance(last := save_last(self.group, self.seen(), late=False), tuple):
             await self._act(*last)

@@ -1,4 +1,4 @@
-"""Short ways to write down groups, agents and ranks: two nodes with one rank each, generation 3, step 40 reached, unless told otherwise.
+"""Factories for groups, agents and ranks. The defaults are two nodes with one rank each, in generation 3 at step 40.
 
 This folder has no ``__init__.py``: as a package on the path of the tests it would hide the real ``workers``.
 """
@@ -93,7 +93,7 @@ def rank(number: int, **changes: Any) -> RankReport:
 
 
 def ended(number: int, code: int = 0, at: float = NOW - 0.01, **changes: Any) -> RankReport:
-    """It ended by itself, or by a signal where ``code`` is negative as waitpid tells it."""
+    """A rank that exited. A negative ``code`` means a signal."""
     how = {"signal": -code} if code < 0 else {"exit_code": code}
     return rank(number, state=RankState.EXITED, ended_at=at, **how, **changes)
 

@@ -1,4 +1,4 @@
-"""The ranks of one node under their real launcher, without Ray: started from a script, watched as an agent does it."""
+"""The ranks of one node under their real launcher, without Ray. They start from a script and are watched as an agent would."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Ranked:
         self.logs = home / "logs"
 
     async def until(self, look: Callable[[], Seen]) -> Seen:
-        """The first true answer; boards and processes are read as the agent reads them."""
+        """Return the first true result. Reads status pages and processes the same way as the agent."""
         async with asyncio.timeout(120):
             while True:
                 with contextlib.suppress(OSError, ValueError):

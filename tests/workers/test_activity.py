@@ -1,4 +1,4 @@
-"""What real ranks do when no step comes, judged by what the kernel and their stacks show: is it a hang for certain?"""
+"""When real ranks make no step, do the kernel and their stacks prove a hang?"""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ time.sleep(600)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("deadlock", [True, False])
-def test_a_deadlock_of_two_collectives_is_told_from_a_wait_for_a_rank_that_sleeps(tmp_path: Path, deadlock: bool) -> None:
+def test_a_deadlock_of_two_collectives_differs_from_waiting_for_a_sleeping_rank(tmp_path: Path, deadlock: bool) -> None:
     async def run() -> bool:
         async with ranked(tmp_path, GLOO.format(deadlock=deadlock), ranks=2) as one:
             await one.until(lambda: "up" in one.log(0) and "up" in one.log(1))

@@ -1,4 +1,4 @@
-"""Calls that hang: they cost their caller a limit, and their place until they return."""
+"""A hanging call costs its caller a timeout, and holds its slot until it returns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The board: what a rank shows is what the agent reads, also while it is being written and after the rank is gone."""
+"""The status page: the agent reads what a rank wrote, even during a write and after the rank is gone."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def board(path: Path) -> Iterator[StatusPage]:
     made.close()
 
 
-def test_a_fresh_board(board: StatusPage, path: Path) -> None:
+def test_a_fresh_page(board: StatusPage, path: Path) -> None:
     seen = StatusPage.open(path).read()
     assert (seen.generation, seen.pid, seen.phase, seen.step, seen.steps, seen.metrics) == (3, 4711, RankPhase.START, 0, (), {})
     assert (seen.step_at, seen.first_step_at, seen.restored_at, seen.failed_at, seen.restored, seen.reports_steps) == (
@@ -138,7 +138,7 @@ def test_the_agent_asks_for_a_checkpoint(board: StatusPage, path: Path) -> None:
     assert board.checkpoint_request == 50
 
 
-def test_a_new_board_does_not_disturb_the_reader_of_the_old_one(board: StatusPage, path: Path) -> None:
+def test_a_new_page_does_not_disturb_the_reader_of_the_old_one(board: StatusPage, path: Path) -> None:
     board.finish_step(1, 1001.0)
     reader = StatusPage.open(path)
     StatusPage.create(path, 4, 4712).finish_step(9, 1009.0)
@@ -147,18 +147,18 @@ def test_a_new_board_does_not_disturb_the_reader_of_the_old_one(board: StatusPag
 
 
 @pytest.mark.parametrize(("content", "words"), [(b"", "wrong size"), (b"x" * (SIZE - 1), "wrong size"), (b"x" * SIZE, "wrong magic")])
-def test_other_files_are_no_boards(path: Path, content: bytes, words: str) -> None:
+def test_other_files_are_not_status_pages(path: Path, content: bytes, words: str) -> None:
     path.write_bytes(content)
     with pytest.raises(ValueError, match=words):
         StatusPage.open(path)
 
 
-def test_no_board_yet(path: Path) -> None:
+def test_no_page_yet(path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         StatusPage.open(path)
 
 
-def test_the_board_outlives_a_killed_rank(path: Path) -> None:
+def test_the_page_outlives_a_killed_rank(path: Path) -> None:
     script = (
         "import os, sys, pathlib; from keepstep.rank.status_page import StatusPage;"
         "b = StatusPage.create(pathlib.Path(sys.argv[1]), 1, os.getpid());"
@@ -175,7 +175,7 @@ def test_the_time_between_steps_leaves_announced_phases_out(board: StatusPage) -
     assert board.read().gaps == (0.5, 0.5, 0.5)
 
 
-def test_metrics_that_are_not_finite_are_told_with_their_first_step(board: StatusPage) -> None:
+def test_non_finite_metrics_are_reported_with_their_first_step(board: StatusPage) -> None:
     board.metrics({"loss": float("nan"), "norm": float("inf")}, {"loss": 15, "norm": 16}, since=15)
     seen = board.read()
     assert math.isnan(seen.metrics["loss"])

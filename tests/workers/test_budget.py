@@ -1,4 +1,4 @@
-"""Budgets: a failure and those before it -> charged, and whether the job may go on, with the reason when not."""
+"""Restart budgets: a failure and its history -> which budget pays, whether the job may continue, and if not, why."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def verdict(kind: FailureClass, signature: str = "now") -> Verdict:
 
 
 def past(kind: FailureClass, times: int, signature: str | None = None, step: int | None = None, ago: float = 60) -> tuple[Failure, ...]:
-    """Each at another place and step, unless told otherwise."""
+    """Return earlier failures. By default, each has a different place and step."""
     return tuple(Failure(NOW - ago, kind, "cause", signature or f"past {i}", step if signature else i) for i in range(times))
 
 
@@ -102,7 +102,7 @@ def test_the_same_failure_without_a_step_gained(kind: FailureClass, limit: int) 
         (DISK, "Free some space there, or point checkpoint.storage or TMPDIR to a larger disk"),
     ],
 )
-def test_what_can_be_done_about_it_is_said_at_the_end(kind: FailureClass, advice: str) -> None:
+def test_the_final_message_gives_advice(kind: FailureClass, advice: str) -> None:
     for before in (past(kind, 1, "now", 40), past(kind, 3)):
         _, stop = charge(training(before), NOW, verdict(kind))
         assert stop is not None
@@ -172,7 +172,7 @@ def test_progress_is_kept_up(before: tuple[Failure, ...]) -> None:
     [(USER, 1, "NoProgress"), (MEMORY, 1, "NoProgress"), (INFRASTRUCTURE, 30, None), (UNKNOWN, 30, None)],
 )
 def test_a_script_without_steps_is_only_held_to_its_budget(kind: FailureClass, before: int, reason: str | None) -> None:
-    """No step is no sign of no progress there; the user's own error at the same place is."""
+    """Here a missing step does not prove a lack of progress. A repeated user error at the same place does."""
     _, stop = charge(training(past(kind, before, "now", None), reports_steps=False, **LARGE), NOW, verdict(kind))
     assert (stop and stop[0]) == reason
 

@@ -1,4 +1,4 @@
-"""What the tasks of checkpoints find where storage fails, hangs or answers late, and where generations and coordinators end meanwhile."""
+"""Checkpoint tasks when storage fails, hangs or responds late, and when generations or coordinators end meanwhile."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_a_generation_that_has_failed_commits_nothing(tmp_path: Path, monkeypatc
     asyncio.run(run())
 
 
-def test_the_manifest_is_not_written_once_nobody_wants_it(tmp_path: Path) -> None:
+def test_an_abandoned_commit_writes_no_manifest(tmp_path: Path) -> None:
     with pytest.raises(Abandoned, match="generation 3 ended before the commit"):
         commit(str(tmp_path), "job-x", 1, 3, 40, 1, [SHARE], 1.0, 2.0, wanted=lambda: False)
     assert catalog(str(tmp_path)) == []
@@ -110,7 +110,7 @@ def test_a_mark_that_cannot_be_written_does_not_make_a_checkpoint_fail(tmp_path:
 
 @pytest.mark.parametrize("before_the_manifest", [True, False])
 def test_a_commit_that_comes_back_late(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before_the_manifest: bool) -> None:
-    """Its files stay until nobody is at them any more. Then nothing is left, or the checkpoint exists and is told."""
+    """Its files stay until the write returns. Then either nothing is left, or the checkpoint exists and is reported."""
     monkeypatch.setattr(checkpoint_commit, "STALL_S", 0.2)
     monkeypatch.setattr(checkpoint_commit, "DISCARD_S", 0.1)
     released = threading.Event()

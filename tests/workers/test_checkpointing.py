@@ -1,4 +1,4 @@
-"""Each rule of checkpoints: what is seen of pins, tasks and results -> the actions, and what is told."""
+"""Each checkpoint rule: observed pins, tasks and results -> actions and events."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def trains(*records: CheckpointRecord, state: CheckpointState = KEPT, **changes:
         pytest.param(trains(), pins(None, None), (), id="no pin"),
         pytest.param(trains(), pins(40, None), (), id="one has not pinned yet"),
         pytest.param(trains(), pins(40, 40), (SAVE, COPY), id="all have"),
-        pytest.param(trains(spec=spec(1)), look(status(0, rank(0), pinned={0: 40})), (SAVE,), id="one node has nobody to copy to"),
+        pytest.param(trains(spec=spec(1)), look(status(0, rank(0), pinned={0: 40})), (SAVE,), id="a single node has no peer to copy to"),
         pytest.param(trains(), pins(40, 40, tasks=frozenset({GUARD})), (SAVE,), id="the copies before are still on their way"),
         pytest.param(trains(), pins(40, 40, tasks=frozenset({SAVE})), (), id="one in flight"),
         pytest.param(trains(), pins(40, 40, tasks=frozenset({COPY})), (), id="pinned until it is copied"),
@@ -93,12 +93,12 @@ def trains(*records: CheckpointRecord, state: CheckpointState = KEPT, **changes:
         pytest.param(group(Stage.TRAINING), ranks_seen(rank(0, step=None), rank(1)), (), id="no step yet"),
     ],
 )
-def test_what_is_next_while_ranks_train(before: Group, seen: Observation, actions: Any) -> None:
+def test_next_actions_while_ranks_train(before: Group, seen: Observation, actions: Any) -> None:
     decision = decide_group(before, seen, NOW)
     assert (decision.actions, decision.group.stage) == (actions, Stage.TRAINING)
 
 
-def test_a_step_that_is_left_out_is_told_once() -> None:
+def test_a_skipped_step_is_reported_once() -> None:
     first = decide_group(trains(), pins(40, 42), NOW)
     assert said(first) == ["CheckpointLeftOut"]
     assert decide_group(first.group, pins(40, 42), NOW).group == first.group
@@ -143,7 +143,7 @@ OLD = Prune((found(10).url,))
         pytest.param(Copied(COPY, None), (GUARD,), [], id="copied on each node"),
         pytest.param(Copied(COPY, "no room"), (), ["MemoryCheckpointSkipped: step 40: no room"], id="not copied"),
         pytest.param(Copied(replace(COPY, generation=2), None), (), [], id="copied too late"),
-        pytest.param(Failed(GUARD, "its agent is gone"), (), [], id="the agent is told elsewhere"),
+        pytest.param(Failed(GUARD, "its agent is gone"), (), [], id="a lost agent is reported elsewhere"),
         pytest.param(
             trial(compared=True),
             (),
@@ -201,7 +201,7 @@ def test_results(result: Result, actions: Any, told: list[str]) -> None:
     assert [f"{e.reason}: {e.message}" for e in decision.group.events] == told
 
 
-def test_a_copy_that_the_end_interrupts_is_no_event() -> None:
+def test_a_copy_interrupted_by_the_end_causes_no_event() -> None:
     decision = decide_group(trains().go(Stage.FINISHING, NOW), pins(None, None, results=(Copied(COPY, "no such file"),)), NOW)
     assert "MemoryCheckpointSkipped" not in [event.reason for event in decision.group.events]
 
@@ -242,7 +242,7 @@ def test_storage_that_fails_is_left_alone_for_longer_each_time() -> None:
         pytest.param((*(replace(c, finite=False) for c in LISTED[:3]), found(10)), {}, (), id="a roll-back would need it"),
     ],
 )
-def test_what_is_removed_once_the_newest_holds(listed: Any, facts: dict[str, Any], gone: tuple[int, ...]) -> None:
+def test_pruning_after_the_newest_checkpoint_is_verified(listed: Any, facts: dict[str, Any], gone: tuple[int, ...]) -> None:
     before = trains(AT_40, **facts)
     actions = decide_group(before, pins(None, None, results=(BytesRead(READ, None, 0.1, listed),)), NOW).actions
     assert [a.urls for a in actions if isinstance(a, Prune)] == ([tuple(found(step).url for step in gone)] if gone else [])

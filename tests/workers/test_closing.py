@@ -1,4 +1,4 @@
-"""What an agent leaves when it closes: nothing, whatever it is told then."""
+"""A closed agent leaves nothing behind, even if more orders arrive."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tests.workers.led import NO_SECRETS, Led, led_spec
 
 
-def test_an_order_that_comes_late_makes_nothing_anew(tmp_path: Path) -> None:
+def test_a_late_order_recreates_nothing(tmp_path: Path) -> None:
     async def run() -> None:
         led = Led(led_spec(tmp_path), NO_SECRETS)
         (agent,) = led.agents

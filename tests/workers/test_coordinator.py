@@ -1,4 +1,4 @@
-"""Coordinators that come after others, are told to end while they look for their agents, or hear from servers that do not lead any more."""
+"""Coordinators that replace earlier ones, must end while they look for their agents, or get calls from a former leader."""
 
 from __future__ import annotations
 
@@ -45,9 +45,7 @@ def test_ray_sends_all_that_a_coordinator_is_made_with(tmp_path: Path) -> None:
     assert (same, secrets.values, fence) == (spec, values, 7)
 
 
-def test_reports_and_events_are_numbered_on_where_nobody_is_left_who_knows_the_numbers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_report_and_event_numbers_keep_rising_after_all_state_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
             await trains(group)
@@ -65,9 +63,7 @@ def test_reports_and_events_are_numbered_on_where_nobody_is_left_who_knows_the_n
     asyncio.run(run())
 
 
-def test_a_group_that_is_told_to_end_while_its_agents_are_looked_for_ends_with_its_state_saved(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_group_asked_to_end_during_agent_discovery_saves_its_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.coordinator.agents.FOLLOW_S", 0.5)
 
     async def run() -> None:
@@ -86,7 +82,7 @@ def test_a_group_that_is_told_to_end_while_its_agents_are_looked_for_ends_with_i
     asyncio.run(run())
 
 
-def test_a_coordinator_that_did_not_run_itself_blames_nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_coordinator_that_was_paused_blames_no_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It wakes on a busy machine after 100 s, while an agent is about to answer."""
     monkeypatch.setattr("workers.coordinator.agents.POLL_S", 1.0)
 

@@ -67,7 +67,7 @@ def test_a_job_sees_only_its_own_gpus(node: dict[str, str], gpus: int, cuda: str
 
 
 def test_a_store_is_only_announced_where_one_is_served() -> None:
-    """With the variable and no store behind it, ranks wait for ever."""
+    """With the variable but no store behind it, ranks wait forever."""
     env = of_rank(agent_store=False)
     assert "TORCHELASTIC_USE_AGENT_STORE" not in env
     assert env["MASTER_PORT"] == "4000"
@@ -142,7 +142,7 @@ def test_where_a_rank_restores_from(restore: RestoreOrder, staged: str | None, e
     assert json.loads(env["KEEPSTEP_RESTORE"]) == expected
 
 
-def test_user_code_reads_what_was_written() -> None:
+def test_user_code_reads_the_environment_back() -> None:
     read = read_environment(of_rank(restore=RestoreOrder(Source.MEMORY, 40), every_steps=100))
     assert (read.place.rank, read.place.world_size, read.place.local_rank, read.place.local_world_size) == (3, 4, 1, 2)
     assert (read.place.generation, read.framework, read.strategy) == (GENERATION, "pytorch", "ddp")

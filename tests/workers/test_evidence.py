@@ -1,4 +1,4 @@
-"""What real ranks leave as evidence: kernel kills for memory, full disks, stacks from outside, silence; and the verdict that it gives."""
+"""Evidence from real ranks, and the verdict that it leads to: OOM kills, full disks, stack dumps and silence."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def verdict_of(reports: object) -> Verdict:
     return found
 
 
-def test_a_kill_by_the_kernel_for_memory_is_told_from_any_other(tmp_path: Path, small_cgroup: Path) -> None:
+def test_an_oom_kill_is_distinguished_from_other_kills(tmp_path: Path, small_cgroup: Path) -> None:
     async def run() -> Verdict:
         async with ranked(tmp_path, EATS) as one:
             (small_cgroup / "cgroup.procs").write_text(str(one.ranks.pids()[0]))
@@ -83,7 +83,7 @@ def test_a_kill_by_the_kernel_for_memory_is_told_from_any_other(tmp_path: Path, 
 
 
 def test_a_process_that_has_ended_is_still_counted_where_it_lived(small_cgroup: Path) -> None:
-    """Until somebody waits for it the kernel shows it elsewhere."""
+    """Until the process is reaped, the kernel shows it in another cgroup."""
     with subprocess.Popen(["sleep", "60"]) as process:
         (small_cgroup / "cgroup.procs").write_text(str(process.pid))
         known = watch_memory(process.pid, None)
@@ -225,7 +225,7 @@ def test_a_process_that_is_gone_or_no_python_has_no_stack_and_says_why() -> None
         assert "no Python stack: " in found.text
 
 
-def test_a_dump_that_does_not_end_holds_nobody_up(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_hanging_stack_dump_times_out(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     spy = tmp_path / "py-spy"
     spy.write_text("#!/bin/sh\nexec sleep 60\n")
     spy.chmod(0o755)
@@ -291,7 +291,7 @@ def test_output_and_cpu_time_are_signs_of_life_of_a_script_without_steps(tmp_pat
     asyncio.run(run())
 
 
-def test_without_the_option_nobody_looks(tmp_path: Path) -> None:
+def test_signs_of_life_are_not_watched_without_the_option(tmp_path: Path) -> None:
     async def run() -> dict[int, float]:
         async with ranked(tmp_path, "import time; time.sleep(60)") as one:
             return one.ranks.quiet()

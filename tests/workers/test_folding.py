@@ -32,7 +32,7 @@ RED, END, CLEAR = "\x1b[31m", "\x1b[0m", "\x1b[K"
         ("ü🚀\rx\n", "x🚀\n"),
     ],
 )
-def test_what_is_left_of_a_line(line: str, shown: str) -> None:
+def test_a_line_folds_to_its_visible_text(line: str, shown: str) -> None:
     assert folded(line) == shown
 
 
@@ -52,5 +52,5 @@ def test_a_long_bar_is_folded_at_once() -> None:
     assert time.process_time() - began < 50 * (whole + 0.1), "no worse than linear"
 
 
-def test_what_is_covered_takes_no_room() -> None:
+def test_overwritten_text_takes_no_room() -> None:
     assert without_overwritten(b"one\r\n\r1%\r2%\r3%\ntwo\nhalf\rfour\r") == b"one\r\n3%\ntwo\nfour\r"

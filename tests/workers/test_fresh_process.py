@@ -1,4 +1,4 @@
-"""A rank sees what a process sees that somebody has started by hand, but for a short list of differences that the user guide tells."""
+"""A rank sees the same as a process started by hand, except for the few differences that the user guide lists."""
 
 from __future__ import annotations
 
@@ -68,6 +68,6 @@ def test_a_rank_sees_what_a_new_process_sees(launch: Callable[[list[str]], Launc
     assert {name for name in differences if rank[name] == plain[name]} == set(), "they agree now: take them off the list"
 
 
-def test_the_guide_tells_the_differences() -> None:
+def test_the_guide_lists_the_differences() -> None:
     section = GUIDE.read_text().split("### What a rank sees", 1)[1].split("\n#", 1)[0]
     assert set(re.findall(r"^\| ([^|]+?) \|", section, re.M)) - {"differs"} == ALWAYS | OF_A_FORK

@@ -1,4 +1,4 @@
-"""SIGTERM and data loaders with real ranks: who hears the signal, who has time to save, and what ends with a rank."""
+"""SIGTERM and data loaders with real ranks: who gets the signal, who has time to save, and what ends with a rank."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ while True:
 """
 
 
-def test_only_the_main_process_of_each_rank_is_told_and_its_helpers_end_with_it(tmp_path: Path) -> None:
+def test_only_the_main_process_of_each_rank_is_signaled_and_its_helpers_end_with_it(tmp_path: Path) -> None:
     async def run() -> tuple[tuple[RankReport, ...], list[str], list[int]]:
         async with ranked(tmp_path, SAVES, ranks=2) as one:
             await one.until(lambda: all({"up", "helper up"} <= set(one.log(n).splitlines()) for n in (0, 1)))
             helpers = [pid for rank in one.ranks.pids().values() for pid in descendants(rank)]
             one.ranks.terminate()
-            one.ranks.terminate()  # told once, whatever is repeated
+            one.ranks.terminate()  # a repeated call sends no second signal
             return await one.all_ended(), [one.log(n) for n in (0, 1)], helpers
 
     reports, logs, helpers = asyncio.run(run())

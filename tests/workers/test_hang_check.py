@@ -1,4 +1,4 @@
-"""From silence to a verdict: when ranks are looked at, when a group is ended, and what the user is told meanwhile."""
+"""From silence to a verdict: when KeepStep inspects ranks, when it ends a group, and what it reports meanwhile."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ASKED = replace(TRAINS, stacks_asked_at=NOW - 3)
 
 
 def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12.0) -> Observation:
-    """Two ranks without a step for ``age`` seconds; ``answers``: the request whose stacks each node has told."""
+    """Two ranks without a step for ``age`` seconds. ``answers``: the stack request that each node has answered."""
     ranks = (rank(0, step_at=NOW - age, started_at=NOW - 999), rank(1, step=39, step_at=NOW - age, started_at=NOW - 999))
     return look(*(status(n, ranks[n], stacks_of=asked, stacks=(stacks[n],) if asked else ()) for n, asked in enumerate(answers)))
 
@@ -67,7 +67,7 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
             (TakeStacks(NOW),),
             "Examining",
             STACKS_S,
-            id="an answer that never came is no proof",
+            id="a missing answer proves nothing",
         ),
         pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=601), STOP, "Failure", 1, id="over its limit, whatever it does"),
         pytest.param(
@@ -76,7 +76,7 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
             STOP,
             "Failure",
             1,
-            id="over it, nobody answers",
+            id="over the limit, no node answers",
         ),
     ],
 )
@@ -104,7 +104,7 @@ def test_the_user_hears_once_of_each_place_that_takes_long() -> None:
     assert decide_group(first, hung(WORKS, NOW - 3, NOW - 3), NOW).group.events == first.events
 
 
-def test_a_group_that_goes_on_is_not_ended_and_is_asked_anew_the_next_time() -> None:
+def test_a_group_that_makes_progress_is_not_ended_and_gets_a_new_stack_request_next_time() -> None:
     after = decide_group(ASKED, ranks_seen(rank(0), rank(1)), NOW)
     assert (after.group.stage, after.actions, after.reason, after.group.stacks_asked_at) == (Stage.TRAINING, (), "Training", None)
 

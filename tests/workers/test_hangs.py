@@ -208,7 +208,7 @@ CHECKPOINT = ("_write_files (torch/distributed/checkpoint/filesystem.py:400)", "
     [
         pytest.param(still(0, REDUCE), Activity.IN_COLLECTIVE, id="waits for others"),
         pytest.param(still(0, REDUCE, works=True), Activity.BUSY, id="data moves in the collective"),
-        pytest.param(still(0, REDUCE, works=None), Activity.BUSY, id="nobody knows whether it works"),
+        pytest.param(still(0, REDUCE, works=None), Activity.BUSY, id="unknown whether it works"),
         pytest.param(still(0, FORWARD, WaitsFor.SOMETHING), Activity.BUSY, id="user code that DDP calls"),
         pytest.param(still(0, CHECKPOINT, WaitsFor.SOMETHING), Activity.BUSY, id="torch.distributed writes a checkpoint"),
         pytest.param(still(0, ON_A_LOCK), Activity.STUCK, id="a Python lock"),

@@ -43,7 +43,7 @@ def test_an_incident_that_failed_again_closes_with_the_one_that_follows() -> Non
     assert done.recovery is None
 
 
-def test_a_lost_launcher_is_not_told_as_a_killed_rank() -> None:
+def test_a_lost_launcher_is_not_reported_as_a_killed_rank() -> None:
     dead = [ended(r, -9, NOW - 0.1, launcher_lost=True) for r in (0, 1)]
     incident = decide_group(group(Stage.TRAINING, training=True), ranks_seen(*dead), NOW).group.incidents[-1]
     assert (incident.cause, incident.blamed_rank, incident.action) == ("launcher_lost", None, "restart_in_place")

@@ -1,4 +1,4 @@
-"""The state of a group in shared memory."""
+"""The coordinator's state, saved in shared memory."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_everything_comes_back_as_it_was(tmp_path: Path) -> None:
     assert (keeper.behind, StateKeeper(tmp_path).newest) == (False, kept)
 
 
-def test_none_or_half_of_one_counts_as_none(tmp_path: Path) -> None:
+def test_a_missing_or_partial_state_counts_as_none(tmp_path: Path) -> None:
     keeper = StateKeeper(tmp_path)
     assert keeper.newest is None
     keeper.update(SavedGroup(1, 1, group(Stage.PLACING)))

@@ -1,4 +1,4 @@
-"""The launcher: what it tells of its ranks, and that nothing below it outlives a kill, its socket or itself."""
+"""The launcher reports on its ranks. None of its descendants outlives a kill, its socket or the launcher itself."""
 
 from __future__ import annotations
 

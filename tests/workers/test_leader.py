@@ -1,4 +1,4 @@
-"""When an agent ends itself because nobody leads it."""
+"""When an agent without a leader ends itself."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Answers of storage that come too late, or never."""
+"""Checkpoint listings when storage responds late or never."""
 
 from __future__ import annotations
 
@@ -34,9 +34,7 @@ ASKED = group(Stage.LOCATING, NOW)
     ],
 )
 @pytest.mark.parametrize("refused", [False, True])
-def test_an_answer_to_a_question_that_is_over_is_dropped(
-    monkeypatch: pytest.MonkeyPatch, meanwhile: Group, kept: bool, refused: bool
-) -> None:
+def test_a_stale_listing_is_dropped(monkeypatch: pytest.MonkeyPatch, meanwhile: Group, kept: bool, refused: bool) -> None:
     now = [ASKED]
 
     def read(*asked: object) -> tuple[tuple[CheckpointFound, ...], int]:
@@ -53,7 +51,7 @@ def test_an_answer_to_a_question_that_is_over_is_dropped(
     assert (listing.refused is not None) is (kept and refused)
 
 
-def test_what_was_listed_is_forgotten_once_ranks_run(tmp_path: Path) -> None:
+def test_the_listing_is_forgotten_once_ranks_run(tmp_path: Path) -> None:
     now = [ASKED]
     listing = Listing(spec(storage_url=str(tmp_path)), lambda: now[0])
     asyncio.run(listing.read(NOW))
@@ -64,7 +62,7 @@ def test_what_was_listed_is_forgotten_once_ranks_run(tmp_path: Path) -> None:
         assert listing.found == found
 
 
-def test_storage_that_never_answers_is_told_and_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_storage_is_reported_and_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
     released = threading.Event()
     monkeypatch.setattr(listings, "read_catalog", lambda *asked: released.wait(20))
     monkeypatch.setattr(listings, "READ_S", 0.05)
@@ -109,7 +107,7 @@ def test_what_another_job_has_written_is_not_taken(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize("outcome", list(Outcome))
-def test_the_next_attempt_learns_how_the_run_ended_where_none_shall_follow(tmp_path: Path, outcome: Outcome) -> None:
+def test_the_next_attempt_learns_of_a_final_outcome(tmp_path: Path, outcome: Outcome) -> None:
     first, second = (spec(storage_url=str(tmp_path), attempt=number) for number in (1, 2))
     over = replace(group(Stage.ENDED, given=first), outcome=outcome, reason=Reason.INCOMPLETE, message="so it was", ended_at=NOW)
     asyncio.run(Listing(first, lambda: over).leave_outcome())

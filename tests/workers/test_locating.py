@@ -1,4 +1,4 @@
-"""What the memory of two nodes holds, and which step they can make whole together."""
+"""Which snapshots two nodes hold in memory, and which step they can assemble together."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def node(index: int, *holdings: Any, copies: tuple[tuple[int, int], ...] = (), k
     return status(index, holdings=holdings, copies=all_copies, **changes)
 
 
-# Node 1 has lost all it had; node 0 holds the memory checkpoint of step 20 with what is rank 1's own.
+# Node 1 has lost everything. Node 0 holds the memory checkpoint of step 20, including rank 1's own state.
 WIPED = look(node(0, held(0, 39), held(0, 40), kept=(20,), copies=((1, 20),)), node(1))
 FROM_GUARD = (Fetch(0, (0,), (0,)), Fetch(1, (0,), (0,)))
 
@@ -60,7 +60,7 @@ def test_newest_step_that_all_ranks_hold(seen: Observation, step: int | None) ->
             (Fetch(0, (), (1,)),),
             id="repair before the step that is whole",
         ),
-        pytest.param(look(node(0, held(0, 40, own=False)), node(1, held(1, 40))), None, (), id="nobody has what is a rank's own"),
+        pytest.param(look(node(0, held(0, 40, own=False)), node(1, held(1, 40))), None, (), id="no node has a rank's own state"),
         pytest.param(look(node(0, held(0, 40, shared=False)), node(1, held(1, 40, shared=False))), None, (), id="all replicas are damaged"),
         pytest.param(
             look(node(0, held(0, 40, own=False), held(0, 39)), node(1, held(1, 40), held(1, 39))), None, (), id="the step before is whole"
@@ -167,7 +167,7 @@ def test_ranks_start_once_every_node_is_whole() -> None:
     assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.PEER, 40, 0)
 
 
-def test_memory_checkpoints_newer_than_what_is_restored_are_void() -> None:
+def test_memory_checkpoints_newer_than_the_restored_step_are_dropped() -> None:
     after = decide_group(group(Stage.LOCATING, mirrored=60), with_memory((40,), (40,)), NOW).group
     assert (after.stage, after.mirrored) == (Stage.LAUNCHING, None)
 
@@ -180,7 +180,7 @@ def test_memory_checkpoints_newer_than_what_is_restored_are_void() -> None:
         (look(node(0, held(0, 40, shared=False)), node(1)), NOW - 1, "a copy is gone"),
     ],
 )
-def test_what_cannot_be_fetched_is_told_and_the_next_best_taken(seen: Observation, since: float, problem: str) -> None:
+def test_a_failed_fetch_is_reported_and_the_next_best_state_is_used(seen: Observation, since: float, problem: str) -> None:
     decision = decide_group(fetching(since=since), seen, NOW)
     assert short(decision) == (Stage.LOCATING, (ReadCatalog(NOW),), "ReadingCatalog")
     assert said(decision) == ["PeerStateFailed"]
@@ -201,7 +201,7 @@ def test_nothing_left_fails_with_the_list_of_storage() -> None:
         (look(node(0, held(0, 41, shared=False)), node(1, held(1, 41))), Stage.FETCHING),
     ],
 )
-def test_agents_that_die_or_tell_something_new_while_fetching(seen: Observation, stage: Stage) -> None:
+def test_agents_die_or_report_new_state_during_a_fetch(seen: Observation, stage: Stage) -> None:
     decision = decide_group(fetching(), seen, NOW)
     assert decision.group.stage == stage
     assert decision.group.unfetched == ()

@@ -1,4 +1,4 @@
-"""Values of secrets do not get out, however the output is cut; everything else does, at once."""
+"""Secret values never leak, however the output is chunked. All other output passes without delay."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def streamed(mask: Mask, parts: list[bytes]) -> bytes:
 
 
 @given(values, chunks, st.data())
-def test_no_whole_value_passes_wherever_chunks_end(hidden: list[str], parts: list[bytes], data: st.DataObject) -> None:
+def test_no_secret_passes_at_any_chunk_boundary(hidden: list[str], parts: list[bytes], data: st.DataObject) -> None:
     parts = [piece for part in parts for piece in (part, data.draw(st.sampled_from(hidden)).encode())]
     whole = b"".join(parts)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(whole)), max_size=20)))
@@ -54,7 +54,7 @@ def test_what_holds_no_value_comes_out_as_it_went_in(parts: list[bytes]) -> None
     assert streamed(Mask(["zebra-crossing"]), parts) == whole
 
 
-def test_only_the_begin_of_a_value_is_held_back() -> None:
+def test_only_the_start_of_a_value_is_held_back() -> None:
     stream = Stream(Mask(["password123"]))
     assert stream.feed(b"no line end, pass") == b"no line end, "
     assert stream.feed(b"word: ") == b"password: "
@@ -85,7 +85,7 @@ def test_the_password_of_a_url_is_a_value(shown: str) -> None:
 
 
 def told(text: str) -> AgentStatus:
-    """With ``text`` wherever people read, and the value in each name that machines compare."""
+    """Return a status with ``text`` in every field for people, and the secret in every name that code compares."""
     name = f"a/{VALUE}/b"
     error = ErrorReport(name, text, text, name)
     report = RankReport(0, 0, name, 0, 0, None, RankState.RUNNING, drill=name, error=error, nonfinite=((text, 4),), tail=text)
@@ -111,7 +111,7 @@ def told(text: str) -> AgentStatus:
     )
 
 
-def test_of_what_an_agent_tells_texts_are_masked_and_names_are_not() -> None:
+def test_an_agent_status_has_its_texts_masked_but_not_its_names() -> None:
     assert Mask([VALUE]).message(told(f"it is {VALUE}!")) == told("it is ***!")
     status = told(VALUE)
     assert Mask([]).message(status) is status
@@ -170,7 +170,7 @@ async def _run(tmp_path: Path) -> tuple[RankReport, str, str]:
         return report, one.log(0), (one.shm / "error-0.json").read_text()
 
 
-def test_a_rank_has_its_secrets_and_tells_none(tmp_path: Path) -> None:
+def test_a_rank_gets_its_secrets_and_leaks_none(tmp_path: Path) -> None:
     report, log, left = asyncio.run(_run(tmp_path))
     assert log.startswith(f"{len(LARGEST)} *** s\n")
     assert report.error is not None
@@ -178,7 +178,7 @@ def test_a_rank_has_its_secrets_and_tells_none(tmp_path: Path) -> None:
     assert "hunter2" not in repr(report) + log + left
 
 
-def test_what_looks_like_a_secret_in_env_is_told_by_no_rank_either(tmp_path: Path) -> None:
+def test_env_values_that_look_like_secrets_are_masked_too(tmp_path: Path) -> None:
     async def run() -> tuple[str, str]:
         env = {"HF_TOKEN": "hf_hunter2hunter2hunter2", "PAD_TOKEN": "<padding>", "LARGEST": "", "RANK_": "s", "TOKEN": "short"}
         async with ranked(tmp_path, SCRIPT.replace('"TOKEN"', '"HF_TOKEN"'), env=env) as one:

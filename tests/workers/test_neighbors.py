@@ -55,7 +55,7 @@ def test_training_does_not_wait_for_a_neighbor(tmp_path: Path, neighbor: str) ->
     assert writer.newest == 40
 
 
-def test_a_stalled_neighbor_is_no_broken_link(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [0.0]
     monkeypatch.setattr(links, "seconds_since_boot", lambda: now[0])
 

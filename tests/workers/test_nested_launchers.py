@@ -1,4 +1,4 @@
-"""Launchers inside a job: several processes that each take themselves for the same rank are refused, anything else goes on."""
+"""Launchers inside a job: several processes that claim the same rank are refused. Everything else runs."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ if __name__ == "__main__":
     ],
     ids=["helpers", "shell", "torchrun without workers"],
 )
-def test_one_process_of_a_rank_goes_on_whoever_started_it(
+def test_a_single_process_per_rank_runs_under_any_launcher(
     tmp_path: Path, script: str, command: tuple[str, ...] | None, printed: str
 ) -> None:
     async def case() -> None:

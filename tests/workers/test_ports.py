@@ -39,7 +39,7 @@ def test_jobs_never_share_a_block(monkeypatch: pytest.MonkeyPatch) -> None:
             one.free()
 
 
-def test_a_block_in_which_somebody_listens_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_block_with_a_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tcp_ports, "blocks", lambda *_: [22_000, 22_000 + BLOCK])
     with socket.create_server((HOST, 22_000 + 5)):
         block = PortBlock(HOST)

@@ -1,4 +1,4 @@
-"""What other users of a machine can get at, by the kernel's own answer, and what is closed to them."""
+"""What other users of a machine can access, according to the kernel, and what KeepStep closes to them."""
 
 from __future__ import annotations
 

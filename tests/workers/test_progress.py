@@ -1,4 +1,4 @@
-"""What an agent takes for progress between two steps, with real ranks."""
+"""What an agent counts as progress between two steps, with real ranks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ranks as they are: scripts, modules and programs of every ending, forked from a real launcher."""
+"""Scripts, modules and programs that end in every possible way, forked from a real launcher."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_an_exception_in_a_child_that_the_script_forked_is_not_the_ranks(launche
     assert StatusPage.open(launcher.shm / f"board-{launcher.next - 1}").read().failed_at is None
 
 
-def test_an_interrupt_is_told_apart(launcher: Launched) -> None:
+def test_an_interrupt_is_recognized(launcher: Launched) -> None:
     code, _ = launcher.run("interrupt")
     error = launcher.error()
     assert error is not None
@@ -177,7 +177,7 @@ def test_what_runs_in_our_interpreter(command: list[str], flags: list[str], kind
         ["x.py"],
     ],
 )
-def test_what_is_executed_as_it_is(command: list[str]) -> None:
+def test_commands_that_are_executed_unchanged(command: list[str]) -> None:
     assert parse_python(command) is None
 
 

@@ -1,4 +1,4 @@
-"""What the run that user code holds makes of a rank's end, under a real launcher."""
+"""How the user's ``Run`` handles the end of a rank, under a real launcher."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ def test_name_below_the_jobs_folder() -> None:
 
 
 def test_bytes_are_stored_as_they_came_and_in_their_order(pump: LogPump, tmp_path: Path) -> None:
-    """More than the pipe holds, with everything that is no text."""
+    """More data than the pipe holds, including binary bytes."""
     path = tmp_path / "logs" / "deep" / "rank-0.log"
     data = b"".join(b"%d \x00\xff\xfe\r\x1b[0m\n" % i for i in range(200_000)) + "ü no newline".encode()
     fd = pump.open(0, path)
@@ -59,7 +59,7 @@ def test_bytes_are_stored_as_they_came_and_in_their_order(pump: LogPump, tmp_pat
     assert path.read_bytes() == data
 
 
-def test_what_was_drained_is_soon_stored_though_the_pipe_stays_open(pump: LogPump, tmp_path: Path) -> None:
+def test_drained_output_is_stored_soon_while_the_pipe_stays_open(pump: LogPump, tmp_path: Path) -> None:
     path = tmp_path / "rank-0.log"
     fd = pump.open(0, path)
     for i in range(100):
@@ -149,7 +149,7 @@ def test_a_full_part_becomes_the_older_one(pump: LogPump, tmp_path: Path, monkey
     assert seen == [(b"a" * 50, None), (full, None), (other, full), (other + b"d" * 50, full)]
 
 
-def test_what_goes_with_the_oldest_part_is_said_at_the_head_of_the_newest(
+def test_the_newest_part_starts_with_a_note_about_dropped_output(
     pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, problems: Problems
 ) -> None:
     monkeypatch.setattr(log_parts, "PART_BYTES", 100)
@@ -230,7 +230,7 @@ def size_of(path: Path) -> int:
     return path.stat().st_size if path.exists() else 0
 
 
-def test_a_disk_that_takes_nothing_is_told_once_and_training_goes_on(pump: LogPump, problems: Problems, tmp_path: Path) -> None:
+def test_a_full_disk_is_reported_once_and_training_continues(pump: LogPump, problems: Problems, tmp_path: Path) -> None:
     fd = pump.open(0, Path("/dev/full"))
     for _ in range(20):
         write(fd, b"x" * 50_000)
@@ -292,7 +292,7 @@ def test_storage_that_hangs_stops_neither_rank_nor_agent_and_the_gap_is_marked(
     path = tmp_path / "rank-0.log"
     fd = pump.open(0, path)
     lines = [b"%06d\n" % i for i in range(1_000_000)]
-    write(fd, b"".join(lines))  # far more than the pipe holds, so it ends only because somebody reads
+    write(fd, b"".join(lines))  # far more than the pipe holds, so this returns only if the pump reads
     os.close(fd)
     assert pump.drain(0).endswith("999999")
     assert not pump.settle(0.1)
@@ -380,7 +380,7 @@ def test_what_fills_the_disk_costs_the_older_output_and_not_the_newest(small_dis
     parts = log_parts.LogParts(path)
     store(parts, LINES[:900_000])
     with (small_disk / "checkpoint").open("wb", buffering=0) as other:
-        while other.write(bytes(1 << 20)) == 1 << 20:  # less, when there is no more room
+        while other.write(bytes(1 << 20)) == 1 << 20:  # a short write means that the disk is full
             pass
     store(parts, LINES[900_000:950_000])
     parts.close()

@@ -66,7 +66,7 @@ def unheard(**changes: Any) -> AgentSeen:
         pytest.param((witness(9), replace(unheard(), died=True)), {}, id="only its agent died"),
         pytest.param((witness(9), unheard(inbox=replace(INBOXES[1], port=1))), {}, id="a link to its previous agent"),
         pytest.param((replace(witness(9), heard_at=NOW - 5), unheard()), {}, id="the witness is silent too"),
-        pytest.param((status(0), replace(GONE, ranks_ended_by=NOW + 1)), {1: False}, id="Ray's word is no proof"),
+        pytest.param((status(0), replace(GONE, ranks_ended_by=NOW + 1)), {1: False}, id="Ray's report proves nothing"),
         pytest.param((status(0), GONE), {1: True}, id="until enough time has passed"),
         pytest.param((witness(9), witness(9, 1)), {}, id="both respond"),
         pytest.param((witness(10), witness(10, 1)), {0: True}, id="but stay apart"),
@@ -173,7 +173,7 @@ def test_a_crash_on_a_sick_node_names_the_fault_once_the_node_is_replaced() -> N
     assert incident.hint == "node n1 has a fault: GPU 0 stopped working (XID 79)"
 
 
-def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_no_success() -> None:
+def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_not_a_success() -> None:
     before = trained(Stage.TRAINING, roster=DRAIN, reports_steps=False)
     asked = decide_group(before, look(status(0, silent(0)), status(1, silent(1)), others=(SPARE,)), NOW)
     assert (asked.actions, asked.group.move) == (TERMINATE, Move(NOW, None))

@@ -1,4 +1,4 @@
-"""What a reserve makes ready of its memory, and what it leaves alone."""
+"""Which memory a standby process prefaults, and which it leaves alone."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_pages_that_a_rank_has_written_cost_the_next_no_fault(memory: mmap.mmap)
         os.close(ready)
 
 
-def test_a_rank_that_has_ended_is_no_model(memory: mmap.mmap) -> None:
+def test_nothing_is_prefaulted_from_a_rank_that_has_ended(memory: mmap.mmap) -> None:
     gone = os.fork()
     if gone == 0:
         os._exit(0)

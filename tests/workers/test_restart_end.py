@@ -1,4 +1,4 @@
-"""Each rule from the stop of the ranks to the end of the group: what is seen -> what is done, its actions and its reason."""
+"""Each rule from stopping the ranks to the end of the group: observation -> next stage, actions and reason."""
 
 from __future__ import annotations
 
@@ -175,8 +175,8 @@ def test_the_end_of_the_grace_names_a_rank_that_crashed(code: int, remark: str |
     assert message.endswith(f"rank 1, which had {remark}" if remark else "sent SIGKILL")
 
 
-def test_no_grace_is_none() -> None:
-    """SIGKILL follows SIGTERM at once, whatever the ranks are at."""
+def test_zero_grace_kills_at_once() -> None:
+    """SIGKILL follows SIGTERM at once, regardless of what the ranks are doing."""
     seen = ranks_seen(rank(0), rank(1), end=EndRequest(NOW, 0.0))
     first = decide_group(TRAINS, seen, NOW)
     assert (*short(first), first.look_again_at) == (Stage.ENDING, TERMINATE, "EndRequested", NOW)
@@ -216,7 +216,7 @@ def test_end_with_the_state_saved(before: Group, seen: Observation, stage: Stage
 
 
 @pytest.mark.parametrize(("checkpoints", "problem"), [((AT_40,), None), ((), "full")])
-def test_why_the_last_state_is_not_in_storage_is_told(checkpoints: tuple[CheckpointRecord, ...], problem: str | None) -> None:
+def test_a_failed_final_checkpoint_is_reported_with_its_cause(checkpoints: tuple[CheckpointRecord, ...], problem: str | None) -> None:
     state = CheckpointState(read_back=AT_40.url, last_problem=problem)
     decision = decide_group(group(Stage.SAVING, end=KEEP, checkpoints=checkpoints, checkpointing=state), look(*LEFT_40), NOW)
     assert (decision.group.outcome, decision.group.unsaved) == (Outcome.STOPPED, problem)

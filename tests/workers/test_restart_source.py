@@ -1,4 +1,4 @@
-"""Where the state of the next generation comes from: what nodes and storage hold -> what is taken, read or given up, and the reason."""
+"""Where the next generation gets its state: contents of nodes and storage -> the source to use, read or skip, and the reason."""
 
 from __future__ import annotations
 
@@ -179,7 +179,7 @@ def test_a_torn_checkpoint_is_skipped_with_an_event_once() -> None:
     [
         pytest.param(True, (False, False, True), 20, id="the newest from before"),
         pytest.param(True, (True, False, True), 40, id="the newest is finite"),
-        pytest.param(True, (False, False, False), 40, id="there is none from before"),
+        pytest.param(True, (False, False, False), 40, id="no earlier finite one exists"),
         pytest.param(False, (False, False, True), 40, id="the job does not mind"),
     ],
 )
@@ -193,7 +193,7 @@ def test_another_attempt_does_not_go_on_from_metrics_that_would_stop_it(stop_on_
     assert after.checks == ()
 
 
-def test_starting_from_zero_after_progress_is_said() -> None:
+def test_starting_from_zero_after_progress_is_reported() -> None:
     decision = decide_group(group(Stage.LOCATING), idle(catalog=()), NOW)
     assert said(decision) == ["StartedFromZero"]
     assert "40 steps are repeated" in decision.group.events[0].message
@@ -260,7 +260,7 @@ def test_staging_waits_for_every_node() -> None:
 
 
 @pytest.mark.parametrize(("given", "made"), [(spec(committed_step=30), ()), (spec(), (committed(30),))])
-def test_storage_that_has_lost_all_checkpoints_is_no_reason_to_start_from_zero(given: Any, made: Any) -> None:
+def test_a_job_does_not_start_from_zero_when_storage_lost_its_checkpoints(given: Any, made: Any) -> None:
     after = decide_group(group(Stage.LOCATING, given=given, checkpoints=made), idle(catalog=()), NOW).group
     assert (after.outcome, after.reason) == (Outcome.FAILED, "NoValidCheckpoint")
     assert "the checkpoint of step 30 is missing" in after.message
@@ -273,7 +273,7 @@ def test_a_folder_that_belongs_to_another_ends_the_attempt_with_the_reason() -> 
 
 
 @pytest.mark.parametrize("catalog", [(), (found(30),)])
-def test_a_run_that_had_ended_before_its_cluster_was_lost_is_not_begun_again(catalog: Any) -> None:
+def test_a_run_that_ended_before_its_cluster_was_lost_is_not_restarted(catalog: Any) -> None:
     past = RunEnded("job-x", 1, GENERATION, Outcome.SUCCEEDED, "Completed", "all 2 ranks exited with code 0", NOW - 3600)
     decision = decide_group(group(Stage.LOCATING), idle(catalog=catalog, run_ended=past), NOW)
     assert short(decision) == (Stage.CLOSING, STOP, "Completed")
@@ -282,8 +282,8 @@ def test_a_run_that_had_ended_before_its_cluster_was_lost_is_not_begun_again(cat
     assert over.message == "attempt 1 had already ended when its cluster was lost: all 2 ranks exited with code 0"
 
 
-def test_what_was_read_and_does_not_hold_is_known_as_damaged() -> None:
-    """Also where the manifest alone tells it, so that the lists show it."""
+def test_a_checkpoint_that_fails_to_read_is_marked_damaged() -> None:
+    """Even if only the manifest shows the damage, so that the lists show it too."""
     seen = idle(catalog=(found(36, "truncated"), found(30)), staged={found(30).url: unfit("flipped")})
     group_ = decide_group(group(Stage.LOCATING), seen, NOW).group
     assert {c.url: c.problem for c in group_.checks} == {found(36).url: "truncated", found(30).url: "flipped"}
@@ -293,7 +293,7 @@ def test_what_was_read_and_does_not_hold_is_known_as_damaged() -> None:
 @pytest.mark.parametrize(
     ("step", "place", "told"), [(40, "train.py:16", True), (40, None, False), (39, "train.py:16", False), (41, "train.py:16", False)]
 )
-def test_work_that_a_restart_does_not_repeat_is_told_and_no_success_hides_it(step: int, place: str | None, told: bool) -> None:
+def test_skipped_work_is_reported_even_after_a_success(step: int, place: str | None, told: bool) -> None:
     """Only where the restart goes on right after the step that the work followed."""
     died = (rank(0, step=step, unrepeated=place), rank(1, step=40))
     after = decide_group(group(Stage.LOCATING, ranks=died, recovery=recovery()), with_memory((40,), (40,)), NOW).group

@@ -1,4 +1,4 @@
-"""Each rule on the way to a launch: what the agents tell -> what is done next, its actions and its reason."""
+"""Each rule on the way to a launch: agent reports -> next stage, actions and reason."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_outcome_of_a_group_that_cannot_be_placed() -> None:
     )
 
 
-def test_launch_tells_the_incident_what_was_lost() -> None:
+def test_launch_records_the_lost_steps_in_the_incident() -> None:
     open_one = recovery(last_step=43)
     after = decide_group(group(Stage.LOCATING, recovery=open_one, best_step=43), with_memory((42,), (42,)), NOW).group
     assert after.recovery is not None
@@ -121,8 +121,8 @@ def test_launch_tells_the_incident_what_was_lost() -> None:
         pytest.param(look(status(0, holdings=(replace(held(0, 40), generation=7),)), status(1), catalog=()), id="snapshots do"),
     ],
 )
-def test_generations_are_never_counted_anew(seen: Observation) -> None:
-    """What kept the state of the group is gone; what is written from now on must be the newest."""
+def test_generation_numbers_never_start_over(seen: Observation) -> None:
+    """The group's saved state is gone, but new checkpoints must still sort as the newest."""
     assert decide_group(group(Stage.LOCATING, generation=-1, best_step=None), seen, NOW).group.generation == 8
 
 
@@ -224,7 +224,7 @@ def test_a_recovery_that_ends_an_agent_each_time_is_given_up(stage: Stage) -> No
 
 
 @pytest.mark.parametrize("stage", [Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.LAUNCHING, Stage.STOPPING])
-def test_end_before_the_ranks_run_is_at_once(stage: Stage) -> None:
+def test_an_end_before_the_ranks_run_is_immediate(stage: Stage) -> None:
     decision = decide_group(group(stage, restore=STORAGE_30), look(status(0), status(1, rank(1)), end=END), NOW)
     assert short(decision) == (Stage.CLOSING, STOP, "StoppingRanks")
     assert (decision.group.outcome, decision.group.reason, said(decision)) == (Outcome.STOPPED, "Stopped", ["EndRequested"])

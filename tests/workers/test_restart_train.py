@@ -1,4 +1,4 @@
-"""Each rule while a group trains: what ranks and agents show -> what is done, its actions and its reason."""
+"""Each rule while a group trains: rank and agent reports -> next stage, actions and reason."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ def missing(seconds: float, **changes: Any) -> Observation:
         pytest.param(ranks_seen(ended(0), rank(1)), Stage.TRAINING, (), "Training", id="one ended with 0, the other runs"),
         pytest.param(ranks_seen(ended(0), ended(1)), Stage.FINISHING, STOP, "WritingFinalCheckpoint", id="all ended with 0"),
         pytest.param(ranks_seen(rank(0), KILLED), Stage.STOPPING, STOP, "Failure", id="a signal"),
-        pytest.param(ranks_seen(ended(0), KILLED), Stage.STOPPING, STOP, "Failure", id="0 and a signal is no success"),
+        pytest.param(ranks_seen(ended(0), KILLED), Stage.STOPPING, STOP, "Failure", id="0 and a signal is not a success"),
         pytest.param(ranks_seen(rank(0), RAISED), Stage.SAVING, STOP, "UserError", id="an exception of the user's code"),
         pytest.param(ranks_seen(VICTIM, rank(1)), Stage.TRAINING, (), "WaitingForCulprit", id="only a consequence yet"),
         pytest.param(ranks_seen(VICTIM, KILLED), Stage.STOPPING, STOP, "Failure", id="consequence and cause"),
         pytest.param(look(status(0, rank(0)), DIED), Stage.STOPPING, STOP, "Failure", id="an agent died"),
         pytest.param(look(status(0, rank(0)), status(1, incarnation="new")), Stage.STOPPING, STOP, "Failure", id="an agent was replaced"),
         pytest.param(missing(AGENT_LOST_S - 0.1), Stage.TRAINING, (), "Training", id="an agent missed some beats"),
-        pytest.param(missing(AGENT_LOST_S), Stage.STOPPING, STOP, "Failure", id="an agent missed too many beats, Ray cannot tell why"),
+        pytest.param(missing(AGENT_LOST_S), Stage.STOPPING, STOP, "Failure", id="an agent missed too many beats, Ray does not know why"),
         pytest.param(missing(6, alive=True), Stage.TRAINING, (), "Training", id="Ray knows of no death: it pauses"),
         pytest.param(missing(AGENT_PAUSED_S, alive=True), Stage.STOPPING, STOP, "Failure", id="for too long"),
         pytest.param(missing(0.1, node_lost=True), Stage.STOPPING, STOP, "Failure", id="its node has ended, says Ray"),
@@ -119,7 +119,7 @@ def test_incident(seen: Observation, cause: str, kind: FailureClass, blamed_rank
     assert [f.cause for f in after.failures] == [cause]
 
 
-def test_steps_that_are_done_again_are_told_and_may_be_saved() -> None:
+def test_repeated_steps_are_shown_and_may_be_saved() -> None:
     again = replace(STARTS, restore=RestoreOrder(Source.STORAGE, 20, "/c/20"), best_step=40, recovery=recovery(), started_at=NOW - 99)
     starting = decide_group(again, ranks_seen(rank(0, step=25, new_step_at=None), rank(1, **FRESH)), NOW).group
     assert (starting.stepping, starting.shown[1]) == (False, "waiting for the first new step")

@@ -1,4 +1,4 @@
-"""Checkpoints of real ranks by real agents: committed, tried, kept, and what becomes of them when storage fails, hangs or is taken over."""
+"""Checkpoints of real ranks and agents: commit, restore test and retention, and storage that fails, hangs or is taken over."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def _into_a_pipe_where_there_is_one(part: str, folder: int, create: Callable[[st
 
 
 def hang(storage: Path, step: int) -> int:
-    """The write of rank 0's file goes into a pipe that nobody reads: the descriptor of its other end."""
+    """Redirect rank 0's file into a pipe without a reader. Return the descriptor of the read end."""
     folder = storage / FOLDER / folder_name(step, 1, 0)
     folder.mkdir(parents=True)
     pipe = folder / "rank-0.pipe"
@@ -206,7 +206,7 @@ async def ended(group: Led) -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-def test_the_final_save_has_a_limit_and_tells(tmp_path: Path) -> None:
+def test_the_final_save_times_out_with_a_reason(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path), ends_at(30)) as group:
             await group.launch()
@@ -266,7 +266,7 @@ def test_the_drill_damages_for_real_and_is_found(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_damage_done_twice_is_no_repair(tmp_path: Path) -> None:
+def test_damaging_twice_does_not_repair(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path, every_steps=20)) as group:
             await group.launch()
@@ -334,8 +334,8 @@ def test_a_disk_that_takes_no_more_costs_the_checkpoint_and_nothing_else(small: 
         subprocess.run(["umount", "-l", str(small / FOLDER)], check=False, capture_output=True)
 
 
-def test_generations_go_on_where_storage_says_that_they_were(tmp_path: Path) -> None:
-    """Coordinator, agents and shared memory are gone at once: what is saved next must be the newest."""
+def test_generation_numbers_continue_from_storage(tmp_path: Path) -> None:
+    """Coordinator, agents and shared memory are all lost at once. The next checkpoint must still sort as the newest."""
     given = led_spec(tmp_path)
     (tmp_path / "logs" / "a1" / "g7").mkdir(parents=True)
     (tmp_path / "logs" / "a2" / "g9").mkdir(parents=True)

@@ -54,7 +54,7 @@ def write(given: GroupSpec, step: int, attempt: int = 3, generation: int = 4) ->
 
 
 def tear(given: GroupSpec, step: int, attempt: int = 3, generation: int = 4) -> Path:
-    """What a write leaves that never ended."""
+    """Leave the files of an unfinished write."""
     folder = Path(given.storage_url) / FOLDER / folder_name(step, attempt, generation)
     folder.mkdir(parents=True)
     (folder / "shared-0.safetensors").write_bytes(b"half")
@@ -80,7 +80,7 @@ def test_an_empty_folder(given: GroupSpec) -> None:
     assert found_in(given) == ()
 
 
-def test_a_write_that_never_ended_is_no_checkpoint(given: GroupSpec) -> None:
+def test_an_unfinished_write_is_not_a_checkpoint(given: GroupSpec) -> None:
     """Before anything was ever committed: the job has lost nothing and starts from zero."""
     leading, ours, older = tear(given, 10), tear(given, 10, generation=3), tear(given, 10, attempt=2)
     assert found_in(given) == ()
@@ -90,7 +90,7 @@ def test_a_write_that_never_ended_is_no_checkpoint(given: GroupSpec) -> None:
 def test_beside_a_whole_one_it_is_passed_over(given: GroupSpec) -> None:
     record = write(given, 10)
     ours, older = tear(given, 20, generation=3), tear(given, 20, attempt=2)
-    assert short(found_in(given)) == [(10, True), (20, False), (20, False)]  # told once, as skipped
+    assert short(found_in(given)) == [(10, True), (20, False), (20, False)]  # reported once, as skipped
     assert found_in(given) == (CheckpointFound(record.url, 10),)
     assert (ours.exists(), older.exists()) == (False, False)
 
@@ -114,7 +114,7 @@ def test_where_all_that_was_committed_is_gone_it_counts_as_damaged(given: GroupS
     assert Path(record.url).exists()
 
 
-def test_a_damaged_manifest_is_told_though_others_are_whole(given: GroupSpec) -> None:
+def test_a_damaged_manifest_is_reported_even_if_others_are_intact(given: GroupSpec) -> None:
     write(given, 10)
     damage(write(given, 20))
     assert short(found_in(given)) == [(20, False), (10, True)]

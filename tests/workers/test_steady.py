@@ -1,4 +1,4 @@
-"""Deadlines hold whatever is done to the wall clock."""
+"""Deadlines hold even if the wall clock changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The store at which the ranks of a generation meet: when it ends before they met, they do not wait for it until their time is over."""
+"""The rendezvous store of a generation. If it dies before the ranks meet, they fail without waiting for their timeout."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Other users and other machines cannot take the place of a rank. The strangers are real processes of the user nobody."""
+"""Other users and machines cannot pose as a rank. The strangers are real processes of the user ``nobody``."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_a_trusted_network_admits_no_local_socket_that_hides_behind_a_device(tmp
             assert who(tmp_path, line)
 
 
-def test_a_connection_that_was_reset_is_told_from_ours_on_the_same_port(tmp_path: Path) -> None:
+def test_a_reset_connection_is_distinguished_from_ours_on_the_same_port(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with socket.create_connection(listener.getsockname()) as theirs:
             source = theirs.getsockname()

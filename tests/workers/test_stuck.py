@@ -1,4 +1,4 @@
-"""What does not answer, or cannot be understood, holds nobody up for ever."""
+"""Parts that hang or send unreadable data never block a group forever."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_a_launcher_that_still_imports_is_not_asked_to_stop_what_it_does_not_hav
     asyncio.run(run())
 
 
-def test_an_exception_with_bytes_that_are_no_text_can_be_kept_and_told(tmp_path: Path) -> None:
+def test_an_exception_with_undecodable_bytes_is_saved_and_reported(tmp_path: Path) -> None:
     async def run() -> str:
         async with ranked(tmp_path, "raise FileNotFoundError('caf\\udce9.txt')\n") as one:
             (report,) = await one.all_ended()
@@ -92,7 +92,7 @@ def test_an_agent_that_answers_and_never_ends_its_ranks_is_given_up(stage: Stage
         assert (after.stage, after.outcome, after.reason) == (Stage.CLOSING, Outcome.LOST, "ProcessesStuck")
 
 
-def test_files_that_storage_does_not_tell_of_are_no_fault_of_the_script() -> None:
+def test_files_that_storage_cannot_check_are_not_the_scripts_fault() -> None:
     given = spec(files=("out.pt",))
     left = [ended(n, 0, NOW) for n in (0, 1)]
     seen = look(*(status(n, report) for n, report in enumerate(left)))

@@ -1,4 +1,4 @@
-"""Ends and metrics: what counts as success, what a grace left unsaved, metrics that are not finite, and how a relaunch is told."""
+"""Endings and metrics: what counts as success, unsaved steps after a grace period, non-finite metrics, and relaunch events."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_a_resumed_rank_that_had_nothing_left_to_do_is_complete() -> None:
 
 
 @pytest.mark.parametrize(("best_step", "asks", "warned"), [(None, {}, True), (40, {}, False), (None, {"files": ("x",)}, False)])
-def test_an_end_without_any_sign_of_progress_is_told(best_step: int | None, asks: dict[str, Any], warned: bool) -> None:
+def test_an_end_without_any_progress_causes_a_warning(best_step: int | None, asks: dict[str, Any], warned: bool) -> None:
     before = group(Stage.FINISHING, best_step=best_step, reports_steps=best_step is not None, given=spec(**asks))
     after = decide_group(before, idle(), NOW)
     assert after.group.outcome == Outcome.SUCCEEDED
@@ -82,7 +82,7 @@ def test_an_end_without_any_sign_of_progress_is_told(best_step: int | None, asks
 NAN = rank(1, nonfinite=(("loss", 38),), nonfinite_since=38)
 
 
-def test_a_metric_that_is_not_finite_is_told_once_a_generation() -> None:
+def test_a_non_finite_metric_is_reported_once_per_generation() -> None:
     first = decide_group(TRAINS, ranks_seen(rank(0, nonfinite=(("loss", 39),)), NAN), NOW)
     assert said(first).count("NonFinite") == 1
     again = decide_group(first.group, ranks_seen(rank(0), replace(NAN, nonfinite=(("loss", 38), ("norm", 40)))), NOW)
@@ -133,7 +133,7 @@ DONE = {"phase": RankPhase.DONE}
         ),
     ],
 )
-def test_a_grace_without_a_save_is_told(ranks: tuple[RankReport, ...], unsaved: str | None) -> None:
+def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...], unsaved: str | None) -> None:
     before = group(Stage.ENDING, NOW - 31, end=END, reports_steps=ranks[0].reports_steps)
     after = decide_group(before, ranks_seen(*ranks), NOW)
     told = [e.message for e in after.group.events if e.reason == "NoSaveWithinGrace"]

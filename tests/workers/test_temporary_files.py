@@ -1,4 +1,4 @@
-"""Temporary files of ranks lie in a folder of their group on that node and go with it, whatever became of those who made them."""
+"""Ranks keep temporary files in their group's folder on each node. The folder is removed with the group, however the ranks ended."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MAKES = "import tempfile\nprint(tempfile.mkdtemp(), flush=True)\n"
 
 
 async def printed(group: Led, home: Path) -> Path:
-    """The path that the rank tells."""
+    """Return the path that the rank printed."""
     log = home / "logs/a1/g0/rank-0.log"
     await group.until(lambda: log.exists() and log.read_text().endswith("\n"), look=False)
     return Path(log.read_text().strip())
@@ -46,7 +46,7 @@ def test_what_killed_ranks_and_their_helpers_leave_goes_with_the_group(tmp_path:
     asyncio.run(run())
 
 
-def test_a_folder_that_somebody_cleaned_is_there_again_for_the_next_ranks(tmp_path: Path) -> None:
+def test_a_deleted_folder_is_recreated_for_the_next_ranks(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path), MAKES) as group:
             (agent,) = group.agents

@@ -1,4 +1,4 @@
-"""SIGTERM behind shells, pipes and wrappers: whoever trains hears of it and has its grace, whatever stands above."""
+"""SIGTERM reaches the training process behind any shell, pipe or wrapper, and that process gets its grace period."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from workers.system.processes import group_processes
 
 PYTHON, BASH, TEE = b"python\0train.py\0", b"/bin/bash\0-c\0...\0", b"tee\0log\0"
 TREES: dict[str, tuple[list[Process], set[int], list[int]]] = {
-    # processes, those that were told before, those to tell; 1 is the head
+    # processes, pids already signaled, pids to signal; 1 is the root
     "a program": ([Process(1, 0, PYTHON), Process(2, 1, PYTHON)], set(), [1]),
     "its helpers are its own affair": ([Process(1, 0, PYTHON), Process(2, 1, b"ffmpeg\0")], {1}, []),
     "a shell is told first": ([Process(1, 0, BASH), Process(2, 1, PYTHON)], set(), [1]),
@@ -34,7 +34,7 @@ TREES: dict[str, tuple[list[Process], set[int], list[int]]] = {
 
 
 @pytest.mark.parametrize("case", TREES)
-def test_who_is_told(case: str) -> None:
+def test_which_processes_are_signaled(case: str) -> None:
     tree, told, expected = TREES[case]
     assert pids_to_signal([1], {one.pid: one for one in tree}, told) == expected
 

@@ -1,4 +1,4 @@
-"""Nodes that cannot be made ready: a fault of the code ends the job, a fault of a node or of storage only this placement."""
+"""Nodes that cannot get ready. A fault in the code ends the job. A fault of a node or of storage ends only this placement."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ USER, NODE, UNKNOWN = FailureClass.USER, FailureClass.INFRASTRUCTURE, FailureCla
 
 
 def unready(index: int, kind: FailureClass | None) -> Any:
-    """It tells a problem of this kind; None: it is not warm yet."""
+    """An agent that reports a problem of this kind. None: it is not warm yet."""
     return status(index, ready=False) if kind is None else status(index, ready=False, problem="no", problem_kind=kind)
 
 
@@ -28,14 +28,14 @@ def unready(index: int, kind: FailureClass | None) -> Any:
     ("nodes", "waited", "outcome", "reason", "blamed"),
     [
         pytest.param((status(0), unready(1, USER)), 1, Outcome.FAILED, "UserError", None, id="the code is at fault"),
-        pytest.param((unready(0, None), unready(1, USER)), 1, Outcome.FAILED, "UserError", None, id="and nobody is awaited then"),
+        pytest.param((unready(0, None), unready(1, USER)), 1, Outcome.FAILED, "UserError", None, id="other nodes are not awaited then"),
         pytest.param((status(0), unready(1, NODE)), 1, Outcome.LOST, "CannotStart", "n1", id="a disk of one node"),
         pytest.param((unready(0, NODE), unready(1, NODE)), 1, Outcome.LOST, "CannotStart", None, id="storage of all"),
         pytest.param((status(0), unready(1, UNKNOWN)), 1, Outcome.LOST, "CannotStart", "n1", id="the launcher of one node"),
         pytest.param((unready(0, UNKNOWN), unready(1, UNKNOWN)), 1, Outcome.FAILED, "UserError", None, id="launchers of all"),
-        pytest.param((unready(0, None), unready(1, UNKNOWN)), 1, None, "", None, id="the others may tell the same"),
+        pytest.param((unready(0, None), unready(1, UNKNOWN)), 1, None, "", None, id="the others may report the same"),
         pytest.param(
-            (unready(0, None), unready(1, UNKNOWN)), PROBLEM_REPORTS_S + 1, Outcome.LOST, "CannotStart", "n1", id="they tell nothing"
+            (unready(0, None), unready(1, UNKNOWN)), PROBLEM_REPORTS_S + 1, Outcome.LOST, "CannotStart", "n1", id="they report nothing"
         ),
         pytest.param((unready(0, UNKNOWN),), 1, Outcome.LOST, "CannotStart", "n0", id="the only node: another may do better"),
         pytest.param((status(0), unready(1, None)), 601, Outcome.LOST, "StartTimeout", "n1", id="one never warm"),
@@ -55,7 +55,7 @@ def test_who_is_to_blame(nodes: Any, waited: float, outcome: Outcome | None, rea
         assert incident.blamed_node_name == blamed
 
 
-def test_what_is_lost_at_the_first_start_is_paid_by_the_budget_of_infrastructure() -> None:
+def test_a_failed_first_start_is_charged_to_the_infrastructure_budget() -> None:
     after = decide_group(group(Stage.WARMING, NOW - 1), look(status(0), unready(1, NODE)), NOW).group
     assert [(f.kind, f.cause) for f in after.failures] == [(NODE, "cannot_start")]
     assert after.message == "node n1 cannot start the command: no"

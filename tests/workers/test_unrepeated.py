@@ -60,7 +60,7 @@ SCRIPT = textwrap.dedent("""
         pytest.param(ended(1, -9, NOW, step_at=NOW - 9), None, id="it has left no calls"),
     ],
 )
-def test_a_rank_tells_from_where_it_steps(tmp_path: Path, died: RankReport, work: str | None) -> None:
+def test_a_rank_reports_where_it_calls_step(tmp_path: Path, died: RankReport, work: str | None) -> None:
     script = tmp_path / "train.py"
     script.write_text(SCRIPT)
     names = {"note": lambda: note_calls(tmp_path, 0, sys._getframe(1)), "evaluate": lambda: None}
@@ -85,5 +85,5 @@ def test_a_rank_tells_from_where_it_steps(tmp_path: Path, died: RankReport, work
         pytest.param("for batch in data:\n    run.step()", None, id="the data may know its position"),
     ],
 )
-def test_a_loop_that_a_restart_begins_anew(source: str, loop: int | None) -> None:
+def test_loops_that_a_restart_repeats_in_full(source: str, loop: int | None) -> None:
     assert repeats_fully(source, next(n for n, text in enumerate(source.splitlines(), 1) if "run.step()" in text)) == loop

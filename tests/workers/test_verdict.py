@@ -129,9 +129,9 @@ def raised(type: str, message: str = "") -> RankReport:
             id="our kill",
         ),
         pytest.param([ended(1, 137, oom_killed="counted")], MEMORY, "oom_killed", 1, "oom_killed 137 rank 1", id="killed below a shell"),
-        pytest.param([ended(1, 137)], INFRASTRUCTURE, "exit_code", 1, "exit code 137 rank 1", id="a shell tells of SIGKILL"),
-        pytest.param([ended(1, 143)], INFRASTRUCTURE, "exit_code", 1, "exit code 143 rank 1", id="a shell tells of SIGTERM"),
-        pytest.param([ended(1, 255)], USER, "exit_code", 1, "exit code 255 rank 1", id="255 is no signal"),
+        pytest.param([ended(1, 137)], INFRASTRUCTURE, "exit_code", 1, "exit code 137 rank 1", id="a shell reports SIGKILL"),
+        pytest.param([ended(1, 143)], INFRASTRUCTURE, "exit_code", 1, "exit code 143 rank 1", id="a shell reports SIGTERM"),
+        pytest.param([ended(1, 255)], USER, "exit_code", 1, "exit code 255 rank 1", id="255 is not a signal"),
         pytest.param(
             [raised("RuntimeError", LOADER_KILLED)],
             INFRASTRUCTURE,
@@ -165,7 +165,7 @@ def raised(type: str, message: str = "") -> RankReport:
             "disk_full",
             1,
             "RuntimeError at train.py:9 in step",
-            id="disk full by what the file system tells",
+            id="disk full according to the file system",
         ),
         pytest.param(
             [replace(raised("KeyError", "'x'"), disk_full="/data has 0 bytes free")],

@@ -42,7 +42,7 @@ def test_who_may_start_warm(node: dict[str, str], env: dict[str, str], reason: s
         ({}, False, 5, 75, None),
     ],
 )
-def test_what_is_imported_ahead(ready: dict[str, bool], has_jobs: bool, cpu: int, memory: int, started: str | None) -> None:
+def test_which_launchers_are_started(ready: dict[str, bool], has_jobs: bool, cpu: int, memory: int, started: str | None) -> None:
     assert to_start(["pytorch", "jax"], ready, has_jobs, cpu, memory) == started
 
 
@@ -50,5 +50,5 @@ def test_what_is_imported_ahead(ready: dict[str, bool], has_jobs: bool, cpu: int
     ("wanted", "importing_s", "memory", "ended"),
     [(["jax"], 600, 89, []), (["jax"], 601, 10, ["jax"]), (["jax"], 0, 90, ["jax"]), ([], 0, 10, ["jax"])],
 )
-def test_what_is_ended(wanted: list[str], importing_s: int, memory: int, ended: list[str]) -> None:
+def test_which_launchers_are_ended(wanted: list[str], importing_s: int, memory: int, ended: list[str]) -> None:
     assert to_end(wanted, {"jax": importing_s}, memory) == ended

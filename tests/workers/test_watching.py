@@ -1,4 +1,4 @@
-"""Boards and snapshots: since when a generation trains, how long each part of a recovery took, when silence is a hang."""
+"""Status pages and snapshots: since when a generation trains, how long each recovery phase took, and when silence is a hang."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def aged(report: RankReport, age: float) -> Observation:
         pytest.param([rank(0, step_at=NOW - 11), rank(1, step_at=NOW - 11, phase_at=NOW - 1)], 1, id="one began a phase"),
         pytest.param([rank(0, step_at=NOW - 11, os_state="T"), rank(1, step_at=NOW)], 11, id="one is stopped, the other makes steps"),
         pytest.param([rank(0, step_at=NOW - 11), ended(1, 0, NOW - 1, step_at=NOW - 1)], 11, id="only the living count"),
-        pytest.param([ended(0, step_at=NOW - 11), ended(1, step_at=NOW - 11)], None, id="nobody is left"),
+        pytest.param([ended(0, step_at=NOW - 11), ended(1, step_at=NOW - 11)], None, id="no rank is left"),
         pytest.param(
             [silent(0, started_at=NOW - 9_999), silent(1, started_at=NOW - 9_999)], None, id="scripts without steps are left alone"
         ),

@@ -74,7 +74,7 @@ def test_without_a_bundle_it_is_empty(storage: Path) -> None:
     assert (work, tree(work), (storage / "saved").is_dir()) == (storage / "work", [], True)
 
 
-def test_who_comes_later_keeps_what_a_script_wrote(storage: Path, code: str) -> None:
+def test_a_later_node_or_attempt_keeps_what_a_script_wrote(storage: Path, code: str) -> None:
     """Another node, or a later attempt."""
     work = prepare(str(storage), "job-x", code)
     (work / "output.txt").write_text("mine")
@@ -118,7 +118,7 @@ def test_other_names_are_free(storage: Path, tmp_path: Path, name: str) -> None:
     assert name in tree(prepare(str(storage), "job-x", bundle(tmp_path / "code.zip", {name: ""})))
 
 
-def test_a_bundle_that_is_no_zip(storage: Path, tmp_path: Path) -> None:
+def test_a_bundle_that_is_not_a_zip(storage: Path, tmp_path: Path) -> None:
     (tmp_path / "code.zip").write_bytes(b"not a zip")
     with pytest.raises(UnusableBundle, match=r"work from the bundle: File is not a zip file"):
         prepare(str(storage), "job-x", str(tmp_path / "code.zip"))

@@ -185,7 +185,7 @@ def test_a_condition_needs_polls_in_a_row_to_begin_and_to_end(node: Node) -> Non
     assert "".join("x" if "DiskFull" in node.poll(disk(free)) else "." for free in free_mb) == ".....xxxxxxxxx."
 
 
-def test_samples_do_not_change_what_is_stored(node: Node) -> None:
+def test_new_samples_do_not_change_the_stored_state(node: Node) -> None:
     node.poll(disk(9) | gpu(), times=12)
     stored = dump(Memory(node.state))
     node.poll(disk(8) | gpu(slowdown_bits=0x08))
