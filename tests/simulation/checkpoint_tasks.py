@@ -31,7 +31,7 @@ TAKES_S = 2.0  # at most
 
 @dataclass
 class Storage:
-    """The folders of all jobs: what was committed by job id and URL, in the order of the commits."""
+    """The storage of all jobs: checkpoints by job id and URL, in commit order."""
 
     commits: dict[str, dict[str, CheckpointRecord]] = field(default_factory=dict)
 
@@ -71,7 +71,7 @@ class SimTasks:
             self._results.append(self._end(task, agents, now))
 
     def lose(self, agents: list[SimAgent], now: float) -> None:
-        """The coordinator has died: nobody hears of what was about to end."""
+        """Simulate the coordinator's death: the results of its running tasks are lost."""
         if self.dice.fault(0.5):
             self.advance(agents, now + TAKES_S)
         self.running, self._results = {}, []
@@ -104,7 +104,7 @@ class SimTasks:
                 return Pruned(urls, ())
 
     def _commit(self, generation: int, step: int, now: float) -> CheckpointRecord:
-        """There already where a coordinator ended before it could tell."""
+        """Commit a checkpoint. It already exists if a coordinator died before it could report the commit."""
         url = f"{self.spec.storage_url}/{step}.{self.spec.attempt}.{generation}"
         record = CheckpointRecord(self.spec.job_id, self.spec.attempt, generation, step, url, 1, 1, self.spec.world_size, now, 0.1)
         return self.storage.commits.setdefault(self.spec.job_id, {}).setdefault(url, record)

@@ -1,4 +1,4 @@
-"""What must hold in every run: a store that checks each save, and checks of the end.
+"""The invariants of every run: a store that checks each save, and final checks.
 
 Safety is checked at each save, against the row that was there before; liveness when faults have stopped.
 """
@@ -22,7 +22,7 @@ from tests.simulation.group import CHARGED
 
 
 class Violation(BaseException):
-    """A rule was broken; the message begins with the rule. Not an Exception, so that the loop cannot take it for a failure of one job."""
+    """A broken rule, named at the start of the message. Not an Exception, so the loop cannot mistake it for one job's failure."""
 
 
 class CheckedStore:
@@ -50,7 +50,7 @@ class CheckedStore:
             self._check_fence(fence, lambda: self._store.save_explanations(jobs, fence))
 
     def _check_suspended(self, job: Job) -> None:
-        """At rest, and what it goes on from is told as the database has it."""
+        """Check that the job has no group, and that its resume point matches the database."""
         if self._left_of(job.id):
             raise Violation(f"a suspended job has no group: {self._left_of(job.id)} exists")
         recorded = max((c.step for c in self._store.checkpoints(job.id, 200, None)[0]), default=None)
@@ -108,7 +108,7 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
         raise Violation(f"reasons are those of the table: {after.reason}")
     if after.state.final and after.ended_at is None:
         raise Violation("a final job has an end")
-    # A late report tells of a moment before later commits; but what was committed before its generation began, that generation restored.
+    # A late report may predate newer commits. But a generation always restores the commits from before its start.
     restored = storage.newest(after.id, before=(after.attempt, after.generation))
     if before.step is not None and (after.step is None or after.step < min(before.step, restored)):
         raise Violation(f"a step never goes back further than the newest checkpoint: {before.step} -> {after.step}")

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 @dataclass
 class SimClock:
-    """Seconds since a made-up epoch; moves only when told to."""
+    """Seconds since a made-up epoch. Only the simulation advances it."""
 
     at: float = 1_800_000_000.0
 
@@ -20,7 +20,7 @@ class SimClock:
 
 @dataclass
 class JumpyClock:
-    """The wall clock of one machine, which somebody sets wrong now and then; the steady one is ``true``."""
+    """A machine's wall clock, which is sometimes set wrong. ``true`` is the monotonic clock."""
 
     true: SimClock
     skew: float = 0.0

@@ -217,7 +217,7 @@ class SimCluster:
 
 
 def _stale(group: SimGroup, fence: int, late: bool) -> bool:
-    """Follows a newer server, refuses an older one. A late call has nobody who waits for its answer."""
+    """Follow a newer server and refuse an older one. A late call has no caller left to receive the refusal."""
     if fence >= group.group.fence:
         group.group = replace(group.group, fence=fence)
         return False

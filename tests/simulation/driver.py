@@ -171,7 +171,7 @@ class Run:
                 raise
 
     def _retry(self, job_id: str) -> None:
-        """Twice, as somebody does who hears nothing."""
+        """Retry twice, like a client that got no response."""
         parent = self.job(job_id)
         try:
             (child, created), (again, second) = self.service.retry(job_id), self.service.retry(job_id)

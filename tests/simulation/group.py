@@ -1,6 +1,6 @@
 """A simulated group: its agents, and a coordinator that follows the real rule of ``workers.policy.restart``.
 
-Like the real one it saves its state before it acts on it; when it dies and returns, only the numbering of its reports may begin anew.
+Like the real one it saves its state before it acts on it; when it dies and returns, only the numbering of its reports may start over.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ class DicedLeases(SqlLeases):
 
 
 def leading(leases: Any, wake: Any) -> Leadership:
-    """A server that leads for ever, for tests of what a leader does."""
+    """A server that leads forever, for tests of what a leader does."""
     lease = Leadership(leases, "test", "cluster", wake, sole=True)
     lease.beat()
     return lease

@@ -1,4 +1,4 @@
-"""A job pays for the time that it held nodes, whatever happens to it, to the server and to the clocks."""
+"""A job pays for the time that it held nodes, despite faults of the job, the server and the clocks."""
 
 from __future__ import annotations
 

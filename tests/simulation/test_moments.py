@@ -1,4 +1,4 @@
-"""Every kind of fault at every moment of a group's life: whatever the group is at, the job ends as it should."""
+"""Every kind of fault at every moment of a group's life. The job must always end correctly."""
 
 from __future__ import annotations
 
@@ -232,7 +232,7 @@ def test_every_fault_at_every_moment(moment: str, fault: str) -> None:
 
 
 def _right(scene: Scene, fault: str) -> set[JobState]:
-    """Final states that are right: an outcome that was lost with the group may be found out anew."""
+    """Return the acceptable final states. If an outcome was lost with the group, the next attempt may reach its own."""
     ends = scene.moment.ends
     if ends is JobState.SUCCEEDED and scene.bug:
         return {JobState.FAILED}

@@ -1,4 +1,4 @@
-"""The simulation finds broken rules: each is taken out of the product, and some seed must tell of it. Else it would prove nothing."""
+"""The simulation finds broken rules. Each test removes one rule from the product, and some seed must detect that."""
 
 from __future__ import annotations
 

@@ -19,5 +19,5 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def test_everything_holds(seed: int, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.ERROR)  # calls that are lost on purpose are no news
+    caplog.set_level(logging.ERROR)  # calls are lost on purpose, so skip their warnings
     Run(seed).whole()
