@@ -1,4 +1,4 @@
-"""What `make ci` runs: the checks, then all tests but the soaks. Arguments: when CI began (Unix time), then options for pytest.
+"""What `make ci` runs: the checks, then all tests except the soaks. Arguments: when CI began (Unix time), then options for pytest.
 
 A test that fails gets a second run, because a machine of two cores may be too slow for it once. Nothing else gets one: a collection error,
 a crashed worker or a run that ends early fails CI. This file is also the pytest plugin that tells these cases apart.

@@ -18,13 +18,13 @@ from orchestrator.adapters.db.store import SqlStore
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Here and not in tests/simulation, for pytest must know options before it looks into folders."""
+    """Defined here, not in tests/simulation, because pytest needs options before it collects folders."""
     parser.addoption("--sim-seeds", type=int, default=60, help="how many seeds the simulation runs, from 0")
     parser.addoption("--sim-seed", type=int, default=None, help="run the simulation with this seed only")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Started in the background, a shell's child ignores SIGINT and so would all that tests start, though they interrupt some of it."""
+    """Restore SIGINT. A shell's background job ignores it, and so would the processes that tests need to interrupt."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
@@ -36,14 +36,14 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(autouse=True)
 def _own_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No test talks to the cluster or server of whoever runs it."""
+    """Keep tests away from the developer's own cluster and server."""
     for name in [name for name in os.environ if name.startswith("KEEPSTEP_") or name == "RAY_ADDRESS"]:
         monkeypatch.delenv(name)
 
 
 @pytest.fixture(scope="session")
 def upgraded(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An SQLite database with all tables and nothing in them. To copy it takes a hundredth of the time of an upgrade."""
+    """A migrated, empty SQLite database. Copying it is a hundred times faster than migrating."""
     path = tmp_path_factory.mktemp("upgraded") / "keepstep.db"
     engine = open_engine(f"sqlite:///{path}")
     upgrade(engine)

@@ -1,4 +1,4 @@
-"""What the benchmarks make of the ranks' logs, and that those without a cluster run."""
+"""How the benchmarks evaluate the logs of ranks, and whether the benchmarks that need no cluster run."""
 
 from __future__ import annotations
 

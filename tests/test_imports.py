@@ -1,4 +1,4 @@
-"""What an import brings along: ``keepstep`` runs beside any training code and must bring no framework of its own, the server no Ray."""
+"""What each import loads. ``keepstep`` runs beside any training code, so it must load no framework. The server must not load Ray."""
 
 from __future__ import annotations
 

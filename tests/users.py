@@ -1,4 +1,4 @@
-"""What another user of this machine can do, or leave for others to find."""
+"""What another user of this machine can access, and traps that such a user can leave."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="acts as another user,
 
 
 def open_to_nobody(paths: Iterable[Path]) -> list[Path]:
-    """Those that the kernel lets another user read or write."""
+    """Return the paths that the kernel lets another user read or write."""
     lines = "".join(f"{path}\n" for path in paths)
     return [Path(line) for line in subprocess.check_output(["sh", "-c", LOOK], input=lines, text=True, cwd="/", **AS_NOBODY).splitlines()]
 
 
 def lay_traps(folder: Path) -> Path:
-    """Fill a folder with modules that end whoever imports them, named like all that a Python program here could look for."""
+    """Fill a folder with modules that exit the process on import, one for each name that Python could import here."""
     folder.mkdir(exist_ok=True)
     names = {*sys.stdlib_module_names, *packages_distributions(), "api", "orchestrator", "workers"}
     for name in filter(str.isidentifier, names):
