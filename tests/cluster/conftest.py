@@ -163,7 +163,7 @@ class Server:
         return Job(self, response.json()["id"])
 
     def script(self, name: str, fault: str = "", **spec: Any) -> Job:
-        """One of ``scripts``: two ranks on one node, so that one launcher is enough, unless told otherwise."""
+        """Submit one of ``scripts``. By default it has two ranks on one node, so one launcher is enough."""
         env = {"FAULT": fault, "OMP_NUM_THREADS": "1"} | spec.pop("env", {})
         resources = {"nodes": 1, "processes_per_node": 2} | spec.pop("resources", {})
         return self.submit({"train.py": (SCRIPTS / f"{name}.py").read_text()}, env=env, resources=resources, **spec)
@@ -211,11 +211,11 @@ class Job:
         wait_for(f"{self.id} made step {step}", lambda: (self.get()["step"] or 0) >= step, limit_s)
 
     def let_finish(self) -> None:
-        """For the scripts that go on until they are told that it is enough."""
+        """End a script that runs until the file ``enough`` exists."""
         (self.home / "work" / "enough").touch()
 
     def recovered(self, count: int, limit_s: float = 60.0) -> dict[str, Any]:
-        """The newest incident, once as many are behind the job."""
+        """Return the newest incident, once the job has recovered from ``count`` of them."""
 
         def behind() -> Any:
             done = [i for i in self.items("incidents") if i["recovery_seconds"]]
@@ -266,7 +266,7 @@ class Job:
         assert {"NonFinite", "RolledBack", "RestoreTested"} <= set(self.reasons())
 
     def assert_cancel_ends_a_sleeper(self, file: str = "sleep") -> None:
-        """Make a rank sleep, so that SIGTERM cannot end it, and cancel the job. ``file``: tells the script to sleep."""
+        """Make a rank sleep, so that SIGTERM cannot end it, and cancel the job. The script sleeps when ``file`` appears."""
         before = len(self.items("incidents"))
         (asleep := self.home / "work" / file).touch()
         wait_for("a rank sleeps", lambda: not asleep.exists())
@@ -292,7 +292,7 @@ class Job:
 
 
 def shakespeare(server: Server, **spec: Any) -> Job:
-    """The training that ends with the weights of the ``uninterrupted`` one, whatever happens to it."""
+    """Submit the training that must end with the weights of the ``uninterrupted`` one, despite any faults."""
     command = ["python", "train.py", "--steps", str(STEPS), "--sample", "1"]
     checkpoint = {"every_steps": 40, "snapshot_every_steps": 1} | spec.pop("checkpoint", {})
     return server.example("shakespeare", command, checkpoint=checkpoint, **spec)
@@ -307,7 +307,7 @@ def weights(job: Job) -> str:
 
 @pytest.fixture(scope="session")
 def uninterrupted(shared: Server) -> str:
-    """Weights of the training that nothing happened to."""
+    """Weights of the training without faults."""
     job = shakespeare(shared)
     assert job.wait(200)["state"] == "SUCCEEDED"
     assert job.items("incidents") == []

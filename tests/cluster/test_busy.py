@@ -1,4 +1,4 @@
-"""A machine with far more to do than it has cores for: everything ends right, only later."""
+"""On a heavily overloaded machine, everything still ends correctly, only later."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checkpoints of a real job: tried at once, damaged for real, and passed over when they are needed."""
+"""Checkpoints of a real job: tested at once, really damaged, and then skipped during a restore."""
 
 from __future__ import annotations
 

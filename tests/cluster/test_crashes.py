@@ -26,11 +26,11 @@ from .crashing import POINTS
 pytestmark = pytest.mark.cluster
 CRASHING = Path(__file__).with_name("crashing.py")
 AT_ONCE = 3  # jobs that run beside each other
-FOUND_S = 5.0  # within which the true end of a job is told by its group, whenever a server hears of it
+FOUND_S = 5.0  # tolerance for a job's reported end time, however late a server learns of the end
 
 
 class Life:
-    """A job, what was done to it, and what must be told of it."""
+    """A job, the actions applied to it, and what the server must report about it."""
 
     def __init__(self, job: Job, kind: str) -> None:
         self.job, self.kind = job, kind
@@ -60,7 +60,7 @@ class Life:
         self.let_end = True
 
     def check(self) -> None:
-        """What is told of it in the end is what its own notes say."""
+        """Check that the server's final record matches the job's own notes."""
         job, notes, incidents = self.job.get(), self.notes, self.job.items("incidents")
         told = f"{job} {notes} {incidents} {self.job.items('events')}"
         assert not [note for note in notes if note["what"] == "beside another"], told
@@ -134,7 +134,7 @@ class Trial:
                 life.kill_rank() if what == "kill" and not life.killed else life.end()
 
     def _meanwhile(self) -> None:
-        """While no server lives: a job may end, long before the next one hears of it."""
+        """Sometimes end a job while no server runs, long before the next server learns of that."""
         running = [life for life in self.lives if not (life.cancelled or life.let_end) and life.running]
         if running and self.dice.random() < 0.5:
             self.dice.choice(running).end()
@@ -191,7 +191,7 @@ class Trial:
         return {life.job.id: found[life.job.id] for life in self.lives}
 
     def settle(self) -> None:
-        """Everything ends; then all of it is checked."""
+        """End all jobs, then check them."""
         for life in self.lives:
             if life.suspended:
                 self.server.post(f"/jobs/{life.job.id}/resume")

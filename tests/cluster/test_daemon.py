@@ -1,4 +1,4 @@
-"""The embedded Ray: found again, side by side with others, gone without a trace, and silent without taking us along."""
+"""The embedded Ray cluster: it is found again, runs beside others, leaves no trace, and can hang without blocking us."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def nodes(cluster: embedded_cluster.Cluster, state_dir: Path) -> Iterator[RayClu
 
 
 def _ask(cluster: embedded_cluster.Cluster, program: str) -> Any:
-    """What a client of Ray, which never shares our process, makes ``told``. It leaves without waiting for Ray's own threads."""
+    """Run a Ray client in another process and return its variable ``told``. It exits without waiting for Ray's threads."""
     before = "import json, os, sys\nfrom orchestrator.adapters.ray import session\nsession.connect(*sys.argv[1:])\nimport ray\n"
     after = "\nprint(json.dumps(told), flush=True)\nos._exit(0)"
     command = [sys.executable, "-c", before + program + after, cluster.address, cluster.token]
@@ -131,7 +131,7 @@ def test_its_secret_is_the_owners_and_its_ports_are_the_machines(state_dir: Path
     assert {c.laddr.ip.removeprefix("::ffff:") for c in listening} == {"127.0.0.1"}
 
 
-def test_no_process_of_it_hears_the_terminal_of_the_server(cluster: embedded_cluster.Cluster) -> None:
+def test_its_processes_are_detached_from_the_servers_terminal(cluster: embedded_cluster.Cluster) -> None:
     assert all(os.getsid(process.pid) != os.getsid(0) for process in _marked(cluster))
 
 
@@ -189,7 +189,7 @@ def test_a_control_service_that_is_silent_is_unavailable_until_it_speaks(cluster
     assert len(nodes.nodes()) == 3
 
 
-def test_nobody_at_the_address_is_unavailable_at_once(cluster: embedded_cluster.Cluster) -> None:
+def test_an_address_without_a_listener_is_unavailable_at_once(cluster: embedded_cluster.Cluster) -> None:
     began = time.monotonic()
     with pytest.raises(Unavailable, match=r"cannot connect to 127\.0\.0\.1:1:"):
         session.connect("127.0.0.1:1", "token")

@@ -1,4 +1,4 @@
-"""However a job ends, nothing of it is left: no process, actor, placement group or shared memory; and its logs are whole."""
+"""However a job ends, it leaves no process, actor, placement group or shared memory behind, and its logs are complete."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def assert_all_free(server: Server, job: Job) -> None:
 
 
 def zombies(job: Job) -> list[str]:
-    """Ended processes below the job's agents and launchers that nobody has collected."""
+    """Return the unreaped processes below the job's agents and launchers."""
     found, parents = [], {*job.actors("Agent"), *job.processes()}
     for folder in Path("/proc").iterdir():
         if folder.name.isdigit():
@@ -86,7 +86,7 @@ def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer
 
 @pytest.mark.slow
 def test_daemons_and_helpers_end_with_their_rank_their_agent_and_their_job(server: Server) -> None:
-    hidden = f"{os.getpid()}.{time.monotonic_ns()}"  # its environment is empty, so it is known by what it is told
+    hidden = f"{os.getpid()}.{time.monotonic_ns()}"  # its environment is empty, so we find it by its argument
     job = server.counting("0:3:orphan", env={"HIDDEN": hidden})
     for end in ("rank", "launcher", "agent", "job"):
         wait_for("the hidden daemon runs", lambda: started(hidden))

@@ -1,4 +1,4 @@
-"""From the command line to real ranks: uploads that leave things out, and jobs that go on from another one with other settings."""
+"""From the command line to real ranks: uploads that exclude files, and jobs that continue another job with new settings."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def job_file(folder: Path, **fields: Any) -> str:
 
 
 @pytest.mark.slow
-def test_a_job_goes_on_from_another_with_other_settings(server: Server, tmp_path: Path) -> None:
+def test_a_job_continues_from_another_with_other_settings(server: Server, tmp_path: Path) -> None:
     (tmp_path / "code" / "runs").mkdir(parents=True)
     shutil.copy(SCRIPTS / "adds.py", tmp_path / "code" / "train.py")
     common: dict[str, Any] = {"command": ["python", "train.py"], "checkpoint": {"every_steps": 10}}

@@ -18,7 +18,7 @@ from tests.cluster.conftest import Job, Server, kill, running, weights
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.soak, pytest.mark.timeout(900)]
 
 DETERMINISTIC = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "XLA_FLAGS": "--xla_gpu_deterministic_ops=true"}
-# Framework -> the example's folder, code that runs before it, an expression that is true with a GPU, and what to install for that.
+# Framework -> the example's folder, setup code, an expression that is true with a GPU, and the packages to install.
 FRAMEWORKS = {
     "pytorch": (".", "import torch; torch.use_deterministic_algorithms(True)", "torch.cuda.is_available()", "a CUDA build of torch"),
     "tensorflow": ("with_tensorflow", "import tensorflow as tf", "bool(tf.config.list_logical_devices('GPU'))", "tensorflow[and-cuda]"),

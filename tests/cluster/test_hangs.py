@@ -105,7 +105,7 @@ QUIET = "import os, time\nprint('up', flush=True)\ntime.sleep(1000 if os.environ
 
 
 @pytest.mark.slow
-def test_a_script_without_steps_that_is_silent_is_not_started_for_ever(server: Server) -> None:
+def test_a_silent_script_without_steps_is_not_restarted_forever(server: Server) -> None:
     job = server.submit({"train.py": QUIET}, framework="plain", resources={"nodes": 1}, checkpoint={}, timeouts={"silence_s": 1})
     ended = job.wait()
     assert (ended["state"], ended["reason"]) == ("FAILED", "NoProgress")

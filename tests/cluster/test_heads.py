@@ -1,4 +1,4 @@
-"""Ray's head is lost with all that it knew: the server lives, tells the truth meanwhile, gets the cluster back and the jobs go on."""
+"""Ray's head dies with all its state. The server survives, reports the outage, gets the cluster back, and the jobs continue."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Watch:
 
 
 def assert_truthful(seen: list[tuple[float, dict[str, Any]]], lost_at: float, attempt: int) -> None:
-    """RUNNING without a mark is said of the lost attempt for moments only."""
+    """Check that the lost attempt shows as RUNNING without the unreachable mark only briefly."""
     wrong = [
         (round(at - lost_at, 1), answer["state"], answer["reason"])
         for at, answer in seen
@@ -110,7 +110,7 @@ class ExistingRay:
         return found
 
     def kill(self, name: str = "") -> float:
-        """All of it, but for ranks, or what has that name."""
+        """Kill all its processes except ranks, or only those with this name."""
         for process in self.processes(name):
             with contextlib.suppress(psutil.Error):
                 if "KEEPSTEP_GROUP" not in process.environ():
@@ -146,9 +146,9 @@ def joined(existing: ExistingRay, tmp_path: Path) -> Iterator[Server]:
 @pytest.mark.parametrize(
     ("lost", "until_relaunch"),
     [("", False), pytest.param("", True, marks=pytest.mark.soak), pytest.param("gcs_server", True, marks=pytest.mark.soak)],
-    ids=["all of it", "until the relaunch", "its control service only"],
+    ids=["the whole cluster", "until the relaunch", "its control service only"],
 )
-def test_an_existing_ray_goes_away_and_comes_back_anew(existing: ExistingRay, joined: Server, lost: str, until_relaunch: bool) -> None:
+def test_an_existing_ray_dies_and_is_restarted(existing: ExistingRay, joined: Server, lost: str, until_relaunch: bool) -> None:
     """The relaunch waits 75 s for ranks that may have outlived the old Ray."""
     job = alone(joined, resources={"nodes": 1, "processes_per_node": 2})
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
@@ -231,7 +231,7 @@ def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own
 
 
 @pytest.mark.slow
-def test_a_run_that_had_ended_unseen_before_the_head_was_lost_is_not_begun_again(own_server: Server) -> None:
+def test_a_run_that_ended_unseen_before_the_head_was_lost_is_not_restarted(own_server: Server) -> None:
     job = own_server.counting()
     job.wait_state("RUNNING")
     own_server.kill()

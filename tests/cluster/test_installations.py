@@ -1,4 +1,4 @@
-"""Two installations of KeepStep on one Ray cluster: neither sees nor ends what is the other's, and each removes what is its own."""
+"""Two KeepStep installations on one Ray cluster: each cleans up its own groups, and neither sees or ends the other's."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def assert_undisturbed(job: Job, pid: int) -> None:
     assert (now["state"], now["attempt"], now["restarts"], job.pid(0)) == ("RUNNING", 1, 0, pid)
 
 
-def test_each_ends_what_is_its_own_and_unknown_or_ended_and_nothing_else(
+def test_each_removes_only_its_own_unknown_or_ended_groups(
     servers: list[Server], cluster: embedded_cluster.Cluster, tmp_path: Path
 ) -> None:
     ours, theirs = servers

@@ -1,4 +1,4 @@
-"""Submits, kills and cancels at random moments, many at a time: nothing of any job is left, neither in Ray nor outside of it."""
+"""Many concurrent submits, kills and cancels at random moments leave nothing behind, in Ray or on the machine."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ VICTIMS = ("rank", "both ranks", "launcher", "agent", "coordinator")
 
 
 def ray_view(record: Path) -> dict[str, Any]:
-    """Of the cluster that a cluster.json tells of, by a client of its own."""
+    """Return Ray's view of the cluster that a cluster.json describes, using a separate client."""
     command = [sys.executable, str(SCRIPTS / "ray_view.py"), str(record)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
     view: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])

@@ -1,4 +1,4 @@
-"""State from another node's memory, through Ray: the job ends with the weights of the run that nothing happened to."""
+"""State from another node's memory, through Ray: the job ends with the weights of an undisturbed run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A secret reaches the ranks, and of it nothing is found anywhere else, while they run and after: no file, answer, log or command line."""
+"""A secret reaches the ranks. It never appears in any file, response, log or command line, during or after the run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real training job that is taken off its nodes and brought back: nothing of it is left meanwhile, and no step is lost."""
+"""A real training job is suspended and resumed. It holds no resources meanwhile, and loses no step."""
 
 from __future__ import annotations
 

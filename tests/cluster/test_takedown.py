@@ -1,4 +1,4 @@
-"""`keepstep down` ends a cluster and nothing that is known: neither how a run has ended, nor jobs that run in another cluster."""
+"""`keepstep down` ends a cluster, but keeps the outcomes of runs and leaves jobs in other clusters alone."""
 
 from __future__ import annotations
 

@@ -114,7 +114,7 @@ def test_server_stops_and_comes_back_while_a_job_goes_on_and_down_leaves_nothing
     assert "nothing is running" in keepstep(environment, "down").stdout
 
 
-def test_taken_port_is_told_before_anything_starts(environment: dict[str, str], tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported_before_anything_starts(environment: dict[str, str], tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         done = keepstep(environment, "up", "--port", str(taken.getsockname()[1]))
     assert done.returncode == 2

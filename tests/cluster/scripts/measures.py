@@ -1,4 +1,4 @@
-"""Reports metrics from which a test can tell who made each step, until step $STEPS or until the file ``enough`` exists."""
+"""Reports metrics that show which process made each step, until step $STEPS or until the file ``enough`` exists."""
 
 import os
 import time
