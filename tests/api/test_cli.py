@@ -32,16 +32,16 @@ def keepstep(*arguments: str, **environment: str) -> subprocess.CompletedProcess
     if any(name.startswith("PYTHON") for name in environment):
         program = [sys.executable, "-m", "api.cli.main", *arguments]
         return subprocess.run(program, capture_output=True, text=True, timeout=60, env={**os.environ, **environment})
-    told, said = (io.TextIOWrapper(io.BytesIO(), "utf-8") for _ in range(2))
+    stdout, said = (io.TextIOWrapper(io.BytesIO(), "utf-8") for _ in range(2))
     code: int | str | None = 0
-    with patch.object(sys, "argv", command), patch.dict(os.environ, environment), redirect_stdout(told), redirect_stderr(said):
+    with patch.object(sys, "argv", command), patch.dict(os.environ, environment), redirect_stdout(stdout), redirect_stderr(said):
         try:
             main()
         except SystemExit as end:
             code = end.code
-    for stream in (told, said):
+    for stream in (stdout, said):
         stream.seek(0)
-    return subprocess.CompletedProcess(command, int(code or 0), told.read(), said.read())
+    return subprocess.CompletedProcess(command, int(code or 0), stdout.read(), said.read())
 
 
 def job_file(folder: Path, **fields: object) -> Path:
@@ -87,12 +87,12 @@ def test_submit_and_plan_summarize_the_upload(server: Running, tmp_path: Path) -
         (code / str(number) / "x.bin").write_bytes(b"x" * 1024 * number)
     path = str(job_file(tmp_path, working_dir="code"))
     done = keepstep("submit", "-d", "-f", path)
-    told = [
+    expected = [
         "upload: 1 file, 6 B",
         *(f"left out: {n}/x.bin, {n} KiB: .gitignore line 1 (*.bin)" for n in (6, 5, 4, 3, 2)),
         "left out: 2 more",
     ]
-    assert done.stderr.splitlines() == told
+    assert done.stderr.splitlines() == expected
     server.control.reconciler.once()
     assert keepstep("retry", done.stdout.strip(), "-d", "--working-dir", str(code)).returncode == 2  # it has not ended
     twice = keepstep("retry", done.stdout.strip(), "-d", "--working-dir", str(code), "--set", "working_dir=other")
@@ -235,12 +235,12 @@ REST = "name: a\nframework: plain\ncommand: [a]\n"
 def test_names_that_occur_twice_in_a_file(tmp_path: Path, text: str, fields: list[str]) -> None:
     path = tmp_path / "job.yaml"
     path.write_text(text)
-    told: list[str] = []
+    notices: list[str] = []
     try:
         reader.read(path)
     except BadInput as error:
-        told.extend(error.lines)
-    assert told == [f"{field}: is given twice; remove one" for field in fields]
+        notices.extend(error.lines)
+    assert notices == [f"{field}: is given twice; remove one" for field in fields]
 
 
 def test_errors_say_what_to_do(server: Running, tmp_path: Path) -> None:

@@ -134,8 +134,8 @@ def _caller(operation: Any, refs: list[str], token: str | None) -> Callable[[Any
         if "follow" in (case.query or {}) and case.path_parameters["ref"] != FINAL:
             del case.query["follow"]  # such a stream ends with its job
         answer = case.call(headers={"Authorization": f"Bearer {token}"} if token else {}, timeout=20)
-        told = f"{case.as_curl_command()}\n{answer.status_code} {answer.text[:500]}"
-        assert answer.status_code < 500, told
+        details = f"{case.as_curl_command()}\n{answer.status_code} {answer.text[:500]}"
+        assert answer.status_code < 500, details
         case.validate_response(answer, checks=CHECKS)
 
     return call

@@ -146,6 +146,6 @@ def test_the_exit_code_shows_the_result(settings: Settings) -> None:
     assert answer.exit_code == 1
     found = {item["name"]: item for item in json.loads(answer.stdout)["items"]}
     assert found["state folder"]["remedy"].startswith("run `chmod 600 ")
-    told = runner.invoke(app, ["doctor", "--state-dir", str(settings.state_dir)])
-    assert "PROBLEM" in told.stdout
-    assert "state folder: run `chmod 600" in told.stderr
+    plain = runner.invoke(app, ["doctor", "--state-dir", str(settings.state_dir)])
+    assert "PROBLEM" in plain.stdout
+    assert "state folder: run `chmod 600" in plain.stderr

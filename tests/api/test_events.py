@@ -44,8 +44,8 @@ def test_characters_that_end_lines_elsewhere_are_sent_as_they_are(server: Runnin
     found = server.control.store.job(job["id"])
     assert found is not None
     server.control.store.save_intent(found, Event(found.id, 1.0, "Told", text))
-    told = [event.data["message"] for event in itertools.islice(follow(server, job["id"]), 2)]
-    assert told[1] == text
+    messages = [event.data["message"] for event in itertools.islice(follow(server, job["id"]), 2)]
+    assert messages[1] == text
 
 
 def test_a_bad_id_is_refused_and_a_job_that_is_not_there_is_not_found(server: Running) -> None:
@@ -71,7 +71,7 @@ def test_the_command_follows_to_the_end(server: Running) -> None:
         first = follower.stdout.readline()
         server.http.post(f"/api/v1/jobs/{job}/cancel")
         server.control.reconciler.once()
-        rest, told = follower.communicate(timeout=60)
-    assert follower.returncode == 0, told
+        rest, stderr = follower.communicate(timeout=60)
+    assert follower.returncode == 0, stderr
     assert "Submitted: submitted as" in first
     assert "Cancelled: " in rest.splitlines()[-1]

@@ -38,10 +38,10 @@ def test_codes() -> None:
 
 
 def test_commands() -> None:
-    told = re.findall(r"`([a-z]+(?: [a-z-]+)?)", section("user-guide.md", "## Command line"))
+    documented = re.findall(r"`([a-z]+(?: [a-z-]+)?)", section("user-guide.md", "## Command line"))
     for name, command in get_command(app).commands.items():  # type: ignore[attr-defined]
         for below in getattr(command, "commands", [None]):
-            assert any(f"{text} ".startswith(f"{name} {below or ''}".strip() + " ") for text in told), (name, below)
+            assert any(f"{text} ".startswith(f"{name} {below or ''}".strip() + " ") for text in documented), (name, below)
 
 
 def test_methods_of_the_client() -> None:

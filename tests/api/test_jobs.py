@@ -49,9 +49,9 @@ def test_an_unreadable_job_record_is_reported_and_affects_no_other_job(server: R
     listed = server.http.get("/api/v1/jobs").json()
     assert ([job["id"] for job in listed["items"]], listed["next_cursor"]) == ([good], None)
     for method, path in (("GET", bad), ("GET", "bad/events"), ("POST", f"{bad}/cancel"), ("DELETE", bad)):
-        told = server.http.request(method, f"/api/v1/jobs/{path}")
-        assert (told.status_code, told.json()["code"]) == (500, "record_unreadable")
-        assert told.json()["detail"].startswith(f"a record of job {bad} in the table jobs cannot be read; see the server's log")
+        response = server.http.request(method, f"/api/v1/jobs/{path}")
+        assert (response.status_code, response.json()["code"]) == (500, "record_unreadable")
+        assert response.json()["detail"].startswith(f"a record of job {bad} in the table jobs cannot be read; see the server's log")
     assert server.http.post("/api/v1/jobs/good/cancel").status_code == 200
     server.control.reconciler.once()
     assert server.http.delete(f"/api/v1/jobs/{good}").status_code == 204

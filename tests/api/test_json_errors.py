@@ -44,9 +44,9 @@ def test_no_server(tmp_path: Path) -> None:
     for command in (["ls"], ["logs", "-f", "a"], ["wait", "a"]):
         done = keepstep(*command, "--json", "--state-dir", str(tmp_path))
         assert (done.returncode, json.loads(done.stderr)["status"]) == (2, 503)
-        told = keepstep(*command, "--state-dir", str(tmp_path)).stderr
+        stderr = keepstep(*command, "--state-dir", str(tmp_path)).stderr
         how = "start one with `keepstep up`, or set KEEPSTEP_SERVER and KEEPSTEP_TOKEN to use another"
-        assert told == f"error: no server runs on the state folder {tmp_path}; {how}\n"
+        assert stderr == f"error: no server runs on the state folder {tmp_path}; {how}\n"
 
 
 def test_a_wait_that_takes_too_long(server: Running) -> None:

@@ -347,21 +347,21 @@ def test_hanging_storage_blocks_only_its_own_logs(server: Running, monkeypatch: 
 
 def test_restarts_of_ranks_are_reported(server: Running) -> None:
     logs = Logs(server)
-    told: list[int] = []
+    generations: list[int] = []
 
     def watch() -> None:
-        told.extend(event.data["generation"] for event in logs.follow() if event.kind == "job")
+        generations.extend(event.data["generation"] for event in logs.follow() if event.kind == "job")
 
     watcher = threading.Thread(target=watch)
     watcher.start()
-    while not told:
+    while not generations:
         time.sleep(0.01)
     logs._save(generation=10)
-    while len(told) < 2:
+    while len(generations) < 2:
         time.sleep(0.01)
     logs.end()
     watcher.join()
-    assert told[:2] == [9, 10]
+    assert generations[:2] == [9, 10]
 
 
 def test_an_idle_stream_sends_keepalives(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -80,8 +80,8 @@ def test_what_a_server_had_in_an_open_storage_is_closed_when_it_starts(open_plac
     storage = make(open_place / "data", 0o755)
     for name in ("jobs", "bundles", "photos"):
         make(storage / name, 0o755)
-    told = found("storage", tmp_path, storage=str(storage))
-    assert told == (f"every user of this machine can read {storage}/jobs", f"run `chmod o= {storage}/jobs`")
+    finding = found("storage", tmp_path, storage=str(storage))
+    assert finding == (f"every user of this machine can read {storage}/jobs", f"run `chmod o= {storage}/jobs`")
     close_storage(str(storage))
     assert [mode(storage / name) for name in (".", "jobs", "bundles", "photos")] == [0o755, 0o700, 0o700, 0o755]
     assert found("storage", tmp_path, storage=str(storage)) is None
@@ -110,8 +110,8 @@ def test_doctor_finds_folders_that_others_can_replace(open_place: Path) -> None:
     state, storage = make(open_place / "state", 0o700), make(open_place / "storage", 0o700)
     open_place.chmod(0o777)
     for check, folder in (("state folder", state), ("storage", storage)):
-        told = f"every user of this machine can replace {folder}"
-        assert found(check, state, storage=str(storage)) == (told, f"run `chmod +t {open_place}`")
+        expected = f"every user of this machine can replace {folder}"
+        assert found(check, state, storage=str(storage)) == (expected, f"run `chmod +t {open_place}`")
     open_place.chmod(0o1777)
     assert found("storage", state, storage=str(storage)) is None
 
@@ -121,8 +121,8 @@ def test_doctor_finds_a_name_that_another_user_has_taken(tmp_path: Path, monkeyp
     taken = make(tmp_path / "keepstep-0", 0o777)
     os.chown(taken, NOBODY, NOBODY)
     monkeypatch.setattr(doctor, "SHM", taken)
-    told = (f"{taken} belongs to user nobody, so KeepStep cannot keep private files there", f"run `sudo rm -r {taken}`")
-    assert found("shared memory", tmp_path) == told
+    expected = (f"{taken} belongs to user nobody, so KeepStep cannot keep private files there", f"run `sudo rm -r {taken}`")
+    assert found("shared memory", tmp_path) == expected
 
 
 def test_two_users_have_different_folders_on_one_machine() -> None:

@@ -136,9 +136,9 @@ def test_a_failed_folder_removal_is_reported_and_retried(yard: Yard, monkeypatch
         yard.look(None)
     assert yard.ids() == {job_id}
     events = yard.server.http.get(f"/api/v1/jobs/{job_id}/events").json()["items"]
-    told = [event["message"] for event in events if event["reason"] == "NotRemoved"]
-    assert len(told) == 1
-    assert str(yard.folder(job_id)) in told[0]
+    messages = [event["message"] for event in events if event["reason"] == "NotRemoved"]
+    assert len(messages) == 1
+    assert str(yard.folder(job_id)) in messages[0]
     yard.look(None)
     assert (yard.ids(), yard.folder(job_id).exists()) == (set(), False)
 

@@ -80,10 +80,10 @@ def test_each_bad_field_is_reported_once_without_its_value(
 ) -> None:
     status, problem = post(server, path, **fields)
     assert status == 422
-    told = {error["field"]: error["message"] for error in problem["errors"]}
-    assert len(problem["errors"]) == len(told)
-    assert told.keys() == expected.keys()
-    assert all(text in told[field] for field, text in expected.items())
+    messages = {error["field"]: error["message"] for error in problem["errors"]}
+    assert len(problem["errors"]) == len(messages)
+    assert messages.keys() == expected.keys()
+    assert all(text in messages[field] for field, text in expected.items())
 
 
 def test_another_value_is_another_body(server: Running) -> None:

@@ -41,9 +41,12 @@ def test_job_events_are_logged(server: Running, caplog: pytest.LogCaptureFixture
     server.control.reconciler.once()
     events = server.http.get(f"{path}/events").json()["items"]
     assert server.http.delete(path).status_code == 204
-    told = [json.loads(JsonLines().format(record)) for record in caplog.records if record.name == "orchestrator.jobs.event_log"]
-    assert {line["job"] for line in told} == {answer.json()["id"]}
-    assert [(line["reason"], line["message"]) for line in told[:-1]] == [(event["reason"], event["message"]) for event in events]
+    logged = [json.loads(JsonLines().format(record)) for record in caplog.records if record.name == "orchestrator.jobs.event_log"]
+    assert {line["job"] for line in logged} == {answer.json()["id"]}
+    assert [(line["reason"], line["message"]) for line in logged[:-1]] == [(event["reason"], event["message"]) for event in events]
     assert {"Submitted", "SuspendRequested", "ResumeRequested", "CancelRequested", "Cancelled"} <= {event["reason"] for event in events}
-    assert (told[-1]["reason"], told[-1]["message"]) == ("Deleted", "a user deleted the job; its checkpoints, logs and history are gone")
+    assert (logged[-1]["reason"], logged[-1]["message"]) == (
+        "Deleted",
+        "a user deleted the job; its checkpoints, logs and history are gone",
+    )
     assert "hunter2" not in caplog.text

@@ -119,8 +119,8 @@ def test_only_these_print_around_the_guard() -> None:
 def test_json_stays_exact(capsys: pytest.CaptureFixture[str]) -> None:
     for value in (EVIL, "\x00\x9b\x7f\ud800\U000e0001", "🚀 é\xa0", {EVIL: [EVIL]}):
         show.as_json(value)
-        told = capsys.readouterr().out
-        assert (json.loads(told), steering(told)) == (value, set())
+        output = capsys.readouterr().out
+        assert (json.loads(output), steering(output)) == (value, set())
     assert "🚀" in visible("🚀 é")
 
 
@@ -141,20 +141,20 @@ def test_json_stays_exact(capsys: pytest.CaptureFixture[str]) -> None:
 )
 def test_logs_keep_colors_and_nothing_else(written: str, shown: str) -> None:
     for size in (1, 2, 3, 5, len(written)):  # at different chunk boundaries
-        with redirect_stdout(io.StringIO()) as told:
+        with redirect_stdout(io.StringIO()) as output:
             log = Log()
             for start in range(0, len(written), size):
                 log.write(written[start : start + size])
             log.end()
-        assert told.getvalue() == shown
+        assert output.getvalue() == shown
 
 
 def test_an_escape_sequence_without_end_holds_nothing_back() -> None:
-    with redirect_stdout(io.StringIO()) as told:
+    with redirect_stdout(io.StringIO()) as output:
         log = Log()
         for _ in range(100):
             log.write("\x1b]0;" + "x" * 100)
-        assert told.getvalue().count("x") > 5000
+        assert output.getvalue().count("x") > 5000
 
 
 def test_raw_logs_are_as_they_were_written(server: Running) -> None:

@@ -119,11 +119,11 @@ def test_low_memory_is_reported_once_and_training_continues(
     assert error.count("keepstep: ") == 1
     assert words in error
     assert "Enlarge shared memory" in error
-    told = notes(shm, frozenset())
-    ((rank, reason, text),) = told.values()
+    reported = notes(shm, frozenset())
+    ((rank, reason, text),) = reported.values()
     assert (rank, reason) == (0, EventReason.SNAPSHOTS_DEGRADED)
     assert f"keepstep: {text}\n" == error
-    assert notes(shm, frozenset(told)) == {}
+    assert notes(shm, frozenset(reported)) == {}
     assert len(steps(shm)) == slots
 
 

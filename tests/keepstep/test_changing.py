@@ -24,15 +24,15 @@ def test_a_script_that_asks_for_the_step_resumes_in_every_stage(warm: Warm, shm:
     kills = {3: 3, 4: 4, 5: 5, 7: 7, 9: 9}
     straight = broken_and_uninterrupted(warm, shm, 2, 10, "train_stages.py STEPS asks", kills)
     assert "trains=['0.weight', '0.bias', '2.weight', '2.bias']" in next(rest for key, rest in straight[0].items() if "weights=" in key)
-    told = {reason for _, reason, _ in notes(shm, ()).values()}
-    assert told == {EventReason.STATE_CHANGED}
+    reasons = {reason for _, reason, _ in notes(shm, ()).values()}
+    assert reasons == {EventReason.STATE_CHANGED}
 
 
 def test_a_script_that_ignores_the_step_is_warned_at_once(warm: Warm, shm: Path) -> None:
     warm.run(shm, 1, "train_stages.py 8 forgets", [0])
-    told = [f"{reason}: {text}" for _, reason, text in notes(shm, ()).values()]
-    assert len(told) == 2, told
-    changed, lost = sorted(told)
+    messages = [f"{reason}: {text}" for _, reason, text in notes(shm, ()).values()]
+    assert len(messages) == 2, messages
+    changed, lost = sorted(messages)
     assert "model gained 0.scale; optimizer gained parameter group 1. A restart from step 5 or later will fail unless" in changed
     assert "StateNotSaved: An optimizer (SGD) trained step 8 but is not saved" in lost
     warm.run(shm, 1, "train_stages.py 8 forgets", [1], {"step": 8, "source": "memory", "staged": None})
@@ -96,10 +96,10 @@ def test_differences_are_named_by_part() -> None:
 
 
 @pytest.mark.parametrize(
-    ("restored", "loop", "told"), [(7, "range(1)", True), (7, "range(run.steps, 8)", False), (None, "range(1)", False)]
+    ("restored", "loop", "warned"), [(7, "range(1)", True), (7, "range(run.steps, 8)", False), (None, "range(1)", False)]
 )
 def test_a_loop_that_ignores_the_restored_step_is_reported_after_a_restart(
-    shm: Path, tmp_path: Path, restored: int | None, loop: str, told: bool
+    shm: Path, tmp_path: Path, restored: int | None, loop: str, warned: bool
 ) -> None:
     script = tmp_path / "train.py"
     script.write_text(f"for epoch in {loop}:\n    run.step()\n")
@@ -111,5 +111,5 @@ def test_a_loop_that_ignores_the_restored_step_is_reported_after_a_restart(
     again.restore(model=model)
     exec(compile(script.read_text(), str(script), "exec"), {"run": again})
     found = [text for _, reason, text in notes(shm, ()).values() if reason is EventReason.LOOP_STARTS_OVER]
-    assert bool(found) is told
-    assert not told or found[0].startswith("Training resumed after step 7, but the loop at train.py:1 always runs its full number")
+    assert bool(found) is warned
+    assert not warned or found[0].startswith("Training resumed after step 7, but the loop at train.py:1 always runs its full number")

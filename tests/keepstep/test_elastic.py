@@ -55,8 +55,8 @@ def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: 
         for other in drawn[2:]:  # equal where all ranks were equal, else of its own
             assert [other[name] == drawn[0][name] for name in ("numpy", "same")] == [True, True]
             assert not any(other[name] in (drawn[0][name], drawn[1][name]) for name in ("python", "torch", "draw"))
-        told = [line for rank in range(ranks) for line in warm.text(rank).splitlines() if line.startswith("keepstep:")]
-        assert told == [f"keepstep: Resuming step 3 of 2 ranks with {ranks} ranks." + DERIVED[ranks]]
+        notices = [line for rank in range(ranks) for line in warm.text(rank).splitlines() if line.startswith("keepstep:")]
+        assert notices == [f"keepstep: Resuming step 3 of 2 ranks with {ranks} ranks." + DERIVED[ranks]]
 
 
 DERIVED = {1: "", 3: " New random seeds for ranks from 2 on: draw, python, torch"}

@@ -52,7 +52,7 @@ def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int
 
 
 @pytest.mark.parametrize(
-    ("facts", "told"),
+    ("facts", "expected"),
     [
         ({"best_step": 41, "checkpoint_step": 40}, "it continues from the checkpoint of step 40, 1 step behind its last one"),
         ({"best_step": 40, "checkpoint_step": 40}, "it continues from the checkpoint of step 40, its last step"),
@@ -61,20 +61,20 @@ def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int
         ({"origin": Origin("job-p", "/c/7", 7)}, "it continues from the checkpoint of step 7, its last step"),
     ],
 )
-def test_the_resume_point_is_reported_when_the_group_has_vanished(facts: dict[str, Any], told: str) -> None:
+def test_the_resume_point_is_reported_when_the_group_has_vanished(facts: dict[str, Any], expected: str) -> None:
     step = look(running(**SUSPEND, **facts), HALFWAY, GONE)
     assert step.job.failures == step.job.open_incidents == ()
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
-    assert rests.message == f"suspended; all its processes have ended; its group disappeared before it reported an outcome; {told}"
+    assert rests.message == f"suspended; all its processes have ended; its group disappeared before it reported an outcome; {expected}"
 
 
-@pytest.mark.parametrize(("unsaved", "told"), [("full", "its newest state could not be saved: full; "), (None, "")])
-def test_a_suspended_job_says_why_its_last_state_was_not_saved(unsaved: str | None, told: str) -> None:
+@pytest.mark.parametrize(("unsaved", "expected"), [("full", "its newest state could not be saved: full; "), (None, "")])
+def test_a_suspended_job_says_why_its_last_state_was_not_saved(unsaved: str | None, expected: str) -> None:
     view = ended(Outcome.STOPPED, reason="Stopped", message="ended on request", unsaved=unsaved)
     step = look(running(**SUSPEND, best_step=47, checkpoint_step=40), HALFWAY, view)
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
     assert rests.message == (
-        f"suspended; all its processes have ended; {told}it continues from the checkpoint of step 40, 7 steps behind its last one"
+        f"suspended; all its processes have ended; {expected}it continues from the checkpoint of step 40, 7 steps behind its last one"
     )
 
 

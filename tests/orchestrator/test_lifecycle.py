@@ -344,8 +344,8 @@ def test_a_final_job_stays_as_it_is() -> None:
 def test_each_budget_reports_its_own_failures() -> None:
     kinds = [FailureClass.USER, FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN, FailureClass.OUT_OF_MEMORY]
     failures = (*(Failure(NOW - 60, k, "x", "x", 1) for k in kinds), Failure(NOW - 90_000, FailureClass.USER, "x", "old", 1))
-    told = budgets(job(failures=failures, spec=spec(restart={"max_user_errors": 2, "max_infrastructure": 9})), NOW)
-    assert told == {
+    reported = budgets(job(failures=failures, spec=spec(restart={"max_user_errors": 2, "max_infrastructure": 9})), NOW)
+    assert reported == {
         FailureClass.USER: (1, 2),
         FailureClass.OUT_OF_MEMORY: (1, 3),
         FailureClass.DISK_FULL: (0, 3),

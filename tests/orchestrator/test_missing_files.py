@@ -48,13 +48,13 @@ def failed(excerpt: str) -> GroupReport:
     ],
 )
 def test_the_rule_is_named(excerpt: str, path: str | None, rule: str | None) -> None:
-    told = explained(failed(excerpt), JOB)
+    result = explained(failed(excerpt), JOB)
     if path is None or rule is None:
-        assert told == failed(excerpt)
+        assert result == failed(excerpt)
         return
     why = f"; {path} was not uploaded: {LEFT_OUT[rule]}; to upload it, "
-    assert told.incidents[0].message.startswith(f"user_error: rank 0 failed{why}")
-    assert told.message.startswith(f"it failed{why}")
+    assert result.incidents[0].message.startswith(f"user_error: rank 0 failed{why}")
+    assert result.message.startswith(f"it failed{why}")
 
 
 def test_the_incident_and_the_verdict_that_are_saved_have_it() -> None:

@@ -11,8 +11,8 @@ STATES, EVENTS, INCIDENTS = "## States and reasons", "### Events", "## Incidents
 
 
 def tokens(since: str, until: str) -> set[str]:
-    told = GUIDE.read_text().partition(since)[2].partition(until)[0]
-    return set(re.findall(r"`([A-Z][a-z]\w+)`", told))
+    section = GUIDE.read_text().partition(since)[2].partition(until)[0]
+    return set(re.findall(r"`([A-Z][a-z]\w+)`", section))
 
 
 def test_the_guide_lists_every_reason_and_no_other() -> None:

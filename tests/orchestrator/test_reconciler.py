@@ -137,9 +137,9 @@ def test_a_failed_removal_is_reported_and_retried(place: Place) -> None:
     place.cluster.remove = lambda *_: _stuck()  # type: ignore[method-assign]
     place.service.cancel(job.id, 0.0)
     place.look(20)
-    told = place.service.job(job.id)
-    assert (told.state, told.reason, told.ended_at) == (JobState.CANCELLING, "NotRemoved", None)
-    assert told.message == "attempt 1 cannot be removed yet: processes [71] on node n1 do not end; KeepStep tries again"
+    current = place.service.job(job.id)
+    assert (current.state, current.reason, current.ended_at) == (JobState.CANCELLING, "NotRemoved", None)
+    assert current.message == "attempt 1 cannot be removed yet: processes [71] on node n1 do not end; KeepStep tries again"
     assert [e.reason for e in place.service.events(job.id, 200, None)[0]].count("NotRemoved") == 1
     place.cluster.remove = remove  # type: ignore[method-assign]
     place.look(2)
@@ -211,11 +211,11 @@ def test_a_job_with_locked_secrets_holds_up_no_other(place: Place) -> None:
     everything = {"resources": {"cpus_per_node": 4}}
     place.submit(secrets={"TOKEN": "hunter2"}, priority=90, **everything)
     place.secrets._vault = FernetVault(lambda make: ())  # as after a start without the key
-    told = place.service.plan(spec(priority=10, **everything))
+    planned = place.service.plan(spec(priority=10, **everything))
     free = place.submit(name="free", priority=10, **everything)
     place.look()
     assert {key[0] for key in place.cluster.groups} == {free.id}
-    assert told == Placement(place.cluster.groups[free.id, 1].spec.nodes)
+    assert planned == Placement(place.cluster.groups[free.id, 1].spec.nodes)
 
 
 def test_a_group_that_was_planned_is_not_made_where_its_secrets_cannot_be_opened(place: Place) -> None:
@@ -244,10 +244,10 @@ def test_a_job_is_not_cancelled_while_a_group_of_an_earlier_attempt_is_there(pla
     place.cluster.remove = lambda *_: _stuck()  # type: ignore[method-assign]
     place.service.cancel(job.id)
     place.look(3)
-    told = place.service.job(job.id)
-    assert (told.state, told.reason, len(place.cluster.groups)) == (JobState.PENDING, "NotRemoved", 1)
+    current = place.service.job(job.id)
+    assert (current.state, current.reason, len(place.cluster.groups)) == (JobState.PENDING, "NotRemoved", 1)
     assert (
-        told.message
+        current.message
         == "an earlier attempt could not be removed yet: processes [71] on node n1 do not end; the job waits, and KeepStep tries again"
     )
     place.cluster.remove = remove  # type: ignore[method-assign]

@@ -89,8 +89,8 @@ def test_a_second_cancel_may_only_shorten_the_grace(place: Place) -> None:
         place.loop.once()
         assert group.end_request is not None
         assert group.end_request.grace_s == used
-    told = [e.message for e in place.service.events(job.id, 200, None)[0] if e.message.startswith("a user ")]
-    assert told == ["a user cancelled the job", *(f"a user shortened the grace period to {s} s" for s in (40, 5))]
+    messages = [e.message for e in place.service.events(job.id, 200, None)[0] if e.message.startswith("a user ")]
+    assert messages == ["a user cancelled the job", *(f"a user shortened the grace period to {s} s" for s in (40, 5))]
 
 
 def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> None:
@@ -169,8 +169,8 @@ def test_a_retry_is_a_new_job_that_continues_from_the_newest_checkpoint(place: P
     ended = place.service.job(child.id)
     assert (ended.state, ended.best_step, ended.failures) == (JobState.SUCCEEDED, 100, ())
     assert place.cluster.secrets[f"{child.id}.1"] == {"TOKEN": "hunter2"}
-    told = [e.message for e in place.service.events(child.id, 200, None)[0]]
-    assert f"resuming from the checkpoint of step {parent.checkpoint_step}" in told
+    messages = [e.message for e in place.service.events(child.id, 200, None)[0]]
+    assert f"resuming from the checkpoint of step {parent.checkpoint_step}" in messages
     assert place.service.job(parent.id) == parent
     second, created = place.service.retry(parent.id)
     assert (created, second.id != child.id) == (True, True)
@@ -272,8 +272,8 @@ def test_a_retry_continues_with_other_settings(place: Place) -> None:
     assert place.service.retry(parent.id, changes=asked) == (child, False)
     assert place.service.retry(parent.id) == (same, False)
     assert code(lambda: place.service.retry(parent.id, changes={**asked, "secrets.TOKEN": "newer"})) == "retry_is_active"
-    told = place.service.events(child.id, 9, None)[0][0].message
-    assert told.endswith("; changed: checkpoint.every_steps, env.LR, secrets.OLD, secrets.TOKEN")
+    message = place.service.events(child.id, 9, None)[0][0].message
+    assert message.endswith("; changed: checkpoint.every_steps, env.LR, secrets.OLD, secrets.TOKEN")
     assert code(lambda: place.service.retry(parent.id, changes={"bundle": "b" * 64})) == "bundle_not_found"
     assert place.service.retry(parent.id, changes={"bundle": "a" * 64})[0].spec.bundle == "a" * 64
     place.service.retry(parent.id, None, "key", {"priority": 7})
@@ -290,8 +290,8 @@ def test_a_job_starts_from_a_checkpoint_of_another(place: Place) -> None:
         assert code(place.service.delete, source.id) == "checkpoint_in_use"
         place.look(90)
         assert (place.service.job(job.id).state, place.service.job(job.id).best_step) == (JobState.SUCCEEDED, 100)
-        told = [e.message for e in place.service.events(job.id, 200, None)[0]]
-        assert f"resuming from the checkpoint of step {source.checkpoint_step}" in told
+        messages = [e.message for e in place.service.events(job.id, 200, None)[0]]
+        assert f"resuming from the checkpoint of step {source.checkpoint_step}" in messages
         place.service.delete(job.id)  # else it is the newest of that name
     older = place.service.starts_from(spec(start_from={"job": source.id, "step": 20}))
     assert older is not None

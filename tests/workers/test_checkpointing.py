@@ -133,7 +133,7 @@ OLD = Prune((found(10).url,))
 
 
 @pytest.mark.parametrize(
-    ("result", "actions", "told"),
+    ("result", "actions", "expected"),
     [
         pytest.param(Saved(AT_40), (), ["CheckpointCommitted: step 40: 0.0 MiB in 0.10 s"], id="committed"),
         pytest.param(Saved(replace(AT_40, generation=2), late=True), (Prune((AT_40.url,)),), [], id="late, its generation has failed"),
@@ -195,10 +195,10 @@ OLD = Prune((found(10).url,))
         ),
     ],
 )
-def test_results(result: Result, actions: Any, told: list[str]) -> None:
+def test_results(result: Result, actions: Any, expected: list[str]) -> None:
     decision = decide_group(trains(), pins(None, None, results=(result,)), NOW)
     assert tuple(a for a in decision.actions if a != READ) == actions
-    assert [f"{e.reason}: {e.message}" for e in decision.group.events] == told
+    assert [f"{e.reason}: {e.message}" for e in decision.group.events] == expected
 
 
 def test_a_copy_interrupted_by_the_end_causes_no_event() -> None:
@@ -252,7 +252,7 @@ LAST = replace(SAVE, last=True)
 
 
 @pytest.mark.parametrize(
-    ("facts", "seen", "actions", "told"),
+    ("facts", "seen", "actions", "expected"),
     [
         pytest.param({}, {"tasks": frozenset({SAVE})}, (), "", id="one that ranks left behind is written"),
         pytest.param({}, {}, (LAST,), "", id="the newest state"),
@@ -267,11 +267,11 @@ LAST = replace(SAVE, last=True)
         pytest.param({}, {"results": (Failed(LAST, "died", agent_died=True),) * 3}, None, "step 40: died", id="agents keep dying"),
     ],
 )
-def test_the_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: Any, told: str) -> None:
+def test_the_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: Any, expected: str) -> None:
     decision = decide_group(group(Stage.FINISHING, **facts), look(*LEFT_40, **seen), NOW)
     assert decision.actions == (STOP if actions is None else actions)
     assert decision.group.outcome == (Outcome.SUCCEEDED if actions is None else None)
-    assert told in decision.group.message
+    assert expected in decision.group.message
 
 
 def test_a_generation_that_has_failed_starts_no_checkpoint() -> None:

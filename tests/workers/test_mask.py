@@ -185,6 +185,6 @@ def test_env_values_that_look_like_secrets_are_masked_too(tmp_path: Path) -> Non
             (report,) = await one.all_ended()
             return repr(report), one.log(0)
 
-    told, log = asyncio.run(run())
+    reported, log = asyncio.run(run())
     assert log.startswith("0 *** s\n")
-    assert "hunter2" not in told + log
+    assert "hunter2" not in reported + log

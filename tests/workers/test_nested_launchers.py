@@ -124,7 +124,7 @@ def test_a_single_process_per_rank_runs_under_any_launcher(
 
 
 @pytest.mark.parametrize(
-    ("place", "env", "told"),
+    ("place", "env", "expected"),
     [
         (RankPosition(1, 2, 0, 1, 0), {}, None),
         (RankPosition(1, 2, 0, 1, 0), {"RANK": "1", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1"}, None),
@@ -137,6 +137,6 @@ def test_a_single_process_per_rank_runs_under_any_launcher(
         (RankPosition(0, 2, 0, 1, 0), {"RANK": "3", "WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "4"}, "rank 3 of 8"),
     ],
 )
-def test_what_contradicts_a_place(place: RankPosition, env: dict[str, str], told: str | None) -> None:
+def test_what_contradicts_a_place(place: RankPosition, env: dict[str, str], expected: str | None) -> None:
     found = rank_mismatch(place, env, None)
-    assert found is None if told is None else told in str(found)
+    assert found is None if expected is None else expected in str(found)

@@ -163,9 +163,9 @@ def test_grace(seen: Observation, since: float, grace_s: float, stage: Stage, ac
     decision = decide_group(group(Stage.ENDING, since, end=EndRequest(since, grace_s)), seen, NOW)
     assert (*short(decision), decision.look_again_at) == (stage, actions, reason, look_again_at)
     assert decision.group.outcome == (Outcome.STOPPED if stage == Stage.CLOSING else None)
-    told = {e.reason for e in decision.group.events} & {"RanksEnded", "GraceOver"}
+    reasons = {e.reason for e in decision.group.events} & {"RanksEnded", "GraceOver"}
     by_themselves = all(r.ended_at is not None for a in seen.agents if a.status for r in a.status.ranks)
-    assert told == (set() if stage == Stage.ENDING else {"RanksEnded"} if by_themselves else {"GraceOver"})
+    assert reasons == (set() if stage == Stage.ENDING else {"RanksEnded"} if by_themselves else {"GraceOver"})
 
 
 @pytest.mark.parametrize(("code", "remark"), [(-9, "died of signal 9"), (3, "exited with code 3"), (-15, None), (0, None)])

@@ -136,11 +136,11 @@ DONE = {"phase": RankPhase.DONE}
 def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...], unsaved: str | None) -> None:
     before = group(Stage.ENDING, NOW - 31, end=END, reports_steps=ranks[0].reports_steps)
     after = decide_group(before, ranks_seen(*ranks), NOW)
-    told = [e.message for e in after.group.events if e.reason == "NoSaveWithinGrace"]
+    messages = [e.message for e in after.group.events if e.reason == "NoSaveWithinGrace"]
     assert after.group.outcome == Outcome.STOPPED
-    assert bool(told) is (unsaved is not None)
+    assert bool(messages) is (unsaved is not None)
     if unsaved is not None:
-        assert told[0].startswith(f"{unsaved}:")
+        assert messages[0].startswith(f"{unsaved}:")
 
 
 def test_a_script_without_steps_is_relaunched_not_recovered() -> None:
@@ -207,10 +207,10 @@ def test_a_roll_back_happens_once_and_what_it_left_is_never_taken_again() -> Non
     assert poisoned_then_stopped(again).reason == "NoProgress"
 
 
-@pytest.mark.parametrize(("reached", "told"), [(None, True), (40, True), (41, False)])
-def test_a_job_that_starts_where_another_ended_says_so_if_it_makes_no_step(reached: int | None, told: bool) -> None:
+@pytest.mark.parametrize(("reached", "warned"), [(None, True), (40, True), (41, False)])
+def test_a_job_that_starts_where_another_ended_says_so_if_it_makes_no_step(reached: int | None, warned: bool) -> None:
     given = spec(origin=Origin("job-before", "/storage/job-before/checkpoints/40", 40))
     ranks = (ended(0, step=reached), ended(1, step=reached))
     before = group(Stage.FINISHING, given=given, ranks=ranks, restore=RestoreOrder(Source.STORAGE, 40, "/c/40"))
     message = decide_group(before, idle(), NOW).group.message
-    assert ("it started from step 40 and made no new step" in message) is told
+    assert ("it started from step 40 and made no new step" in message) is warned

@@ -35,8 +35,8 @@ TREES: dict[str, tuple[list[Process], set[int], list[int]]] = {
 
 @pytest.mark.parametrize("case", TREES)
 def test_which_processes_are_signaled(case: str) -> None:
-    tree, told, expected = TREES[case]
-    assert pids_to_signal([1], {one.pid: one for one in tree}, told) == expected
+    tree, signaled, expected = TREES[case]
+    assert pids_to_signal([1], {one.pid: one for one in tree}, signaled) == expected
 
 
 SAVES = r"""

@@ -85,7 +85,7 @@ def test_a_working_directory_that_cannot_be_made_is_tried_again(
     async def run() -> None:
         async with led(led_spec(tmp_path / "storage")) as one:
             await one.until(lambda: one.agents[0].status().ready or one.agents[0].status().problem, look=False)
-            told = one.agents[0].status()
-            assert (told.ready, told.problem_kind if told.problem else None) == (kind is None, kind)
+            reported = one.agents[0].status()
+            assert (reported.ready, reported.problem_kind if reported.problem else None) == (kind is None, kind)
 
     asyncio.run(run())

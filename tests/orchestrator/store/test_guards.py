@@ -232,8 +232,8 @@ def test_messages_are_saved_in_bulk_except_for_jobs_that_changed_meanwhile(store
     for other in others:
         store.add_job(other, submitted(other), None, "h")
     asked = store.save_intent(ordered(job), Event(job.id, T0, "CancelRequested", "by the user"))
-    told = [replace(each, message=f"position {n}", look_again_at=T0, name="other") for n, each in enumerate([job, *others])]
-    store.save_explanations(told, FENCE)
+    updated = [replace(each, message=f"position {n}", look_again_at=T0, name="other") for n, each in enumerate([job, *others])]
+    store.save_explanations(updated, FENCE)
     assert store.job(job.id) == asked
     for n, other in enumerate(others, 1):
         assert store.job(other.id) == replace(other, message=f"position {n}", look_again_at=T0, version=2)

@@ -88,12 +88,12 @@ def test_fifty_submit_while_others_read_and_steps_are_saved(store: SqlStore) -> 
 def test_a_killed_writer_leaves_whole_decisions(url: str, store: SqlStore) -> None:
     with subprocess.Popen([sys.executable, "-c", WRITER, url], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        told = [process.stdout.readline().strip() for _ in range(5)]
+        printed = [process.stdout.readline().strip() for _ in range(5)]
         process.kill()
-        told += process.stdout.read().split()
+        printed += process.stdout.read().split()
     assert process.returncode == -signal.SIGKILL
     jobs = {job.id: job for job in store.jobs(None, {}, 10_000, None)[0]}
-    assert set(told) <= set(jobs)
+    assert set(printed) <= set(jobs)
     for job in jobs.values():
         events = [event.reason for event in store.events(job.id, 9, None)[0]]
         assert events == (["Submitted"] if job.version == 1 else ["Submitted", "RankKilled", "Recovering"])
