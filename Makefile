@@ -4,7 +4,8 @@
 SHELL := /bin/bash
 PYTHON ?= $(firstword $(foreach name,python3.11 python3.12 python3.13 python3,$(shell command -v $(name) 2>/dev/null)))
 VENV := .venv
-FOR_TESTS := torch,tensorflow,jax,postgres,s3,tensorboard,dev
+FOR_TESTS := torch,lightning,transformers,tensorflow,jax,postgres,s3,tensorboard,dev
+SERVER := ./deploy/server-package
 BIN := $(VENV)/bin
 # Two cores must do for tests; libraries that take all of them only slow each other down.
 export OMP_NUM_THREADS ?= 1
@@ -81,14 +82,14 @@ bench-metrics: $(VENV)/.all  ## size and speed of the history of a million steps
 bench-pages: $(VENV)/.all  ## web pages with 10,000 jobs and 1,000 nodes, and 50 open tabs; a quick look: ARGS="--calls 10 --seconds 4"
 	$(BIN)/python benchmarks/pages.py $(ARGS)
 
-release: $(VENV)/.all  ## wheel, source archive and notes in dist/, after the demo ran from the wheel in a new environment
+release: $(VENV)/.all  ## both wheels, source archive and notes in dist/, after the demo ran from the wheels in a new environment
 	rm -rf dist
-	$(BIN)/hatchling build -d dist
+	$(BIN)/python deploy/server-package/release.py dist
 	awk '/^## / {section++; next} section == 1' CHANGELOG.md > dist/notes.md
 	@folder=$$(mktemp -d); trap 'rm -rf "$$folder"' EXIT; set -e; \
-	  echo "Installing the wheel into a new environment, which takes a few minutes ..."; \
+	  echo "Installing the wheels into a new environment, which takes a few minutes ..."; \
 	  $(PYTHON) -m venv --without-pip "$$folder/env"; \
-	  $(PYTHON) -m pip --python "$$folder/env/bin/python" install -q -c constraints.txt "$$(echo dist/*.whl)[torch]"; \
+	  $(PYTHON) -m pip --python "$$folder/env/bin/python" install -q -c constraints.txt "$$(echo dist/keepstep-*.whl)[server,torch]" dist/keepstep_server-*.whl; \
 	  cd "$$folder"; env/bin/keepstep demo --no-wait
 	@ls -l dist
 
@@ -99,7 +100,7 @@ clean:
 # pip would compile on one core, and the tests of all libraries too. A few files are for other Pythons, so they do not compile.
 define install
 @echo "Installing $(2) into $(VENV), which takes a few minutes the first time ..."
-@set -o pipefail; $(PYTHON) -m pip --python $(BIN)/python install --no-compile --progress-bar off -c constraints.txt -e '.[$(1)]' \
+@set -o pipefail; $(PYTHON) -m pip --python $(BIN)/python install --no-compile --progress-bar off -c constraints.txt -e '.[$(1)]' -e $(SERVER) \
   | while IFS= read -r line; do [ ! -t 1 ] || printf '\r\033[K%.78s' "$$line"; done && { [ ! -t 1 ] || printf '\r\033[K'; }
 @$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/site-packages/.*/tests/' $(VENV)/lib || true
 endef
@@ -110,11 +111,11 @@ $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, $(PYTHON) is older; say make PYTHON=...")'
 	$(PYTHON) -m venv --without-pip $(VENV)
 
-$(VENV)/.demo: pyproject.toml constraints.txt | $(BIN)/python
+$(VENV)/.demo: pyproject.toml $(SERVER)/pyproject.toml constraints.txt | $(BIN)/python
 	$(call install,torch,KeepStep and PyTorch)
 	@touch $@
 
-$(VENV)/.all: pyproject.toml constraints.txt | $(BIN)/python
+$(VENV)/.all: pyproject.toml $(SERVER)/pyproject.toml constraints.txt | $(BIN)/python
 	$(call install,$(FOR_TESTS),KeepStep with all that tests need)
 	@touch $@ $(VENV)/.demo
 

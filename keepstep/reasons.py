@@ -132,6 +132,7 @@ class EventReason(StrEnum):
     STAGE_STARTED = "StageStarted"  # the script begins another training
     STRANGER_CONNECTED = "StrangerConnected"  # another user or machine connected to a port of the ranks
     STORE_UNPROTECTED = "StoreUnprotected"  # the kernel cannot keep other users of the node away from the rendezvous store
+    UNTESTED_VERSION = "UntestedVersion"  # of a library whose internals KeepStep uses
     COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one
     REACHABLE = "Reachable"  # the group responds again
     EVENTS_MISSED = "EventsMissed"  # more events than a coordinator keeps occurred while the server was away
@@ -158,4 +159,5 @@ WARNINGS: dict[str, Affects] = {
     EventReason.SNAPSHOTS_DEGRADED: Affects.NO_RESUME,
     EventReason.RESIZE_REFUSED: Affects.NO_RESUME,
     EventReason.STRANGER_CONNECTED: Affects.NO_RESUME,
+    EventReason.UNTESTED_VERSION: Affects.NO_RESUME,
 }

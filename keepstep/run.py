@@ -25,6 +25,7 @@ from keepstep.frameworks.model_files import Move, location
 from keepstep.frameworks.plain import refill, replaces
 from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, Serves, StepListener, Tunes, adapter_of, framework_of
 from keepstep.frameworks.settings import Settings
+from keepstep.frameworks.versions import untested_libraries
 from keepstep.position.epoch_ends import EpochEnds
 from keepstep.position.sources import PREFETCHING, Feeds
 from keepstep.rank.agreement import LAG_STEPS, Agreement
@@ -581,6 +582,10 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
             raise RuntimeError(f"keepstep.start: this script needs `framework: {framework}` and `strategy: {strategy}` in the job spec")
         environment = replace(environment, strategy=strategy)
     adapter = adapter_of(framework or environment.framework, environment.strategy)
+    for text in untested_libraries() if environment.place.rank == 0 else ():  # before the first call that such a version may break
+        print(f"keepstep: {text}", file=sys.stderr, flush=True)
+        if environment.shm:
+            leave_note(environment.shm, 0, EventReason.UNTESTED_VERSION, text, text)
     if serves(environment.role) and issubclass(adapter, Serves):
         _serve(adapter, environment)
     if environment.trial:

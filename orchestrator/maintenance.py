@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from keepstep.client.errors import SettingsError
+from keepstep.client.exposed_secrets import SECRET_IN_QUERY
 from orchestrator.core.group_spec import roots
 from orchestrator.core.lease import Lease
 from orchestrator.core.model import Job
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.loop import takedown
 from orchestrator.settings import Settings, embedded_name
-from workers.contract.exposed_secrets import SECRET_IN_QUERY
 from workers.system.clock import SteadyClock
 
 if TYPE_CHECKING:

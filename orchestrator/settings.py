@@ -18,12 +18,12 @@ from pydantic import Field, SecretStr, ValidationError, field_validator, model_v
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
 
 from keepstep.client.errors import SettingsError
+from keepstep.client.exposed_secrets import has_url_secret
 from keepstep.client.finding import TOKEN_FILE, state_folder, stored_token
 from keepstep.frameworks.registry import WARMABLE
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.spec_sections import NO_PASSWORD
 from orchestrator.state_folder import KEY_FILE
-from workers.contract.exposed_secrets import has_url_secret
 
 CONFIG_FILE = "config.toml"
 MIN_TOKEN = 16

@@ -58,7 +58,7 @@ def test_a_server_brings_no_ray() -> None:
 
 def test_the_command_line_brings_nothing_that_only_servers_need() -> None:
     """Each of these would hold up every command by a tenth of a second."""
-    assert _imported("api.cli.main") & {"pydantic", "numpy", "fsspec", "yaml", "cryptography", "sqlalchemy", "fastapi", "ray"} == set()
+    assert _imported("keepstep.cli.main") & (HEAVY | {"numpy", "fsspec", "yaml", "cryptography", "workers"}) == set()
 
 
 def test_a_program_that_imports_a_heavy_one_is_caught() -> None:

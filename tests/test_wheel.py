@@ -1,53 +1,129 @@
-"""The wheel holds everything that KeepStep needs, so it works without the repository."""
+"""The wheels hold everything that KeepStep needs, and the light one works without the other."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
+import tomllib
 import zipfile
+from importlib.metadata import Distribution, distribution
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from keepstep.cli.main import SERVER_COMMANDS
+from keepstep.frameworks.versions import TESTED, untested_libraries
 
 ROOT = Path(__file__).parents[1]
+MAIN = "from keepstep.cli.main import main; main()"
 
 
 @pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a folder with the files of the wheel."""
-    folder = tmp_path_factory.mktemp("wheel")
-    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(folder)]
-    subprocess.run(build, cwd=ROOT, check=True, capture_output=True)
-    (wheel,) = folder.glob("*.whl")
-    with zipfile.ZipFile(wheel) as archive:
-        archive.extractall(folder / "site")
-    return folder / "site"
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a folder with the files of each wheel, in ``keepstep`` and ``keepstep_server``."""
+    folder = tmp_path_factory.mktemp("wheels")
+    subprocess.run([sys.executable, ROOT / "deploy/server-package/release.py", folder], check=True, capture_output=True)
+    for wheel in folder.glob("*.whl"):
+        with zipfile.ZipFile(wheel) as archive:
+            archive.extractall(folder / wheel.name.partition("-")[0])
+    return folder
 
 
-def python(installed: Path, code: str) -> str:
-    env = {name: value for name, value in os.environ.items() if not name.startswith("KEEPSTEP_")} | {"PYTHONPATH": str(installed)}
-    done = subprocess.run([sys.executable, "-P", "-c", code], cwd=installed, env=env, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+def metadata(folder: Path) -> Distribution:
+    return Distribution.at(next(folder.glob("*.dist-info")))
 
 
-def test_only_our_packages_are_installed(installed: Path) -> None:
-    assert {path.name for path in installed.iterdir() if path.suffix != ".dist-info"} == {"api", "keepstep", "orchestrator", "workers"}
+def dependencies(package: Distribution) -> dict[str, Distribution]:
+    """Return all that pip installs with the package, without extras."""
+    found: dict[str, Distribution] = {}
+    for requirement in map(Requirement, package.requires or ()):
+        if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
+            found |= {canonicalize_name(requirement.name): (needed := distribution(requirement.name))} | dependencies(needed)
+    return found
 
 
-def test_the_demo_has_its_example(installed: Path) -> None:
-    found = Path(python(installed, "from api.cli.demo import EXAMPLE; print(EXAMPLE)").strip())
-    assert found.is_relative_to(installed)
-    assert {path.name for path in found.parent.iterdir()} == {path.name for path in (ROOT / "examples" / "shakespeare").iterdir()}
+@pytest.fixture(scope="module")
+def light(wheels: Path) -> Path:
+    """Return a folder with the light wheel's dependencies and nothing else."""
+    (folder := wheels / "dependencies").mkdir()
+    for package in dependencies(metadata(wheels / "keepstep")).values():
+        for top in {file.parts[0] for file in package.files or ()} - {"..", "__pycache__"}:
+            (folder / top).symlink_to(str(package.locate_file(top)))
+    return folder
 
 
-def test_it_can_create_the_database(installed: Path, tmp_path: Path) -> None:
-    arguments = ["keepstep", "db", "upgrade", "--state-dir", str(tmp_path / "state")]
-    code = f"import sys; sys.argv = {arguments}; from api.cli.main import main; main()"
-    assert "upgraded the database" in python(installed, code)
+def python(path: list[Path], *arguments: str, code: int = 0) -> str:
+    """Run Python with ``path`` first. Leave out the installed packages if it has its own."""
+    env = {name: value for name, value in os.environ.items() if not name.startswith("KEEPSTEP_")}
+    env["PYTHONPATH"] = os.pathsep.join(map(str, path))
+    command = [sys.executable, "-P", *["-S"] * (path[-1].name == "dependencies"), "-c", *arguments]
+    done = subprocess.run(command, cwd=path[0], env=env, capture_output=True, text=True, check=False)
+    assert done.returncode == code, done.stderr
+    return done.stdout + done.stderr
 
 
-def test_the_pages_have_their_templates_and_static_files(installed: Path) -> None:
+def test_each_wheel_has_its_packages(wheels: Path) -> None:
+    names = [{path.name for path in (wheels / one).iterdir() if path.suffix != ".dist-info"} for one in ("keepstep", "keepstep_server")]
+    assert names == [{"keepstep"}, {"api", "orchestrator", "workers"}]
+    assert (wheels / "keepstep/keepstep/py.typed").exists()
+
+
+def test_the_wheels_need_each_other_in_the_same_version(wheels: Path) -> None:
+    client, server = metadata(wheels / "keepstep"), metadata(wheels / "keepstep_server")
+    assert f"keepstep-server=={server.version}; extra == 'server'" in (client.requires or ())
+    assert f"keepstep=={client.version}" in (server.requires or ())
+
+
+def test_the_light_package_stays_light(wheels: Path) -> None:
+    packages = dependencies(metadata(wheels / "keepstep"))
+    assert len(packages) + 1 <= 20, sorted(packages)
+    assert sum(file.size or 0 for package in packages.values() for file in package.files or ()) < 90e6
+
+
+def test_the_light_package_trains_and_has_the_commands_of_the_client(wheels: Path, light: Path) -> None:
+    path = [wheels / "keepstep", light]
+    script = "import keepstep; run = keepstep.start(); run.restore(data=keepstep.data.Batches(8, 2)); run.step(); print(run.steps)"
+    assert python(path, f"{script}; import keepstep.client.job_file, keepstep.client.resume, keepstep.cli.changes") == "1\n"
+    assert "submit" in python(path, MAIN, "--help")
+    assert "Install keepstep[server]" in python(path, MAIN, "up", code=2)
+
+
+def test_the_server_adds_its_commands_and_can_create_the_database(wheels: Path, tmp_path: Path) -> None:
+    path = [wheels / "keepstep", wheels / "keepstep_server"]
+    assert "upgraded the database" in python(path, MAIN, "db", "upgrade", "--state-dir", str(tmp_path / "state"))
+    listed = python(path, MAIN, "--help").partition("Commands:")[2]
+    assert set(SERVER_COMMANDS) <= {line.split()[0] for line in listed.splitlines() if line}
+
+
+def test_the_demo_has_its_example(wheels: Path) -> None:
+    found = Path(python([wheels / "keepstep_server"], "from api.cli.demo import EXAMPLE; print(EXAMPLE)").strip())
+    assert found.is_relative_to(wheels)
+    assert names_below(found.parent) == names_below(ROOT / "examples" / "shakespeare")
+
+
+def test_the_pages_have_their_templates_and_static_files(wheels: Path) -> None:
     for folder in ("api/pages/templates", "api/pages/static"):
-        assert {path.name for path in (installed / folder).rglob("*")} == {path.name for path in (ROOT / folder).rglob("*")}
+        assert names_below(wheels / "keepstep_server" / folder) == names_below(ROOT / folder)
+
+
+def names_below(folder: Path) -> set[str]:
+    return {path.name for path in folder.rglob("*") if "__pycache__" not in path.parts}
+
+
+@pytest.mark.parametrize("module", TESTED)
+def test_the_tested_versions_are_those_that_pip_may_install(module: str) -> None:
+    name, (major, minor) = module.replace("_", "-"), map(int, TESTED[module].split("."))
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    ranges = {each for extra in extras.values() for each in extra if each.startswith(f"{name}>")}
+    assert ranges == {f"{name}>={major}.{minor},<{major}.{minor + 1}"}
+    assert f"\n{name}=={major}.{minor}." in (ROOT / "constraints.txt").read_text()
+
+
+@pytest.mark.parametrize(("version", "warns"), [("2.6.6", False), ("2.6", False), ("2.60.0", True), ("2.5.1+cpu", True)])
+def test_another_version_gets_a_warning(monkeypatch: pytest.MonkeyPatch, version: str, warns: bool) -> None:
+    monkeypatch.setitem(sys.modules, "pytorch_lightning", SimpleNamespace(__version__=version))
+    assert [f"uses pytorch_lightning {version}, but" in text for text in untested_libraries()] == [True] * warns

@@ -27,7 +27,7 @@ from rich import markup
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
-from api.cli.terminal import own, visible
+from keepstep.cli.terminal import own, visible
 from keepstep.client import job_file
 from keepstep.client.answers import Incident
 from keepstep.client.client import Client
@@ -136,7 +136,7 @@ def _server(folder: Path, console: Console) -> Iterator[Client]:
     console.print("[bold]1.[/] keepstep up --nodes 2   (SQLite, Ray with two local nodes, control loop, API)")
     started = time.monotonic()
     log = (folder / "up.log").open("w+")
-    keepstep = [sys.executable, "-P", "-m", "api.cli.main"]
+    keepstep = [sys.executable, "-P", "-m", "keepstep.cli.main"]
     state = ["--state-dir", str(folder)]
     # In its own session, so that Ctrl-C reaches only the demo, which then shuts down in order.
     up = subprocess.Popen(

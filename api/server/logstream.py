@@ -15,9 +15,9 @@ from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Itera
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from api.rank_lines import labelled
 from api.server import threads
 from api.server.eventstream import ALIVE_S, WAITING
+from keepstep.client.rank_lines import labelled
 from orchestrator.adapters.storage.logs import LONGEST_LINE, LogStore, Part, Position, cut, overwritten
 from orchestrator.core.model import Job
 from workers.logs.progress_bars import folded

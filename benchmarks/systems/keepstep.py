@@ -16,7 +16,7 @@ from typing import Any, Literal
 from keepstep.client.client import Client
 from systems.system import SCRIPTS, START_LIMIT_S, Job, Service, environment, program, wait_for
 
-KEEPSTEP = ("-P", "-m", "api.cli.main")
+KEEPSTEP = ("-P", "-m", "keepstep.cli.main")
 
 
 @dataclass(frozen=True)

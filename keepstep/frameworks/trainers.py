@@ -18,6 +18,7 @@ import torch
 
 from keepstep.frameworks.attributes import Attributes, by_class
 from keepstep.frameworks.replay import DataPosition, warn_lost
+from keepstep.frameworks.versions import TESTED
 from keepstep.frameworks.wrapping import ddp_modules
 from keepstep.rank.environment import read_environment
 from keepstep.run import current_or_start
@@ -40,9 +41,8 @@ def wrap(owner: Any, **wrappers: Callable[..., Any]) -> None:
     The wrappers replace those of an earlier training."""
     for name, wrapper in wrappers.items():
         if not hasattr(owner, name):
-            raise StateError(
-                f"KeepStep: this version of {type(owner).__module__} has no {name}. Install Lightning 2.6 or transformers 5.27"
-            )
+            tested = " or ".join(f"{library} {TESTED[library]}" for library in ("lightning", "transformers"))
+            raise StateError(f"KeepStep: this version of {type(owner).__module__} has no {name}. Install {tested}")
         method = getattr(owner, name)
         setattr(owner, name, _Wrapped(wrapper, method.args[-1] if isinstance(method, _Wrapped) else method))
 

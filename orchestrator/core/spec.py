@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, SecretStr, StringConstraints, ValidationInfo, field_validator, model_validator
 
+from keepstep.client.exposed_secrets import exposed
 from keepstep.frameworks.registry import FRAMEWORKS, one_of, strategy_of
 from orchestrator.core.spec_sections import Checkpoint, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
 from orchestrator.core.spec_values import STORED, EnvName, EnvValue, LabelName, LabelValue, Secret, Visible, refuse
-from workers.contract.exposed_secrets import exposed
 from workers.contract.names import JOB
 
 JOB_ID = re.compile(JOB)

@@ -6,7 +6,7 @@ Invariant: a changed spec is validated like a new one, with the same error messa
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, get_args, get_origin
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -75,20 +75,3 @@ def _put(whole: dict[str, Any], where: tuple[str, ...], value: Any) -> None:
     else:
         known = ", ".join(sorted(inner)) or "nothing"
         raise InvalidSpec(FieldError(".".join(where), f"does not exist, so it cannot be removed; {section} has {known[:200]}"))
-
-
-def wants(name: str) -> type | None:
-    """Return the type of a text field: ``str``, or ``list`` or ``dict`` for several strings. None for other fields and unknown names."""
-    section, *inner = path(name)
-    info = JobSpec.model_fields.get(section)
-    if inner and section in ENTRIES:
-        return str
-    if inner and info is not None:
-        model = section_of(info)
-        info = None if model is None else model.model_fields.get(inner[0])
-    if info is None:
-        return None
-    origin = get_origin(info.annotation)
-    if origin in (tuple, dict):
-        return list if origin is tuple else dict
-    return str if str in (info.annotation, *get_args(info.annotation)) or section == "working_dir" else None

@@ -7,8 +7,8 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints, ValidationInfo, field_validator
 
+from keepstep.client.exposed_secrets import has_url_secret
 from orchestrator.core.spec_values import STORED, AnyNumber, refuse, refuse_invisible
-from workers.contract.exposed_secrets import has_url_secret
 
 HOUR = 3600.0
 MAX_WORLD_SIZE = 4096

@@ -8,8 +8,8 @@ from typing import Annotated
 from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, StringConstraints, ValidationInfo
 from pydantic_core import PydanticCustomError
 
+from keepstep.client.invisible_characters import is_hidden
 from keepstep.frameworks.registry import FRAMEWORKS
-from orchestrator.core.invisible_characters import is_hidden
 
 # Validation contexts: a submitted spec must have values for its secrets; a stored one may be older than some rules.
 SUBMITTED, STORED = {"submitted": True}, {"stored": True}

@@ -14,8 +14,8 @@ from dataclasses import replace
 from secrets import token_bytes
 from typing import Any, TypeVar
 
+from keepstep.client.drills import Fault
 from keepstep.reasons import EventReason, Reason
-from orchestrator.core.drills import Fault
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import place_or_explain, waits

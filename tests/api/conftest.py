@@ -21,6 +21,7 @@ import uvicorn
 from api.pages import app as pages
 from api.server import auth, connections
 from api.server.app import create_app
+from keepstep.cli.main import add_server_commands
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.leases import SqlLeases
 from orchestrator.adapters.db.store import SqlStore
@@ -121,6 +122,7 @@ class _Thread(uvicorn.Server):
 @pytest.fixture(autouse=True, scope="session")
 def _commands_built_once() -> Iterator[None]:
     """Typer would build all commands again for each call."""
+    add_server_commands()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(typer.main, "get_command", cache(typer.main.get_command))
         yield

@@ -29,7 +29,11 @@ def test_waiting_and_following_survive_a_database_outage(
     server.http.post(f"/api/v1/jobs/{job}/suspend")
     server.control.reconciler.once()
     process = subprocess.Popen(
-        [sys.executable, "-m", "api.cli.main", *command, job], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=os.environ
+        [sys.executable, "-m", "keepstep.cli.main", *command, job],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        env=os.environ,
     )
     assert process.stdout is not None
     while begun not in (line := process.stdout.readline()):

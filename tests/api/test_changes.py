@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from api.cli.changes import read
+from keepstep.cli.changes import read
 from keepstep.client import BadInput
 from tests.api.conftest import Running
 from tests.api.test_cli import keepstep

@@ -18,8 +18,8 @@ import pytest
 from safetensors.numpy import load
 from typer.testing import CliRunner
 
-from api.cli.commands.checkpoints import _condition as condition
-from api.cli.main import app
+from keepstep.cli.commands.checkpoints import _condition as condition
+from keepstep.cli.main import app
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from orchestrator.adapters.storage.checkpoints import READERS
 from orchestrator.core.actions import JobStep

@@ -17,7 +17,7 @@ from unittest.mock import patch
 import httpx
 import pytest
 
-from api.cli.main import main
+from keepstep.cli.main import main
 from keepstep.client import BadInput, Client
 from keepstep.client import job_file as reader
 from keepstep.client.transport import CERTIFICATES, PROXIES
@@ -30,7 +30,7 @@ def keepstep(*arguments: str, **environment: str) -> subprocess.CompletedProcess
     """Run the command in this process, which saves a second of imports, unless it needs its own interpreter."""
     command = ["keepstep", *arguments]
     if any(name.startswith("PYTHON") for name in environment):
-        program = [sys.executable, "-m", "api.cli.main", *arguments]
+        program = [sys.executable, "-m", "keepstep.cli.main", *arguments]
         return subprocess.run(program, capture_output=True, text=True, timeout=60, env={**os.environ, **environment})
     stdout, said = (io.TextIOWrapper(io.BytesIO(), "utf-8") for _ in range(2))
     code: int | str | None = 0
@@ -178,7 +178,7 @@ def test_retry(server: Running) -> None:
 
 
 def test_json_output_is_valid_json(server: Running, tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "api.cli.main", "submit", "--json", "--wait", "-f", str(job_file(tmp_path))]
+    command = [sys.executable, "-m", "keepstep.cli.main", "submit", "--json", "--wait", "-f", str(job_file(tmp_path))]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as waits:
         assert waits.stdout is not None
         job = json.loads(waits.stdout.readline())

@@ -18,8 +18,8 @@ import pytest
 from rich.cells import cell_len
 from typer.main import get_command
 
-from api.cli.layout import Table, wrapped
-from api.cli.main import app, main
+from keepstep.cli.layout import Table, wrapped
+from keepstep.cli.main import app, main
 from orchestrator.core.model import Node, NodeState
 from orchestrator.core.states import JobState
 from tests.api.conftest import NoCluster, Running

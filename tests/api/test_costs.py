@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from api.cli.commands import costs
+from keepstep.cli.commands import costs
 from keepstep.client import client
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import FAILURES, WASTES

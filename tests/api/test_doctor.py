@@ -13,7 +13,7 @@ from cryptography.fernet import Fernet
 from typer.testing import CliRunner
 
 from api.cli import doctor
-from api.cli.main import app
+from keepstep.cli.main import app
 from keepstep.client.finding import ServerRecord
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.store import SqlStore

@@ -14,7 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 from api import server_record
-from api.cli.main import app
+from keepstep.cli.main import app
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
 from orchestrator.adapters.db.engine import open_engine

@@ -65,7 +65,7 @@ def test_an_idle_stream_sends_keepalives(server: Running, monkeypatch: pytest.Mo
 
 def test_the_command_follows_to_the_end(server: Running) -> None:
     job = server.submit()["id"]
-    command = [sys.executable, "-m", "api.cli.main", "events", "-f", job]
+    command = [sys.executable, "-m", "keepstep.cli.main", "events", "-f", job]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as follower:
         assert follower.stdout is not None
         first = follower.stdout.readline()

@@ -10,8 +10,8 @@ from pathlib import Path
 from typer.main import get_command
 
 import keepstep
-from api.cli.main import app
 from api.server.errors import CODES
+from keepstep.cli.main import app
 from orchestrator.core.verbs import REFUSALS
 from tests.api.conftest import Running
 

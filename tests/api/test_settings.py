@@ -128,7 +128,7 @@ def test_the_command_line_finds_the_token_that_the_running_server_asks_for(tmp_p
 
 
 def test_a_server_that_other_machines_can_reach_warns(tmp_path: Path) -> None:
-    start = [sys.executable, "-m", "api.cli.main", "api", "--host", "0.0.0.0", "--port", "0", "--state-dir", str(tmp_path)]
+    start = [sys.executable, "-m", "keepstep.cli.main", "api", "--host", "0.0.0.0", "--port", "0", "--state-dir", str(tmp_path)]
     said = subprocess.run(start, capture_output=True, text=True, check=False).stderr
     assert "needs PostgreSQL" in said  # so the start stops there
     assert 'see "Behind a proxy" in docs/operator-guide.md' in said

@@ -13,10 +13,9 @@ from pathlib import Path
 
 import pytest
 
-import api.cli.terminal
-from api.cli.commands import show
-from api.cli.main import app
-from api.cli.terminal import RESET, Log, visible
+from keepstep.cli.commands import show
+from keepstep.cli.main import app
+from keepstep.cli.terminal import RESET, Log, visible
 from orchestrator.core.model import Node, NodeState
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_values import STORED
@@ -27,7 +26,7 @@ from tests.api.test_logs import Logs
 from tests.orchestrator.store.values import full_step, new_job, submitted
 from workers.contract.messages import Outcome
 
-API = Path(api.cli.terminal.__file__).parent
+CLI = [Path(__file__).parents[2] / package / "cli" for package in ("keepstep", "api")]
 TITLE, PASTE, MARK = "\x1b]0;owned\x07", "\x1b]52;c;cm0gLXJm\x1b\\", "\u202e"
 EVIL = f"{TITLE}{PASTE}{MARK}\x1b[2J\x9b31m\x7f\r\u200b\u2028 says a job"
 # These ask no server.
@@ -112,7 +111,7 @@ def test_a_name_from_before_it_was_refused_is_shown_as_text(jobs: tuple[str, str
 def test_only_these_print_around_the_guard() -> None:
     """``own`` is for output whose control characters all come from KeepStep. A download to stdout is raw on purpose."""
     around = re.compile(r"\bown\(|\.buffer\b|__stdout__|__stderr__|os\.write\(")
-    found = {str(path.relative_to(API)) for path in API.rglob("*.py") if around.search(path.read_text())}
+    found = {str(path.relative_to(top)) for top in CLI for path in top.rglob("*.py") if around.search(path.read_text())}
     assert found == {"terminal.py", "commands/show.py", "commands/follow.py", "commands/checkpoints.py", "demo.py"}
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from api import server_record
-from api.cli.commands.options import connect
+from keepstep.cli.commands.options import connect
 from keepstep.client import ServerDown, SettingsError, finding
 from tests.api.test_cli import keepstep
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from api.cli.changes import read
+from keepstep.cli.changes import read
 from keepstep.client import BadInput
 from keepstep.client.errors import SettingsError
 from orchestrator.core.spec import JobSpec

@@ -94,7 +94,7 @@ def drive(folder: Path) -> None:
 
 
 def serve(folder: Path) -> None:
-    from api.cli.main import main
+    from keepstep.cli.main import main
     from orchestrator.adapters.ray import driver_client
 
     fuse = Fuse(folder, BY_THE_SERVER, os.getpid())

@@ -28,7 +28,7 @@ class Server:
     """``keepstep up``, ``api`` or ``reconciler`` with a state folder of its own."""
 
     def __init__(self, folder: Path, environment: dict[str, str], role: str = "up") -> None:
-        command = [sys.executable, "-m", "api.cli.main", role, "--port", "0", "--json", "--state-dir", str(folder)]
+        command = [sys.executable, "-m", "keepstep.cli.main", role, "--port", "0", "--json", "--state-dir", str(folder)]
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment)
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
@@ -67,7 +67,7 @@ def environment(postgres: PostgresServer, cluster: embedded_cluster.Cluster, tmp
 
 def keepstep(environment: dict[str, str], *words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "api.cli.main", *words], capture_output=True, text=True, timeout=60, check=False, env=environment
+        [sys.executable, "-m", "keepstep.cli.main", *words], capture_output=True, text=True, timeout=60, check=False, env=environment
     )
 
 

@@ -23,7 +23,7 @@ from orchestrator.core.states import JobState
 from workers.system.processes import CLUSTER_MARK
 
 pytestmark = pytest.mark.cluster
-COMMAND = [sys.executable, "-m", "api.cli.main"]
+COMMAND = [sys.executable, "-m", "keepstep.cli.main"]
 
 
 @pytest.fixture

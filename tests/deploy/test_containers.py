@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import runpy
 import tomllib
 from collections.abc import Iterator
 from importlib.metadata import requires
@@ -34,7 +35,7 @@ def instructions(target: str) -> str:
 
 def needed(extras: set[str]) -> Iterator[str]:
     """Yield the names of all packages that pip installs for KeepStep with these extras."""
-    todo, seen = [("keepstep", frozenset(extras))], set()
+    todo, seen = [("keepstep", frozenset(extras)), ("keepstep-server", frozenset())], set()
     while todo:
         name, wanted = todo.pop()
         if (name, wanted) in seen:
@@ -70,7 +71,8 @@ def test_the_build_gets_every_source() -> None:
     wheel = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]
     sent = {line[1:] for line in (FOLDER / "Dockerfile.dockerignore").read_text().splitlines() if line.startswith("!")}
     files = {"pyproject.toml", "constraints.txt", PROJECT["project"]["readme"], *PROJECT["project"]["license-files"]}
-    assert sent == {*wheel["packages"], *wheel["force-include"], *files}
+    server = runpy.run_path(str(ROOT / "deploy/server-package/hatch_build.py"))["CONTENTS"]
+    assert sent == {*wheel["packages"], "deploy/server-package", *server, *files}
 
 
 def test_compose() -> None:

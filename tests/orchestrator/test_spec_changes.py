@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args, get_origin
 
 import pytest
 
+from keepstep.cli.changes import TEXT_FIELDS
 from orchestrator.core.spec import JobSpec, without_values
-from orchestrator.core.spec_changes import wants, with_changes
-from orchestrator.core.spec_errors import InvalidSpec
+from orchestrator.core.spec_changes import with_changes
+from orchestrator.core.spec_errors import InvalidSpec, section_of
 
 BEFORE: dict[str, Any] = {
     "name": "a",
@@ -84,16 +85,17 @@ def test_the_value_of_a_secret_is_in_no_error() -> None:
     assert "hunter2" not in str(caught.value)
 
 
-@pytest.mark.parametrize(
-    ("name", "kind"),
-    [
-        ("env.LR", str), ("labels.a.b", str), ("secrets.X", str), ("name", str), ("checkpoint.storage", str), ("command", list),
-        ("success.files", list), ("env", dict), ("checkpoint.every_steps", None), ("timeouts.grace_s", None), ("resources", None),
-        ("nothing", None), ("nothing.at.all", None),
-    ],
-)  # fmt: skip
-def test_which_fields_take_text(name: str, kind: type | None) -> None:
-    assert wants(name) is kind
+def test_the_command_line_knows_which_fields_take_text() -> None:
+    fields = dict(JobSpec.model_fields)
+    for name, info in JobSpec.model_fields.items():
+        fields |= {f"{name}.{inner}": one for inner, one in getattr(section_of(info), "model_fields", {}).items()}
+    kinds: dict[str, type] = {"working_dir": str}
+    for name, info in fields.items():
+        if get_origin(info.annotation) in (tuple, dict):
+            kinds[name] = list if get_origin(info.annotation) is tuple else dict
+        elif str in (info.annotation, *get_args(info.annotation)):
+            kinds[name] = str
+    assert kinds == TEXT_FIELDS
 
 
 def test_processes_per_node_follow_changed_roles() -> None:

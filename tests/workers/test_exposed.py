@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from workers.contract.exposed_secrets import exposed, has_url_secret
+from keepstep.client.exposed_secrets import exposed, has_url_secret
 
 
 @pytest.mark.parametrize(

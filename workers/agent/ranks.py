@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from keepstep.client.exposed_secrets import exposed
 from keepstep.rank.errors import error_path
 from keepstep.rank.mask import Mask
 from keepstep.rank.notes import notes
@@ -33,7 +34,6 @@ from workers.agent.working_dir import saved_folder
 from workers.checkpoint.restore_test import RESULT_FILE, clear, read_result
 from workers.checkpoint.storage import local_path
 from workers.contract.agent_messages import LaunchOrder, RestoreTestResult
-from workers.contract.exposed_secrets import exposed
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import RankReport, RankState
 from workers.contract.secrets import Secrets

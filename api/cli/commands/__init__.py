@@ -1,1 +1,39 @@
-"""The commands of the CLI, by what they are about."""
+"""The server's commands. ``keepstep`` finds them through the entry point ``keepstep.commands``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+import typer
+
+from keepstep.client.errors import ServerDown
+from orchestrator.errors import Unavailable
+
+
+def register(app: typer.Typer) -> None:
+    from api.cli.commands import machine, server
+
+    command: Callable[..., None]
+    for command in (server.up, server.down, server.api, server.reconciler, machine.head, machine.worker):
+        app.command()(_explained(command))
+    for command in (server.doctor, machine.record, server.demo):
+        app.command()(_explained(command))
+    db = typer.Typer(help="Upgrade or check the database, or release its lease.", no_args_is_help=True)
+    for name, command in {"upgrade": server.db_upgrade, "check": server.db_check, "release": server.db_release}.items():
+        db.command(name)(_explained(command))
+    app.add_typer(db, name="db")
+
+
+def _explained(command: Callable[..., None]) -> Callable[..., None]:
+    """Turn an outage of Ray, the database or storage into an error that the command line can show."""
+
+    @wraps(command)
+    def run(*args: Any, **options: Any) -> None:
+        try:
+            command(*args, **options)
+        except Unavailable as error:
+            raise ServerDown(str(error), nothing_listens=False) from error
+
+    return run

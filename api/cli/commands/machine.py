@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from api.cli.commands import show
-from api.cli.commands.options import AsJson
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson
 from keepstep.client.errors import SettingsError
 
 if TYPE_CHECKING:

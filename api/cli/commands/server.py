@@ -1,6 +1,6 @@
 """up, api, reconciler, down, db, doctor, demo.
 
-Modules that only a server needs are imported where they are used, so that the client commands start fast.
+Modules that only a server needs are imported where they are used, so that `keepstep --help` is fast.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ import psutil
 import typer
 
 from api import server_record
-from api.cli.commands import show
-from api.cli.commands.options import AsJson, StateDir
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson, StateDir
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import record
 from orchestrator.roles import Role
@@ -40,7 +40,6 @@ GOODBYE = {
 }
 Port = Annotated[int | None, typer.Option(min=0, max=65535, help="TCP port. 0 picks a free one.  [default: 8765]")]
 Host = Annotated[str | None, typer.Option(help="Address to listen on.  [default: 127.0.0.1]")]
-db = typer.Typer(help="Upgrade or check the database, or release its lease.", no_args_is_help=True)
 
 
 def up(
@@ -179,7 +178,6 @@ def _end(chosen: Settings, name: str) -> bool:
     return True
 
 
-@db.command("upgrade")
 def db_upgrade(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Upgrade the database schema to this version of KeepStep."""
     from orchestrator import maintenance
@@ -193,7 +191,6 @@ def db_upgrade(as_json: AsJson = False, state_dir: StateDir = None) -> None:
         show.line("the database is already up to date" if revision is None else f"upgraded the database to {revision}")
 
 
-@db.command("check")
 def db_check(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Compare the tables with the schema of this version. This changes nothing. Exit code 1 means that they differ."""
     from orchestrator import maintenance
@@ -207,7 +204,6 @@ def db_check(as_json: AsJson = False, state_dir: StateDir = None) -> None:
         raise typer.Exit(1)
 
 
-@db.command("release")
 def db_release(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Let a server on another cluster take over. Use this only if the last server or its cluster is gone for good.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orchestrator.core.drills import Fault
+from keepstep.client.drills import Fault
 from orchestrator.core.model import Job
 from orchestrator.core.states import Desired, JobState
 from orchestrator.core.verbs import Effect, Verb, effect

@@ -9,9 +9,9 @@ import yaml
 
 from api.server import body
 from keepstep.client import job_file
+from keepstep.client.exposed_secrets import exposed
 from orchestrator.core.spec import JobSpec, dump, without_values
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
-from workers.contract.exposed_secrets import exposed
 
 EXAMPLE = """\
 name: my-training

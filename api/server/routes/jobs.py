@@ -15,8 +15,8 @@ from api.server.body import json_body, no_fields
 from api.server.context import Cursor, Limit, Ref, ServerContext
 from api.server.errors import FieldProblem, documented, invalid
 from api.server.schemas import JobOut, Page, PlanOut
+from keepstep.client.drills import Fault
 from orchestrator.bootstrap import Control
-from orchestrator.core.drills import Fault
 from orchestrator.core.model import Job
 from orchestrator.core.spec import JobSpec, without_values
 from orchestrator.core.spec_values import LabelName, LabelValue, refuse

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from api.pages.views import job_actions
+from keepstep.client.drills import FAULTS
 from orchestrator.core.actions import JobStep
-from orchestrator.core.drills import FAULTS
 from orchestrator.core.model import Job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import Desired, JobState

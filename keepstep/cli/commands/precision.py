@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from api.cli.commands import show
-from api.cli.commands.options import AsJson, SpecFile, StateDir
-from api.cli.commands.trials import Trials, failure, trials_of
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson, SpecFile, StateDir
+from keepstep.cli.commands.trials import Trials, failure, trials_of
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
 from keepstep.client.precision import FLOOR, Comparison, Curve, compare, percent

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TextIO
 
-from api.cli.layout import GAP, INDENT, Table, longest_word, wrapped
-from api.cli.terminal import RESET, own, visible
+from keepstep.cli.layout import GAP, INDENT, Table, longest_word, wrapped
+from keepstep.cli.terminal import RESET, own, visible
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from api.cli.commands import show
-from api.cli.commands.options import AsJson, StateDir, connect
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson, StateDir, connect
 from keepstep.client.answers import Checkpoint
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterable
 from typing import Any, TextIO
 
-from orchestrator.core.invisible_characters import escaped, is_hidden
+from keepstep.client.invisible_characters import escaped, is_hidden
 
 RESET = "\x1b[0m"
 LONGEST_SEQUENCE = 4096  # characters; a longer one that is split between chunks is shown as text

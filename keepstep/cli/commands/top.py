@@ -12,9 +12,9 @@ from typing import Annotated, Any
 
 import typer
 
-from api.cli.commands import show
-from api.cli.commands.nodes import warn
-from api.cli.commands.options import AsJson, StateDir, connect
+from keepstep.cli.commands import show
+from keepstep.cli.commands.nodes import warn
+from keepstep.cli.commands.options import AsJson, StateDir, connect
 from keepstep.client.answers import Alarm, Job, JobState, Node
 from keepstep.client.client import Client
 from keepstep.client.errors import ServerDown

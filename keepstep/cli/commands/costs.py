@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from api.cli.commands import show
-from api.cli.commands.options import AsJson, JobRef, StateDir, connect
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
 from keepstep.client.errors import BadInput
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@
 
 import typer
 
-from api.cli.commands import precision, resume
+from keepstep.cli.commands import precision, resume
 
 study = typer.Typer(help="Answer a question about a job with short trials.", no_args_is_help=True, rich_markup_mode=None)
 study.command()(resume.resume)

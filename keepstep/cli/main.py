@@ -7,35 +7,54 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import cache
 from itertools import takewhile
 from typing import Annotated
 
 import typer
 
-from api.cli import terminal
-from api.cli.commands import browser, checkpoints, costs, jobs, machine, metrics, nodes, profiles, server, show, study, top, watch
-from keepstep.client.errors import BadInput, ClientError, ServerDown, StillRunning
-from orchestrator.errors import Unavailable
+from keepstep.cli import terminal
+from keepstep.cli.commands import browser, checkpoints, costs, jobs, metrics, nodes, profiles, show, study, top, watch
+from keepstep.client.errors import BadInput, ClientError, StillRunning
 
 HELP = """Run training jobs on a cluster, and keep them going when processes, GPUs and nodes fail.
 
 Commands find the server on this machine through --state-dir or KEEPSTEP_STATE_DIR. To use another server, set KEEPSTEP_SERVER and
 KEEPSTEP_TOKEN. Exit code 2 means that the input was invalid, the server refused the
-request, or it did not answer."""
+request, or it did not answer.
+
+The commands that run a server or a node come with keepstep[server]."""
 
 app = typer.Typer(help=HELP, no_args_is_help=True, pretty_exceptions_enable=False, add_completion=False, rich_markup_mode=None)
 COMMANDS: list[Callable[..., None]] = [
-    server.up, server.api, server.reconciler, machine.head, machine.worker, server.down, jobs.submit, jobs.plan, jobs.ls, jobs.get,
-    costs.ledger, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile,
+    jobs.submit, jobs.plan, jobs.ls, jobs.get, costs.ledger, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile,
     watch.incidents, checkpoints.checkpoints, watch.attempts, watch.ranks, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,
-    jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top, server.doctor, machine.record, server.demo,
+    jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top,
 ]  # fmt: skip
+SERVER_COMMANDS = ("up", "down", "api", "reconciler", "head", "worker", "doctor", "record", "demo", "db")
 for command in COMMANDS:
     app.command()(command)
 app.command("open")(browser.open_pages)
 app.add_typer(nodes.node, name="node")
 app.add_typer(study.study, name="study")
-app.add_typer(server.db, name="db")
+
+
+@cache
+def add_server_commands() -> bool:
+    """Add the commands of keepstep[server] to ``app``. Return False if it is not installed."""
+    from importlib.metadata import entry_points
+
+    found = entry_points(group="keepstep.commands")
+    for entry in found:
+        entry.load()(app)
+    return bool(found)
+
+
+def _prepare(word: str) -> None:
+    """Look for the server's commands only if the first word needs them, because that takes a tenth of a second."""
+    is_ours = word in ("open", "node", "study", *(command.__name__ for command in COMMANDS))
+    if not is_ours and not add_server_commands() and word in SERVER_COMMANDS:
+        raise BadInput(f"`keepstep {word}` needs the server, but this environment has only the client. Install keepstep[server]")
 
 
 def _print_version(wanted: bool) -> None:
@@ -58,11 +77,10 @@ def main() -> None:
     terminal.guard()
     as_json = "--json" in takewhile(lambda word: word != "--", sys.argv)
     try:
+        _prepare("".join(sys.argv[1:2]))
         sys.exit(app(standalone_mode=not as_json))
     except ClientError as error:
         _fail(error, as_json)
-    except Unavailable as error:
-        _fail(ServerDown(str(error), nothing_listens=False), as_json)
     except typer.TyperException as error:  # a wrong option or argument
         option = getattr(error, "param", None)  # of a value that cannot be used
         _fail(BadInput(f"{option.opts[0]}: {error.message}" if option and error.message else error.format_message()), as_json)

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
-from api.cli.commands import show
-from api.cli.commands.follow import follow
-from api.cli.commands.options import AsJson, JobRef, SpecFile, StateDir, connect
+from keepstep.cli.commands import show
+from keepstep.cli.commands.follow import follow
+from keepstep.cli.commands.options import AsJson, JobRef, SpecFile, StateDir, connect
 from keepstep.client.client import Client
+from keepstep.client.drills import FAULTS
 from keepstep.client.errors import BadInput
+from keepstep.client.exposed_secrets import exposed
 from keepstep.frameworks.registry import strategy_of
-from orchestrator.core.drills import FAULTS
-from workers.contract.exposed_secrets import exposed
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Job, JobState
@@ -72,7 +72,7 @@ def retry(
     """
     changes: dict[str, Any] = {}
     if settings:
-        from api.cli import changes as given
+        from keepstep.cli import changes as given
 
         changes = given.read(settings)
     if working_dir is not None and "working_dir" in changes:

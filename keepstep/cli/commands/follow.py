@@ -8,12 +8,12 @@ from contextlib import contextmanager
 
 import typer
 
-from api.cli.commands import show
-from api.cli.terminal import Log, own
-from api.rank_lines import labelled
+from keepstep.cli.commands import show
+from keepstep.cli.terminal import Log, own
 from keepstep.client.answers import Event, Job
 from keepstep.client.client import Client
 from keepstep.client.errors import ClientError, ServerDown
+from keepstep.client.rank_lines import labelled
 from keepstep.client.transport import StreamEvent
 
 ERASE = "\x1b[K"  # clears the rest of the line

@@ -9,12 +9,11 @@ from typing import Annotated, Any
 
 import typer
 
-from api.cli.commands import show
-from api.cli.commands.options import AsJson, StateDir, connect
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson, StateDir, connect
 from keepstep.client.answers import Alarm, Check, Condition, Node
 from keepstep.client.client import POLL_S, Client
 from keepstep.client.errors import ServerDown
-from workers.contract.names import short_id
 
 node = typer.Typer(help="See how the nodes are, and take them out or back.", no_args_is_help=True, rich_markup_mode=None)
 NodeRef = Annotated[str, typer.Argument(metavar="NODE", help="Node name or id.")]
@@ -56,7 +55,7 @@ def get(name: NodeRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
     print()
     free = "{} CPUs, {} GPUs, {} GiB".format(*_free(found)) if found["cpus"] else "nothing: it is not a worker"
     show.facts([
-        ("address", f"{found['address']}, Ray id {short_id(found['id'])}{', head' if found['head'] else ''}"),
+        ("address", f"{found['address']}, Ray id {found['id'][:12]}{', head' if found['head'] else ''}"),
         ("free", free),
         ("jobs", found["jobs"]),
         ("warm", _warm(found)),

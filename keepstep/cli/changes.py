@@ -15,10 +15,15 @@ import yaml
 from keepstep.client.duplicate_keys import TWICE
 from keepstep.client.errors import BadInput
 from keepstep.client.yaml_text import Loader, explain
-from orchestrator.core.spec_changes import wants
 
 FORM = "must have the form FIELD=VALUE, such as env.LR=1e-4 or checkpoint.every_steps=50"
 NUMBER = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+")  # PyYAML reads such a number as text if it lacks a point or a sign
+# The fields of a job spec that hold text. A test compares them with the server's spec.
+TEXT_FIELDS: dict[str, type] = {
+    **dict.fromkeys(("name", "working_dir", "bundle", "start_from.job", "checkpoint.storage"), str),
+    **dict.fromkeys(("command", "success.files", "trial.pauses"), list),
+    **dict.fromkeys(("left_out", "env", "secrets", "labels"), dict),
+}
 QUOTED = re.compile(r"""(["']).*\1""", re.DOTALL)
 
 
@@ -61,7 +66,7 @@ def _from_environment(name: str) -> str:
 def _value(name: str, text: str) -> Any:
     if not name:
         raise ValueError(FORM)
-    kind = wants(name)
+    kind = str if name.startswith(("env.", "secrets.", "labels.")) else TEXT_FIELDS.get(name)
     if kind is str and text != "null" and not QUOTED.fullmatch(text):
         return text
     try:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from api.cli.commands import show
-from api.cli.commands.options import AsJson, SpecFile, StateDir
-from api.cli.commands.trials import Trials, failure, job_step, trials_of
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson, SpecFile, StateDir
+from keepstep.cli.commands.trials import Trials, failure, job_step, trials_of
 from keepstep.client.client import Client
 from keepstep.client.errors import ApiError
 from keepstep.client.resume import FEWEST_STEPS, NO_STEPS, Answer, Trace, TrialWarning, epoch_ends, judge, judge_alone, pauses, read_trace

@@ -12,9 +12,8 @@ from typing import Annotated
 import typer
 from platformdirs import user_cache_path
 
-from api.cli.commands import show
-from api.cli.commands.options import AsJson, StateDir, connect
-from workers.system.private_files import private_file
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson, StateDir, connect
 
 DESKTOP = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")  # without any of them, Python would start a text browser
 
@@ -44,6 +43,6 @@ def open_pages(
 def _start_browser(link: str) -> None:
     """Pass the link in a private file. Other users could read it in the browser's command line and use it first."""
     path = user_cache_path("keepstep", ensure_exists=True) / "open.html"
-    with open(path, "w", encoding="utf-8", opener=private_file) as file:
+    with open(path, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         file.write(f'<!doctype html><title>KeepStep</title><meta http-equiv="refresh" content="0; url={html.escape(link)}">')
     webbrowser.open(path.as_uri())

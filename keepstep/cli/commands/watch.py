@@ -6,11 +6,11 @@ from typing import Annotated
 
 import typer
 
-from api.cli.commands import show
-from api.cli.commands.follow import follow as follow_log
-from api.cli.commands.follow import follow_events
-from api.cli.commands.options import AsJson, JobRef, Rank, StateDir, connect
-from api.cli.terminal import Log
+from keepstep.cli.commands import show
+from keepstep.cli.commands.follow import follow as follow_log
+from keepstep.cli.commands.follow import follow_events
+from keepstep.cli.commands.options import AsJson, JobRef, Rank, StateDir, connect
+from keepstep.cli.terminal import Log
 
 
 def logs(

@@ -9,8 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from api.cli.commands import show
-from api.cli.commands.options import connect
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import connect
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ApiError, ServerDown, StillRunning
 from keepstep.client.trials import trial_spec

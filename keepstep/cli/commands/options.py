@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 import typer
 
-from api.cli.commands import show
+from keepstep.cli.commands import show
 from keepstep.client.client import Client
 from keepstep.client.finding import LOOPBACK
 

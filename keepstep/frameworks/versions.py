@@ -1,0 +1,32 @@
+"""The versions of the libraries whose internals KeepStep uses, and the warning for all others. ``pyproject.toml`` has the same ranges."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+
+TESTED = {
+    "torch": "2.13",
+    "torchdata": "0.11",
+    "lightning": "2.6",
+    "transformers": "5.27",
+    "accelerate": "1.16",
+    "tensorflow": "2.21",
+    "tf_keras": "2.21",
+    "keras": "3.15",
+    "jax": "0.10",
+}
+_ALIASES = {"pytorch_lightning": "lightning"}
+UNTESTED = (
+    "This job uses {module} {version}, but KeepStep is tested only with {tested}.x and relies on its internals. A restart may fail or "
+    "differ from an undisturbed run. Install {module}=={tested}.*, or check your script with `keepstep study resume`"
+)
+
+
+def untested_libraries() -> Iterator[str]:
+    """Yield a warning for each library that the script has imported in another version. It imports none itself."""
+    for module in (*TESTED, *_ALIASES):
+        tested = TESTED[_ALIASES.get(module, module)]
+        version = getattr(sys.modules.get(module), "__version__", None)
+        if version is not None and not f"{version}.".startswith(f"{tested}."):
+            yield UNTESTED.format(module=module, version=version, tested=tested)
