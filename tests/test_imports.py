@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import pkgutil
 import subprocess
 import sys
 
 import pytest
+
+from keepstep import launcher
 
 HEAVY = {"ray", "torch", "tensorflow", "keras", "jax", "sqlalchemy", "alembic", "fastapi", "pydantic", "orchestrator", "api"}
 
@@ -36,12 +39,17 @@ def test_the_client_brings_no_part_of_the_server() -> None:
         "keepstep.frameworks.registry",
         "workers.contract.messages",
         "workers.policy.restart",
-        "workers.launcher.launcher",
         "workers.checkpoint.storage",
     ],
 )
 def test_no_part_of_a_rank_brings_more_than_its_framework(module: str) -> None:
     assert _imported(module) & (HEAVY - {"pydantic"}) == set()
+
+
+def test_the_launcher_needs_only_numpy_and_xxhash() -> None:
+    modules = ", ".join(f"keepstep.launcher.{module.name}" for module in pkgutil.iter_modules(launcher.__path__))
+    added = _imported(f"{modules}, keepstep.run, keepstep.frameworks.plain") - _imported("numpy.random, xxhash")
+    assert {name for name in added - sys.stdlib_module_names if not name.startswith("_")} == {"keepstep"}
 
 
 def test_an_agent_without_a_cluster_brings_no_ray() -> None:

@@ -10,7 +10,7 @@ from _collections_abc import Callable
 
 SWITCHES = "bBdEIOPqRsSuv"  # interpreter options without a value; they can be combined
 KINDS = {"": "script", "m": "module", "c": "code"}
-INTERNAL_PACKAGES = ("workers", "orchestrator", "api")  # packages of KeepStep that a project may have too
+SERVER_PACKAGES = ("workers", "orchestrator", "api")  # a project may have packages with these names too
 
 
 class Program:
@@ -104,7 +104,7 @@ def _run_file(path: str, space: dict[str, object]) -> None:
 def run(program: Program, report_error: Callable[[BaseException], None]) -> int:
     """Run the program and return the exit code that Python would give. ``report_error`` is called with the exception that ended it."""
     rank = os.getpid()
-    _unload_packages()
+    sys.meta_path.insert(0, ProjectPackages)  # type: ignore[arg-type]
     try:
         program.execute()
         return 0
@@ -123,23 +123,15 @@ def run(program: Program, report_error: Callable[[BaseException], None]) -> int:
 
 
 class ProjectPackages:
-    """Import hook that prefers a project's own package to KeepStep's package of the same name, even without ``__init__.py``."""
+    """Import hook that prefers a project's own package to the server's package of the same name, even without ``__init__.py``."""
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> object:
-        if path is not None or name not in INTERNAL_PACKAGES:
+        if path is not None or name not in SERVER_PACKAGES:
             return None
         ours = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
         folders = [folder for folder in sys.path if os.path.realpath(folder) != ours]
         return sys.modules["_frozen_importlib_external"].PathFinder.find_spec(name, folders)
-
-
-def _unload_packages() -> None:
-    """Unload KeepStep's packages whose names a project may use. Functions that are still running keep their modules."""
-    for name in list(sys.modules):
-        if name.partition(".")[0] in INTERNAL_PACKAGES:
-            del sys.modules[name]
-    sys.meta_path.insert(0, ProjectPackages)  # type: ignore[arg-type]
 
 
 def _exit_code(stop: SystemExit) -> int:

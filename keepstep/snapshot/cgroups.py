@@ -21,6 +21,12 @@ def memory_groups(pid: int) -> list[Path]:
     return found
 
 
+def memory_folder(pid: int) -> Path | None:
+    """Return the closest cgroup of a process that counts out-of-memory kills."""
+    counted = (f for f in memory_groups(pid) if (f / "memory.oom_control").exists() or (f / "memory.events").exists())
+    return next(counted, None)
+
+
 def counter(file: Path, name: str) -> int:
     """Return the number after ``name`` in a file of names and numbers, or 0."""
     with contextlib.suppress(OSError, ValueError):

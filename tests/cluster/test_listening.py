@@ -14,8 +14,8 @@ import psutil
 import pytest
 from torch.distributed import TCPStore
 
+from keepstep.launcher.store_gate import STORE_HOST
 from tests.cluster.conftest import SCRIPTS, Server
-from workers.launcher.store_gate import STORE_HOST
 
 pytestmark = pytest.mark.cluster
 
@@ -95,7 +95,7 @@ def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
                 socket.create_connection((address, port), timeout=0.2)
             continue
         assert address in LOOPBACK, f"{command} listens at {address}:{port}, which other machines reach"
-        if "workers/launcher/start.py" in command:
+        if "keepstep/launcher/start.py" in command:
             (gloo if process.pid in ranks else stores).append(port)
         elif " up " in command:
             assert httpx.get(f"http://127.0.0.1:{port}/api/v1/jobs").status_code == httpx.codes.UNAUTHORIZED

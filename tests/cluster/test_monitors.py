@@ -12,6 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from keepstep.launcher.process_tree import os_state
 from orchestrator.adapters.ray import driver_client, embedded_cluster
 from orchestrator.adapters.ray.connection import connected
 from orchestrator.adapters.ray.monitor_client import MonitorClient, monitors_of
@@ -19,7 +20,7 @@ from orchestrator.settings import load
 from tests.cluster.conftest import SCRIPTS, wait_for
 from workers.contract.health import CheckLevel, CheckStatus, Condition, HealthReport
 from workers.health.files import EXAMPLES
-from workers.system.processes import CLUSTER_MARK, os_state
+from workers.system.processes import CLUSTER_MARK
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 NODES = ["local-1", "local-2", "local-3"]

@@ -12,8 +12,8 @@ import pytest
 from keepstep.rank.notes import notes
 from keepstep.snapshot.reader import read_snapshot
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, Group
+from tests.keepstep.restore_testing import try_restore
 from workers.checkpoint.catalog import stage
-from workers.checkpoint.restore_test import try_restore
 from workers.checkpoint.writer import commit, write_share
 
 pytestmark = pytest.mark.slow

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,11 +15,12 @@ import pytest
 import torch
 
 from keepstep.frameworks.plain import random_state
+from keepstep.launcher.restore_test import first_difference
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
-from workers.checkpoint import restore_test as trials
+from tests.keepstep.restore_testing import try_restore
+from workers.agent import restore_tester
 from workers.checkpoint.catalog import remove
 from workers.checkpoint.damage import corrupt_byte
-from workers.checkpoint.restore_test import first_difference, try_restore
 from workers.checkpoint.writer import commit, write_share
 
 
@@ -41,7 +44,7 @@ def save(shm: Path, url: str, step: int, **more: Any) -> str:
 
 
 def left(shm: Path) -> list[str]:
-    return [p.name for p in shm.iterdir() if "trial" in p.name]
+    return [p.name for p in shm.iterdir() if "trial-" in p.name]
 
 
 def test_what_can_be_restored_is_compared_with_its_snapshot(shm: Path, tmp_path: Path) -> None:
@@ -81,8 +84,25 @@ def test_generators_that_do_not_take_their_state_fail_the_test(shm: Path, tmp_pa
 def test_it_takes_no_room_from_snapshots(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     url = save(shm, str(tmp_path), 10)
     free = os.statvfs(shm).f_bavail * os.statvfs(shm).f_frsize
-    monkeypatch.setattr(trials, "MIN_FREE_FACTOR", free // 36_000)
+    monkeypatch.setattr(restore_tester, "MIN_FREE_FACTOR", free // 36_000)
     assert "free bytes" in (try_restore(shm, url, 10, [0, 1], 2).skipped or "")
+
+
+def test_a_restart_ends_the_test_while_it_copies(shm: Path, tmp_path: Path) -> None:
+    url, orders = save(shm, str(tmp_path), 10), []
+    tester = restore_tester.RestoreTester(shm, lambda *order, **_: orders.append(order))
+
+    async def interrupted() -> None:
+        test = asyncio.create_task(tester.run(url, 10, [0, 1], 2))
+        await asyncio.sleep(0)
+        tester.end()
+        assert await test is None
+
+    before = set(threading.enumerate())
+    asyncio.run(interrupted())
+    for thread in set(threading.enumerate()) - before:
+        thread.join()
+    assert (orders, left(shm)) == ([], [])
 
 
 @pytest.mark.parametrize(

@@ -14,10 +14,10 @@ from typing import Any
 from torch.distributed import TCPStore
 
 from keepstep.frameworks.registry import strategy_of
+from keepstep.launcher.launcher import MESSAGE_BYTES, launcher_command
 from keepstep.rank.status_page import StatusPage
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, lines
 from workers.agent.tcp_ports import ReservedPorts
-from workers.launcher.launcher import MESSAGE_BYTES, launcher_command
 
 
 class Warm:

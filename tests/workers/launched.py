@@ -12,9 +12,9 @@ import time
 from pathlib import Path
 from typing import Any
 
+from keepstep.launcher.launcher import MESSAGE_BYTES, launcher_command
+from keepstep.launcher.process_tree import os_state
 from keepstep.rank.report import ErrorReport
-from workers.launcher.launcher import MESSAGE_BYTES, launcher_command
-from workers.system.processes import os_state
 
 CASES = r'''
 import atexit, os, pickle, signal, sys, threading, time

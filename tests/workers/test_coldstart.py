@@ -12,10 +12,10 @@ from types import ModuleType
 
 import pytest
 
+from keepstep.launcher.cold_start import cold_start_reason
 from keepstep.rank.program import parse_python
 from keepstep.rank.status_page import StatusPage
 from tests.workers.launched import Launched
-from workers.launcher.cold_start import cold_start_reason
 
 LOADED = {name: sys.modules[name] for name in ("os", "sys", "json", "posixpath")}
 for name in ("torch", "numpy"):  # as if the launcher had loaded them; only their names matter

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.launcher.process_tree import descendants
 from tests.workers.launched import lives, wait_end
 from tests.workers.ranked import ranked
 from workers.contract.messages import RankReport
 from workers.evidence.stacks import take_stacks
 from workers.policy.hangs import Silence, judge_hang
 from workers.policy.verdict import Verdict, judge
-from workers.system.processes import descendants
 
 SAVES = r"""
 import os, signal, sys, time

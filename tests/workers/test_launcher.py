@@ -7,10 +7,10 @@ import os
 import signal
 from collections.abc import Callable
 
+from keepstep.launcher.launcher import MESSAGE_BYTES
+from keepstep.launcher.process_tree import os_state
 from tests.workers.launched import Launched, lives, wait_end, wait_stop
-from workers.launcher.launcher import MESSAGE_BYTES
 from workers.policy.verdict import DRILL_EXIT_CODE
-from workers.system.processes import os_state
 
 NOTHING_ELSE_OPEN = "['log-', 'log-', 'null']"
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.launcher.libraries import libraries_of
 from keepstep.rank.program import Program
 from tests.workers.launched import Launched
-from workers.launcher.libraries import libraries_of
 
 
 @pytest.mark.parametrize(

@@ -17,19 +17,10 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.launcher.process_tree import os_state
 from tests.users import NOBODY, needs_root
 from workers.system import processes
-from workers.system.processes import (
-    MARK,
-    end_group,
-    group_processes,
-    leftover_groups,
-    make_folders,
-    node_mark,
-    os_state,
-    remove_folders,
-    sweep,
-)
+from workers.system.processes import MARK, end_group, group_processes, leftover_groups, make_folders, node_mark, remove_folders, sweep
 
 Start = Callable[[str | None], int]
 LONG = "600"

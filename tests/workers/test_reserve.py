@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from workers.launcher.standby import prefault
+from keepstep.launcher.standby import prefault
 
 PAGES = 500
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import psutil
 import pytest
 
+from keepstep.launcher.process_tree import descendants
 from keepstep.rank.report import Source
 from tests.workers.ranked import Ranked, ranked
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
-from workers.system.processes import descendants
 
 
 @pytest.fixture(autouse=True)

@@ -15,6 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from keepstep.launcher.store_gate import STORE_HOST
 from keepstep.rank import connections
 from keepstep.rank.connections import end_of, was_reset
 from keepstep.rank.notes import notes
@@ -23,7 +24,6 @@ from keepstep.rank.strangers import MAX_NOTES, report, report_strangers_at, stra
 from tests.users import NOBODY, needs_root
 from tests.workers.ranked import Ranked, ranked
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
-from workers.launcher.store_gate import STORE_HOST
 
 pytestmark = needs_root
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.launcher.process_tree import os_state
 from keepstep.rank.report import Source
 from tests.workers.make import NOW, ended, group, look, rank, short, spec, status
 from tests.workers.ranked import ranked
@@ -22,7 +23,6 @@ from workers.contract.secrets import Secrets
 from workers.policy.ending import STOP_LIMIT_S
 from workers.policy.group import SavedGroup, Stage
 from workers.policy.restart import FILES_S, decide_group
-from workers.system.processes import os_state
 
 SLEEPS = "import time\ntime.sleep(600)\n"
 

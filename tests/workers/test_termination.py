@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from keepstep.launcher.termination import Process, pids_to_signal
 from tests.workers.ranked import ranked
 from workers.contract.messages import RankReport
-from workers.launcher.termination import Process, pids_to_signal
 from workers.system.processes import group_processes
 
 PYTHON, BASH, TEE = b"python\0train.py\0", b"/bin/bash\0-c\0...\0", b"tee\0log\0"

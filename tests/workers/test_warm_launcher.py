@@ -14,6 +14,8 @@ import psutil
 import pytest
 
 from keepstep.frameworks.registry import WARMABLE
+from keepstep.launcher.process_tree import os_state
+from keepstep.launcher.warm_launcher import OUTDATED, RAYLETS
 from tests.cluster.conftest import wait_for
 from tests.workers.ranked import ranked
 from workers.agent import warm_launchers
@@ -21,8 +23,7 @@ from workers.agent.warm_launchers import WarmLauncher
 from workers.contract.health import Usage
 from workers.contract.secrets import Secrets
 from workers.health import warming
-from workers.launcher.warm_launcher import OUTDATED, RAYLETS
-from workers.system.processes import group_processes, os_state
+from workers.system.processes import group_processes
 
 PORTRAIT = (Path(__file__).parent / "scripts/portrait.py").read_text()
 HIDES_A_DAEMON = """

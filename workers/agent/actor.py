@@ -201,9 +201,9 @@ class Agent(Supervisor):
         self.shares.abandon(step)
 
     async def try_restore(self, term: int, url: str, step: int) -> RestoreTestResult | None:
-        """Test in a child of the launcher whether ranks could restore a checkpoint. Returns None if the child was killed first."""
+        """Test whether this node's ranks could restore a checkpoint. Returns None if the test was cut short."""
         self.leader.accept(term)
-        return await self.ranks.try_restore(url, step)
+        return await self.ranks.restore_tester.run(url, step, self.ranks.numbers, self.spec.world_size)
 
     async def unpin(self, term: int, step: int) -> None:
         self.leader.accept(term)

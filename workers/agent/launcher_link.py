@@ -16,8 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from keepstep.launcher.launcher import MESSAGE_BYTES, launcher_command
 from workers.agent.warm_launchers import ForkedLauncher, NotWarm, WarmLauncher
-from workers.launcher.launcher import MESSAGE_BYTES, launcher_command
 from workers.system.processes import AGENT_MARK
 
 

@@ -10,12 +10,12 @@ from dataclasses import asdict
 from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
+from keepstep.launcher.warm_rules import NO_GPUS
 from keepstep.rank.report import Source
 from keepstep.rank.roles import serves
 from workers.checkpoint.storage import local_path
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.group_spec import GroupSpec
-from workers.launcher.warm_rules import NO_GPUS
 from workers.system.processes import CLUSTER_MARK, MARK
 
 # With Ray's variables, a script's ray.init() would join our cluster. The others are Ray's defaults for workers, not the user's choice.

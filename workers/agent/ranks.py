@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.client.exposed_secrets import exposed
+from keepstep.launcher.drills import inject, remove_cgroup
+from keepstep.launcher.process_tree import end_orphans
 from keepstep.rank.errors import error_path
 from keepstep.rank.mask import Mask
 from keepstep.rank.notes import notes
@@ -27,20 +29,19 @@ from workers.agent.launcher_link import LauncherLink
 from workers.agent.rank_environment import launcher_environment, rank_environment
 from workers.agent.rank_reports import Window, urgent
 from workers.agent.rendezvous import RendezvousStores
+from workers.agent.restore_tester import RestoreTester
 from workers.agent.tcp_ports import ReservedPorts
 from workers.agent.warm_launchers import WarmLauncher
 from workers.agent.watched_rank import WatchedRank
 from workers.agent.working_dir import saved_folder
-from workers.checkpoint.restore_test import RESULT_FILE, clear, read_result
 from workers.checkpoint.storage import local_path
-from workers.contract.agent_messages import LaunchOrder, RestoreTestResult
+from workers.contract.agent_messages import LaunchOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import RankReport, RankState
 from workers.contract.secrets import Secrets
 from workers.evidence.stacks import Evidence
-from workers.launcher.drills import inject, remove_cgroup
 from workers.logs.capture import LogPump, log_name
-from workers.system.processes import end_group, end_orphans
+from workers.system.processes import end_group
 
 STOP_S = 10.0  # if the launcher has not ended its ranks by then, we kill it
 LOG_FLUSH_S = 5.0  # at shutdown, for storage to accept the last output
@@ -84,7 +85,7 @@ class Ranks:
         self.stores = RendezvousStores(self._link.send)
         self._uses_own_store = False  # this launcher serves the generation's store
         self._killed: dict[int, asyncio.Future[list[int]]] = {}
-        self._restore_test: asyncio.Future[int] | None = None
+        self.restore_tester = RestoreTester(shm, self._link.send)
         self.evidence = Evidence()  # of this generation
         self.master_port, self.peer_ports = ReservedPorts(), ReservedPorts()
         self.own_children: frozenset[int] | None = None  # children outside the launcher's tree; None: this process adopts no orphans
@@ -119,7 +120,7 @@ class Ranks:
             if rank.report.ended_at is None:
                 rank.report = replace(rank.report, launcher_lost=not rank.report.signaled_by_us)
                 self._on_exited(number, rank.report.pid or 0, time.time(), -signal.SIGKILL)
-        self._on_restore_test_ended(-signal.SIGKILL)
+        self.restore_tester.end()
         self.stores.clear()
         for future in self._killed.values():
             future.cancel()
@@ -196,8 +197,7 @@ class Ranks:
             future.set_result(stuck)
 
     def _on_restore_test_ended(self, code: int) -> None:
-        if self._restore_test is not None and not self._restore_test.done():
-            self._restore_test.set_result(code)
+        self.restore_tester.end()
 
     def _on_exited(self, rank: int, pid: int, at: float, code: int) -> None:
         current = self._ranks.get(rank)
@@ -250,6 +250,7 @@ class Ranks:
 
     async def stop(self, generation: int) -> list[int]:
         """Kill every process of every rank. Returns the pids that did not end, because they are stuck in the kernel."""
+        self.restore_tester.end()
         for rank in self._ranks.values():
             if rank.report.ended_at is None:
                 rank.report = replace(rank.report, signaled_by_us=True)
@@ -273,22 +274,8 @@ class Ranks:
         self.stores.ended(generation)
         return stuck
 
-    async def try_restore(self, url: str, step: int) -> RestoreTestResult | None:
-        """Fork a child that tests a checkpoint (see ``checkpoint.restore_test``). Returns None if a test is already running."""
-        if self._restore_test is not None and not self._restore_test.done():
-            return None
-        answer = self.shm / RESULT_FILE
-        answer.unlink(missing_ok=True)
-        self._restore_test = asyncio.get_running_loop().create_future()
-        self._link.send(op="restore_test", url=url, step=step, ranks=list(self.numbers), world_size=self.spec.world_size)
-        try:
-            await self._restore_test
-            return read_result(answer)
-        finally:
-            clear(self.shm)
-
     def terminate(self) -> None:
-        """Send SIGTERM to each training rank, once. ``workers.launcher.termination`` decides which of its processes get it."""
+        """Send SIGTERM to each training rank, once. ``keepstep.launcher.termination`` decides which of its processes get it."""
         living = [rank for rank in self._training if rank.report.ended_at is None]
         if all(rank.report.signaled_by_us for rank in living):
             return
@@ -405,6 +392,7 @@ class Ranks:
 
     def close(self) -> list[int]:
         """End the launcher and everything below it. Returns the pids that did not end."""
+        self.restore_tester.end()
         self._link.close()
         left = self._end_leftovers()
         remove_cgroup(self._drill_cgroup)

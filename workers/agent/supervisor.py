@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
+from keepstep.launcher.process_tree import adopt_orphans
 from keepstep.rank.strangers import report_strangers_at
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.inbox import Inbox
@@ -42,7 +43,7 @@ from workers.contract.messages import FailureClass, NodePlace
 from workers.contract.secrets import Secrets
 from workers.metrics.recorder import MetricRecorder
 from workers.system.background import in_thread
-from workers.system.processes import CLUSTER_MARK, SHM, adopt_orphans, end_group, make_folders, node_mark, remove_folders, temporary_folder
+from workers.system.processes import CLUSTER_MARK, SHM, end_group, make_folders, node_mark, remove_folders, temporary_folder
 
 _log = logging.getLogger(__name__)
 

@@ -21,15 +21,16 @@ from typing import Any
 
 import psutil
 
+from keepstep.launcher.launcher import MESSAGE_BYTES, START_SCRIPT
+from keepstep.launcher.process_tree import not_adopting
+from keepstep.launcher.warm_imports import MARK_ROOM, MARK_ROOM_BYTES
+from keepstep.launcher.warm_launcher import LOCK, RAYLETS, SOCKET, is_same_user, socket_path
+from keepstep.launcher.warm_rules import NO_GPUS, THREADS, refusal
 from workers.agent.rank_environment import node_environment
 from workers.agent.ray_settings import copy_parent_settings
-from workers.launcher.launcher import MESSAGE_BYTES, START_SCRIPT
-from workers.launcher.warm_imports import MARK_ROOM, MARK_ROOM_BYTES
-from workers.launcher.warm_launcher import LOCK, RAYLETS, SOCKET, is_same_user, socket_path
-from workers.launcher.warm_rules import NO_GPUS, THREADS, refusal
 from workers.system.background import in_thread
 from workers.system.private_files import make_private
-from workers.system.processes import CLUSTER_MARK, not_adopting
+from workers.system.processes import CLUSTER_MARK
 
 IMPORT_S = 60.0  # no job waits for a warm launcher that has imported for longer
 IMPORT_POLL_S = 0.02

@@ -6,6 +6,7 @@ import contextlib
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from keepstep.launcher.process_tree import os_state
 from keepstep.rank.errors import error_path, read_error
 from keepstep.rank.status_page import StatusPage
 from workers.agent.rank_reports import Window, from_board
@@ -15,7 +16,6 @@ from workers.evidence.signs_of_life import Signs
 from workers.evidence.skipped_work import unrepeated_work
 from workers.evidence.stacks import Evidence
 from workers.system.disks import describe_full_disks
-from workers.system.processes import os_state
 
 
 @dataclass

@@ -11,6 +11,7 @@ import errno
 import os
 import shutil
 import tempfile
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -138,8 +139,12 @@ def files_of(url: str) -> list[FileEntry]:
     return read_manifest(open_folder(url))[0].files
 
 
-def stage(url: str, shm: Path, name: str, ranks: Sequence[int], world_size: int) -> CheckpointProblem | None:
-    """Copy what ``ranks`` need to ``shm/name`` and verify it; everything if the number of ranks has changed. Returns None if successful."""
+def stage(
+    url: str, shm: Path, name: str, ranks: Sequence[int], world_size: int, abandoned: threading.Event | None = None
+) -> CheckpointProblem | None:
+    """Copy what ``ranks`` need to ``shm/name`` and verify it; everything if the number of ranks has changed. Returns None if successful.
+
+    Stops with a problem once ``abandoned`` is set."""
     new_folder: Path | None = None
     try:
         folder = open_folder(url)
@@ -161,6 +166,8 @@ def stage(url: str, shm: Path, name: str, ranks: Sequence[int], world_size: int)
         for file in files:
             with open(new_folder / file.name, "wb") as out:
                 for chunk in checked_chunks(folder, file):
+                    if abandoned is not None and abandoned.is_set():
+                        raise InterruptedError("the copy is no longer needed")
                     out.write(chunk)
         (new_folder / MANIFEST).write_bytes(data)
         shutil.rmtree(shm / name, ignore_errors=True)
@@ -179,7 +186,7 @@ def unstage(shm: Path, name: str) -> None:
 
 def clear_staged(shm: Path) -> None:
     """Remove what a killed agent had staged completely or in part."""
-    for pattern in ("staged-*", ".staged-*"):
+    for pattern in ("staged-*", ".staged-*", "trial-*", ".trial-*"):
         for folder in shm.glob(pattern):
             shutil.rmtree(folder, ignore_errors=True)
 

@@ -31,7 +31,7 @@ from workers.policy.checkpoint_actions import (
 )
 
 MIN_BYTES_PER_S = 10e6  # slowest accepted speed of reading back, bytes per second
-RESTORE_TEST_S = 330.0  # for a restore test; the kernel ends its process sooner
+RESTORE_TEST_S = 330.0  # for a restore test; agents give up sooner
 
 
 class CheckpointTasks:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keepstep.snapshot import cgroups
-from keepstep.snapshot.cgroups import counter, memory_groups
+from keepstep.snapshot.cgroups import counter, memory_folder
 
 VMSTAT = Path("/proc/vmstat")
 _PF_EXITING = 4  # include/linux/sched.h
@@ -67,12 +67,6 @@ def memory_limit(folder: Path) -> int | None:
                 limits.append(int((folder / name).read_text()))
         folder = folder.parent
     return min((limit for limit in limits if limit < _NO_LIMIT), default=None)
-
-
-def memory_folder(pid: int) -> Path | None:
-    """Return the closest cgroup of a process that counts out-of-memory kills."""
-    counted = (f for f in memory_groups(pid) if (f / "memory.oom_control").exists() or (f / "memory.events").exists())
-    return next(counted, None)
 
 
 def _kills(folder: Path | None) -> int:

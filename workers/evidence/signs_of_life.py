@@ -12,9 +12,9 @@ import os
 import time
 from dataclasses import dataclass, field
 
+from keepstep.launcher.process_tree import descendants
 from workers.evidence.out_of_memory import MemoryWatch, oom_killed, watch_memory
 from workers.evidence.output_progress import OutputWatch
-from workers.system.processes import descendants
 
 SAMPLE_INTERVAL_S = 0.2  # each sample reads several files in /proc
 WATCH_OUTPUT_S = 0.5  # output matters only after this long without a step

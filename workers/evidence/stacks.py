@@ -22,9 +22,9 @@ from typing import Any
 
 from keepstep.frameworks.collectives import ANSWER_S, find_waiting_ranks
 from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.launcher.process_tree import descendants, os_state
 from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
 from workers.evidence.activity import Counters, read_counters, waits_for, waits_for_native_thread, waits_for_work, was_busy
-from workers.system.processes import descendants, os_state
 
 STACKS_S = 1.5  # time limit for py-spy
 WATCH_S = 2.0  # observation time; a working thread is scheduled several times in it, even on a busy machine
@@ -32,9 +32,9 @@ PARALLEL_DUMPS = 16
 MAX_CHILDREN = 32  # per rank, whose stacks are taken; all are observed
 # Outer frames of every script: ours, and those of the interpreter that runs it.
 _OUTER_FRAMES = (
-    "workers/launcher/start.py",
-    "workers/launcher/launcher.py",
-    "workers/launcher/rank_process.py",
+    "keepstep/launcher/start.py",
+    "keepstep/launcher/launcher.py",
+    "keepstep/launcher/rank_process.py",
     "keepstep/rank/program.py",
     "<frozen runpy>",
 )

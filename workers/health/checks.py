@@ -20,9 +20,9 @@ from typing import Any
 import numpy as np
 import xxhash
 
+from keepstep.launcher.launcher import MESSAGE_BYTES, launcher_command
 from workers.checkpoint.storage import local_path, open_folder
 from workers.contract.health import CheckStatus
-from workers.launcher.launcher import MESSAGE_BYTES, launcher_command
 from workers.system.private_files import make_private
 from workers.system.processes import SHM, TMP
 

@@ -9,10 +9,10 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from keepstep.frameworks.registry import FRAMEWORKS, WARMABLE
+from keepstep.launcher.warm_rules import to_end, to_start
 from keepstep.snapshot.room import cgroup_percent
 from workers.agent.warm_launchers import FAILURES, WarmLauncher
 from workers.contract.health import Usage, WarmUsage
-from workers.launcher.warm_rules import to_end, to_start
 from workers.system.processes import SHM
 
 _log = logging.getLogger(__name__)

@@ -8,14 +8,13 @@ KeepStep installation that runs the job.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import re
 import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Sequence
 from hashlib import blake2b
 from pathlib import Path
 
@@ -32,7 +31,6 @@ USERS_TMP = Path(tempfile.gettempdir()) / f"keepstep-{os.geteuid()}"
 TMP = Path(os.environ.get(TMP_ROOT) or USERS_TMP)
 SHARED = Path("/dev/shm")
 REMOVE_TIMEOUT_S = 2.0
-_PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 _MARKED = f"{MARK}=".encode()
 _NODE_MARK = re.compile(rf"({JOB}\.\d+)\.\d+@(.+)")
 
@@ -88,71 +86,6 @@ def _search_again(key: str) -> list[int]:
     """Search once more: a process in the middle of an exec briefly shows no environment."""
     time.sleep(0.005)
     return group_processes(key)
-
-
-def adopt_orphans() -> frozenset[int]:
-    """Make this process the parent of every orphan below it. Returns the children that it already has."""
-    ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    return frozenset(children())
-
-
-@contextlib.contextmanager
-def not_adopting() -> Iterator[None]:
-    """Suspend ``adopt_orphans``, to start a daemon that outlives this process."""
-    prctl, before = ctypes.CDLL(None).prctl, ctypes.c_int()
-    prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(before), 0, 0, 0)
-    prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
-    try:
-        yield
-    finally:
-        prctl(_PR_SET_CHILD_SUBREAPER, before.value, 0, 0, 0)
-
-
-def end_orphans(own: Collection[int], wait_s: float = 5.0) -> None:
-    """Send SIGKILL to all descendants of this process, except its children in ``own`` and theirs, until none is left.
-
-    Unlike ``end_group``, this finds processes that cleared their environment."""
-    deadline = time.monotonic() + wait_s
-    while (orphans := set(children()) - set(own)) and time.monotonic() < deadline:
-        for pid in [*orphans, *(p for orphan in orphans for p in descendants(orphan))]:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-        for pid in orphans:
-            with contextlib.suppress(ChildProcessError):
-                os.waitpid(pid, os.WNOHANG)
-        time.sleep(0.005)
-
-
-def children() -> list[int]:
-    """Return the pids of this process's children, from all of its threads."""
-    found: list[int] = []
-    for task in os.listdir("/proc/self/task"):
-        with contextlib.suppress(OSError), open(f"/proc/self/task/{task}/children", "rb") as file:
-            found += map(int, file.read().split())
-    return found
-
-
-def descendants(pid: int) -> list[int]:
-    """Return the pids of all descendants of a process, parents before their children."""
-    found: list[int] = []
-    left = [pid]
-    while left:
-        one = left.pop(0)
-        with contextlib.suppress(OSError):
-            for task in os.listdir(f"/proc/{one}/task"):
-                with contextlib.suppress(OSError), open(f"/proc/{one}/task/{task}/children", "rb") as file:
-                    left += map(int, file.read().split())
-        found.append(one)
-    return found[1:]
-
-
-def os_state(pid: int) -> str | None:
-    """Return the state in /proc (R, S, D, T or Z); None if the process is gone."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            return chr(file.read().rsplit(b")", 1)[1].split()[0][0])
-    except (OSError, IndexError):
-        return None
 
 
 def remove_folders(key: str) -> None:

@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
+from keepstep.launcher.process_tree import descendants, os_state
 from workers.contract.health import HealthReport
 from workers.health.files import EXAMPLES, load_config, load_recording
 from workers.health.memory import Memory, dump, load
 from workers.health.monitor import NodeMonitor, idle_gpus
 from workers.health.recording import Recording, moment
 from workers.health.tracking import Onset, State
-from workers.system.processes import descendants, os_state
 
 CONFIG = load_config()
 CLOCK = itertools.count(1e9, 5)

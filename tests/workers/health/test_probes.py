@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.launcher.process_tree import children
 from workers.health.host import HostProbe
 from workers.health.isolation import Child, Probe
 from workers.health.kernel_log import parse
 from workers.health.nvml import QUERIES
 from workers.health.signals import SIGNALS
 from workers.health.tracking import LogLine
-from workers.system.processes import children
 
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS
-from workers.launcher.launcher import preload
-from workers.launcher.warm_rules import THREADS
+from keepstep.launcher.launcher import preload
+from keepstep.launcher.warm_rules import THREADS
 
 # /proc/<pid>/environ shows the memory that held the environment at the last exec. This variable reserves room there for a job's marks.
 MARK_ROOM, MARK_ROOM_BYTES = "KEEPSTEP_ROOM_FOR_MARKS", 1024

@@ -17,7 +17,7 @@ from pathlib import Path
 from types import ModuleType
 
 from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.rank.program import INTERNAL_PACKAGES, Program
+from keepstep.rank.program import Program
 
 _ROWS = FRAMEWORKS.values()
 _LIBRARIES = ("numpy", *(library for row in _ROWS for library in row.read_at_import))
@@ -53,13 +53,7 @@ def _shadowed_module(folders: list[str], loaded: Mapping[str, ModuleType]) -> st
     """Find a loaded module for which a new interpreter would import a different file."""
     for name, module in list(loaded.items()):
         spec = getattr(module, "__spec__", None)
-        if (
-            "." in name
-            or name in INTERNAL_PACKAGES
-            or spec is None
-            or spec.name != name
-            or spec.loader in (BuiltinImporter, FrozenImporter)
-        ):
+        if "." in name or spec is None or spec.name != name or spec.loader in (BuiltinImporter, FrozenImporter):
             continue
         found = PathFinder.find_spec(name, folders)
         if found is None or found.loader is None or found.origin is None:  # a folder without __init__.py has the lowest priority

@@ -15,9 +15,9 @@ def start() -> None:
     install_folder = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     sys.path.sort(key=lambda entry: 0 if entry.startswith(standard_library) else 1 if entry == install_folder else 2)
     if sys.argv[1] == "warm":
-        from workers.launcher.warm_launcher import main
+        from keepstep.launcher.warm_launcher import main
     else:
-        from workers.launcher.launcher import main
+        from keepstep.launcher.launcher import main
 
     sys.path[:] = original_path
     main()

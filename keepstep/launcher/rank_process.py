@@ -17,12 +17,12 @@ from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.frameworks.trials import seed_libraries
+from keepstep.launcher.drills import install_drill_handlers
+from keepstep.launcher.libraries import set_library_ranks
 from keepstep.rank.errors import error_path, report_error, write_error
 from keepstep.rank.program import cold_command, parse_python, run
 from keepstep.rank.report import ErrorReport
 from keepstep.rank.status_page import StatusPage
-from workers.launcher.drills import install_drill_handlers
-from workers.launcher.libraries import set_library_ranks
 
 CANNOT_START = 125  # exit code of a rank whose own setup failed
 _PR_SET_PTRACER = 0x59616D61

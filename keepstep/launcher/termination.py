@@ -14,7 +14,7 @@ import signal
 from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from workers.system.processes import descendants, os_state
+from keepstep.launcher.process_tree import descendants, os_state
 
 SHELLS = ("sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "fish", "busybox")
 READER_POLLS = 20  # a process that reads from a pipe gets a second to end by itself after the last writer has ended

@@ -15,8 +15,8 @@ import threading
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
+from keepstep.launcher.cold_start import READ_LATER, cold_start_reason, early_acts, own_folders
 from keepstep.rank.program import Program
-from workers.launcher.cold_start import READ_LATER, cold_start_reason, early_acts, own_folders
 
 # A loaded framework -> a name that a program imports -> the module to preload. It must start no thread and open no device.
 LIBRARIES = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from workers.launcher.cold_start import READ_AT_IMPORT
+from keepstep.launcher.cold_start import READ_AT_IMPORT
 
 THREADS = "OMP_NUM_THREADS"
 # Prefixes of variables that the dynamic loader, the C library, Python or a native library may read while it loads.

@@ -25,12 +25,12 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.launcher.libraries import preload_libraries
+from keepstep.launcher.process_tree import adopt_orphans, children, os_state
+from keepstep.launcher.rank_process import reset_signals, run_rank  # imported here because it would cost each rank 15 ms
+from keepstep.launcher.standby import prefault, wait_for_order
+from keepstep.launcher.termination import Termination
 from keepstep.rank.program import parse_python
-from workers.launcher.libraries import preload_libraries
-from workers.launcher.rank_process import reset_signals, run_rank  # imported here because it would cost each rank 15 ms
-from workers.launcher.standby import prefault, wait_for_order
-from workers.launcher.termination import Termination
-from workers.system.processes import adopt_orphans, children, os_state
 
 START_SCRIPT = str(Path(__file__).with_name("start.py"))
 MESSAGE_BYTES = 131_072  # per message on the socket
@@ -329,13 +329,13 @@ def run_launcher(link_fd: int, config_file: Path) -> None:
             os._exit(0)
         child = Child("rank", *order)
     if child.role == "store":
-        from workers.launcher.store_gate import serve_store
+        from keepstep.launcher.store_gate import serve_store
 
         os.setsid()
         serve_store(child.order, Path(config["shm"]), child.fd)
     if child.role == "restore_test":
-        from workers.checkpoint.restore_test import run_restore_test
+        from keepstep.launcher.restore_test import run_restore_test
 
-        run_restore_test(config, child.order)
+        run_restore_test(Path(config["shm"]), child.order)
         return
     sys.exit(run_rank(config, child.order, child.fd))

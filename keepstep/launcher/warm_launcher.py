@@ -27,11 +27,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
-from workers.launcher.launcher import MESSAGE_BYTES, run_launcher
-from workers.launcher.rank_process import reset_signals
-from workers.launcher.warm_imports import WarmImports
-from workers.launcher.warm_rules import refusal
-from workers.system.processes import adopt_orphans, end_orphans, os_state
+from keepstep.launcher.launcher import MESSAGE_BYTES, run_launcher
+from keepstep.launcher.process_tree import adopt_orphans, end_orphans, os_state
+from keepstep.launcher.rank_process import reset_signals
+from keepstep.launcher.warm_imports import WarmImports
+from keepstep.launcher.warm_rules import refusal
 
 LOCK, SOCKET, RAYLETS = "lock", "socket", "raylets"  # in its folder; the last has an empty file named after each raylet's pid
 NODE_CHECK_S = 0.5

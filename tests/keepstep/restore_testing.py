@@ -1,0 +1,22 @@
+"""Runs both halves of the restore test in this process, so that tests need no launcher."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+from keepstep.launcher.restore_test import check_staged
+from workers.agent.restore_tester import RestoreTester
+from workers.contract.agent_messages import RestoreTestResult
+
+
+def try_restore(shm: Path, url: str, step: int, ranks: list[int], world_size: int) -> RestoreTestResult:
+    def send(**order: Any) -> None:
+        check_staged(shm, order)
+        tester.end()
+
+    tester = RestoreTester(shm, send)
+    result = asyncio.run(tester.run(url, step, ranks, world_size))
+    assert result is not None
+    return result
