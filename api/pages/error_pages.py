@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -9,6 +10,7 @@ from fastapi import FastAPI, Request, Response
 
 from api.pages.rendering import page
 from api.server import auth, errors, security_headers
+from keepstep.client.answers import Problem
 
 DETAILS = {
     "no_such_route": "there is no page at this address",
@@ -27,10 +29,10 @@ async def _answer(handler: Callable[[Request, Exception], Awaitable[Response]], 
     answer = await handler(request, error)
     if not auth.wants_page(request):
         return answer
-    problem = errors.Problem.model_validate_json(bytes(answer.body))
-    reload_s = RELOAD_S if problem.status == 503 and request.method == "GET" else None
-    detail = DETAILS.get(problem.code, problem.detail)
-    shown = page(request, "error.html", problem.status, problem=problem, detail=detail, reload_s=reload_s)
+    problem: Problem = json.loads(bytes(answer.body))
+    reload_s = RELOAD_S if problem["status"] == 503 and request.method == "GET" else None
+    detail = DETAILS.get(problem["code"], problem["detail"])
+    shown = page(request, "error.html", problem["status"], problem=problem, detail=detail, reload_s=reload_s)
     shown.headers.update({name: value for name, value in answer.headers.items() if not name.startswith("content-")})
     shown.headers.update(security_headers.HEADERS)  # the answer to an unexpected error bypasses all middleware
     return shown

@@ -18,7 +18,8 @@ from fastapi import Depends, Request
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from api.server import threads
-from api.server.errors import ApiProblem, FieldProblem, invalid
+from api.server.errors import ApiProblem, invalid
+from keepstep.client.answers import FieldProblem
 from keepstep.client.duplicate_keys import TWICE, Pairs, doubled
 from orchestrator.core import spec_errors
 from orchestrator.core.spec_values import SUBMITTED

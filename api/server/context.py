@@ -7,7 +7,8 @@ from typing import Annotated, cast
 
 from fastapi import Depends, Path, Query, Request
 
-from api.server.errors import FieldProblem, invalid
+from api.server.errors import invalid
+from keepstep.client.answers import FieldProblem
 from orchestrator.bootstrap import Control
 from orchestrator.core.spec_errors import MAX_PROBLEMS
 

@@ -17,10 +17,12 @@ from fastapi import APIRouter, FastAPI, Response
 from fastapi.openapi.utils import get_openapi
 from fastapi.responses import HTMLResponse
 from fastapi.staticfiles import StaticFiles
-from pydantic.json_schema import models_json_schema
+from pydantic import TypeAdapter
 
-from api.server import errors, threads
+from api.server import threads
+from api.server.answers.openapi import describe_fields, with_names
 from api.server.routes import jobs, nodes, profiles
+from keepstep.client.answers import Problem
 
 SCRIPT = 'SwaggerUIBundle({url: "openapi.json", dom_id: "#page", deepLinking: true, validatorUrl: null});'
 POLICY = {
@@ -70,11 +72,14 @@ def install(app: FastAPI) -> None:
 
 def _described(app: FastAPI) -> dict[str, Any]:
     """Return FastAPI's description, plus the token and the models of bodies that routes read themselves."""
-    schema = get_openapi(title=app.title, version=app.version, description=app.description, routes=app.routes)
-    components = schema.setdefault("components", {})
-    wanted = [(model, "validation") for model in (*jobs.component_models(), *nodes.BODIES, profiles.ProfileRequest, errors.Problem)]
-    _, definitions = models_json_schema(wanted, ref_template="#/components/schemas/{model}")  # type: ignore[arg-type]
-    components.setdefault("schemas", {}).update(definitions["$defs"])
+    schema = with_names(get_openapi(title=app.title, version=app.version, description=app.description, routes=app.routes))
+    components = schema["components"]
+    models: tuple[Any, ...] = (*jobs.component_models(), *nodes.BODIES, profiles.ProfileRequest, Problem)
+    _, definitions = TypeAdapter.json_schemas(
+        [(model, "validation", TypeAdapter(model)) for model in models], ref_template="#/components/schemas/{model}"
+    )
+    components["schemas"].update(definitions["$defs"])
+    describe_fields(components["schemas"])
     components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer"}}
     schema["security"] = [{"token": []}]
     for path in ("/healthz", "/readyz"):

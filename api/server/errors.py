@@ -13,10 +13,10 @@ from typing import Any
 from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse
-from pydantic import BaseModel, Field
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
+from keepstep.client.answers import FieldProblem, Problem
 from orchestrator.adapters.storage.bundles import BundleTooLarge
 from orchestrator.adapters.storage.zip_check import BadBundle
 from orchestrator.core.spec_errors import MAX_PROBLEMS, InvalidSpec, sentence
@@ -26,26 +26,6 @@ log = logging.getLogger(__name__)
 MEDIA_TYPE = "application/problem+json"
 RETRY_AFTER_S = 2
 NAMED = 20  # bad fields in a sentence
-
-
-class FieldProblem(BaseModel):
-    """One bad field."""
-
-    field: str = Field(description="Dotted name, such as `resources.nodes`; empty for the whole body.", examples=["resources.nodes"])
-    message: str = Field(description="What is wrong, the limit and the remedy.")
-
-
-class Problem(BaseModel):
-    """The body of every answer from 400 on."""
-
-    type: str = Field(default="about:blank", description="Always about:blank; `code` tells the kinds apart.")
-    title: str = Field(description="The HTTP status in words.")
-    status: int = Field(description="The HTTP status.")
-    code: str = Field(description="Stable token for programs.", examples=["job_not_found"])
-    detail: str = Field(description="What happened and what to do, in a sentence.")
-    errors: list[FieldProblem] = Field(default_factory=list, description=f"With 422: one entry for each bad field, at most {MAX_PROBLEMS}.")
-
-
 TITLES = {
     400: "Bad request", 401: "Not authenticated", 403: "Forbidden", 404: "Not found", 405: "Method not allowed", 408: "Request timeout",
     409: "Conflict", 413: "Content too large", 422: "Invalid input", 500: "Internal error", 503: "Not available now",
@@ -63,7 +43,7 @@ class ApiProblem(Exception):
 
 def invalid(errors: Sequence[FieldProblem]) -> ApiProblem:
     """Return a 422 error that lists the first MAX_PROBLEMS bad fields."""
-    names = ", ".join(error.field or "the body" for error in errors[:NAMED])
+    names = ", ".join(error["field"] or "the body" for error in errors[:NAMED])
     too_many, others = len(errors) > MAX_PROBLEMS, min(len(errors), MAX_PROBLEMS) - NAMED
     more = f" and {'more than ' * too_many}{others} others" if others > 0 else ""
     return ApiProblem(422, "invalid_input", f"not accepted: {names}{more}", errors[:MAX_PROBLEMS])
@@ -72,8 +52,8 @@ def invalid(errors: Sequence[FieldProblem]) -> ApiProblem:
 def answer(
     status: int, code: str, detail: str, errors: Sequence[FieldProblem] = (), headers: Mapping[str, str] | None = None
 ) -> JSONResponse:
-    problem = Problem(title=TITLES.get(status, "Error"), status=status, code=code, detail=detail, errors=list(errors))
-    return JSONResponse(problem.model_dump(), status, media_type=MEDIA_TYPE, headers=dict(headers or {}))
+    problem = Problem(type="about:blank", title=TITLES.get(status, "Error"), status=status, code=code, detail=detail, errors=list(errors))
+    return JSONResponse(problem, status, media_type=MEDIA_TYPE, headers=dict(headers or {}))
 
 
 def documented(*statuses: int) -> dict[int | str, dict[str, object]]:

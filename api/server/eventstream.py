@@ -11,7 +11,7 @@ import time
 from collections.abc import AsyncGenerator
 
 from api.server import threads
-from api.server.schemas import EventOut
+from api.server.answers.jobs import event_answer
 from orchestrator.core.model import Job
 from orchestrator.jobs.service import Service
 
@@ -43,7 +43,7 @@ async def as_events(service: Service, job_id: str, since: int) -> AsyncGenerator
 def _news(service: Service, job_id: str, since: int) -> tuple[Job, int, bytes]:
     """Return the job, the id of the last new event, and the new events as they are sent."""
     job = service.job(job_id)  # before its events: if it is final now, the list below is complete
-    events = [EventOut.of(event).model_dump() for event in service.events_after(job_id, since, PAGE)]
+    events = [event_answer(event) for event in service.events_after(job_id, since, PAGE)]
     # json.dumps escapes characters that clients may take for line ends, such as U+2028.
     text = "".join(f"event: event\nid: {event['id']}\ndata: {json.dumps(event)}\n\n" for event in events)
-    return job, events[-1]["id"] if events else since, text.encode()
+    return job, max((event["id"] or since for event in events), default=since), text.encode()

@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 from fastapi import Response
 from fastapi.routing import APIRoute
 
-from api.server.schemas import Page
+from api.server.pagination import Page
 from orchestrator.errors import Unavailable
 
 PAGE = 50  # default length of a list

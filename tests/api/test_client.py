@@ -1,71 +1,18 @@
-"""``keepstep.Client`` against a real server, and its types against the server's OpenAPI document."""
+"""``keepstep.Client`` against a real server."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from types import NoneType, UnionType
-from typing import Any, Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 import pytest
 
 import keepstep
 from api import server_record
-from keepstep.client import ApiError, BadInput, ServerDown, StillRunning, answers
+from keepstep.client import ApiError, BadInput, ServerDown, StillRunning
 from tests.api.conftest import TOKEN, Running
 from tests.api.test_checkpoints import job as job  # a fixture
 from tests.api.test_logs import Logs
 from workers.contract.messages import CheckpointRecord
-
-JSON = {str: "string", int: "integer", float: "number", bool: "boolean", NoneType: "null"}
-TYPED = {name: kind for name, kind in vars(answers).items() if is_typeddict(kind) and not name.startswith("_")}
-
-
-def of_python(kind: Any) -> Any:
-    """A type in a form that can be compared: the parts of a union as a set, a dictionary as its name."""
-    origin, inside = get_origin(kind), get_args(kind)
-    if origin in (Union, UnionType):
-        return frozenset(map(of_python, inside))
-    if origin is Literal:
-        return frozenset(inside)
-    if origin is tuple:
-        return tuple(map(of_python, inside))
-    if origin in (list, dict):
-        return origin.__name__, of_python(inside[-1])
-    return kind.__name__ if is_typeddict(kind) else JSON.get(kind, "anything")
-
-
-def of_schema(schema: dict[str, Any], known: dict[str, Any]) -> Any:
-    """Return the same comparable form for a JSON schema."""
-    if "$ref" in schema:
-        name = schema["$ref"].rpartition("/")[2]
-        return of_schema(known[name], known) if "enum" in known[name] else name.removesuffix("Out")
-    if "anyOf" in schema:
-        return frozenset(of_schema(one, known) for one in schema["anyOf"])
-    if "enum" in schema:
-        return frozenset(schema["enum"])
-    if "prefixItems" in schema:
-        return tuple(of_schema(one, known) for one in schema["prefixItems"])
-    if schema.get("type") == "array":
-        return "list", of_schema(schema["items"], known)
-    if schema.get("type") == "object":
-        inside = schema["additionalProperties"]
-        return "dict", "anything" if inside is True else of_schema(inside, known)
-    return schema.get("type", "anything")
-
-
-def test_every_answer_has_the_fields_and_types_of_the_api(server: Running) -> None:
-    known = server.http.get("/openapi.json").json()["components"]["schemas"]
-    for name, kind in TYPED.items():
-        answered = known.get(f"{name}Out") or known[name]
-        theirs = {field: of_schema(schema, known) for field, schema in answered["properties"].items()}
-        assert {field: of_python(hint) for field, hint in get_type_hints(kind).items()} == theirs, name
-
-
-def test_no_answer_lacks_a_type(server: Running) -> None:
-    """Except for responses that the client never requests."""
-    others = {"Bundle", "Health", "Ready", "Version"}
-    known = server.http.get("/openapi.json").json()["components"]["schemas"]
-    assert {name.removesuffix("Out") for name in known if name.endswith("Out")} - others <= TYPED.keys()
 
 
 def test_a_job_from_its_submit_to_its_end(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

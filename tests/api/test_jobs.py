@@ -13,8 +13,8 @@ from urllib.parse import quote
 import httpx
 import pytest
 
+from api.server.answers.times import utc
 from api.server.routes.jobs import fingerprint
-from api.server.schemas import utc
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import Desired
 from tests.api.conftest import Running

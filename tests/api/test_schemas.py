@@ -1,13 +1,40 @@
-"""How the API shows a failed rank."""
+"""The answers of the REST API, and what OpenAPI says about them."""
 
 from __future__ import annotations
 
-from api.server.schemas import RankOut
+from api.server.answers.jobs import rank_answer
+from api.server.answers.nodes import HISTORY
 from keepstep.rank.report import ErrorReport
+from orchestrator.adapters.storage.log_search import MAX_CHARACTERS
+from orchestrator.core.spec_errors import MAX_PROBLEMS
+from tests.api.conftest import Running
 from workers.contract.messages import RankReport, RankState
+from workers.contract.timesheet import Bucket
 
 
 def test_a_ranks_exception_is_shown_as_text() -> None:
     error = ErrorReport("ValueError", "no", "Traceback ...", "train.py:3 in main", raised_by_keepstep=True)
-    shown = RankOut.of(RankReport(0, 0, "n0", 0, 1, 17, RankState.EXITED, exit_code=1, error=error))
-    assert shown.error == {"type": "ValueError", "message": "no", "traceback": "Traceback ...", "place": "train.py:3 in main"}
+    shown = rank_answer(RankReport(0, 0, "n0", 0, 1, 17, RankState.EXITED, exit_code=1, error=error))
+    assert shown["error"] == {"type": "ValueError", "message": "no", "traceback": "Traceback ...", "place": "train.py:3 in main"}
+
+
+def test_openapi_has_the_docstrings_of_fields_and_their_figures_are_true(server: Running) -> None:
+    schemas = server.http.get("/openapi.json").json()["components"]["schemas"]
+    for name, field, words in (
+        ("LedgerOut", "buckets", ", ".join(Bucket)),
+        ("NodeOut", "history", f"newest {HISTORY} events"),
+        ("ClusterOut", "history", f"newest {HISTORY} alarms"),
+        ("LogLineOut", "text", f"{MAX_CHARACTERS} characters"),
+        ("Problem", "errors", f"at most {MAX_PROBLEMS}."),
+        ("IncidentCostOut", "class", "restart budget"),
+    ):
+        assert words in schemas[name]["properties"][field]["description"], name
+    assert schemas["JobOut"]["properties"]["created_at"]["format"] == "date-time"
+    assert "every_steps" in schemas["Checkpoint"]["properties"]
+
+
+def test_every_literal_of_an_answer_has_the_values_of_its_enum(server: Running) -> None:
+    """A literal that matches no enum stays inline."""
+    schemas = server.http.get("/openapi.json").json()["components"]["schemas"]
+    fields = {(name, field): of for name in schemas if name.endswith("Out") for field, of in schemas[name]["properties"].items()}
+    assert [key for key, schema in fields.items() if "'enum'" in str(schema)] == [("ConditionOut", "owner")]

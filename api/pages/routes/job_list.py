@@ -31,7 +31,7 @@ def jobs_page(
     try:
         labels = parse_labels([label] if label else [])
     except ApiProblem as error:
-        labels, problem = {}, error.errors[0].message
+        labels, problem = {}, error.errors[0]["message"]
 
     def link(**changes: str | None) -> str:
         query = {"state": state, "q": q, "label": label} | changes

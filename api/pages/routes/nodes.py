@@ -12,8 +12,8 @@ from api.pages.rendering import page, redirect
 from api.pages.routes.job_list import Search
 from api.pages.views import nodes
 from api.server import threads
+from api.server.answers.nodes import HISTORY
 from api.server.context import Cursor, ServerContext
-from api.server.node_schemas import HISTORY
 from api.server.pagination import page_of
 from api.server.routes.nodes import Name, NodeRequest
 from orchestrator.core.model import Wish

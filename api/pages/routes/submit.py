@@ -20,11 +20,11 @@ from api.pages import forms
 from api.pages.rendering import page, redirect
 from api.pages.views import spec_form
 from api.server import threads
+from api.server.answers.jobs import plan_answer
 from api.server.context import Ref, ServerContext
 from api.server.errors import ApiProblem
 from api.server.routes.bundles import LIMITS, STORE_S
 from api.server.routes.jobs import RetryRequest, fingerprint
-from api.server.schemas import PlanOut
 from keepstep.client.errors import BadInput
 from orchestrator.adapters.storage.zip_check import BadBundle
 from orchestrator.bootstrap import Control
@@ -124,7 +124,7 @@ def _review(here: Control, request: Request, parent: Job | None, draft: Draft, s
         origin = here.service.starts_from(spec)
     else:
         spec, origin = with_changes(parent.spec, changes), here.service.retry_starts_from(parent, draft.start_step())
-    plan = PlanOut.of(here.service.plan(spec), origin, spec.caveat)
+    plan = plan_answer(here.service.plan(spec), origin, spec.caveat)
     shown = {"spec": spec, "yaml": spec_form.as_yaml(spec), "changed": sorted(changes), "plan": plan}
     return page(request, "submit/review.html", 200, parent=parent, draft=draft, **shown)
 
@@ -144,7 +144,7 @@ def _problems(error: Exception) -> list[FieldError]:
         case InvalidSpec():
             return list(error.problems)
         case ApiProblem():
-            return [FieldError(each.field, each.message) for each in error.errors]
+            return [FieldError(each["field"], each["message"]) for each in error.errors]
         case BadInput():
             return [FieldError("", line) for line in error.lines]
     return [FieldError("code" if isinstance(error, BadBundle) else "", str(error))]

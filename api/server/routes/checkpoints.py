@@ -7,11 +7,13 @@ from typing import Annotated
 from fastapi import APIRouter, Path
 
 from api.server import threads
+from api.server.answers.jobs import checkpoint_answer
 from api.server.body import no_fields
 from api.server.context import Cursor, Limit, Ref, ServerContext
 from api.server.errors import documented
-from api.server.schemas import CheckpointOut, Page
+from api.server.pagination import Page
 from api.server.streaming import Stream
+from keepstep.client import answers
 
 router = APIRouter(prefix="/jobs/{ref}/checkpoints", tags=["checkpoints"], responses=documented(404, 422), route_class=threads.Route)
 Step = Annotated[
@@ -20,29 +22,29 @@ Step = Annotated[
 
 
 @router.get("", summary="List a job's checkpoints")
-def checkpoints(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[CheckpointOut]:
+def checkpoints(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Checkpoint]:
     """Newest first, each with the result of its last verification."""
     items, following = here.service.checkpoints(ref, limit, cursor)
-    return Page[CheckpointOut](items=[CheckpointOut.of(record) for record in items], next_cursor=following)
+    return Page[answers.Checkpoint](items=[checkpoint_answer(record) for record in items], next_cursor=following)
 
 
 @router.post("/{step}/verify", summary="Verify a checkpoint", dependencies=[no_fields], responses=documented(413))
-def verify(here: ServerContext, ref: Ref, step: Step) -> CheckpointOut:
+def verify(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
     """Reads every byte of the checkpoint, which may take minutes. `problem` describes any damage. Jobs never start from a damaged
     checkpoint."""
-    return CheckpointOut.of(here.service.verify_checkpoint(ref, step))
+    return checkpoint_answer(here.service.verify_checkpoint(ref, step))
 
 
 @router.post("/{step}/pin", summary="Pin a checkpoint", dependencies=[no_fields], responses=documented(409, 413))
-def pin(here: ServerContext, ref: Ref, step: Step) -> CheckpointOut:
+def pin(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
     """KeepStep will not remove this checkpoint until you unpin it. Its job cannot be deleted either. Idempotent."""
-    return CheckpointOut.of(here.service.pin_checkpoint(ref, step, pinned=True))
+    return checkpoint_answer(here.service.pin_checkpoint(ref, step, pinned=True))
 
 
 @router.post("/{step}/unpin", summary="Unpin a checkpoint", dependencies=[no_fields], responses=documented(409, 413))
-def unpin(here: ServerContext, ref: Ref, step: Step) -> CheckpointOut:
+def unpin(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
     """KeepStep may remove this checkpoint again. Idempotent."""
-    return CheckpointOut.of(here.service.pin_checkpoint(ref, step, pinned=False))
+    return checkpoint_answer(here.service.pin_checkpoint(ref, step, pinned=False))
 
 
 @router.get(

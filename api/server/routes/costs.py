@@ -8,10 +8,11 @@ from typing import Annotated
 from fastapi import APIRouter, Query
 
 from api.server import threads
+from api.server.answers.costs import ledger_answer, totals_answer
 from api.server.context import Cursor, Limit, Ref, ServerContext
-from api.server.cost_schemas import LedgerOut, TotalsOut, UsageGroupOut, UsageReportOut
-from api.server.errors import FieldProblem, documented, invalid
+from api.server.errors import documented, invalid
 from api.server.pagination import page_of
+from keepstep.client import answers
 from orchestrator.core.ledger.prices import full_hour
 
 router = APIRouter(tags=["costs"], route_class=threads.Route)
@@ -19,10 +20,10 @@ HOUR = "A date or a full hour in UTC, such as `2026-03-01` or `2026-03-01T14:00Z
 
 
 @router.get("/jobs/{ref}/ledger", summary="Get where a job's time and money went", responses=documented(404, 422))
-def ledger(here: ServerContext, ref: Ref) -> LedgerOut:
+def ledger(here: ServerContext, ref: Ref) -> answers.Ledger:
     """Every second in which the job held nodes is in exactly one bucket. While the job runs, its newest seconds may still change their
     bucket."""
-    return LedgerOut.of_job(here.costs.ledger(here.service.job(ref)), here.costs.currency)
+    return ledger_answer(here.costs.ledger(here.service.job(ref)), here.costs.currency)
 
 
 @router.get("/usage", summary="Sum up the ledgers of all jobs", responses=documented(422))
@@ -33,21 +34,21 @@ def usage(
     group_by: Annotated[str, Query(description="`job`, `day` or `label:NAME`.")] = "job",
     limit: Limit = 50,
     cursor: Cursor = None,
-) -> UsageReportOut:
+) -> answers.UsageReport:
     """Includes running and deleted jobs. Only the part of a job between `from` and `to` counts."""
     start, end = _time("from", since), _time("to", until)
     if start is not None and end is not None and end <= start:
-        raise invalid([FieldProblem(field="to", message="must be later than `from`; for a single day, name the day after it")])
+        raise invalid([answers.FieldProblem(field="to", message="must be later than `from`; for a single day, name the day after it")])
     if not re.fullmatch(r"job|day|label:[A-Za-z0-9._/-]{1,63}", group_by):
-        raise invalid([FieldProblem(field="group_by", message="must be job, day or label:NAME, such as label:team")])
+        raise invalid([answers.FieldProblem(field="group_by", message="must be job, day or label:NAME, such as label:team")])
     groups, totals = here.costs.usage(group_by, start, end)
     page, following = page_of(groups, limit, cursor)
-    items = [UsageGroupOut.of(group.totals, here.costs.currency, key=group.key, name=group.name) for group in page]
-    return UsageReportOut(items=items, next_cursor=following, total=TotalsOut.of(totals, here.costs.currency))
+    items: list[answers.UsageGroup] = [{**totals_answer(g.totals, here.costs.currency), "key": g.key, "name": g.name} for g in page]
+    return answers.UsageReport(items=items, next_cursor=following, total=totals_answer(totals, here.costs.currency))
 
 
 def _time(field: str, text: str | None) -> float | None:
     try:
         return full_hour(text).timestamp() if text else None
     except ValueError as error:
-        raise invalid([FieldProblem(field=field, message=str(error))]) from error
+        raise invalid([answers.FieldProblem(field=field, message=str(error))]) from error

@@ -7,49 +7,50 @@ from typing import Annotated
 from fastapi import APIRouter, Header, Query
 
 from api.server import eventstream, streaming, threads
+from api.server.answers.jobs import attempt_answer, event_answer, incident_answer, rank_answer
 from api.server.context import Cursor, Limit, Number, Ref, ServerContext
 from api.server.errors import documented
-from api.server.pagination import page_of
-from api.server.schemas import AttemptOut, EventOut, IncidentCostOut, IncidentOut, Page, RankOut
+from api.server.pagination import Page, page_of
 from api.server.streaming import EVENTS, Stream
+from keepstep.client import answers
 
 MAX_ID = 2**63 - 1
 router = APIRouter(prefix="/jobs/{ref}", tags=["history"], responses=documented(404, 422), route_class=threads.Route)
 
 
 @router.get("/attempts", summary="List a job's attempts")
-def attempts(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[AttemptOut]:
+def attempts(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Attempt]:
     """Each attempt is one placement of the job on nodes. Oldest first."""
     items, following = page_of(here.service.attempts(ref), limit, cursor)
-    return Page[AttemptOut](items=[AttemptOut.of(attempt) for attempt in items], next_cursor=following)
+    return Page[answers.Attempt](items=[attempt_answer(attempt) for attempt in items], next_cursor=following)
 
 
 @router.get("/ranks", summary="List a job's ranks")
-def ranks(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[RankOut]:
+def ranks(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Rank]:
     """The training processes of the newest attempt, ordered by rank."""
     items, following = page_of(here.service.ranks(ref), limit, cursor)
-    return Page[RankOut](items=[RankOut.of(rank) for rank in items], next_cursor=following)
+    return Page[answers.Rank](items=[rank_answer(rank) for rank in items], next_cursor=following)
 
 
 @router.get("/incidents", summary="List a job's incidents")
-def incidents(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[IncidentOut]:
+def incidents(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Incident]:
     """Each incident is one failure and its recovery. Oldest first."""
     job_id = here.service.job(ref).id
     items, following = here.service.incidents(job_id, limit, cursor)
     warnings = here.service.warnings([job_id])[job_id]
-    return Page[IncidentOut](items=[IncidentOut.of(incident, warnings) for incident in items], next_cursor=following)
+    return Page[answers.Incident](items=[incident_answer(incident, warnings) for incident in items], next_cursor=following)
 
 
 @router.get("/incidents/{attempt}/{generation}", summary="Get one incident")
-def incident(here: ServerContext, ref: Ref, attempt: Number, generation: Number) -> IncidentCostOut:
+def incident(here: ServerContext, ref: Ref, attempt: Number, generation: Number) -> answers.IncidentCost:
     """The incident in which this generation of this attempt failed, and what it cost."""
     found = here.service.incident(here.service.job(ref).id, attempt, generation)
-    fields = IncidentOut.of(found, here.service.warnings([found.job_id])[found.job_id]).model_dump(by_alias=True)
-    return IncidentCostOut(**fields, cost=here.costs.of_incident(found).cost(), currency=here.costs.currency)
+    fields = incident_answer(found, here.service.warnings([found.job_id])[found.job_id])
+    return {**fields, "cost": here.costs.of_incident(found).cost(), "currency": here.costs.currency}
 
 
 @router.get(
-    "/events", summary="List or follow a job's events", response_model=Page[EventOut],
+    "/events", summary="List or follow a job's events", response_model=Page[answers.Event],
     responses={200: {"description": "A page. With `Accept: text/event-stream`, the events `event` and `end`", "content": {EVENTS: {}}}},
 )  # fmt: skip
 async def events(
@@ -62,10 +63,10 @@ async def events(
     last_event_id: Annotated[
         int | None, Header(alias="Last-Event-ID", ge=0, le=MAX_ID, description="Continue an event stream after this id, 0 to 2^63 - 1.")
     ] = None,
-) -> Page[EventOut] | Stream:
+) -> Page[answers.Event] | Stream:
     """Oldest first. With `Accept: text/event-stream`, sends new events until the job has ended, and ignores `limit` and `cursor`."""
     if EVENTS in accept:
         job = await threads.STREAMS.run(here.service.job, ref)
         return streaming.events(eventstream.as_events(here.service, job.id, last_event_id or 0))
     items, following = await threads.STREAMS.run(here.service.events, ref, limit, cursor, newest_first=newest_first)
-    return Page[EventOut](items=[EventOut.of(event) for event in items], next_cursor=following)
+    return Page[answers.Event](items=[event_answer(event) for event in items], next_cursor=following)

@@ -10,11 +10,13 @@ from fastapi import APIRouter, Depends, Header, Query, Request, Response
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, StringConstraints, TypeAdapter, ValidationError, model_validator
 
 from api.server import threads
+from api.server.answers.jobs import job_answer, plan_answer
 from api.server.body import documented as body
 from api.server.body import json_body, no_fields
 from api.server.context import Cursor, Limit, Ref, ServerContext
-from api.server.errors import FieldProblem, documented, invalid
-from api.server.schemas import JobOut, Page, PlanOut
+from api.server.errors import documented, invalid
+from api.server.pagination import Page
+from keepstep.client import answers
 from keepstep.client.drills import Fault
 from orchestrator.bootstrap import Control
 from orchestrator.core.model import Job
@@ -84,12 +86,6 @@ class DrillRequest(BaseModel):
     rank: int = Field(0, ge=0, lt=4096, description="The affected rank, 0 to world size - 1, at most 4095.")
 
 
-class DrillOut(BaseModel):
-    """What the drill did."""
-
-    message: str
-
-
 Submitted = Annotated[JobSpec, Depends(json_body(JobSpec))]
 
 
@@ -123,29 +119,29 @@ Key = Annotated[
 
 
 @router.post(
-    "", status_code=201, summary="Submit a job", response_model=JobOut,
-    responses={200: {"model": JobOut, "description": "The existing job with this Idempotency-Key"}, **documented(409, 413, 422)},
+    "", status_code=201, summary="Submit a job", response_model=answers.Job,
+    responses={200: {"model": answers.Job, "description": "The existing job with this Idempotency-Key"}, **documented(409, 413, 422)},
     openapi_extra=body(JobSpec),
 )  # fmt: skip
 def submit(
     here: ServerContext, request: Request, response: Response, spec: Annotated[JobSpec, Depends(_with_bundle)], key: Key = None
-) -> JobOut:
+) -> answers.Job:
     """The body is the job spec. Returns 201 with the new job. If you repeat a request with the same `Idempotency-Key`, returns 200 with the
     existing job, or 409 if the body is different."""
     job, created = here.service.submit(spec, idempotency_key=key, body_hash=fingerprint(spec))
     return _made(here, request, response, job, created)
 
 
-def _out(here: Control, job: Job) -> JobOut:
+def _out(here: Control, job: Job) -> answers.Job:
     return _all_out(here, [job])[0]
 
 
-def _all_out(here: Control, jobs: list[Job]) -> list[JobOut]:
+def _all_out(here: Control, jobs: list[Job]) -> list[answers.Job]:
     warnings = here.service.warnings([job.id for job in jobs])
-    return [JobOut.of(job, warnings[job.id], here.folder_of(job), here.clock.now()) for job in jobs]
+    return [job_answer(job, warnings[job.id], here.folder_of(job), here.clock.now()) for job in jobs]
 
 
-def _made(here: Control, request: Request, response: Response, job: Job, created: bool) -> JobOut:
+def _made(here: Control, request: Request, response: Response, job: Job, created: bool) -> answers.Job:
     response.status_code = 201 if created else 200
     response.headers["Location"] = str(request.app.url_path_for("job", ref=job.id))
     return _out(here, job)
@@ -159,9 +155,9 @@ def fingerprint(spec: JobSpec) -> str:
 
 
 @router.post("/plan", summary="Plan a job", responses=documented(413, 422), openapi_extra=body(JobSpec))
-def plan(here: ServerContext, spec: Submitted) -> PlanOut:
+def plan(here: ServerContext, spec: Submitted) -> answers.Plan:
     """Validates the job spec, and returns where the job would run if you submitted it now, or why it would wait. Changes nothing."""
-    return PlanOut.of(here.service.plan(spec), here.service.starts_from(spec), spec.caveat)
+    return plan_answer(here.service.plan(spec), here.service.starts_from(spec), spec.caveat)
 
 
 @router.get("", summary="List jobs", responses=documented(422))
@@ -176,10 +172,10 @@ def jobs(
     ] = None,
     q: Annotated[str, Query(max_length=200, description="Only jobs with this text in their name or id, up to 200 characters.")] = "",
     active_first: Annotated[bool, Query(description="true or false. true lists active jobs by state, then those that ended last.")] = False,
-) -> Page[JobOut]:
+) -> Page[answers.Job]:
     """Newest first, unless you set `active_first`."""
     page, following = here.service.jobs(state, parse_labels(label or []), limit, cursor, q, active_first)
-    return Page[JobOut](items=_all_out(here, page), next_cursor=following)
+    return Page[answers.Job](items=_all_out(here, page), next_cursor=following)
 
 
 def parse_labels(given: list[str]) -> dict[str, str]:
@@ -187,9 +183,9 @@ def parse_labels(given: list[str]) -> dict[str, str]:
     bad = [text for text, (name, equals, value) in zip(given, pairs, strict=True) if not (equals and _possible(name, value))]
     if bad:
         message = f"{bad[0][:100]!r} must be name=value, with a valid label name and value"
-        raise invalid([FieldProblem(field="label", message=message)])
+        raise invalid([answers.FieldProblem(field="label", message=message)])
     if len({name for name, _, _ in pairs}) < len(pairs):
-        raise invalid([FieldProblem(field="label", message="use each label name only once; a job has one value per name")])
+        raise invalid([answers.FieldProblem(field="label", message="use each label name only once; a job has one value per name")])
     return {name: value for name, _, value in pairs}
 
 
@@ -202,7 +198,7 @@ def _possible(name: str, value: str) -> bool:
 
 
 @router.get("/{ref}", summary="Get a job", responses=documented(404, 422))
-def job(here: ServerContext, ref: Ref) -> JobOut:
+def job(here: ServerContext, ref: Ref) -> answers.Job:
     """Returns the job with this id or name."""
     return _out(here, here.service.job(ref))
 
@@ -210,14 +206,16 @@ def job(here: ServerContext, ref: Ref) -> JobOut:
 @router.post(
     "/{ref}/cancel", summary="Cancel a job", responses=documented(404, 409, 413, 422), openapi_extra=body(CancelRequest, required=False)
 )
-def cancel(here: ServerContext, ref: Ref, asked: Annotated[CancelRequest, Depends(json_body(CancelRequest, required=False))]) -> JobOut:
+def cancel(
+    here: ServerContext, ref: Ref, asked: Annotated[CancelRequest, Depends(json_body(CancelRequest, required=False))]
+) -> answers.Job:
     """Sends SIGTERM to all ranks, and SIGKILL after the grace period. Then saves the newest snapshot as a checkpoint. If the job is already
     being cancelled, you can only shorten the grace period or add `force`. Returns 409 if the job has already succeeded or failed."""
     return _out(here, here.service.cancel(ref, asked.grace_s, asked.force))
 
 
 @router.post("/{ref}/suspend", summary="Suspend a job", dependencies=[no_fields], responses=documented(404, 409, 413, 422))
-def suspend(here: ServerContext, ref: Ref) -> JobOut:
+def suspend(here: ServerContext, ref: Ref) -> answers.Job:
     """Ends the job's ranks, saves their newest state to storage and frees the nodes until you resume the job. Until that is done, the job
     keeps its state, with the reason `SuspendRequested`. Then it is SUSPENDED, and `message` says from which step it will continue.
     Idempotent. Returns 409 if the job has ended or is being cancelled."""
@@ -225,15 +223,15 @@ def suspend(here: ServerContext, ref: Ref) -> JobOut:
 
 
 @router.post("/{ref}/resume", summary="Resume a suspended job", dependencies=[no_fields], responses=documented(404, 409, 413, 422))
-def resume(here: ServerContext, ref: Ref) -> JobOut:
+def resume(here: ServerContext, ref: Ref) -> answers.Job:
     """Puts a suspended job back into the queue. It continues from its newest checkpoint. Does nothing if the job is not suspended. Returns
     409 if the job has ended or is being cancelled."""
     return _out(here, here.service.resume(ref))
 
 
 @router.post(
-    "/{ref}/retry", status_code=201, summary="Run an ended job again", response_model=JobOut,
-    responses={200: {"model": JobOut, "description": "The existing retry"}, **documented(404, 409, 413, 422)},
+    "/{ref}/retry", status_code=201, summary="Run an ended job again", response_model=answers.Job,
+    responses={200: {"model": answers.Job, "description": "The existing retry"}, **documented(404, 409, 413, 422)},
     openapi_extra=body(RetryRequest, required=False),
 )  # fmt: skip
 def retry(
@@ -243,7 +241,7 @@ def retry(
     ref: Ref,
     asked: Annotated[RetryRequest, Depends(_changed)],
     key: Key = None,
-) -> JobOut:
+) -> answers.Job:
     """Creates a new job with the spec and secrets of an ended one, and your changes in `set` and `command`. It starts from the newest
     intact checkpoint, or from the one of `step`, and has its own folder in storage. Returns 201 with the new job. Returns 200 with the
     existing retry if you repeat the request with the same `Idempotency-Key`, or while that retry is still active."""
@@ -259,9 +257,9 @@ def delete(here: ServerContext, ref: Ref) -> None:
 
 
 @router.post("/{ref}/drills", summary="Run a drill", responses=documented(404, 409, 413, 422), openapi_extra=body(DrillRequest))
-def drill(here: ServerContext, ref: Ref, asked: Annotated[DrillRequest, Depends(json_body(DrillRequest))]) -> DrillOut:
+def drill(here: ServerContext, ref: Ref, asked: Annotated[DrillRequest, Depends(json_body(DrillRequest))]) -> answers.Drill:
     """Injects a real fault into a running job, so that you can watch it recover. The incident is marked as a drill."""
-    return DrillOut(message=here.service.drill(ref, asked.fault, asked.rank))
+    return answers.Drill(message=here.service.drill(ref, asked.fault, asked.rank))
 
 
 def component_models() -> list[type[Any]]:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Header, Query
-from pydantic import BaseModel, Field
 
 from api.server import logstream, streaming, threads
 from api.server.context import Ref, ServerContext
-from api.server.errors import ApiProblem, FieldProblem, documented, invalid
+from api.server.errors import ApiProblem, documented, invalid
 from api.server.streaming import EVENTS, Stream
+from keepstep.client import answers
 from orchestrator.adapters.storage import log_search
 from orchestrator.bootstrap import Control
 from orchestrator.core.model import Job
@@ -59,22 +59,6 @@ async def logs(
     return streaming.events(source) if EVENTS in accept else Stream(source, media_type="text/plain; charset=utf-8")
 
 
-class LogLineOut(BaseModel):
-    """One line of a rank's log."""
-
-    attempt: int
-    generation: int
-    rank: int
-    text: str = Field(description=f"Without the newline. A long line is cut to {log_search.MAX_CHARACTERS} characters around the match.")
-
-
-class LogSearchOut(BaseModel):
-    """The lines that a search found."""
-
-    lines: list[LogLineOut] = Field(description="Newest first. Within a generation, the ranks take turns.")
-    complete: bool = Field(description="false if the search stopped at a limit, so older lines may match too.")
-
-
 @router.get(
     "/logs/search", summary="Search a job's logs", responses=documented(404, 422),
     description=f"Searches the logs of all attempts from the end. Stops after `limit` lines, {log_search.MAX_BYTES // 1024**2} MiB or "
@@ -87,9 +71,11 @@ async def search_logs(
     rank: Annotated[int | None, Query(ge=0, lt=4096, description="Only this rank, 0 to 4095.")] = None,
     generation: Annotated[int | None, Query(ge=0, lt=10**9, description="Only this generation, 0 to 10^9 - 1.")] = None,
     limit: Annotated[int, Query(ge=1, le=log_search.MAX_LINES, description="Maximum number of lines, 1 to 1000.")] = 100,
-) -> LogSearchOut:
+) -> answers.LogSearch:
     job = await threads.STREAMS.run(here.service.job, ref)
-    return LogSearchOut.model_validate(await find_lines(here, job, text, rank, generation, limit, threads.ANSWER_S), from_attributes=True)
+    found = await find_lines(here, job, text, rank, generation, limit, threads.ANSWER_S)
+    lines = [answers.LogLine(attempt=line.attempt, generation=line.generation, rank=line.rank, text=line.text) for line in found.lines]
+    return answers.LogSearch(lines=lines, complete=found.complete)
 
 
 async def find_lines(
@@ -114,4 +100,4 @@ def _since(last_event_id: str | None) -> logstream.Cursor | None:
     try:
         return logstream.parse_cursor(last_event_id) if last_event_id else None
     except ValueError as error:
-        raise invalid([FieldProblem(field="Last-Event-ID", message=str(error))]) from error
+        raise invalid([answers.FieldProblem(field="Last-Event-ID", message=str(error))]) from error

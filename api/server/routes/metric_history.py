@@ -6,13 +6,12 @@ from collections.abc import Callable
 from typing import Annotated
 
 from fastapi import APIRouter, Query, Response
-from pydantic import BaseModel, Field
 
 from api.server import threads
 from api.server.context import Ref, ServerContext
 from api.server.errors import documented
-from api.server.schemas import Page
-from keepstep.client.answers import MetricPoint
+from api.server.pagination import Page
+from keepstep.client import answers
 from keepstep.rank.status_page import MAX_STEP
 from orchestrator.jobs.metric_history import POINTS, Curves, MetricHistory
 
@@ -24,17 +23,7 @@ Names = Annotated[
 FromStep = Annotated[int, Query(ge=0, le=MAX_STEP, description="The first step to include, 0 to 2^53 - 1.")]
 
 
-class MetricOut(BaseModel):
-    """The history of one metric, as rank 0 reported it."""
-
-    name: str = Field(description="The name that the script passed to `run.step`.")
-    points: list[MetricPoint] = Field(
-        description="`[step, time, value, min, max]`, ordered by step. A point that covers several steps has the last one's step and time, "
-        "and their mean as its value. `value` is null if any of them was NaN or infinite. `min` and `max` cover only finite values."
-    )
-
-
-@router.get("", summary="Get a job's metrics as curves", response_model=Page[MetricOut])
+@router.get("", summary="Get a job's metrics as curves", response_model=Page[answers.Metric])
 async def metric_curves(
     here: ServerContext,
     ref: Ref,
@@ -48,7 +37,7 @@ async def metric_curves(
     return await _answer(here, ref, lambda history: (history.curves(_split(names), from_step, to_step, points), None))
 
 
-@router.get("/values", summary="Export every value of a job's metrics", response_model=Page[MetricOut])
+@router.get("/values", summary="Export every value of a job's metrics", response_model=Page[answers.Metric])
 async def metric_values(
     here: ServerContext,
     ref: Ref,
@@ -70,7 +59,8 @@ async def _answer(here: ServerContext, ref: str, read: Callable[[MetricHistory],
 
     def body() -> str:
         curves, following = read(here.metrics_of(job))
-        items = [MetricOut.model_construct(name=name, points=points) for name, points in curves.items()]
-        return Page[MetricOut](items=items, next_cursor=None if following is None else str(following)).model_dump_json()
+        items = [answers.Metric(name=name, points=points) for name, points in curves.items()]
+        cursor = None if following is None else str(following)
+        return Page[answers.Metric].model_construct(items=items, next_cursor=cursor).model_dump_json()  # validation would copy every point
 
     return Response(await threads.metrics(job.spec.checkpoint.storage).ask(body), media_type="application/json")

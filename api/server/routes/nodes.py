@@ -8,13 +8,13 @@ from fastapi import APIRouter, Depends, Path, Request, Response
 from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from api.server import threads
+from api.server.answers.nodes import HISTORY, cluster_answer, node_answer
 from api.server.body import documented as body
 from api.server.body import json_body
 from api.server.context import Cursor, Limit, ServerContext
 from api.server.errors import documented
-from api.server.node_schemas import HISTORY, ClusterOut, NodeOut
-from api.server.pagination import page_of
-from api.server.schemas import Page
+from api.server.pagination import Page, page_of
+from keepstep.client import answers
 from orchestrator.bootstrap import Control
 from orchestrator.core.model import Wish
 from orchestrator.core.nodes.records import KEEPSTEP
@@ -23,7 +23,7 @@ from orchestrator.node_service import NodeView
 
 router = APIRouter(tags=["nodes"], route_class=threads.Route)
 Name = Annotated[str, Path(min_length=1, max_length=255, description="Node name or id, 1 to 255 characters.")]
-ACCEPTED: dict[int | str, dict[str, Any]] = {202: {"model": NodeOut, "description": "Saved, but not done yet"}}
+ACCEPTED: dict[int | str, dict[str, Any]] = {202: {"model": answers.Node, "description": "Saved, but not done yet"}}
 
 
 class NodeRequest(BaseModel):
@@ -63,27 +63,27 @@ Asked = Annotated[NodeRequest, Depends(json_body(NodeRequest))]
 
 
 @router.get("/nodes", summary="List nodes", responses=documented(422))
-def nodes(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[NodeOut]:
+def nodes(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Node]:
     """The head comes first, then all others by name. A lost node stays listed for a day, or as long as it is cordoned."""
     views, following = page_of(here.nodes.nodes(), limit, cursor)
     usage = here.nodes.usage(views)
-    return Page[NodeOut](items=[NodeOut.of(view, usage.get(view.record.name)) for view in views], next_cursor=following)
+    return Page[answers.Node](items=[node_answer(view, usage.get(view.record.name)) for view in views], next_cursor=following)
 
 
 @router.get("/nodes/{name}", summary="Get a node", responses=documented(404, 422))
-def node(here: ServerContext, name: Name) -> NodeOut:
+def node(here: ServerContext, name: Name) -> answers.Node:
     """Returns the node with its history."""
     return _whole(here, here.nodes.node(name))
 
 
 @router.post("/nodes/{name}/cordon", summary="Cordon a node", responses=documented(404, 413, 422), openapi_extra=body(NodeRequest))
-def cordon(here: ServerContext, name: Name, asked: Asked, request: Request) -> NodeOut:
+def cordon(here: ServerContext, name: Name, asked: Asked, request: Request) -> answers.Node:
     """Keeps new jobs off the node until a person uncordons it. Running jobs stay. This also stops a drain that a person asked for."""
     return _whole(here, here.nodes.cordon(name, asked.by(request), asked.reason))
 
 
 @router.post("/nodes/{name}/drain", summary="Drain a node", responses=ACCEPTED | documented(404, 413, 422), openapi_extra=body(NodeRequest))
-def drain(here: ServerContext, name: Name, asked: Asked, request: Request, response: Response) -> NodeOut:
+def drain(here: ServerContext, name: Name, asked: Asked, request: Request, response: Response) -> answers.Node:
     """Cordons the node and moves its jobs to other nodes. Returns 202 while it has jobs. When all have left, its `status` is `drained`."""
     view = here.nodes.cordon(name, asked.by(request), asked.reason, Wish.DRAINING)
     response.status_code = 202 if view.jobs else 200
@@ -95,7 +95,7 @@ def drain(here: ServerContext, name: Name, asked: Asked, request: Request, respo
 )
 def uncordon(
     here: ServerContext, name: Name, asked: Annotated[UncordonRequest, Depends(json_body(UncordonRequest))], request: Request
-) -> NodeOut:
+) -> answers.Node:
     """Lets the node take jobs again at once, and forgets its strikes. While its monitor or a check shows a fault, KeepStep's own cordon
     stays unless you use `force`. Returns 409 if that is the only cordon."""
     return _whole(here, here.nodes.uncordon(name, asked.by(request), asked.reason, asked.force))
@@ -108,7 +108,7 @@ def uncordon(
     responses=documented(404, 409, 413, 422),
     openapi_extra=body(NodeRequest),
 )
-def check(here: ServerContext, name: Name, asked: Asked, request: Request) -> NodeOut:
+def check(here: ServerContext, name: Name, asked: Asked, request: Request) -> answers.Node:
     """Starts an active check. A cordoned node without jobs is checked under load, and KeepStep lifts its own cordon if it passes. Other
     nodes get a quick check. When `pending_check` is null again, `last_check` has the result. Returns 409 if the node is lost or is not
     a worker."""
@@ -123,7 +123,7 @@ def check(here: ServerContext, name: Name, asked: Asked, request: Request) -> No
 )
 def clear(
     here: ServerContext, name: Name, asked: Annotated[ClearRequest, Depends(json_body(ClearRequest))], request: Request, response: Response
-) -> NodeOut:
+) -> answers.Node:
     """Ends conditions after a repair. A fault that persists comes back. If KeepStep cordoned the node, it then checks the node under load
     and takes it back. Returns 202 until the node's monitor has cleared its conditions."""
     view = here.nodes.clear(name, asked.by(request), asked.reason, asked.condition)
@@ -132,18 +132,18 @@ def clear(
 
 
 @router.get("/cluster", summary="Get the cluster's alarms", responses=documented())
-def cluster(here: ServerContext) -> ClusterOut:
+def cluster(here: ServerContext) -> answers.Cluster:
     """An alarm needs a person: the circuit breaker has stopped automatic cordons, or cordons leave no node for jobs."""
-    return ClusterOut.of(here.nodes.alarms(), here.nodes.history(None, HISTORY))
+    return cluster_answer(here.nodes.alarms(), here.nodes.history(None, HISTORY))
 
 
 @router.post("/cluster/reset-breaker", summary="Reset the circuit breaker", responses=documented(413, 422), openapi_extra=body(NodeRequest))
-def reset_breaker(here: ServerContext, asked: Asked, request: Request) -> ClusterOut:
+def reset_breaker(here: ServerContext, asked: Asked, request: Request) -> answers.Cluster:
     """Lets KeepStep cordon nodes again, including those that have a fault now. Does nothing unless the breaker has tripped."""
     here.nodes.reset_breaker(asked.by(request), asked.reason)
     return cluster(here)
 
 
-def _whole(here: Control, view: NodeView) -> NodeOut:
+def _whole(here: Control, view: NodeView) -> answers.Node:
     name = view.record.name
-    return NodeOut.of(view, here.nodes.usage([view]).get(name), here.nodes.history(name, HISTORY))
+    return node_answer(view, here.nodes.usage([view]).get(name), here.nodes.history(name, HISTORY))

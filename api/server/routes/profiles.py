@@ -8,14 +8,14 @@ from fastapi import APIRouter, Depends, Path
 from pydantic import BaseModel, ConfigDict, Field
 
 from api.server import threads
+from api.server.answers.jobs import profile_answer
 from api.server.body import documented as body
 from api.server.body import json_body
 from api.server.context import Cursor, Limit, Ref, ServerContext
 from api.server.errors import documented
-from api.server.pagination import page_of
-from api.server.schemas import Page, Time, utc
+from api.server.pagination import Page, page_of
 from api.server.streaming import Stream
-from workers.contract.profiles import Profile, ProfileState
+from keepstep.client import answers
 
 router = APIRouter(prefix="/jobs/{ref}/profiles", tags=["profiles"], responses=documented(404, 422), route_class=threads.Route)
 ProfileId = Annotated[str, Path(min_length=1, max_length=100, description="Id of the profile, 1 to 100 characters.")]
@@ -30,43 +30,25 @@ class ProfileRequest(BaseModel):
     rank: int = Field(0, ge=0, lt=4096, description="0 to world size - 1, at most 4095.")
 
 
-class ProfileOut(BaseModel):
-    """A trace of a few steps of one rank."""
-
-    id: str
-    rank: int
-    generation: int
-    requested_at: Time
-    state: ProfileState
-    steps: int | None = Field(description="Steps finished during the trace: 5, or fewer if a phase began or the script ended.")
-    file: str | None = Field(description="File name of the trace. null unless the profile is READY.")
-    bytes: int | None
-    problem: str | None = Field(description="Why the profile FAILED.")
-
-    @classmethod
-    def of(cls, profile: Profile) -> ProfileOut:
-        return cls(**vars(profile) | {"requested_at": utc(profile.requested_at)})
-
-
 @router.post("", summary="Profile a job", status_code=202, responses=documented(409, 413), openapi_extra=body(ProfileRequest))
-def start_profile(here: ServerContext, ref: Ref, asked: Annotated[ProfileRequest, Depends(json_body(ProfileRequest))]) -> ProfileOut:
+def start_profile(here: ServerContext, ref: Ref, asked: Annotated[ProfileRequest, Depends(json_body(ProfileRequest))]) -> answers.Profile:
     """Traces the next five steps of one rank with the framework's own profiler. Poll the profile until it is READY or FAILED."""
-    return ProfileOut.of(here.profiles.start(here.service.job(ref), asked.rank))
+    return profile_answer(here.profiles.start(here.service.job(ref), asked.rank))
 
 
 @router.get("", summary="List a job's profiles")
-async def profiles(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[ProfileOut]:
+async def profiles(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Profile]:
     """Newest first. Profiles are kept until the job is deleted."""
     job = await _STORAGE.run(here.service.job, ref)
     ids, following = page_of(await _STORAGE.ask(here.profiles.ids, job), limit, cursor)
     found = await _STORAGE.ask(lambda: [here.profiles.find(job, one) for one in ids])
-    return Page[ProfileOut](items=[ProfileOut.of(one) for one in found if one], next_cursor=following)
+    return Page[answers.Profile](items=[profile_answer(one) for one in found if one], next_cursor=following)
 
 
 @router.get("/{profile_id}", summary="Get a profile")
-async def profile(here: ServerContext, ref: Ref, profile_id: ProfileId) -> ProfileOut:
+async def profile(here: ServerContext, ref: Ref, profile_id: ProfileId) -> answers.Profile:
     """Shows whether the trace is ready."""
-    return ProfileOut.of(await _STORAGE.ask(lambda: here.profiles.get(here.service.job(ref), profile_id)))
+    return profile_answer(await _STORAGE.ask(lambda: here.profiles.get(here.service.job(ref), profile_id)))
 
 
 @router.get(

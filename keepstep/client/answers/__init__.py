@@ -1,6 +1,7 @@
 """What the server answers: dictionaries with the names and types of the REST API.
 
-The description of each field is in the OpenAPI document of the server, at /docs. Times are ISO 8601 in UTC with Z.
+The server uses these types too, and their docstrings become its OpenAPI document. Times are ISO 8601 in UTC with Z.
+Fields may be added, but never renamed or removed. On Python 3.11, pydantic accepts only the ``TypedDict`` of typing_extensions.
 """
 
 from keepstep.client.answers.costs import AttemptTotals, Ledger, Totals, UsageGroup, UsageReport, Verdict

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing_extensions import TypedDict
 
+from keepstep.client.answers.formats import Time
 from keepstep.client.answers.jobs import Outcome
 
 
@@ -11,58 +12,91 @@ class Verdict(TypedDict):
     """A finding, and what to do about it."""
 
     kind: str
+    """Stable name of the finding."""
     message: str
+    """The finding in plain words."""
     next_step: str
+    """What to try next."""
 
 
 class Totals(TypedDict):
     """Where time and money went."""
 
     held_seconds: float
+    """How long nodes were held, regardless of their number."""
     buckets: dict[str, float]
+    """Seconds that add up to `held_seconds`: startup, first_step, productive, data_wait, communication, checkpoint, between_steps,
+    repeated_steps, recovery, moving, ending, unmeasured."""
     gpu_hours: float
+    """Reserved GPUs times hours, including spare nodes."""
     cpu_hours: float
+    """Reserved cores times hours, including spare nodes."""
     cost: float | None
+    """Of everything that has a price. null if nothing has."""
     currency: str | None
+    """null if the server has no prices."""
     missing_prices: list[str]
+    """Prices that the server lacks. Unless this is empty, all costs are too low."""
     cost_of_failures: float | None
+    """Cost of the buckets `recovery` and `repeated_steps`."""
     cost_per_1000_steps: float | None
+    """null without a cost or without steps."""
     steps: int
+    """New steps. Repeated steps count once."""
     goodput: float | None
+    """`productive` divided by all buckets except `unmeasured`, 0 to 1. Counted in GPU hours, or in CPU hours if nothing trained on GPUs.
+    null without steps."""
     cost_by_bucket: dict[str, float] | None
+    """Adds up to `cost`."""
     gpu_hours_by_bucket: dict[str, float]
+    """Adds up to `gpu_hours`."""
     cpu_hours_by_bucket: dict[str, float]
+    """Adds up to `cpu_hours`."""
     largest_waste: Verdict | None
+    """The largest share that was not productive. null if each is below 5 %."""
 
 
 class AttemptTotals(Totals):
     """One attempt's part of a ledger."""
 
     attempt: int
-    created_at: str
+    """Its number, from 1."""
+    created_at: Time
+    """When it got its nodes."""
     outcome: Outcome | None
+    """null unless it has reported its end or was lost."""
 
 
 class Ledger(Totals):
     """Where the time and money of one job went."""
 
     queued_seconds: float
+    """Time spent waiting for nodes. It costs nothing."""
     suspended_seconds: float
+    """Time spent suspended. It costs nothing."""
     ettr: float | None
+    """Effective training time ratio: like `goodput`, but the time in the queue counts too."""
     verdict: Verdict
+    """What limits the speed of the job's steps."""
     attempts: list[AttemptTotals]
+    """Oldest first. They add up to the job."""
 
 
 class UsageGroup(Totals):
     """The usage of one job, day or label value."""
 
     key: str | None
+    """The job's id, the date in UTC, or the label's value. null for jobs without the label."""
     name: str | None
+    """The job's name. null unless grouped by job."""
 
 
 class UsageReport(TypedDict):
-    """Groups, and the sum of all of them."""
+    """One page of groups, and the sum of all pages."""
 
     items: list[UsageGroup]
+    """Days in order. Other groups with the most expensive first."""
     next_cursor: str | None
+    """Pass this as `cursor` to get the next page. null on the last page."""
     total: Totals
+    """The sum of all groups, including those on other pages."""

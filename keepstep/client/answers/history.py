@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypedDict
+from typing import Annotated, Literal
 
+from typing_extensions import TypedDict
+
+from keepstep.client.answers.formats import Schema, Time
 from keepstep.client.answers.jobs import Event, FailureClass
 
 Source = Literal["memory", "peer", "storage", "none"]
-_Blame = TypedDict("_Blame", {"class": FailureClass})  # no class can have a field of this name
+_Class = Annotated[FailureClass, Schema(description="Class of the failure. Decides which restart budget it counts against.")]
+_Blame = TypedDict("_Blame", {"class": _Class})  # no class can have a field of this name
 
 
 class Incident(_Blame):
@@ -15,32 +19,50 @@ class Incident(_Blame):
 
     attempt: int
     generation: int
-    at: str
+    """The generation in which the failure happened."""
+    at: Time
     cause: str
+    """What failed, as a stable code: signal, oom_killed, exception, exit_code, disk_full, hang, agent_lost, node_lost, ..."""
     message: str
     action: str
+    """What KeepStep did: restart_in_place, restart_rank, replace_node, resize, relaunch or stop."""
     blamed_rank: int | None
+    """The rank that caused the failure, if known."""
     blamed_node: str | None
+    """Id of the node that caused the failure, if known."""
     blamed_node_name: str | None
+    """Name of that node."""
     exit_code: int | None
     signal: int | None
     excerpt: str
+    """The blamed rank's last log lines or traceback. For a hang, its Python stack."""
     stacks: dict[str, str]
+    """For a hang: Python stacks by rank, including child processes, from just before KeepStep ended them."""
     drill: str | None
+    """The drill that caused this incident. null for a real failure."""
     last_step: int | None
+    """The last step before the failure."""
     resumed_step: int | None
+    """The step from which training resumed."""
     lost_steps: int | None
+    """Finished steps that were repeated or never saved. With `warnings`, more may be lost."""
     warnings: list[Event]
+    """The job's warnings that say that this resume may be wrong. `message` names them too."""
     restored_from: Source
+    """Where the training state was restored from."""
     phases_ms: dict[str, float]
+    """Duration of each phase in milliseconds: detect, stop, launch, restore, first_step."""
     recovery_seconds: float | None
-    recovered_at: str | None
+    """Time from the failure until all ranks finished a new step. For scripts that report no steps, time until all ranks were launched. null
+    until then."""
+    recovered_at: Time | None
 
 
 class IncidentCost(Incident):
     """An incident and its cost."""
 
     cost: float | None
+    """Of the nodes that the job held until its next new step or failure. null without prices."""
     currency: str | None
 
 
@@ -48,14 +70,17 @@ MetricPoint = tuple[int, str, float | None, float | None, float | None]  # step,
 
 
 class Metric(TypedDict):
-    """The history of one metric."""
+    """The history of one metric, as rank 0 reported it."""
 
     name: str
+    """The name that the script passed to `run.step`."""
     points: list[MetricPoint]
+    """`[step, time, value, min, max]`, ordered by step. A point that covers several steps has the last one's step and time, and their mean
+    as its value. `value` is null if any of them was NaN or infinite. `min` and `max` cover only finite values."""
 
 
 class Checkpoint(TypedDict):
-    """A committed checkpoint."""
+    """A complete checkpoint in storage."""
 
     step: int
     attempt: int
@@ -64,13 +89,18 @@ class Checkpoint(TypedDict):
     bytes: int
     files: int
     world_size: int
-    committed_at: str
+    committed_at: Time
     write_seconds: float
-    verified_at: str | None
+    verified_at: Time | None
+    """When the checkpoint was last verified. null if never."""
     problem: str | None
+    """The damage that the last verification found. null if there was none."""
     pinned: bool
+    """Pinned checkpoints are never removed automatically."""
     finite: bool
+    """false if metrics were NaN or infinite in the last three reports before this checkpoint."""
     ruined: bool
+    """true if NaN has spread through the saved arrays. A retry skips it, unless you name its step."""
 
 
 class Profile(TypedDict):
@@ -79,21 +109,31 @@ class Profile(TypedDict):
     id: str
     rank: int
     generation: int
-    requested_at: str
+    requested_at: Time
     state: Literal["RUNNING", "READY", "FAILED"]
     steps: int | None
+    """Steps finished during the trace: 5, or fewer if a phase began or the script ended."""
     file: str | None
+    """File name of the trace. null unless the profile is READY."""
     bytes: int | None
     problem: str | None
+    """Why the profile FAILED."""
 
 
 class LogLine(TypedDict):
+    """One line of a rank's log."""
+
     attempt: int
     generation: int
     rank: int
     text: str
+    """Without the newline. A long line is cut to 1000 characters around the match."""
 
 
 class LogSearch(TypedDict):
+    """The lines that a search found."""
+
     lines: list[LogLine]
+    """Newest first. Within a generation, the ranks take turns."""
     complete: bool
+    """false if the search stopped at a limit, so older lines may match too."""

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal
+
+from typing_extensions import TypedDict
+
+from keepstep.client.answers.formats import Time
 
 JobState = Literal["PENDING", "STARTING", "RUNNING", "RECOVERING", "SUSPENDED", "CANCELLING", "SUCCEEDED", "FAILED", "CANCELLED"]
 AttemptState = Literal["PLANNED", "ACTIVE", "ENDING", "REMOVING", "ENDED"]
@@ -13,10 +17,12 @@ FailureClass = Literal["user_error", "out_of_memory", "disk_full", "infrastructu
 
 
 class Budget(TypedDict):
-    """Failures within the window, and how many of them may be followed by a restart."""
+    """How many failures of one class the job has had recently, and how many it may have."""
 
     used: int
+    """Failures within the time window of the restart budget."""
     limit: int
+    """The job restarts after this many failures. One more ends it."""
 
 
 class CheckpointProgress(TypedDict):
@@ -24,11 +30,12 @@ class CheckpointProgress(TypedDict):
 
     step: int
     bytes: int
+    """Bytes written so far, on all nodes."""
     total_bytes: int
 
 
 class Origin(TypedDict):
-    """The checkpoint of another job that a job starts from."""
+    """A checkpoint of another job from which this job starts."""
 
     job_id: str
     step: int
@@ -36,11 +43,12 @@ class Origin(TypedDict):
 
 
 class Event(TypedDict):
-    """One line of a job's history."""
+    """One event in a job's history."""
 
     id: int | None
-    at: str
+    at: Time
     reason: str
+    """What happened, as a stable code for programs."""
     message: str
     source: str
     attempt: int | None
@@ -55,37 +63,63 @@ class Job(TypedDict):
     name: str
     state: JobState
     reason: str
+    """Why the job is in this state, as a stable code for programs."""
     message: str
+    """Why the job is in this state, as a sentence."""
     warnings: list[Event]
+    """Events that say that a resume of this job is or will be wrong, or will lose many steps. Oldest first, up to 10 per reason. They stay
+    after the job has ended, so check them before you trust the results of a job that SUCCEEDED."""
     spec: dict[str, Any]
+    """The accepted job spec, including defaults. Values of `secrets` are null, and so are values in `env` that look secret: those with
+    names that end in TOKEN, PASSWORD, PASSWD, SECRET or KEY, and URLs with a password."""
     priority: int
     labels: dict[str, str]
     attempt: int
+    """Number of the newest attempt. 0 until the job is placed for the first time."""
     generation: int
+    """Number of the newest generation, counted over all attempts from 0. -1 before the first one."""
     step: int | None
+    """The last step that all ranks have finished."""
     best_step: int | None
+    """The highest step that any rank has ever finished."""
     metrics: dict[str, float | str]
+    """Latest metrics from rank 0. NaN and infinity are strings."""
     restarts: int
+    """How often the ranks were restarted, over all attempts."""
     budgets: dict[FailureClass, Budget]
+    """Restart budget per class of failure. Failures of class `unknown` count against `infrastructure`."""
     world_size: int
+    """Number of ranks."""
     folder: str
-    created_at: str
-    started_at: str | None
-    ended_at: str | None
+    """Path or URL of the job's checkpoints and logs. If it is a path, files that the script writes are in its `work/`."""
+    created_at: Time
+    started_at: Time | None
+    """When training first began."""
+    ended_at: Time | None
     parent: str | None
+    """If this job is a retry, the id of the original job, which may have been deleted."""
     origin: Origin | None
-    suspended_at: str | None
+    """The checkpoint from which this job starts. null if it starts from scratch."""
+    suspended_at: Time | None
+    """When the job was suspended. null unless it is SUSPENDED."""
     checkpoint_step: int | None
-    unreachable_since: str | None
+    """Step of the newest checkpoint."""
+    unreachable_since: Time | None
+    """Since when KeepStep cannot reach the job's processes. null if it can."""
     checkpoint_progress: CheckpointProgress | None
-    estimated_end_at: str | None
-    estimated_start_at: str | None
+    """The checkpoint that is being written now. null if there is none."""
+    estimated_end_at: Time | None
+    """When a running job will reach `success.steps`, from its recent speed and the time that failures have cost so far. At most its time
+    limit. null without `success.steps` or a measured speed."""
+    estimated_start_at: Time | None
+    """When a waiting job will get its nodes. null if that depends on a job whose end is unknown."""
 
 
 class NodeRef(TypedDict):
-    """A node of an attempt."""
+    """A node on which a job runs."""
 
     index: int
+    """Counts the nodes in the order in which the attempt got them, from 0."""
     node_id: str
     name: str
 
@@ -100,58 +134,73 @@ class Attempt(TypedDict):
     message: str
     nodes: list[NodeRef]
     generation: int
-    created_at: str
-    started_at: str | None
-    ended_at: str | None
+    """Number of the attempt's newest generation."""
+    created_at: Time
+    started_at: Time | None
+    ended_at: Time | None
 
 
 class StepShares(TypedDict):
-    """How a rank's recent steps divide up. None: KeepStep cannot measure it."""
+    """How a rank's steps of the last minutes divide up, without evaluation and compilation. The shares add up to 1."""
 
     compute: float
+    """The rest of the step, including waits that KeepStep cannot measure."""
     data_wait: float | None
+    """Waiting for the next batch. null if KeepStep cannot measure it."""
     communication: float | None
+    """Waiting for the network and for slower ranks. null if KeepStep cannot measure it."""
     checkpoint: float
+    """Snapshots and the phase `save`."""
 
 
 class Rank(TypedDict):
-    """One training process of the newest attempt."""
+    """One training process."""
 
     rank: int
     role: str | None
+    """One of the job's `roles`. null if it has none."""
     local_rank: int
     node_index: int
     node_id: str
     node_name: str
     generation: int
     pid: int | None
+    """Process id on the node."""
     state: RankState
     phase: RankPhase | None
-    phase_at: str | None
+    phase_at: Time | None
     step: int | None
-    step_at: str | None
+    step_at: Time | None
     step_seconds: float | None
+    """Median duration of recent steps in seconds."""
     own_work_seconds: float | None
+    """Mean time per step for loading and computing. A slow rank has the most."""
     shares: StepShares | None
+    """null until the second step."""
     exit_code: int | None
     signal: int | None
-    started_at: str | None
-    ended_at: str | None
+    started_at: Time | None
+    ended_at: Time | None
     error: dict[str, str] | None
+    """The Python exception that ended the rank: `type`, `message`, `traceback`, `place`."""
 
 
 class Plan(TypedDict):
-    """What would happen to a job that was submitted now."""
+    """What would happen if the job were submitted now."""
 
     fits: bool
+    """true if the job would start at once, on `nodes`."""
     reason: str
+    """Why the job would start or wait, as a stable code for programs."""
     message: str
     nodes: list[NodeRef]
     origin: Origin | None
+    """The checkpoint that `start_from` refers to. null if the job would start from scratch."""
     caveat: str
+    """A limit of the job's strategy that your script must respect. Empty if there is none."""
 
 
 class Drill(TypedDict):
-    """What a drill did."""
+    """What the drill did."""
 
     message: str

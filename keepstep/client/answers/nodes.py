@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypedDict
+from typing import Annotated, Literal
+
+from typing_extensions import TypedDict
+
+from keepstep.client.answers.formats import Schema, Time
 
 NodeState = Literal["READY", "UNREACHABLE"]
 NodeStatus = Literal["healthy", "warning", "cordoned", "draining", "drained", "lost"]
@@ -14,18 +18,24 @@ CheckStatus = Literal["passed", "failed", "skipped", "unknown"]
 class Condition(TypedDict):
     """One fact about a node's health."""
 
-    type: str
+    type: Annotated[str, Schema(examples=["XidFatal"])]
     subject: str
+    """The part of the node, such as `GPU 3`. Empty for the whole node."""
     status: Literal["true", "unknown"]
+    """`unknown`: it held when its signal could last be read."""
     reason: str
+    """One word for programs."""
     message: str
-    since: str
+    since: Time
     severity: Literal["info", "warning", "critical"]
     owner: Literal["monitor", "server"]
+    """Who found it and ends it: the node's monitor, or the server."""
     action: Literal["record", "warn", "cordon", "drain"]
+    """What it calls for."""
     evidence: str
     remedy: str
     latched: bool
+    """true if it stays after its signal is gone, until a reboot or until you clear it."""
 
 
 class Cordon(TypedDict):
@@ -33,12 +43,13 @@ class Cordon(TypedDict):
 
     wish: Wish
     owner: str
+    """`keepstep`, or the person who asked."""
     reason: str
-    at: str
+    at: Time
 
 
 class CheckResult(TypedDict):
-    """One part of a check."""
+    """The result of one active check. ``message``: what was measured, or what went wrong."""
 
     name: str
     status: CheckStatus
@@ -51,12 +62,13 @@ class Check(TypedDict):
 
     level: CheckLevel
     status: CheckStatus
-    at: str
+    """The worst of its results."""
+    at: Time
     results: list[CheckResult]
 
 
 class GpuUsage(TypedDict):
-    """The newest sample of one GPU."""
+    """None: the GPU does not report this value."""
 
     index: int
     name: str | None
@@ -67,7 +79,7 @@ class GpuUsage(TypedDict):
 
 
 class WarmUsage(TypedDict):
-    """A warm launcher of a node."""
+    """A warm launcher. ``ready``: it has imported its framework. ``memory_mb``: resident MiB, much of it shared with running jobs."""
 
     framework: str
     ready: bool
@@ -75,7 +87,7 @@ class WarmUsage(TypedDict):
 
 
 class Usage(TypedDict):
-    """The newest sample of a node."""
+    """The newest sample, for display only. None: unknown."""
 
     cpu_percent: float | None
     memory_percent: float | None
@@ -87,20 +99,24 @@ class Usage(TypedDict):
 class NodeEvent(TypedDict):
     """One line in the history of a node or of the cluster."""
 
-    at: str
+    at: Time
     reason: str
     message: str
     actor: str
+    """`keepstep`, or the person who asked."""
 
 
 class Node(TypedDict):
-    """A machine of the cluster."""
+    """A node of the cluster."""
 
     id: str
+    """Ray's id. It changes each time the node starts."""
     name: str
     address: str
     state: NodeState
+    """What the cluster observes."""
     head: bool
+    """true for Ray's head node."""
     cpus: float
     gpus: int
     memory_gb: float
@@ -109,27 +125,41 @@ class Node(TypedDict):
     free_memory_gb: float
     labels: dict[str, str]
     stale: bool
+    """true if this server cannot reach Ray, so the fields above are the last ones that were saved."""
     wish: Wish
+    """What people or KeepStep want: the strictest of `cordons`."""
     cordons: list[Cordon]
+    """At most one by a person and one by KeepStep."""
     status: NodeStatus
-    since: str
+    """State, wish and conditions in one word. `warning`: it has a problem, but takes jobs."""
+    since: Time
+    """When the problem or cordon began. For a healthy node, when it joined or was uncordoned."""
     why: str | None
+    """Why it is not healthy."""
     next_step: str | None
+    """What happens next."""
     remedy: str | None
+    """What you should do. null: nothing."""
     jobs: list[str]
+    """Ids of the jobs on it."""
     conditions: list[Condition]
+    """The worst comes first."""
     pending_check: CheckLevel | None
+    """The check that is due or running."""
     last_check: Check | None
     usage: Usage | None
+    """Its monitor's newest sample. null if there is none."""
     history: list[NodeEvent] | None
+    """The newest 100 events, oldest first. null in lists."""
 
 
 class Alarm(TypedDict):
     """A problem of the whole cluster that needs a person."""
 
     reason: str
+    """`BreakerTripped` or `NoNodeLeft`."""
     message: str
-    since: str
+    since: Time
 
 
 class Cluster(TypedDict):
@@ -137,3 +167,4 @@ class Cluster(TypedDict):
 
     alarms: list[Alarm]
     history: list[NodeEvent]
+    """The newest 100 alarms and resets, oldest first."""

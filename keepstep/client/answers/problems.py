@@ -2,22 +2,34 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import Annotated
+
+from typing_extensions import TypedDict
+
+from keepstep.client.answers.formats import Schema
 
 
 class FieldProblem(TypedDict):
     """One bad field."""
 
-    field: str
+    field: Annotated[str, Schema(examples=["resources.nodes"])]
+    """Dotted name, such as `resources.nodes`; empty for the whole body."""
     message: str
+    """What is wrong, the limit and the remedy."""
 
 
 class Problem(TypedDict):
-    """An error. ``code`` is stable; ``errors`` has one entry for each bad field."""
+    """The body of every answer from 400 on."""
 
     type: str
+    """Always about:blank; `code` tells the kinds apart."""
     title: str
+    """The HTTP status in words."""
     status: int
-    code: str
+    """The HTTP status."""
+    code: Annotated[str, Schema(examples=["job_not_found"])]
+    """Stable token for programs."""
     detail: str
+    """What happened and what to do, in a sentence."""
     errors: list[FieldProblem]
+    """With 422: one entry for each bad field, at most 100."""

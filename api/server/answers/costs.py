@@ -1,0 +1,62 @@
+"""Answers about ledgers and usage."""
+
+from __future__ import annotations
+
+from api.server.answers.times import utc
+from keepstep.client import answers
+from orchestrator.core.bottleneck import Bottleneck
+from orchestrator.core.ledger.periods import Buckets
+from orchestrator.core.ledger.totals import FAILURES, Totals, Waste
+from orchestrator.core.model import Attempt
+from orchestrator.jobs.costs import Ledger
+from workers.contract.timesheet import Bucket
+
+DIGITS = 4  # of seconds
+
+
+def totals_answer(totals: Totals, currency: str | None) -> answers.Totals:
+    buckets = {name: round(seconds, DIGITS) for name, seconds in _complete(totals.seconds).items()}
+    cost, waste = totals.cost() if currency else None, totals.largest_waste
+    return answers.Totals(
+        held_seconds=round(sum(buckets.values()), DIGITS),
+        buckets=buckets,
+        gpu_hours=sum(totals.gpu_hours.values()),
+        cpu_hours=sum(totals.cpu_hours.values()),
+        cost=cost,
+        currency=currency,
+        missing_prices=sorted(totals.missing_prices),
+        cost_of_failures=None if cost is None else totals.cost(FAILURES),
+        cost_per_1000_steps=totals.cost_per_1000_steps,
+        steps=round(totals.steps),
+        goodput=totals.goodput(),
+        cost_by_bucket=None if cost is None else _complete(totals.costs),
+        gpu_hours_by_bucket=_complete(totals.gpu_hours),
+        cpu_hours_by_bucket=_complete(totals.cpu_hours),
+        largest_waste=None if waste is None else _verdict(waste),
+    )
+
+
+def ledger_answer(ledger: Ledger, currency: str | None) -> answers.Ledger:
+    waste = ledger.largest_waste
+    return {
+        **totals_answer(ledger.totals, currency),
+        "largest_waste": None if waste is None else _verdict(waste),
+        "queued_seconds": round(ledger.waits.queued_s, DIGITS),
+        "suspended_seconds": round(ledger.waits.suspended_s, DIGITS),
+        "ettr": ledger.totals.goodput(ledger.waits.queued_s),
+        "verdict": _verdict(ledger.verdict),
+        "attempts": [_attempt(attempt, totals_answer(totals, currency)) for attempt, totals in ledger.attempts],
+    }
+
+
+def _attempt(attempt: Attempt, totals: answers.Totals) -> answers.AttemptTotals:
+    outcome = attempt.outcome
+    return {**totals, "attempt": attempt.number, "created_at": utc(attempt.created_at), "outcome": outcome.value if outcome else None}
+
+
+def _verdict(finding: Waste | Bottleneck) -> answers.Verdict:
+    return answers.Verdict(kind=finding.kind, message=finding.message, next_step=finding.next_step)
+
+
+def _complete(amounts: Buckets) -> dict[str, float]:
+    return {str(bucket): amounts.get(bucket, 0.0) for bucket in Bucket}

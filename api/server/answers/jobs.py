@@ -1,0 +1,133 @@
+"""Answers about jobs and their history."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+
+from api.server.answers.times import utc, utc_or_none
+from keepstep.client import answers
+from keepstep.rank.report import StepTimes
+from keepstep.reasons import Reason
+from orchestrator.core import job_warnings
+from orchestrator.core.bottleneck import mean_step
+from orchestrator.core.estimates import estimated_end, estimated_start
+from orchestrator.core.lost_attempts import budgets
+from orchestrator.core.model import Attempt, Checkpoint, Event, Job
+from orchestrator.core.scheduling import Placement, Waiting
+from orchestrator.core.spec import shown
+from orchestrator.core.states import JobState
+from workers.contract.messages import Incident, NodePlace, Origin, RankReport
+from workers.contract.profiles import Profile
+from workers.policy.incidents import doubt
+
+
+def job_answer(job: Job, warnings: Sequence[Event], folder: str, now: float) -> answers.Job:
+    return answers.Job(
+        id=job.id, name=job.name, state=job.state.value, reason=job.reason, message=job.message, spec=shown(job.spec),
+        priority=job.spec.priority, labels=job.spec.labels, attempt=job.attempt, generation=job.generation, step=job.step,
+        best_step=job.best_step, metrics={name: _number(value) for name, value in job.metrics.items()}, restarts=job.restarts,
+        budgets={kind.value: answers.Budget(used=used, limit=limit) for kind, (used, limit) in budgets(job, now).items()},
+        world_size=job.spec.resources.world_size, created_at=utc(job.created_at), started_at=utc_or_none(job.started_at),
+        ended_at=utc_or_none(job.ended_at), suspended_at=utc_or_none(job.suspended_at), checkpoint_step=job.checkpoint_step,
+        parent=job.parent, origin=_origin(job.origin), folder=folder,
+        warnings=[event_answer(warning) for warning in job_warnings.distinct(warnings)],
+        unreachable_since=utc_or_none(job.unreachable_since), checkpoint_progress=_progress(job),
+        estimated_end_at=utc_or_none(estimated_end(job, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),
+    )  # fmt: skip
+
+
+def plan_answer(place: Placement | Waiting, origin: Origin | None, caveat: str) -> answers.Plan:
+    if isinstance(place, Waiting):
+        return answers.Plan(fits=False, reason=place.reason, message=place.message, nodes=[], origin=_origin(origin), caveat=caveat)
+    nodes = _nodes(place.nodes)
+    message = f"would start at once on {len(nodes)} node{'' if len(nodes) == 1 else 's'}"
+    return answers.Plan(fits=True, reason=Reason.PLACED, message=message, nodes=nodes, origin=_origin(origin), caveat=caveat)
+
+
+def event_answer(event: Event) -> answers.Event:
+    return answers.Event(
+        id=event.id, at=utc(event.at), reason=event.reason, message=event.message, source=event.source, attempt=event.attempt,
+        generation=event.generation, rank=event.rank,
+    )  # fmt: skip
+
+
+def attempt_answer(attempt: Attempt) -> answers.Attempt:
+    return answers.Attempt(
+        attempt=attempt.number, state=attempt.state.value, outcome=attempt.outcome.value if attempt.outcome else None,
+        reason=attempt.reason, message=attempt.message, nodes=_nodes(attempt.nodes), generation=attempt.generation,
+        created_at=utc(attempt.created_at), started_at=utc_or_none(attempt.started_at), ended_at=utc_or_none(attempt.ended_at),
+    )  # fmt: skip
+
+
+def rank_answer(rank: RankReport) -> answers.Rank:
+    step = mean_step(rank.recent_times)
+    return answers.Rank(
+        rank=rank.rank, role=rank.role, local_rank=rank.local_rank, node_index=rank.node_index, node_id=rank.node_id,
+        node_name=rank.place.label, generation=rank.generation, pid=rank.pid, state=rank.state.value,
+        phase=rank.phase.value if rank.phase else None, phase_at=utc_or_none(rank.phase_at), step=rank.step,
+        step_at=utc_or_none(rank.step_at), step_seconds=rank.step_seconds, exit_code=rank.exit_code, signal=rank.signal,
+        own_work_seconds=step.own_work if step else None, shares=_shares(rank.recent_times),
+        started_at=utc_or_none(rank.started_at), ended_at=utc_or_none(rank.ended_at),
+        error=None if rank.error is None else {name: getattr(rank.error, name) for name in ("type", "message", "traceback", "place")},
+    )  # fmt: skip
+
+
+def incident_answer(incident: Incident, warnings: Sequence[Event]) -> answers.Incident:
+    """``warnings``: all those of the job."""
+    doubts = job_warnings.of_incident(incident, warnings)
+    return {
+        "attempt": incident.attempt, "generation": incident.generation, "at": utc(incident.at), "cause": incident.cause,
+        "class": incident.kind.value, "action": incident.action, "warnings": [event_answer(warning) for warning in doubts],
+        "message": "; ".join(filter(None, (incident.message, doubt(warning.reason for warning in doubts)))),
+        "blamed_rank": incident.blamed_rank, "blamed_node": incident.blamed_node, "blamed_node_name": incident.blamed_node_name,
+        "exit_code": incident.exit_code, "signal": incident.signal, "excerpt": incident.excerpt, "drill": incident.drill,
+        "stacks": {str(rank): stack for rank, stack in incident.stacks.items()}, "last_step": incident.last_step,
+        "resumed_step": incident.resumed_step, "lost_steps": incident.lost_steps, "restored_from": incident.restored_from.value,
+        "phases_ms": incident.phases_ms, "recovery_seconds": incident.recovery_seconds, "recovered_at": utc_or_none(incident.recovered_at),
+    }  # fmt: skip
+
+
+def checkpoint_answer(record: Checkpoint) -> answers.Checkpoint:
+    return answers.Checkpoint(
+        step=record.step, attempt=record.attempt, generation=record.generation, url=record.url, bytes=record.bytes,
+        files=record.files, world_size=record.world_size, committed_at=utc(record.committed_at), write_seconds=record.write_seconds,
+        verified_at=utc_or_none(record.verified_at), problem=record.problem, pinned=record.pinned_at is not None,
+        finite=record.finite, ruined=record.ruined,
+    )  # fmt: skip
+
+
+def profile_answer(profile: Profile) -> answers.Profile:
+    return answers.Profile(
+        id=profile.id, rank=profile.rank, generation=profile.generation, requested_at=utc(profile.requested_at),
+        state=profile.state.value, steps=profile.steps, file=profile.file, bytes=profile.bytes, problem=profile.problem,
+    )  # fmt: skip
+
+
+def _number(value: float) -> float | str:
+    return value if math.isfinite(value) else str(value)
+
+
+def _origin(origin: Origin | None) -> answers.Origin | None:
+    return None if origin is None else answers.Origin(job_id=origin.job_id, step=origin.step, url=origin.url)
+
+
+def _nodes(places: Iterable[NodePlace]) -> list[answers.NodeRef]:
+    return [answers.NodeRef(index=place.index, node_id=place.node_id, name=place.label) for place in places]
+
+
+def _progress(job: Job) -> answers.CheckpointProgress | None:
+    if job.saving is None or job.state not in (JobState.RUNNING, JobState.RECOVERING):
+        return None
+    return answers.CheckpointProgress(step=job.saving.step, bytes=job.saving.bytes, total_bytes=job.saving.total_bytes)
+
+
+def _shares(times: StepTimes | None) -> answers.StepShares | None:
+    if times is None or (step := mean_step(times)) is None:
+        return None
+    return answers.StepShares(
+        compute=step.compute / step.seconds,
+        data_wait=None if times.data_wait is None else step.data_wait / step.seconds,
+        communication=None if times.communication is None else step.communication / step.seconds,
+        checkpoint=step.checkpoint / step.seconds,
+    )

@@ -1,0 +1,56 @@
+"""Answers about nodes and the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from pydantic import TypeAdapter
+
+from api.server.answers.times import utc
+from keepstep.client import answers
+from orchestrator.core.nodes.advice import raised_alarms
+from orchestrator.core.nodes.records import Alarms, Check, NodeEvent
+from orchestrator.node_service import NodeView
+from workers.contract.health import Condition, Usage
+
+HISTORY = 100  # events in an answer
+_USAGE = TypeAdapter(Usage)
+
+
+def node_answer(view: NodeView, usage: Usage | None, history: Sequence[NodeEvent] | None = None) -> answers.Node:
+    record, node, advice = view.record, view.record.seen, view.advice
+    cordons = filter(None, (record.manual, record.automatic))
+    return answers.Node(
+        id=node.id, name=node.name, address=node.address, state=node.state.value, head=node.head, cpus=node.cpus, gpus=node.gpus,
+        memory_gb=node.memory_gb, free_cpus=node.free_cpus, free_gpus=node.free_gpus, free_memory_gb=node.free_memory_gb,
+        labels=node.labels, stale=view.stale, wish=record.wish.value,
+        cordons=[answers.Cordon(wish=c.wish.value, owner=c.owner, reason=c.reason, at=utc(c.at)) for c in cordons],
+        status=advice.status.value, since=utc(advice.since), why=advice.why, next_step=advice.next_step, remedy=advice.remedy,
+        jobs=list(view.jobs), conditions=[_condition(c, by_server=c in record.found) for c in record.conditions],
+        pending_check=record.pending_check.level.value if record.pending_check else None,
+        last_check=_check(record.last_check) if record.last_check else None,
+        usage=_USAGE.dump_python(usage, mode="json") if usage and record.reachable else None,
+        history=None if history is None else _events(history),
+    )  # fmt: skip
+
+
+def cluster_answer(alarms: Alarms, history: Sequence[NodeEvent]) -> answers.Cluster:
+    raised = [answers.Alarm(reason=reason, message=message, since=utc(since)) for reason, message, since in raised_alarms(alarms)]
+    return answers.Cluster(alarms=raised, history=_events(history))
+
+
+def _condition(found: Condition, by_server: bool) -> answers.Condition:
+    return answers.Condition(
+        type=found.type, subject=found.subject, status=found.status.value, reason=found.reason, message=found.message,
+        since=utc(found.since), severity=found.severity.value, owner="server" if by_server else "monitor", action=found.action.value,
+        evidence=found.evidence, remedy=found.remedy, latched=found.latched,
+    )  # fmt: skip
+
+
+def _check(check: Check) -> answers.Check:
+    results = [answers.CheckResult(name=r.name, status=r.status.value, message=r.message, seconds=r.seconds) for r in check.results]
+    return answers.Check(level=check.level.value, status=check.status.value, at=utc(check.at), results=results)
+
+
+def _events(history: Sequence[NodeEvent]) -> list[answers.NodeEvent]:
+    return [answers.NodeEvent(at=utc(event.at), reason=event.reason, message=event.message, actor=event.actor) for event in history]

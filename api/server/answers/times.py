@@ -1,0 +1,14 @@
+"""Times as the REST API shows them."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+
+def utc(at: float) -> str:
+    """Format Unix seconds as ISO 8601 in UTC, with milliseconds and Z."""
+    return datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def utc_or_none(at: float | None) -> str | None:
+    return None if at is None else utc(at)
