@@ -28,6 +28,7 @@ from keepstep.frameworks.settings import Settings
 from keepstep.frameworks.versions import untested_libraries
 from keepstep.position.epoch_ends import EpochEnds
 from keepstep.position.sources import PREFETCHING, Feeds
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.claim import claim
 from keepstep.rank.environment import Environment, read_environment
@@ -41,7 +42,7 @@ from keepstep.rank.roles import serves
 from keepstep.rank.status_page import StatusPage, unix_time
 from keepstep.rank.step_calls import note_calls, repeated_loop
 from keepstep.rank.stopwatch import CHECKPOINT, COMMUNICATION, STOPWATCH
-from keepstep.rank.tracing import Tracer, trace_link
+from keepstep.rank.tracing import Tracer
 from keepstep.reasons import EventReason
 from keepstep.snapshot.admission import shortage_warning
 from keepstep.snapshot.elastic import CONSENT
@@ -76,7 +77,7 @@ class Run:
         self._environment = environment
         self._framework = framework
         self._wait = framework.wait_for_step if isinstance(framework, Asynchronous) else None
-        self._board = StatusPage.open(environment.shm / f"board-{place.rank}") if environment.shm else None
+        self._board = StatusPage.open(NodeFiles(environment.shm).status_page(place.rank)) if environment.shm else None
         status = self._board.read() if self._board else None  # an earlier process of this rank may have run a stage
         self._stages = Stages(environment, status.started_at if status else 0.0, framework.store, self.warn)
         self.job_steps = self._stages.job_steps
@@ -84,7 +85,9 @@ class Run:
         warn = partial(self.warn, EventReason.METRICS_NOT_RECORDED)
         history = MetricBuffer(environment.shm, place.generation, warn, self.job_steps > 0) if environment.shm and place.rank == 0 else None
         self._metrics = Metrics(self._board, history) if self._board else None
-        self._tracer = Tracer(framework, self._board, trace_link(environment.shm, self.rank)) if self._board and environment.shm else None
+        self._tracer = (
+            Tracer(framework, self._board, NodeFiles(environment.shm).trace(self.rank)) if self._board and environment.shm else None
+        )
         key = f"{environment.store_secret}/{place.generation}"
         self._agreement = Agreement(framework.store, place.rank, place.world_size, key)
         self._phase = RankPhase.START
@@ -602,7 +605,7 @@ def _serve(adapter: type[Serves], environment: Environment) -> NoReturn:
     """Serve the training ranks until KeepStep ends this process."""
     assert environment.shm is not None
     _server = adapter.serve(environment)
-    board = StatusPage.open(environment.shm / f"board-{environment.place.rank}")
+    board = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
     board.attach()
     board.phase(RankPhase.SERVE)
     while True:

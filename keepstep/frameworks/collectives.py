@@ -18,6 +18,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
+from keepstep.protocol.node_files import NodeFiles
+
 ANSWER_S = 0.5
 BUFFER = "TORCH_FR_BUFFER_SIZE"  # number of collectives that the recorder keeps; 0 disables it
 BUFFER_SIZE = "2000"
@@ -25,7 +27,7 @@ BUFFER_SIZE = "2000"
 
 def answer_questions(shm: Path, rank: int) -> None:
     """Start the thread that answers the agent. Call it once per rank. It cannot answer while another thread holds the GIL."""
-    question, answer = _paths(shm, rank)
+    question, answer = NodeFiles(shm).collective_question(rank), NodeFiles(shm).collective_answer(rank)
     question.unlink(missing_ok=True)
     os.mkfifo(question)
     threading.Thread(target=_answer_all, args=(question, answer), name="keepstep-collectives", daemon=True).start()
@@ -61,13 +63,13 @@ def waits_in(entry: dict[str, Any]) -> bool:
 def find_waiting_ranks(shm: Path, ranks: Collection[int]) -> dict[int, str]:
     """Return the collective in which each rank waits. Ranks that wait in none, or do not answer, are missing."""
     token = uuid.uuid4().hex
-    asked = {rank for rank in ranks if _ask(_paths(shm, rank)[0], token)}
+    asked = {rank for rank in ranks if _ask(NodeFiles(shm).collective_question(rank), token)}
     found: dict[int, str] = {}
     deadline = time.monotonic() + ANSWER_S
     while asked and time.monotonic() < deadline:
         for rank in list(asked):
             with contextlib.suppress(OSError, ValueError):
-                answered, pending = json.loads(_paths(shm, rank)[1].read_text())
+                answered, pending = json.loads(NodeFiles(shm).collective_answer(rank).read_text())
                 if answered == token:
                     asked.discard(rank)
                     found |= {rank: str(pending)} if pending is not None else {}
@@ -83,7 +85,3 @@ def _ask(question: Path, token: str) -> bool:
             file.write(token)
             return True
     return False
-
-
-def _paths(shm: Path, rank: int) -> tuple[Path, Path]:
-    return shm / f"collective-{rank}.ask", shm / f"collective-{rank}.json"

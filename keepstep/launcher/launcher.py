@@ -12,7 +12,6 @@ import contextlib
 import ctypes
 import gc
 import importlib
-import json
 import os
 import re
 import selectors
@@ -22,7 +21,6 @@ import sys
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.launcher.libraries import preload_libraries
@@ -30,10 +28,30 @@ from keepstep.launcher.process_tree import adopt_orphans, children, os_state
 from keepstep.launcher.rank_process import reset_signals, run_rank  # imported here because it would cost each rank 15 ms
 from keepstep.launcher.standby import prefault, wait_for_order
 from keepstep.launcher.termination import Termination
+from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
+from keepstep.protocol.messages import (
+    MESSAGE_BYTES,
+    CheckRestore,
+    Exited,
+    Forked,
+    Kill,
+    Killed,
+    LauncherConfig,
+    OpenStore,
+    Order,
+    Ready,
+    Report,
+    RestoreCheckEnded,
+    StartRank,
+    StoreEnded,
+    StoreOpened,
+    Terminate,
+    decode,
+    encode,
+)
 from keepstep.rank.program import parse_python
 
 START_SCRIPT = str(Path(__file__).with_name("start.py"))
-MESSAGE_BYTES = 131_072  # per message on the socket
 _PR_SET_PDEATHSIG = 1
 TERMINATION_POLL_S = 0.05  # poll ending ranks: we get no signal when a process deep in their tree ends
 STANDBY_DELAY_S = 0.3  # after a launch, so that forking standbys does not compete with starting ranks
@@ -41,11 +59,15 @@ _KILL_TIMEOUT_S = 5.0  # a killed process that still exists after this time is s
 
 
 @dataclass(frozen=True)
-class Child:
-    """The role of a forked process. ``serve`` returns it in the child only."""
+class Standby:
+    rank_pid: int  # whose memory it prepares
 
-    role: str  # "rank" | "standby" | "store" | "restore_test"
-    order: dict[str, Any]
+
+@dataclass(frozen=True)
+class Child:
+    """The task of a forked process. ``serve`` returns it in the child only."""
+
+    task: StartRank | Standby | OpenStore | CheckRestore
     fd: int  # rank: log pipe; standby: socket for its order; store: pipe for its port; else -1
 
 
@@ -96,36 +118,34 @@ class Launcher:
                 if not data:
                     self.end_all(keep_stores_after=None)
                     return None
-                child = self.handle(json.loads(data), fds)
+                child = self.handle(decode(data, Order), fds)
                 if child is not None:
                     return child
 
-    def handle(self, order: dict[str, Any], fds: list[int]) -> Child | None:
-        match order["op"]:
-            case "rank":
+    def handle(self, order: Order, fds: list[int]) -> Child | None:
+        match order:
+            case StartRank():
                 return self.fork_rank(order, fds[0])
-            case "store":
+            case OpenStore():
                 return self.fork_store(order)
-            case "restore_test":
+            case CheckRestore():
                 return self.fork_restore_test(order)
-            case "terminate":
-                spared = order.get("spared", ())
+            case Terminate(spared):
                 self.terminations = {pid: Termination(pid) for pid, rank in self.ranks.items() if rank not in spared} | self.terminations
                 self.terminate()
-            case "kill":
-                stuck = self.end_all(keep_stores_after=order["generation"])
-                self.report(op="killed", generation=order["generation"], stuck=stuck)
+            case Kill(generation):
+                self.report(Killed(generation, self.end_all(keep_stores_after=generation)))
         return None
 
-    def fork_rank(self, order: dict[str, Any], log: int) -> Child | None:
+    def fork_rank(self, order: StartRank, log: int) -> Child | None:
         """Start a rank from a standby, or fork one now, which takes tens of milliseconds."""
         pid = self.activate_standby(order, log) or os.fork()
         if pid == 0:
             self.close_standby_sockets()
-            return Child("rank", order, log)
+            return Child(order, log)
         os.close(log)
-        self.ranks[pid] = order["rank"]
-        self.report(op="forked", rank=order["rank"], generation=order["generation"], pid=pid)
+        self.ranks[pid] = order.rank
+        self.report(Forked(order.rank, order.generation, pid))
         return None
 
     def fork_standby(self) -> Child | None:
@@ -141,11 +161,11 @@ class Launcher:
             if pid == 0:
                 parent_end.close()
                 self.close_standby_sockets()
-                return Child("standby", {"rank_pid": rank_pid}, child_end.detach())
+                return Child(Standby(rank_pid), child_end.detach())
         self.standbys[pid] = parent_end
         return None
 
-    def activate_standby(self, order: dict[str, Any], log: int) -> int | None:
+    def activate_standby(self, order: StartRank, log: int) -> int | None:
         """Send the order to a standby. Returns its pid; None if there is no standby."""
         while self.standbys:
             pid, standby_socket = self.standbys.popitem()
@@ -154,7 +174,7 @@ class Launcher:
                 os.kill(pid, signal.SIGKILL)
                 continue
             with standby_socket, contextlib.suppress(BrokenPipeError, ConnectionResetError):  # the standby was killed but not reaped yet
-                socket.send_fds(standby_socket, [json.dumps(order).encode()], [log])
+                socket.send_fds(standby_socket, [encode(order)], [log])
                 return pid
         return None
 
@@ -164,25 +184,25 @@ class Launcher:
             standby_socket.close()
         self.standbys.clear()
 
-    def fork_store(self, order: dict[str, Any]) -> Child | None:
+    def fork_store(self, order: OpenStore) -> Child | None:
         parent_end, child_end = os.pipe()
         pid = os.fork()
         if pid == 0:
             os.close(parent_end)
             self.close_standby_sockets()
-            return Child("store", order, child_end)
+            return Child(order, child_end)
         os.close(child_end)
-        self.stores[pid] = order["generation"]
+        self.stores[pid] = order.generation
         with os.fdopen(parent_end, "rb") as port_pipe:  # takes a few ms until the store listens
             port = int(port_pipe.readline() or b"0")
-        self.report(op="store", generation=order["generation"], port=port)
+        self.report(StoreOpened(order.generation, port))
         return None
 
-    def fork_restore_test(self, order: dict[str, Any]) -> Child | None:
+    def fork_restore_test(self, order: CheckRestore) -> Child | None:
         pid = os.fork()
         if pid == 0:
             self.close_standby_sockets()
-            return Child("restore_test", order, -1)
+            return Child(order, -1)
         self.restore_tests.add(pid)
         return None
 
@@ -209,17 +229,17 @@ class Launcher:
                 self.standbys.pop(pid).close()
             if pid in self.restore_tests:
                 self.restore_tests.remove(pid)
-                self.report(op="restore_test_ended", code=code)
+                self.report(RestoreCheckEnded())
             generation = self.stores.pop(pid, None)
             if generation is not None:
-                self.report(op="store_ended", generation=generation)
+                self.report(StoreEnded(generation))
 
     def end_rank(self, pid: int, code: int) -> None:
         """Report the end of a rank and kill what is left in its session, such as data loader workers."""
         self.terminations.pop(pid, None)
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(pid, signal.SIGKILL)
-        self.report(op="exited", rank=self.ranks.pop(pid), pid=pid, at=time.time(), code=code)
+        self.report(Exited(self.ranks.pop(pid), pid, time.time(), code))
 
     def terminate(self) -> None:
         """Continue the termination of ranks that got SIGTERM."""
@@ -265,9 +285,9 @@ class Launcher:
             self.reap()
             time.sleep(0.001)
 
-    def report(self, **message: Any) -> None:
+    def report(self, report: Report) -> None:
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-            self.link.send(json.dumps(message).encode())
+            self.link.send(encode(report))
 
 
 def launcher_command(link: int, config: Path) -> list[str]:
@@ -302,19 +322,19 @@ def run_launcher(link_fd: int, config_file: Path) -> None:
     """Serve an agent, in a new interpreter or in a fork of a warm launcher."""
     link = socket.socket(fileno=link_fd)
     link.set_inheritable(False)
-    config = json.loads(config_file.read_text())
+    launcher = Launcher(link)
+    config = _read_config(config_file, launcher)
     adopt_orphans()
     reset_signals()
     gc.disable()  # garbage collection would add a fifth to the import time
-    problem = preload(config["framework"])
-    program = parse_python(config["command"])
-    config["cold"] = None if program is None else preload_libraries(program, config.get("secrets", ()))
+    problem = preload(config.framework)
+    program = parse_python(config.command)
+    cold = None if program is None else preload_libraries(program, config.secrets)
     sys.stdout.flush()  # keep the imports' output out of the ranks' logs
     gc.collect()
     gc.freeze()  # keep the collector from writing to pages that forks share
     gc.enable()
-    launcher = Launcher(link)
-    launcher.report(op="ready", problem=problem, cold=config["cold"])
+    launcher.report(Ready(problem, cold))
     parent = os.getpid()
     child = launcher.serve()
     if child is None:
@@ -322,20 +342,35 @@ def run_launcher(link_fd: int, config_file: Path) -> None:
     # Only a forked child gets here. The parent's loop is off its stack.
     link.close()
     die_with_parent(parent)
-    if child.role == "standby":
-        prefault(child.order["rank_pid"])
-        order = wait_for_order(child.fd, MESSAGE_BYTES)
-        if order is None:
-            os._exit(0)
-        child = Child("rank", *order)
-    if child.role == "store":
-        from keepstep.launcher.store_gate import serve_store
+    _run_child(child, config, cold)
 
-        os.setsid()
-        serve_store(child.order, Path(config["shm"]), child.fd)
-    if child.role == "restore_test":
-        from keepstep.launcher.restore_test import run_restore_test
 
-        run_restore_test(Path(config["shm"]), child.order)
-        return
-    sys.exit(run_rank(config, child.order, child.fd))
+def _read_config(file: Path, launcher: Launcher) -> LauncherConfig:
+    """Return the config. If it has another version, report that and exit when the agent closes the socket."""
+    try:
+        return decode(file.read_bytes(), LauncherConfig)
+    except VersionMismatch as mismatch:
+        launcher.report(Ready(mismatch_text(agent=mismatch.theirs, job=VERSION)))
+        while launcher.link.recv(MESSAGE_BYTES):
+            pass
+        sys.exit(1)
+
+
+def _run_child(child: Child, config: LauncherConfig, cold: str | None) -> None:
+    match child.task:
+        case Standby(rank_pid):
+            prefault(rank_pid)
+            if (order := wait_for_order(child.fd)) is None:
+                os._exit(0)
+            sys.exit(run_rank(config, *order, cold=bool(cold)))
+        case StartRank():
+            sys.exit(run_rank(config, child.task, child.fd, cold=bool(cold)))
+        case OpenStore():
+            from keepstep.launcher.store_gate import serve_store
+
+            os.setsid()
+            serve_store(child.task, Path(config.shm), child.fd)
+        case CheckRestore():
+            from keepstep.launcher.restore_test import run_restore_test
+
+            run_restore_test(Path(config.shm), child.task)

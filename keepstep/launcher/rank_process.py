@@ -13,13 +13,14 @@ import os
 import signal
 import sys
 from pathlib import Path
-from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.frameworks.trials import seed_libraries
 from keepstep.launcher.drills import install_drill_handlers
 from keepstep.launcher.libraries import set_library_ranks
-from keepstep.rank.errors import error_path, report_error, write_error
+from keepstep.protocol.messages import LauncherConfig, StartRank
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.rank.errors import report_error, write_error
 from keepstep.rank.program import cold_command, parse_python, run
 from keepstep.rank.report import ErrorReport
 from keepstep.rank.status_page import StatusPage
@@ -28,22 +29,21 @@ CANNOT_START = 125  # exit code of a rank whose own setup failed
 _PR_SET_PTRACER = 0x59616D61
 
 
-def run_rank(config: dict[str, Any], order: dict[str, Any], log: int) -> int:
+def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> int:
     """Run the command in ``config`` with the environment in ``order``. Returns its exit code, unless the command replaces this process.
 
-    ``config["cold"]`` is set if the command needs a new interpreter.
+    ``cold``: the command needs a new interpreter.
     """
     os.setsid()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray blocks SIGINT in its workers, and the launcher inherits that
     _redirect_output(log)
-    os.environ.update(order["env"])
-    shm = Path(config["shm"])
-    rank = int(order["rank"])
-    error_file = error_path(shm, rank)
+    os.environ.update(order.env)
+    files = NodeFiles(Path(config.shm))
+    error_file = files.error(order.rank)
     try:
-        StatusPage.create(shm / f"board-{rank}", order["generation"], os.getpid()).close()
-        os.chdir(config["cwd"])
+        StatusPage.create(files.status_page(order.rank), order.generation, os.getpid()).close()
+        os.chdir(config.cwd)
     except OSError as error:  # not the user's fault: no user code has run
         message = f"KeepStep cannot use the rank's folders: {error}"
         print(f"keepstep: {message}", file=sys.stderr, flush=True)
@@ -51,20 +51,18 @@ def run_rank(config: dict[str, Any], order: dict[str, Any], log: int) -> int:
             write_error(error_file, ErrorReport(type(error).__name__, message, message, "before the first line", raised_by_keepstep=True))
         return CANNOT_START
     _allow_tracing()
-    command: list[str] = config["command"]
-    program = parse_python(command)
-    if (program is None or config.get("cold")) and (site := FRAMEWORKS[config["framework"]].site):
+    program = parse_python(config.command)
+    if (program is None or cold) and (site := FRAMEWORKS[config.framework].site):
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (site, os.environ.get("PYTHONPATH"))))
     if program is None:
-        return _execute(command, error_file)
-    masked = {kind: list(order.get(kind, ())) for kind in ("secret", "doubtful")}
-    facts = json.dumps({"shm": str(shm), "rank": rank, "cwd": os.getcwd(), **masked})
-    if config.get("cold"):
+        return _execute(config.command, error_file)
+    facts = json.dumps({"shm": config.shm, "rank": order.rank, "cwd": os.getcwd(), "secret": order.secret, "doubtful": order.doubtful})
+    if cold:
         return _execute(cold_command(program, facts), error_file)
     install_drill_handlers()
     set_library_ranks()
     _draw_seeds()
-    if "KEEPSTEP_TRIAL" in os.environ and order["generation"] == 0:  # trials begin alike, but restart like any job
+    if "KEEPSTEP_TRIAL" in os.environ and order.generation == 0:  # trials begin alike, but restart like any job
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
     environment = dict(os.environ)
     return run(program, lambda error: report_error(error, facts, environment))

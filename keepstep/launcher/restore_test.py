@@ -8,7 +8,6 @@ would run user code twice. The child has the lowest priority, and the kernel end
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import shutil
 import signal
@@ -17,18 +16,18 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from keepstep.protocol.messages import CheckRestore, RestoreChecked, encode
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.format import IncompatibleCheckpoint
 from keepstep.snapshot.reader import Restored, read_snapshot, read_staged
 from keepstep.snapshot.tree import StateError, flatten, is_torch
 
-RESULT_FILE = "trial.json"
 
-
-def run_restore_test(shm: Path, order: dict[str, Any]) -> None:
+def run_restore_test(shm: Path, order: CheckRestore) -> None:
     """Give way to the ranks, then run the test in this process."""
     os.setsid()
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.alarm(order["limit_s"])
+    signal.alarm(order.limit_s)
     with contextlib.suppress(OSError):
         os.nice(19)  # not SCHED_IDLE: if ranks use every core, the test would never end, and the next checkpoint waits for it
     with contextlib.suppress(OSError):
@@ -36,14 +35,14 @@ def run_restore_test(shm: Path, order: dict[str, Any]) -> None:
     check_staged(shm, order)
 
 
-def check_staged(shm: Path, order: dict[str, Any]) -> None:
+def check_staged(shm: Path, order: CheckRestore) -> None:
     """Test the staged checkpoint, free its memory, and write the result."""
-    compared = not order["ranks"]  # a node that only serves has nothing to compare
+    compared = not order.ranks  # a node that only serves has nothing to compare
     problem, damaged = None, False
     try:
-        for rank in order["ranks"]:
-            restored = read_staged(shm / order["staged"], rank, order["world_size"])
-            compared = _compare(shm, rank, order["ranks"], restored, order["step"])
+        for rank in order.ranks:
+            restored = read_staged(shm / order.staged, rank, order.world_size)
+            compared = _compare(shm, rank, order.ranks, restored, order.step)
             _set_random(restored)
     except StateError as error:
         problem, damaged = str(error), not isinstance(error, IncompatibleCheckpoint)
@@ -51,8 +50,8 @@ def check_staged(shm: Path, order: dict[str, Any]) -> None:
         problem = f"it cannot be read: {type(error).__name__}: {error}"
     except Exception as error:  # a restart would fail the same way
         problem, damaged = f"{type(error).__name__}: {error}", True
-    shutil.rmtree(shm / order["staged"], ignore_errors=True)
-    (shm / RESULT_FILE).write_text(json.dumps({"problem": problem, "damaged": damaged, "compared": compared}))
+    shutil.rmtree(shm / order.staged, ignore_errors=True)
+    NodeFiles(shm).restore_result().write_bytes(encode(RestoreChecked(problem, damaged, compared)))
 
 
 def _compare(shm: Path, rank: int, ranks: Sequence[int], restored: Restored, step: int) -> bool:

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import json
 import os
 import re
 import socket
-from typing import Any
+
+from keepstep.protocol.messages import MESSAGE_BYTES, StartRank, decode
 
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 _POPULATE_READ, _POPULATE_WRITE = 22, 23  # madvise(2) since Linux 5.14; older kernels refuse, and the faults come later
@@ -43,8 +43,8 @@ def _mappings() -> list[tuple[int, int]]:
     return [(int(m[1], 16), int(m[2], 16)) for m in found if m is not None]
 
 
-def wait_for_order(socket_fd: int, message_bytes: int) -> tuple[dict[str, Any], int] | None:
+def wait_for_order(socket_fd: int) -> tuple[StartRank, int] | None:
     """Wait until this process must become a rank. Returns the order and the log pipe; None if the launcher no longer needs it."""
     with socket.socket(fileno=socket_fd) as link:
-        data, fds, _, _ = socket.recv_fds(link, message_bytes, 1)
-    return (json.loads(data), fds[0]) if data else None
+        data, fds, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 1)
+    return (decode(data, StartRank), fds[0]) if data else None

@@ -17,8 +17,8 @@ import socket
 import struct
 import threading
 from pathlib import Path
-from typing import Any
 
+from keepstep.protocol.messages import OpenStore
 from keepstep.rank.connections import end_of, was_reset
 from keepstep.rank.notes import leave_note
 from keepstep.rank.strangers import report, stranger
@@ -31,16 +31,16 @@ _TCP_MD5SIG_EXT, _FLAG_PREFIX = 32, 1
 _MD5SIG = struct.Struct("=H126xBBHi80s")  # address family and address, flags, prefix length, key length, interface, key
 
 
-def serve_store(order: dict[str, Any], shm: Path, port_pipe: int) -> None:
+def serve_store(order: OpenStore, shm: Path, port_pipe: int) -> None:
     """Serve one generation's rendezvous store until killed. It listens before any rank starts, so no rank has to retry its connection."""
     from torch.distributed import TCPStore
 
     most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # each rank takes three
-    listener = socket.create_server((order["host"], order["port"]), family=family_of(order["host"]), backlog=socket.SOMAXCONN)
+    listener = socket.create_server((order.host, order.port), family=family_of(order.host), backlog=socket.SOMAXCONN)
     gate = Gate(listener, shm)
     threading.Thread(target=gate.run, name="keepstep-gate", daemon=True).start()
-    store = TCPStore(order["host"], gate.port, is_master=True, wait_for_workers=False, master_listen_fd=gate.inner.detach())
+    store = TCPStore(order.host, gate.port, is_master=True, wait_for_workers=False, master_listen_fd=gate.inner.detach())
     os.write(port_pipe, f"{store.port}\n".encode())
     os.close(port_pipe)
     while True:

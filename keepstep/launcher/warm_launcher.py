@@ -6,8 +6,8 @@
 - Its forks do not need it. It can die, freeze or be replaced while they run.
 - The reaper does what an agent does for a launcher of its own: it collects the exit code and ends all orphans.
 
-On each connection, the agent sends a request. It gets ``refused`` or the launcher's ``pid``, sends the launcher's socket, and at last gets
-the exit ``code``. The socket comes late, so that an agent that has stopped waiting can give it to another launcher.
+On each connection, the agent sends StartLauncher. It gets LauncherRefused or LauncherForked, sends the launcher's socket, and at last gets
+LauncherExited. The socket comes late, so that an agent that has stopped waiting can give it to another launcher.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import gc
-import json
 import os
 import select
 import signal
@@ -25,13 +24,23 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
-from keepstep.launcher.launcher import MESSAGE_BYTES, run_launcher
+from keepstep.launcher.launcher import run_launcher
 from keepstep.launcher.process_tree import adopt_orphans, end_orphans, os_state
 from keepstep.launcher.rank_process import reset_signals
 from keepstep.launcher.warm_imports import WarmImports
 from keepstep.launcher.warm_rules import refusal
+from keepstep.protocol.messages import (
+    MESSAGE_BYTES,
+    LauncherExited,
+    LauncherForked,
+    LauncherRefused,
+    Message,
+    StartLauncher,
+    decode,
+    encode,
+)
 
 LOCK, SOCKET, RAYLETS = "lock", "socket", "raylets"  # in its folder; the last has an empty file named after each raylet's pid
 NODE_CHECK_S = 0.5
@@ -76,11 +85,11 @@ def main() -> None:
     os.setsid()
     imports.renew()
     with agent:
-        _send(agent, pid=os.getpid(), reaper=reaper)
+        _send(agent, LauncherForked(os.getpid(), reaper))
         _, fds, _, _ = socket.recv_fds(agent, 1, 1)
     if not fds:
         os._exit(0)
-    run_launcher(fds[0], Path(request["config"]))
+    run_launcher(fds[0], Path(request.config))
 
 
 def _detach(home: Path) -> int:
@@ -131,30 +140,30 @@ def _is_needed(home: Path) -> bool:
     return reachable and any(os_state(int(raylet.name)) not in (None, "Z") for raylet in (home / RAYLETS).glob("*"))
 
 
-def _accept_job(agent: socket.socket, imports: WarmImports, outdated: bool) -> dict[str, Any]:
+def _accept_job(agent: socket.socket, imports: WarmImports, outdated: bool) -> StartLauncher:
     """Read the request and become a process of its job, or refuse and exit."""
     try:
-        request: dict[str, Any] = json.loads(agent.recv(4 * MESSAGE_BYTES))
-        reason = OUTDATED if outdated else refusal(request["env"], imports.environment, imports.read)
+        request = decode(agent.recv(4 * MESSAGE_BYTES), StartLauncher)
+        reason = OUTDATED if outdated else refusal(request.env, imports.environment, imports.read)
         if reason is None:
-            with open(request["errors"], "ab") as errors:
+            with open(request.errors, "ab") as errors:
                 os.dup2(errors.fileno(), 1)
                 os.dup2(errors.fileno(), 2)
-            imports.enter_job(request["env"], request["cwd"])
+            imports.enter_job(request.env, request.cwd)
             return request
     except (OSError, ValueError) as error:
         reason = f"the warm launcher cannot prepare a fork: {error}"
-    _send(agent, refused=reason)
+    _send(agent, LauncherRefused(reason))
     os._exit(0)
 
 
 def _reap(agent: socket.socket, launcher: int) -> NoReturn:
     _, status = os.waitpid(launcher, 0)
     end_orphans(())
-    _send(agent, code=os.waitstatus_to_exitcode(status))
+    _send(agent, LauncherExited(os.waitstatus_to_exitcode(status)))
     os._exit(0)
 
 
-def _send(agent: socket.socket, **message: object) -> None:
+def _send(agent: socket.socket, message: Message) -> None:
     with contextlib.suppress(ConnectionError):
-        agent.send(json.dumps(message).encode())
+        agent.send(encode(message))

@@ -15,8 +15,9 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.environment import Environment
-from keepstep.rank.errors import error_path, write_error
+from keepstep.rank.errors import write_error
 from keepstep.rank.report import ErrorReport
 from keepstep.rank.status_page import StatusPage
 from keepstep.snapshot.writer import RankPosition
@@ -42,10 +43,10 @@ def claim(environment: Environment, env: Mapping[str, str] = os.environ) -> None
     if message is None:
         return
     with contextlib.suppress(OSError, ValueError):
-        board = StatusPage.open(environment.shm / f"board-{environment.place.rank}")
+        board = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
         if board.read().failed_at is None:
             report = ErrorReport(NestedLauncher.__name__, message, message, f"keepstep.start() in {os.path.basename(sys.argv[0])}")
-            write_error(error_path(environment.shm, environment.place.rank), report)
+            write_error(NodeFiles(environment.shm).error(environment.place.rank), report)
             board.failed()
     raise NestedLauncher(message)
 
@@ -106,7 +107,7 @@ def _number(env: Mapping[str, str], name: str, default: int) -> int:
 def _lock(shm: Path, place: RankPosition) -> bool:
     """Return False if another running process has claimed this rank of this generation. The lock ends with the process."""
     global _held
-    _held = os.open(shm / f"claim-{place.rank}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    _held = os.open(NodeFiles(shm).claim(place.rank), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.lockf(_held, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, place.generation)
     except BlockingIOError:

@@ -14,15 +14,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.mask import Mask
 from keepstep.rank.report import ErrorReport
 from keepstep.rank.status_page import StatusPage
 
 TRACEBACK_BYTES = 16_384
-
-
-def error_path(shm: Path, rank: int) -> Path:
-    return shm / f"error-{rank}.json"
 
 
 def write_error(path: Path, report_error: ErrorReport) -> None:
@@ -37,11 +34,11 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
     ``secret`` and ``doubtful`` name the variables in ``environment`` whose values are masked."""
     known = json.loads(facts)
     mask = Mask(*([environment[name] for name in known[kind]] for kind in ("secret", "doubtful")))
-    shm = Path(known["shm"])
+    files = NodeFiles(Path(known["shm"]))
     with contextlib.suppress(OSError, ValueError):  # the folder is gone; the agent still sees the exit code
-        board = StatusPage.open(shm / f"board-{known['rank']}")
+        board = StatusPage.open(files.status_page(known["rank"]))
         if board.read().failed_at is None:  # keep the first error of a rank
-            write_error(error_path(shm, known["rank"]), describe(error, known["cwd"], mask))
+            write_error(files.error(known["rank"]), describe(error, known["cwd"], mask))
             board.failed()
 
 

@@ -12,7 +12,8 @@ import struct
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-PREFIX = "metrics-"  # followed by the generation
+from keepstep.protocol.node_files import NodeFiles
+
 CAPACITY = 1 << 18  # values
 MAX_NAMES = 500
 MAX_NAME_BYTES = 255
@@ -35,7 +36,7 @@ class MetricBuffer:
     """The rank's side. ``warn`` takes a key and a text from WARNINGS. ``continues``: an earlier process of the rank has made steps."""
 
     def __init__(self, shm: Path, generation: int, warn: Callable[[str, str], None], continues: bool = False) -> None:
-        self._path, self._warn = shm / f"{PREFIX}{generation}", warn
+        self._path, self._warn = NodeFiles(shm).metrics(generation), warn
         self._numbers: dict[str, int] = {}
         self._reserved = self._step = 0
         self._continues = continues and self._path.exists()

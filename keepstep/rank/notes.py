@@ -7,20 +7,20 @@ place. So a rank may leave the same note again.
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import json
 import os
 import zlib
 from collections.abc import Collection
 from pathlib import Path
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.reasons import EventReason
-
-_PREFIX = "note-"
 
 
 def leave_note(shm: Path, rank: int, reason: EventReason, key: str, text: str) -> None:
     """Leave ``text`` for the agent. If shared memory is full or gone, training continues without the event."""
-    name = f"{_PREFIX}{reason}-{zlib.crc32(key.encode()):08x}"
+    name = NodeFiles(shm).note(reason, f"{zlib.crc32(key.encode()):08x}").name
     fresh = shm / f".{name}.{rank}"
     with contextlib.suppress(OSError):
         fresh.write_text(json.dumps([rank, reason, text]))
@@ -33,7 +33,7 @@ def notes(shm: Path, known: Collection[str]) -> dict[str, tuple[int, EventReason
     """Return (rank, reason, text) by note name, except for the ``known`` names."""
     found = {}
     with contextlib.suppress(OSError):
-        for name in sorted(entry.name for entry in os.scandir(shm) if entry.name.startswith(_PREFIX)):
+        for name in sorted(fnmatch.filter(os.listdir(shm), NodeFiles(shm).note("*", "*").name)):
             if name not in known:
                 with contextlib.suppress(OSError, ValueError):
                     rank, reason, text = json.loads((shm / name).read_text())

@@ -9,15 +9,12 @@ from collections.abc import Collection
 from pathlib import Path
 from types import FrameType
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.loops import repeats_fully
 
 DEPTH = 16
 _PACKAGE = str(Path(__file__).parents[1])
 _LIBRARIES = ("site-packages", "dist-packages", _PACKAGE)
-
-
-def calls_path(shm: Path, rank: int) -> Path:
-    return shm / f"calls-{rank}.json"
 
 
 def note_calls(shm: Path, rank: int, frame: FrameType | None) -> list[tuple[str, int]]:
@@ -29,7 +26,7 @@ def note_calls(shm: Path, rank: int, frame: FrameType | None) -> list[tuple[str,
         calls.append((os.path.abspath(frame.f_code.co_filename), frame.f_lineno))
         frame = frame.f_back
     with contextlib.suppress(OSError):
-        calls_path(shm, rank).write_text(json.dumps(calls))
+        NodeFiles(shm).step_calls(rank).write_text(json.dumps(calls))
     return calls
 
 

@@ -13,20 +13,21 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 from pathlib import Path
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.connections import ESTABLISHED, Address, End, end_of, find_socket, is_listening, is_own_address, own_sockets, tcp_sockets
 from keepstep.rank.notes import leave_note
 from keepstep.reasons import EventReason
 
 TRUSTED_NETWORKS = "KEEPSTEP_TRUSTED_NETWORKS"
-_FILE = "trusted"  # two lines: addresses, networks
 MAX_NOTES = 8  # per node, so that a stranger with many addresses cannot flood the events
 
 
 def trust(shm: Path, hosts: Iterable[str], networks: str) -> None:
     """Set who else may connect. ``hosts``: addresses of the job's other machines. ``networks``: separated by commas. Raises OSError."""
-    fresh = shm / f".{_FILE}"
+    file = NodeFiles(shm).trusted()
+    fresh = file.with_name(f".{file.name}")
     fresh.write_text(f" {' '.join(hosts)} \n{networks.replace(',', ' ')}")
-    fresh.replace(shm / _FILE)
+    fresh.replace(file)
 
 
 def stranger(shm: Path, local: End, remote: End) -> str | None:
@@ -46,7 +47,7 @@ def stranger(shm: Path, local: End, remote: End) -> str | None:
 def _is_trusted(shm: Path, address: Address, is_local: bool) -> bool:
     """A whole network admits no user of this machine. Only an entry for this very address does, as a local proxy needs."""
     try:
-        hosts, _, networks = (shm / _FILE).read_text().partition("\n")
+        hosts, _, networks = NodeFiles(shm).trusted().read_text().partition("\n")
     except OSError:
         return False
     if f" {address} " in hosts:
@@ -61,7 +62,7 @@ def _is_trusted(shm: Path, address: Address, is_local: bool) -> bool:
 
 def report(shm: Path, rank: int, who: str, port: str, outcome: str) -> None:
     """Leave a note about a result of ``stranger``, once for each stranger and ``port``, which is its name for people."""
-    if who and len(list(shm.glob(f"note-{EventReason.STRANGER_CONNECTED}-*"))) < MAX_NOTES:
+    if who and len(list(shm.glob(NodeFiles(shm).note(EventReason.STRANGER_CONNECTED, "*").name))) < MAX_NOTES:
         advice = f"Find out who that is. If the job's own traffic passes a proxy or NAT, add its address to {TRUSTED_NETWORKS} on the nodes"
         leave_note(shm, rank, EventReason.STRANGER_CONNECTED, f"{who} {port}", f"{who} connected to {port}. {outcome}. {advice}")
 

@@ -19,11 +19,6 @@ STEPS = 5
 RESULT = "result"  # JSON: [traced steps, problem or null]
 
 
-def trace_link(shm: Path, rank: int) -> Path:
-    """Return the link to the folder. The folder is on disk, because snapshots need the shared memory."""
-    return shm / f"trace-{rank}"
-
-
 class Tracer:
     def __init__(self, framework: Adapter, board: StatusPage, folder: Path) -> None:
         self._framework, self._board, self._folder = framework, board, folder

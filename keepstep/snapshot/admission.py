@@ -5,9 +5,9 @@ It counts all ranks of the node, so that ranks that start together do not claim 
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.room import MARGIN, free_bytes
 from keepstep.snapshot.slots import SLOTS
 
@@ -20,7 +20,7 @@ _EFFECTS = {
 
 def slots_that_fit(shm: Path, size: int, local_ranks: int) -> int:
     """Return how many slots of ``size`` bytes each local rank may have, at most SLOTS, including existing ones. Raises OSError."""
-    held = sum(entry.stat().st_size for entry in os.scandir(shm) if entry.name.startswith("snap-"))
+    held = sum(slot.stat().st_size for slot in shm.glob(NodeFiles(shm).snapshot("*", "*").name))
     room = free_bytes(shm) / MARGIN + held
     return max(0, min(SLOTS, int(room / max(1, local_ranks) // size)))
 

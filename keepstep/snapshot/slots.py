@@ -22,6 +22,7 @@ from pathlib import Path
 
 import xxhash
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.format import SavedTree
 from keepstep.snapshot.layout import locate
 from keepstep.snapshot.tree import StateError, fill
@@ -144,12 +145,12 @@ class SlotView:
 
 
 def slot_path(shm: Path, rank: int, slot: int) -> Path:
-    return shm / f"snap-{rank}-{slot}"
+    return NodeFiles(shm).snapshot(rank, slot)
 
 
 def copy_path(shm: Path, rank: int, step: int) -> Path:
     """Return where a node keeps its copy of a snapshot."""
-    return slot_path(shm / f"copies-{step}", rank, 0)
+    return slot_path(NodeFiles(shm).copies(step), rank, 0)
 
 
 def view_of(header: Header, data: memoryview) -> SlotView:

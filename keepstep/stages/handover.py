@@ -12,6 +12,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.format import MANIFEST
 from keepstep.snapshot.writer import RankPosition
 from keepstep.stages.keys import StageKey
@@ -45,9 +46,10 @@ class Handover:
 
     def write(self, shm: Path, rank: int) -> None:
         """Raises OSError."""
-        fresh = shm / f".stages-{rank}.new"
+        file = NodeFiles(shm).stages(rank)
+        fresh = file.with_name(f".{file.stem}.new")
         fresh.write_text(json.dumps(asdict(self)))
-        os.replace(fresh, shm / f"stages-{rank}.json")
+        os.replace(fresh, file)
 
     def agree_on_snapshot(self, store: Any, world_size: int) -> None:
         """Take the fallback unless all ranks have the same snapshot. A script may change the model on one rank after its last step."""
@@ -74,7 +76,7 @@ class Handover:
 def read_handover(shm: Path, rank: int, generation: int) -> Handover | None:
     """Return None if no stage of this rank has begun in this generation."""
     with contextlib.suppress(FileNotFoundError):
-        handover = Handover(**json.loads((shm / f"stages-{rank}.json").read_text()))
+        handover = Handover(**json.loads(NodeFiles(shm).stages(rank).read_text()))
         if handover.generation == generation:
             return handover
     return None
@@ -90,14 +92,14 @@ def has_finished(shm: Path, key: StageKey) -> bool:
 
 
 def _finished_path(shm: Path, key: StageKey) -> Path:
-    return shm / f"finished-{key.details or key.command}-{key.loops}"
+    return NodeFiles(shm).finished_stage(f"{key.details or key.command}-{key.loops}")
 
 
 def hold(shm: Path, staged: str) -> str:
     """Link a staged checkpoint into a folder that lasts until ``release``. Return the name of a folder that has it.
 
     The agent frees the original once the newest stage is restored. If that has nothing left to train, the next one needs it too."""
-    held = shm / f"held-{staged}"
+    held = NodeFiles(shm).held(staged)
     with contextlib.suppress(OSError):
         held.mkdir(exist_ok=True)
         for file in (shm / staged).iterdir():
@@ -107,5 +109,5 @@ def hold(shm: Path, staged: str) -> str:
 
 
 def release(shm: Path) -> None:
-    for held in shm.glob("held-*"):
+    for held in shm.glob(NodeFiles(shm).held("*").name):
         shutil.rmtree(held, ignore_errors=True)

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 from keepstep.launcher.restore_test import check_staged
+from keepstep.protocol.messages import CheckRestore
 from workers.agent.restore_tester import RestoreTester
 from workers.contract.agent_messages import RestoreTestResult
 
 
 def try_restore(shm: Path, url: str, step: int, ranks: list[int], world_size: int) -> RestoreTestResult:
-    def send(**order: Any) -> None:
+    def send(order: CheckRestore) -> None:
         check_staged(shm, order)
         tester.end()
 

@@ -90,7 +90,7 @@ def test_it_takes_no_room_from_snapshots(shm: Path, tmp_path: Path, monkeypatch:
 
 def test_a_restart_ends_the_test_while_it_copies(shm: Path, tmp_path: Path) -> None:
     url, orders = save(shm, str(tmp_path), 10), []
-    tester = restore_tester.RestoreTester(shm, lambda *order, **_: orders.append(order))
+    tester = restore_tester.RestoreTester(shm, orders.append)
 
     async def interrupted() -> None:
         test = asyncio.create_task(tester.run(url, 10, [0, 1], 2))

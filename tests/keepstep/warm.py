@@ -14,7 +14,8 @@ from typing import Any
 from torch.distributed import TCPStore
 
 from keepstep.frameworks.registry import strategy_of
-from keepstep.launcher.launcher import MESSAGE_BYTES, launcher_command
+from keepstep.launcher.launcher import launcher_command
+from keepstep.protocol.messages import MESSAGE_BYTES, Exited, Kill, LauncherConfig, Ready, Report, StartRank, decode, encode
 from keepstep.rank.status_page import StatusPage
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, lines
 from workers.agent.tcp_ports import ReservedPorts
@@ -30,19 +31,15 @@ class Warm:
         self.link.settimeout(120)
         config = home / "launcher.json"
         command = ["python", str(PROGRAMS / script)]
-        config.write_text(json.dumps({"framework": framework, "command": command, "cwd": str(home), "shm": str(home)}))
+        config.write_bytes(encode(LauncherConfig(framework, command, str(home), str(home))))
         arguments = launcher_command(theirs.fileno(), config)
         self.tmp = tempfile.TemporaryDirectory(prefix="keepstep-test-")  # a short path, for sockets
         env = CLEAN | QUIET | {"TMPDIR": self.tmp.name}
         self.process = subprocess.Popen(arguments, pass_fds=[theirs.fileno()], cwd=home, env=env, start_new_session=True)
         theirs.close()
-        assert self.hear()["problem"] is None
+        assert decode(self.link.recv(MESSAGE_BYTES), Ready).problem is None
         self.generation = -1
         self._store: Any = None
-
-    def hear(self) -> dict[str, Any]:
-        message: dict[str, Any] = json.loads(self.link.recv(MESSAGE_BYTES))
-        return message
 
     def run(
         self, shm: Path | None, world_size: int, command: str, expected: Sequence[int], restore: Any = None, **variables: str
@@ -68,11 +65,11 @@ class Warm:
             self._fork(rank, env | variables)
         codes: dict[int, int] = {}
         while len(codes) < world_size:
-            message = self.hear()
-            if message["op"] == "exited":
-                codes[message["rank"]] = message["code"]
-                if message["code"] < 0 and len(codes) < world_size and expected[message["rank"]] < 0:
-                    self.link.send(json.dumps({"op": "kill", "generation": self.generation}).encode())
+            message = decode(self.link.recv(MESSAGE_BYTES), Report)
+            if isinstance(message, Exited):
+                codes[message.rank] = message.code
+                if message.code < 0 and len(codes) < world_size and expected[message.rank] < 0:
+                    self.link.send(encode(Kill(self.generation)))
         texts = [self.text(rank) for rank in range(world_size)]
         assert [codes[rank] for rank in range(world_size)] == list(expected), "\n".join(text[-3000:] for text in texts)
         return [lines(text) for text in texts]
@@ -84,8 +81,8 @@ class Warm:
     def _fork(self, rank: int, env: dict[str, str]) -> None:
         self._log(rank).unlink(missing_ok=True)
         log = os.open(self._log(rank), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        order = {"op": "rank", "rank": rank, "generation": self.generation, "env": env}
-        socket.send_fds(self.link, [json.dumps(order).encode()], [log])
+        order = StartRank(rank, self.generation, env)
+        socket.send_fds(self.link, [encode(order)], [log])
         os.close(log)
 
     def text(self, rank: int) -> str:

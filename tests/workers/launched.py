@@ -10,10 +10,23 @@ import subprocess
 import tempfile
 import time
 from pathlib import Path
-from typing import Any
 
-from keepstep.launcher.launcher import MESSAGE_BYTES, launcher_command
+from keepstep.launcher.launcher import launcher_command
 from keepstep.launcher.process_tree import os_state
+from keepstep.protocol.messages import (
+    MESSAGE_BYTES,
+    Exited,
+    Forked,
+    Kill,
+    Killed,
+    LauncherConfig,
+    M,
+    Ready,
+    Report,
+    StartRank,
+    decode,
+    encode,
+)
 from keepstep.rank.report import ErrorReport
 
 CASES = r'''
@@ -97,7 +110,7 @@ class Launched:
         self.link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.link.settimeout(15 if framework == "plain" else 120)
         config = self.shm / "launcher.json"
-        config.write_text(json.dumps({"framework": framework, "command": command, "cwd": str(self.work), "shm": str(self.shm)}))
+        config.write_bytes(encode(LauncherConfig(framework, command, str(self.work), str(self.shm))))
         arguments = launcher_command(theirs.fileno(), config)
         self.tmp = tempfile.TemporaryDirectory(prefix="keepstep-test-")  # a short path, for sockets
         env = os.environ | {"TMPDIR": self.tmp.name}
@@ -106,14 +119,12 @@ class Launched:
         )
         theirs.close()
         self.next = 0
-        ready = self.hear("ready")
-        assert ready["problem"] is None
+        assert self.hear(Ready).problem is None
 
-    def hear(self, op: str) -> dict[str, Any]:
+    def hear(self, kind: type[M]) -> M:
         """The next message of that kind; those before it are passed over."""
         while data := self.link.recv(MESSAGE_BYTES):
-            message: dict[str, Any] = json.loads(data)
-            if message["op"] == op:
+            if isinstance(message := decode(data, Report), kind):
                 return message
         raise EOFError
 
@@ -121,18 +132,18 @@ class Launched:
         """(number, pid) of a new rank."""
         number, self.next = self.next, self.next + 1
         log = os.open(self.log(number), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        order = {"op": "rank", "rank": number, "generation": 5, "env": {"CASE": case, "RANK": str(number)}}
-        socket.send_fds(self.link, [json.dumps(order).encode()], [log])
+        order = StartRank(number, 5, {"CASE": case, "RANK": str(number)})
+        socket.send_fds(self.link, [encode(order)], [log])
         os.close(log)
-        forked = self.hear("forked")
-        assert (forked["rank"], forked["generation"]) == (number, 5)
-        return number, forked["pid"]
+        forked = self.hear(Forked)
+        assert (forked.rank, forked.generation) == (number, 5)
+        return number, forked.pid
 
     def ended(self, number: int) -> int:
         while True:
-            message = self.hear("exited")
-            if message["rank"] == number:
-                return int(message["code"])
+            message = self.hear(Exited)
+            if message.rank == number:
+                return message.code
 
     def run(self, case: str = "") -> tuple[int, str]:
         """(exit code as of waitpid, what it printed)"""
@@ -169,9 +180,9 @@ class Launched:
 
     def kill(self, generation: int = 5) -> None:
         """Order the end of all ranks and wait for the answer."""
-        self.link.send(json.dumps({"op": "kill", "generation": generation}).encode())
-        killed = self.hear("killed")
-        assert (killed["generation"], killed["stuck"]) == (generation, [])
+        self.link.send(encode(Kill(generation)))
+        killed = self.hear(Killed)
+        assert (killed.generation, killed.stuck) == (generation, [])
 
     def close(self) -> None:
         self.link.close()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from keepstep.rank.report import Source
 from tests.workers.make import NOW, ended, group, rank, ranks_seen
-from workers.agent.coordinator_state import NAME, StateKeeper
+from workers.agent.coordinator_state import StateKeeper
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, RestoreOrder, Unfit
 from workers.contract.messages import CheckpointRecord
 from workers.policy.group import EndRequest, SavedGroup, Stage
@@ -38,6 +38,6 @@ def test_a_missing_or_partial_state_counts_as_none(tmp_path: Path) -> None:
     assert keeper.newest is None
     keeper.update(SavedGroup(1, 1, group(Stage.PLACING)))
     keeper.write()
-    data = (tmp_path / NAME).read_bytes()
-    (tmp_path / NAME).write_bytes(data[: len(data) // 2])
+    data = (tmp_path / "group.json").read_bytes()
+    (tmp_path / "group.json").write_bytes(data[: len(data) // 2])
     assert StateKeeper(tmp_path).newest is None

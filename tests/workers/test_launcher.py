@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 from collections.abc import Callable
 
-from keepstep.launcher.launcher import MESSAGE_BYTES
 from keepstep.launcher.process_tree import os_state
+from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Killed, Report, decode, encode
 from tests.workers.launched import Launched, lives, wait_end, wait_stop
 from workers.policy.verdict import DRILL_EXIT_CODE
 
@@ -61,10 +60,10 @@ def test_what_waits_beside_the_ranks_is_ended_when_it_is_stopped_and_ranks_are_n
 
 def test_every_killed_rank_is_reported_before_the_answer(launcher: Launched) -> None:
     pids = dict(launcher.start("sleep") for _ in range(3))
-    launcher.link.send(json.dumps({"op": "kill", "generation": 5}).encode())
-    heard = [json.loads(launcher.link.recv(MESSAGE_BYTES)) for _ in range(4)]
-    assert {m["rank"]: (m["pid"], m["code"]) for m in heard[:3]} == {number: (pid, -9) for number, pid in pids.items()}
-    assert heard[3]["op"] == "killed"
+    launcher.link.send(encode(Kill(5)))
+    heard = [decode(launcher.link.recv(MESSAGE_BYTES), Report) for _ in range(4)]
+    assert {m.rank: (m.pid, m.code) for m in heard[:3]} == {number: (pid, -9) for number, pid in pids.items()}
+    assert heard[3] == Killed(5, [])
 
 
 def test_no_zombies_are_left(launcher: Launched) -> None:

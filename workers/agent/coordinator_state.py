@@ -10,15 +10,15 @@ from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
+from keepstep.protocol.node_files import NodeFiles
 from workers.policy.group import SavedGroup
 
-NAME = "group.json"
 _KEPT = TypeAdapter(SavedGroup)
 
 
 class StateKeeper:
     def __init__(self, shm: Path) -> None:
-        self._file = shm / NAME
+        self._file = NodeFiles(shm).coordinator_state()
         self.newest = self._written = self._read()
 
     def update(self, state: SavedGroup) -> None:
@@ -35,7 +35,7 @@ class StateKeeper:
         state = self._written = self.newest
         if state is None:
             return
-        new = self._file.with_name(f"{NAME}.new")
+        new = self._file.with_name(f"{self._file.name}.new")
         new.write_bytes(_KEPT.dump_json(state))
         os.replace(new, self._file)
 

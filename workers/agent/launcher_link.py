@@ -7,27 +7,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import socket
 import subprocess
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
-from keepstep.launcher.launcher import MESSAGE_BYTES, launcher_command
+from keepstep.launcher.launcher import launcher_command
+from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
+from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Order, Ready, Report, StartLauncher, decode, encode
+from keepstep.protocol.node_files import NodeFiles
 from workers.agent.warm_launchers import ForkedLauncher, NotWarm, WarmLauncher
 from workers.system.processes import AGENT_MARK
 
 
-def _start_cold(link: socket.socket, request: dict[str, Any]) -> subprocess.Popen[bytes]:
-    with open(request["errors"], "ab") as log:
+def _start_cold(link: socket.socket, request: StartLauncher) -> subprocess.Popen[bytes]:
+    with open(request.errors, "ab") as log:
         return subprocess.Popen(
-            launcher_command(link.fileno(), request["config"]),
+            launcher_command(link.fileno(), Path(request.config)),
             pass_fds=[link.fileno()],
-            env=request["env"],
-            cwd=request["cwd"],
+            env=request.env,
+            cwd=request.cwd,
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -35,11 +36,19 @@ def _start_cold(link: socket.socket, request: dict[str, Any]) -> subprocess.Pope
         )
 
 
-class LauncherLink:
-    """``on_message`` gets each message, ``on_exit`` the launcher's exit code."""
+def read_report(data: bytes) -> Report:
+    """Decode a launcher's report. One of another version becomes the problem that prevents the start."""
+    try:
+        return decode(data, Report)
+    except VersionMismatch as mismatch:
+        return Ready(mismatch_text(agent=VERSION, job=mismatch.theirs))
 
-    def __init__(self, on_message: Callable[[dict[str, Any]], None], on_exit: Callable[[int], None]) -> None:
-        self._on_message, self._on_exit = on_message, on_exit
+
+class LauncherLink:
+    """``on_report`` gets each report, ``on_exit`` the launcher's exit code."""
+
+    def __init__(self, on_report: Callable[[Report], None], on_exit: Callable[[int], None]) -> None:
+        self._on_report, self._on_exit = on_report, on_exit
         self._socket: socket.socket | None = None
         self._unsent = deque[tuple[bytes, tuple[int, ...]]]()  # orders with their file descriptors
         self._closed = asyncio.Event()
@@ -51,15 +60,18 @@ class LauncherLink:
     def is_open(self) -> bool:
         return self._socket is not None
 
-    def start(self, config: Path, command: dict[str, Any], env: dict[str, str], errors: Path, warm: WarmLauncher | None) -> None:
-        """Start the launcher in ``command["cwd"]``, as a fork of ``warm`` if possible. Raises OSError."""
+    def start(self, config: LauncherConfig, env: dict[str, str], warm: WarmLauncher | None) -> None:
+        """Start the launcher in ``config.cwd``, as a fork of ``warm`` if possible. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         for end in (ours, theirs):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
         ours.setblocking(False)
-        config.touch(mode=0o600)
-        config.write_text(json.dumps(command))
-        request = {"env": env | {AGENT_MARK: str(os.getpid())}, "cwd": command["cwd"], "config": str(config), "errors": str(errors)}
+        files = NodeFiles(Path(config.shm))
+        files.launcher_config().touch(mode=0o600)
+        files.launcher_config().write_bytes(encode(config))
+        request = StartLauncher(
+            env | {AGENT_MARK: str(os.getpid())}, config.cwd, str(files.launcher_config()), str(files.launcher_output())
+        )
         self.process = self.not_warm = None
         if warm is None:
             with theirs:
@@ -71,7 +83,7 @@ class LauncherLink:
         self._closed.clear()
         asyncio.get_running_loop().add_reader(ours.fileno(), self._receive)
 
-    async def _start_warm(self, warm: WarmLauncher, theirs: socket.socket, request: dict[str, Any]) -> None:
+    async def _start_warm(self, warm: WarmLauncher, theirs: socket.socket, request: StartLauncher) -> None:
         try:
             self.process = await warm.fork(theirs, request)
         except NotWarm as reason:
@@ -79,11 +91,11 @@ class LauncherLink:
             with contextlib.suppress(OSError):  # counts as an exit; the next start is cold and raises it
                 self.process = _start_cold(theirs, request)
 
-    def send(self, fds: tuple[int, ...] = (), **order: Any) -> None:
+    def send(self, order: Order, fds: tuple[int, ...] = ()) -> None:
         """Send an order, or queue it until the launcher can take it. Raises ConnectionError if the launcher is gone."""
         if self._socket is None:
             raise ConnectionError("the launcher has exited")
-        message = json.dumps(order).encode()
+        message = encode(order)
         if self._unsent or not self._send(message, fds):  # the socket is full: many large orders while it forks the first rank
             if not self._unsent:
                 asyncio.get_running_loop().add_writer(self._socket.fileno(), self._send_more)
@@ -136,7 +148,7 @@ class LauncherLink:
             except OSError:
                 data = b""
             if data:
-                self._on_message(json.loads(data))
+                self._on_report(read_report(data))
                 continue
             self._close_socket()
             if self.process is not None:

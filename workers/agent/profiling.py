@@ -11,8 +11,9 @@ from collections.abc import Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.status_page import StatusPage
-from keepstep.rank.tracing import RESULT, trace_link
+from keepstep.rank.tracing import RESULT
 from workers.agent.ranks import Ranks
 from workers.checkpoint.storage import LocalFolder, open_folder
 from workers.contract.profiles import FOLDER, INTERRUPTED, SUFFIXES, Profile, ProfileState
@@ -45,7 +46,7 @@ class Profiling:
 
     async def take(self, profile: Profile) -> None:
         """Get the trace, store it, and remove it from this node."""
-        folder, link = self._ranks.tmp / f"trace-{profile.id}", trace_link(self._ranks.shm, profile.rank)
+        folder, link = self._ranks.tmp / f"trace-{profile.id}", NodeFiles(self._ranks.shm).trace(profile.rank)
         try:
             folder.mkdir()
             link.unlink(missing_ok=True)

@@ -19,7 +19,8 @@ from typing import Any
 from keepstep.client.exposed_secrets import exposed
 from keepstep.launcher.drills import inject, remove_cgroup
 from keepstep.launcher.process_tree import end_orphans
-from keepstep.rank.errors import error_path
+from keepstep.protocol import messages
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.mask import Mask
 from keepstep.rank.notes import notes
 from keepstep.rank.program import parse_python
@@ -64,6 +65,7 @@ class Ranks:
         secrets: Secrets,
     ) -> None:
         self.spec, self.mark, self.index, self.shm, self.tmp, self.logs = spec, mark, index, shm, tmp, logs
+        self._files = NodeFiles(shm)
         self.generation = spec.first_generation - 1
         self.ready = False
         self.problem: str | None = None
@@ -75,7 +77,7 @@ class Ranks:
         self._secrets = secrets
         self.mask = Mask(secrets.values.values(), [spec.env[name] for name in exposed(spec.env)])
         self._log_pump = LogPump(lambda rank, text: self.notes.append((rank, EventReason.LOG_PROBLEM, text)), self.mask)
-        self._link = LauncherLink(self._on_message, self._on_launcher_exit)
+        self._link = LauncherLink(self._on_report, self._on_launcher_exit)
         self.warm: WarmLauncher | None = None  # None: launchers start cold
         self._early_exits = 0  # of launchers that were never ready
         self._never_forked = True  # this launcher has no ranks to stop
@@ -99,17 +101,32 @@ class Ranks:
 
     def start_launcher(self, cwd: Path) -> None:
         """Start the launcher. ``ready`` becomes true once it has imported the framework. Raises OSError."""
-        command = {"framework": self.spec.framework, "command": list(self.spec.command), "cwd": str(cwd), "shm": str(self.shm)}
-        command["secrets"] = list(self._secrets.values)  # only their names
+        config = messages.LauncherConfig(self.spec.framework, list(self.spec.command), str(cwd), str(self.shm), list(self._secrets.values))
         env = launcher_environment(os.environ, self.spec, self.mark, self._interface, str(self.tmp))
-        self._link.start(self.shm / "launcher.json", command, env, self.shm / "launcher.err", None if self._early_exits else self.warm)
+        self._link.start(config, env, None if self._early_exits else self.warm)
         self._never_forked = True
         self.saved = str(saved_folder(cwd))
         checkpoints, temporary = local_path(self.spec.storage_url), self.spec.env.get("TMPDIR") or str(self.tmp)
         self._folders = [str(cwd), self.saved, *([str(checkpoints)] if checkpoints else []), temporary, str(self.shm)]
 
-    def _on_message(self, message: dict[str, Any]) -> None:
-        getattr(self, f"_on_{message.pop('op')}")(**message)
+    def _on_report(self, report: messages.Report) -> None:
+        match report:
+            case messages.Ready(problem, cold):
+                self._on_ready(problem, cold)
+            case messages.Forked(rank, generation, pid):
+                self._on_forked(rank, generation, pid)
+            case messages.Exited(rank, pid, at, code):
+                self._on_exited(rank, pid, at, code)
+            case messages.StoreOpened(generation, 0) | messages.StoreEnded(generation):
+                self.stores.ended(generation)
+                self._restart_without_store()
+            case messages.StoreOpened(generation, port):
+                self.stores.listens(generation, port)
+            case messages.RestoreCheckEnded():
+                self.restore_tester.end()
+            case messages.Killed(generation, stuck):
+                if (future := self._killed.pop(generation, None)) is not None and not future.done():
+                    future.set_result(stuck)
 
     def _on_launcher_exit(self, code: int) -> None:
         """Report all ranks as ended, because they die with the launcher. The agent starts a new one."""
@@ -131,7 +148,7 @@ class Ranks:
         """Give up after MAX_EARLY_EXITS: a launcher that never gets ready has a broken environment or framework."""
         self._early_exits = 0 if self.ready else self._early_exits + 1
         if self._early_exits >= MAX_EARLY_EXITS and self.problem is None:
-            output = (self.shm / "launcher.err").read_text(errors="replace").strip()[-500:]
+            output = self._files.launcher_output().read_text(errors="replace").strip()[-500:]
             self.problem = (
                 f"its launcher exited {self._early_exits} times before it was ready, at last with {code}: {output or 'no output'}"
             )
@@ -166,16 +183,6 @@ class Ranks:
             self._restart_without_store()
             self._changed()
 
-    def _on_store(self, generation: int, port: int) -> None:
-        if port:
-            self.stores.listens(generation, port)
-        else:
-            self._on_store_ended(generation)
-
-    def _on_store_ended(self, generation: int) -> None:
-        self.stores.ended(generation)
-        self._restart_without_store()
-
     def _restart_without_store(self) -> None:
         """Kill one rank if the store exits before all ranks have joined, so that all restart. Otherwise they would wait for ``start_s``."""
         if not self._uses_own_store or self.generation in self.stores:
@@ -190,14 +197,6 @@ class Ranks:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
                 return
-
-    def _on_killed(self, generation: int, stuck: list[int]) -> None:
-        future = self._killed.pop(generation, None)
-        if future is not None and not future.done():
-            future.set_result(stuck)
-
-    def _on_restore_test_ended(self, code: int) -> None:
-        self.restore_tester.end()
 
     def _on_exited(self, rank: int, pid: int, at: float, code: int) -> None:
         current = self._ranks.get(rank)
@@ -235,16 +234,17 @@ class Ranks:
         """``known``: fields of the rank's first report."""
         position, local_rank = divmod(number, self.spec.resources.processes_per_node)
         place = self.spec.nodes[position]
-        error_path(self.shm, number).unlink(missing_ok=True)
-        (self.shm / f"board-{number}").unlink(missing_ok=True)
+        self._files.error(number).unlink(missing_ok=True)
+        self._files.status_page(number).unlink(missing_ok=True)
         report = RankReport(number, self.index, place.node_id, local_rank, order.generation, None, RankState.LAUNCHED, **known)
         report = replace(report, started_at=time.time(), node_name=place.name, role=self.spec.role_of(number))
         self._ranks[number] = WatchedRank(report, order, Window(report.recent_times), self.shm, self._folders)
         log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number))
         env = {**self._secrets.values, **rank_environment(self.spec, position, local_rank, order, str(self.shm), self.saved, staged)}
-        secret, doubtful = list(self._secrets.values), exposed(self.spec.env)
         try:
-            self._link.send((log,), op="rank", rank=number, generation=order.generation, env=env, secret=secret, doubtful=doubtful)
+            self._link.send(
+                messages.StartRank(number, order.generation, env, list(self._secrets.values), list(exposed(self.spec.env))), (log,)
+            )
         finally:
             os.close(log)
 
@@ -258,7 +258,7 @@ class Ranks:
             return []  # a launcher that is still importing would take seconds to answer
         if generation not in self._killed:
             self._killed[generation] = asyncio.get_running_loop().create_future()
-            self._link.send(op="kill", generation=generation)
+            self._link.send(messages.Kill(generation))
         try:
             stuck = await asyncio.wait_for(asyncio.shield(self._killed[generation]), STOP_S)
         except TimeoutError:
@@ -282,7 +282,7 @@ class Ranks:
         for rank in living:
             rank.report = replace(rank.report, signaled_by_us=True)
         with contextlib.suppress(ConnectionError):  # the launcher has exited, and its ranks with it
-            self._link.send(op="terminate", spared=[n for n, rank in self._ranks.items() if rank.report.serves])
+            self._link.send(messages.Terminate(spared=[n for n, rank in self._ranks.items() if rank.report.serves]))
 
     def drill(self, fault: str, number: int) -> str:
         """Inject a fault into a rank. Raises ValueError if the rank is not running or the fault cannot work."""

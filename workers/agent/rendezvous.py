@@ -6,6 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Callable
 
+from keepstep.protocol.messages import OpenStore, Order
 from workers.agent.tcp_ports import PortBlock
 
 OPEN_TIMEOUT_S = 10.0
@@ -14,7 +15,7 @@ OPEN_TIMEOUT_S = 10.0
 class RendezvousStores:
     """``send`` sends an order to the launcher and raises ConnectionError if it is gone. ``secret`` signs what ranks write to a store."""
 
-    def __init__(self, send: Callable[..., None]) -> None:
+    def __init__(self, send: Callable[[Order], None]) -> None:
         self.secret = secrets.token_hex(16)
         self._send = send
         self._ports: dict[int, asyncio.Future[int]] = {}
@@ -28,7 +29,7 @@ class RendezvousStores:
         if generation not in self._ports:
             block = PortBlock(host)
             try:
-                self._send(op="store", generation=generation, host=host, port=block.port)
+                self._send(OpenStore(generation, host, block.port))
             except ConnectionError:
                 block.free()
                 raise

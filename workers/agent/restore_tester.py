@@ -7,7 +7,6 @@ A test gives way to a restart at once, and leaves only its result in shared memo
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 import shutil
 import threading
@@ -17,7 +16,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.launcher.restore_test import RESULT_FILE
+from keepstep.protocol.messages import CheckRestore, Order, RestoreChecked, decode
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.room import free_bytes
 from workers.checkpoint.catalog import files_of, problem_of, stage, unstage
 from workers.contract.agent_messages import CheckpointProblem, RestoreTestResult, Unfit
@@ -30,15 +30,15 @@ MIN_FREE_FACTOR = 2  # times the checkpoint's size must be free, so that the tes
 class RestoreTester:
     """``send`` sends an order to the launcher and raises ConnectionError if it is gone."""
 
-    def __init__(self, shm: Path, send: Callable[..., None]) -> None:
-        self._shm, self._send = shm, send
+    def __init__(self, shm: Path, send: Callable[[Order], None]) -> None:
+        self._shm, self._files, self._send = shm, NodeFiles(shm), send
         self._over: asyncio.Future[None] | None = None  # of the running test
 
     async def run(self, url: str, step: int, ranks: Sequence[int], world_size: int) -> RestoreTestResult | None:
         """Test a checkpoint for this node's ``ranks``. Returns None if another test is running, or if this one was ended or timed out."""
         if self._over is not None:
             return None
-        begun, name, abandoned = time.monotonic(), f"trial-{uuid.uuid4().hex}", threading.Event()
+        begun, name, abandoned = time.monotonic(), self._files.staged_for_test(uuid.uuid4().hex).name, threading.Event()
         over = self._over = asyncio.get_running_loop().create_future()
         staging = asyncio.create_task(in_thread(self._stage, url, name, ranks, world_size, abandoned))
         try:
@@ -46,9 +46,9 @@ class RestoreTester:
             if over.done() or not staging.done():
                 return None
             if (problem := staging.result()) is None:
-                (self._shm / RESULT_FILE).unlink(missing_ok=True)
+                self._files.restore_result().unlink(missing_ok=True)
                 left_s = max(1, math.ceil(begun + TIMEOUT_S - time.monotonic()))
-                self._send(op="restore_test", staged=name, step=step, ranks=list(ranks), world_size=world_size, limit_s=left_s)
+                self._send(CheckRestore(name, step, list(ranks), world_size, left_s))
                 await over
             result = self._read_result() if problem is None else _result_of(problem)
             return result and replace(result, seconds=time.monotonic() - begun)
@@ -78,9 +78,10 @@ class RestoreTester:
 
     def _read_result(self) -> RestoreTestResult | None:
         try:
-            return RestoreTestResult(0.0, **json.loads((self._shm / RESULT_FILE).read_text()))
+            checked = decode(self._files.restore_result().read_bytes(), RestoreChecked)
         except (OSError, ValueError):  # the child was killed
             return None
+        return RestoreTestResult(0.0, checked.problem, damaged=checked.damaged, compared=checked.compared)
 
 
 def _result_of(problem: CheckpointProblem) -> RestoreTestResult:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import fcntl
-import json
 import os
 import signal
 import socket
@@ -17,15 +16,25 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any
 
 import psutil
 
-from keepstep.launcher.launcher import MESSAGE_BYTES, START_SCRIPT
+from keepstep.launcher.launcher import START_SCRIPT
 from keepstep.launcher.process_tree import not_adopting
 from keepstep.launcher.warm_imports import MARK_ROOM, MARK_ROOM_BYTES
 from keepstep.launcher.warm_launcher import LOCK, RAYLETS, SOCKET, is_same_user, socket_path
 from keepstep.launcher.warm_rules import NO_GPUS, THREADS, refusal
+from keepstep.protocol import VersionMismatch
+from keepstep.protocol.messages import (
+    MESSAGE_BYTES,
+    LauncherExited,
+    LauncherForked,
+    LauncherRefused,
+    Message,
+    StartLauncher,
+    decode,
+    encode,
+)
 from workers.agent.rank_environment import node_environment
 from workers.agent.ray_settings import copy_parent_settings
 from workers.system.background import in_thread
@@ -70,7 +79,7 @@ class ForkedLauncher:
             self._code = -signal.SIGKILL
             with self._reaper, contextlib.suppress(OSError, ValueError):
                 self._reaper.settimeout(timeout)
-                self._code = int(json.loads(self._reaper.recv(MESSAGE_BYTES))["code"])
+                self._code = decode(self._reaper.recv(MESSAGE_BYTES), LauncherExited).code
         return self._code
 
 
@@ -115,9 +124,9 @@ class WarmLauncher:
         node = {name: value for name, value in node_environment(os.environ).items() if name not in NO_GPUS}
         return node | {THREADS: "1", "TMPDIR": str(self.home / "tmp"), MARK_ROOM: " " * MARK_ROOM_BYTES}
 
-    async def fork(self, link: socket.socket, request: dict[str, Any]) -> ForkedLauncher:
-        """Return a launcher that serves ``link``. ``request``: env, cwd, config and errors. Raises NotWarm, and then ``link`` is unused."""
-        if (reason := refusal(request["env"], self._environment())) is not None:
+    async def fork(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
+        """Return a launcher that serves ``link``. Raises NotWarm, and then ``link`` is unused."""
+        if (reason := refusal(request.env, self._environment())) is not None:
             raise NotWarm(reason)
         try:
             await self._until_ready()
@@ -147,19 +156,32 @@ class WarmLauncher:
             await asyncio.sleep(IMPORT_POLL_S)
         raise NotWarm(f"the warm launcher exited; see {self.home / 'log'} on the node")
 
-    async def _ask(self, link: socket.socket, request: dict[str, Any]) -> ForkedLauncher:
+    async def _ask(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
             connection.setblocking(False)
             with socket_path(self.home) as path:
                 connection.connect(path)
             if not is_same_user(connection):
                 raise NotWarm(f"another user listens in {self.home}")
-            connection.send(json.dumps(request).encode())
-            answer = json.loads(await asyncio.get_running_loop().sock_recv(connection, MESSAGE_BYTES) or "{}")
-            if "pid" not in answer:
-                raise NotWarm(answer.get("refused", "the fork of the warm launcher exited"))
-            launcher = psutil.Process(answer["pid"])
-            for pid in (launcher.pid, answer["reaper"]):
+            connection.send(encode(request))
+            answer = await _forked(connection)
+            launcher = psutil.Process(answer.pid)
+            for pid in (answer.pid, answer.reaper):
                 copy_parent_settings(pid)
             socket.send_fds(connection, [b"."], [link.fileno()])
             return ForkedLauncher(launcher, socket.socket(fileno=os.dup(connection.fileno())))
+
+
+async def _forked(connection: socket.socket) -> LauncherForked:
+    """Wait for a warm launcher's answer. Raises NotWarm."""
+    data = await asyncio.get_running_loop().sock_recv(connection, MESSAGE_BYTES)
+    try:
+        answer = decode(data, Message) if data else None
+    except VersionMismatch:
+        raise NotWarm("the warm launcher runs another version of KeepStep") from None
+    match answer:
+        case LauncherForked():
+            return answer
+        case LauncherRefused(reason):
+            raise NotWarm(reason)
+    raise NotWarm("the fork of the warm launcher exited")

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from keepstep.launcher.process_tree import os_state
-from keepstep.rank.errors import error_path, read_error
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.rank.errors import read_error
 from keepstep.rank.status_page import StatusPage
 from workers.agent.rank_reports import Window, from_board
 from workers.contract.agent_messages import LaunchOrder
@@ -33,7 +34,7 @@ class WatchedRank:
         report = self.report
         if self.board is None:
             with contextlib.suppress(OSError, ValueError):
-                self.board = StatusPage.open(self.shm / f"board-{report.rank}")
+                self.board = StatusPage.open(NodeFiles(self.shm).status_page(report.rank))
         if self.board is None:
             return
         try:
@@ -52,7 +53,7 @@ class WatchedRank:
         self.report = replace(
             from_board(report, board, self.order.await_step),
             recent_times=self.window.recent,
-            error=read_error(error_path(self.shm, report.rank)) if board.failed_at else report.error,
+            error=read_error(NodeFiles(self.shm).error(report.rank)) if board.failed_at else report.error,
             disk_full=describe_full_disks(self.folders) if failed_now else report.disk_full,
             os_state=os_state(report.pid) if report.pid and report.ended_at is None else None,
         )
@@ -66,7 +67,7 @@ class WatchedRank:
             ended_at=at,
             exit_code=code if code >= 0 else None,
             signal=-code if code < 0 else None,
-            error=read_error(error_path(self.shm, self.report.rank)),
+            error=read_error(NodeFiles(self.shm).error(self.report.rank)),
             tail=tail if code != 0 else tail[-1000:],
             os_state=None,
             oom_killed=self.signs.oom_killed() if code != 0 else None,

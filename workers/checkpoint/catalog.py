@@ -19,6 +19,7 @@ from pathlib import Path
 
 import xxhash
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.elastic import allows_elastic
 from keepstep.snapshot.format import (
     COMMITTED,
@@ -131,7 +132,7 @@ def verify(url: str) -> CheckpointProblem | None:
 
 def staged_name(url: str) -> str:
     """Return the name of a checkpoint's folder in shared memory."""
-    return "staged-" + url.rstrip("/").rsplit("/", 1)[-1]
+    return NodeFiles(Path()).staged(url.rstrip("/").rsplit("/", 1)[-1]).name
 
 
 def files_of(url: str) -> list[FileEntry]:
@@ -186,8 +187,8 @@ def unstage(shm: Path, name: str) -> None:
 
 def clear_staged(shm: Path) -> None:
     """Remove what a killed agent had staged completely or in part."""
-    for pattern in ("staged-*", ".staged-*", "trial-*", ".trial-*"):
-        for folder in shm.glob(pattern):
+    for pattern in (NodeFiles(shm).staged("*").name, NodeFiles(shm).staged_for_test("*").name):
+        for folder in (*shm.glob(pattern), *shm.glob(f".{pattern}")):
             shutil.rmtree(folder, ignore_errors=True)
 
 

@@ -18,6 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.slots import (
     COMPLETE,
     HEADER,
@@ -54,7 +55,8 @@ def copies(shm: Path) -> tuple[Copy, ...]:
 
 
 def _copy_files(shm: Path, step: int | str, rank: int | str = "*") -> list[tuple[Path, Header]]:
-    files = map(Path, glob.glob(f"{glob.escape(str(shm))}/copies-{step}/snap-{rank}-0"))
+    folders = NodeFiles(Path(glob.escape(str(shm)))).copies(step)
+    files = map(Path, glob.glob(str(NodeFiles(folders).snapshot(rank, 0))))
     found = [(path, h) for path in files if (h := read_header(path)) is not None and h.sound and h.state in (COMPLETE, OWN_ONLY)]
     return [(path, header) for path, header in found if path == copy_path(shm, header.rank, header.step)]
 
@@ -94,7 +96,7 @@ def verified_copies(shm: Path, step: int, world_size: int) -> list[Header]:
 
 def drop_copies(shm: Path, keep: Callable[[int], bool]) -> None:
     """Remove the memory checkpoints of all steps for which ``keep`` returns False."""
-    for folder in shm.glob("copies-*"):
+    for folder in shm.glob(NodeFiles(shm).copies("*").name):
         step = _FOLDER.fullmatch(folder.name)
         if step and not keep(int(step[1])):
             shutil.rmtree(folder, ignore_errors=True)

@@ -10,9 +10,9 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.loops import work_after
 from keepstep.rank.report import RankPhase
-from keepstep.rank.step_calls import calls_path
 from workers.contract.messages import RankReport
 
 MIN_SECONDS_AFTER_STEP, MIN_STEPS_AFTER_STEP = 1.0, 3.0  # a rank that dies sooner after a step was probably in the next one
@@ -29,7 +29,7 @@ def unrepeated_work(shm: Path, rank: RankReport, frames: Sequence[str] | None) -
     if soon and rank.phase is not RankPhase.PAUSED:
         return None
     with contextlib.suppress(OSError, ValueError, SyntaxError, RecursionError):
-        for name, line in json.loads(calls_path(shm, rank.rank).read_text()):
+        for name, line in json.loads(NodeFiles(shm).step_calls(rank.rank).read_text()):
             source = Path(name)
             if source.stat().st_size > MAX_SOURCE_BYTES:
                 return None

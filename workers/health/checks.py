@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import socket
 import subprocess
@@ -20,7 +19,8 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from keepstep.launcher.launcher import MESSAGE_BYTES, launcher_command
+from keepstep.launcher.launcher import launcher_command
+from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Ready, decode, encode
 from workers.checkpoint.storage import local_path, open_folder
 from workers.contract.health import CheckStatus
 from workers.system.private_files import make_private
@@ -79,8 +79,9 @@ def launch(options: CheckOptions) -> Result:
     for root in (SHM, TMP):
         make_private(root)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with ours, theirs, tempfile.TemporaryFile("w", dir=SHM) as config, tempfile.TemporaryFile(dir=TMP) as log:
-        print(json.dumps({"framework": "plain", "command": ["true"]})[options.corrupt :], file=config, flush=True)
+    with ours, theirs, tempfile.TemporaryFile(dir=SHM) as config, tempfile.TemporaryFile(dir=TMP) as log:
+        config.write(encode(LauncherConfig("plain", ["true"], str(TMP), str(SHM)))[options.corrupt :])
+        config.flush()
         command = launcher_command(theirs.fileno(), Path(f"/proc/self/fd/{config.fileno()}"))
         ours.shutdown(socket.SHUT_WR)  # no orders follow, so it exits when it is ready
         passed = (theirs.fileno(), config.fileno())
@@ -90,7 +91,7 @@ def launch(options: CheckOptions) -> Result:
             log.seek(0)
             last_line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
             raise CheckFailed(f"the launcher exited with code {code}: {last_line or 'no output'}")
-    if problem := json.loads(ready)["problem"]:
+    if problem := decode(ready, Ready).problem:
         raise CheckFailed(problem)
     return {"message": "a launcher starts"}
 

@@ -19,6 +19,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.metric_buffer import (
     CAPACITY,
     FIRST_STEP,
@@ -28,7 +29,6 @@ from keepstep.rank.metric_buffer import (
     MAX_NAMES,
     NAME,
     NAMES,
-    PREFIX,
     VALUE,
     VALUES_AT,
 )
@@ -151,9 +151,9 @@ class MetricRecorder:
 
     def _open_buffers(self) -> list[tuple[int, _Buffer]]:
         with self._lock:
-            for name in glob.glob(f"{PREFIX}*", root_dir=self._shm):
+            for name in glob.glob(NodeFiles(self._shm).metrics("*").name, root_dir=self._shm):
                 with contextlib.suppress(OSError, ValueError):
-                    if (generation := int(name.removeprefix(PREFIX))) not in self._buffers:
+                    if (generation := int(name.partition("-")[2])) not in self._buffers:
                         self._buffers[generation] = _Buffer(self._shm / name)
             return sorted(self._buffers.items())
 

@@ -10,14 +10,14 @@ import tensorflow as tf
 
 import keepstep
 from keepstep.keras import KeepStep
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.status_page import StatusPage
-from keepstep.rank.tracing import trace_link
 from workers.agent.rank_reports import Window
 
 run = keepstep.start()
 shm = Path(os.environ["KEEPSTEP_SHM"])
 board = StatusPage.open(shm / "board-0")
-trace_link(shm, 0).mkdir()
+NodeFiles(shm).trace(0).mkdir()
 board.trace_request = True
 bound = None
 
@@ -50,8 +50,8 @@ tf.random.set_seed(0)
 tf.config.experimental.enable_op_determinism()  # forbids the timestamps that the graph has by now
 model.fit(dataset(2, "data"), verbose=0)
 model.fit(dataset(2, "data"), callbacks=[KeepStep(run)], verbose=0)
-trace_link(shm, 0).rename(shm / "first-trace")
-trace_link(shm, 0).mkdir()
+NodeFiles(shm).trace(0).rename(shm / "first-trace")
+NodeFiles(shm).trace(0).mkdir()
 board.trace_request = True
 run.step()
 tf.profiler.experimental.start(str(shm / "own"))  # raises if our profiler still runs

@@ -9,8 +9,9 @@ from torch.utils.data import DataLoader
 
 import keepstep
 from keepstep.frameworks import torch_profiling
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.status_page import StatusPage
-from keepstep.rank.tracing import RESULT, STEPS, trace_link
+from keepstep.rank.tracing import RESULT, STEPS
 
 
 class Scheduled(torch.profiler.profile):
@@ -24,7 +25,7 @@ def train(steps):
 
 
 def request_trace():
-    trace_link(shm, 0).mkdir()
+    NodeFiles(shm).trace(0).mkdir()
     StatusPage.open(shm / "board-0").trace_request = True
     train(2)
 
@@ -50,16 +51,16 @@ if tool == "patch":
 elif tool == "scheduled-subclass":
     with Scheduled(schedule=torch.profiler.schedule(wait=0, warmup=1, active=1)):
         request_trace()
-        assert "its own profiler" in (trace_link(shm, 0) / RESULT).read_text()
+        assert "its own profiler" in (NodeFiles(shm).trace(0) / RESULT).read_text()
 elif tool == "thread-trains":
     thread.submit(request_trace).result()
-    assert "main thread" in (trace_link(shm, 0) / RESULT).read_text()
+    assert "main thread" in (NodeFiles(shm).trace(0) / RESULT).read_text()
 elif tool == "thread-first":
     own = thread.submit(torch.autograd.profiler.profile().__enter__).result()
     request_trace()
     train(STEPS)
     thread.submit(own.__exit__, None, None, None).result()
-    assert "its own profiler" in (trace_link(shm, 0) / RESULT).read_text()
+    assert "its own profiler" in (NodeFiles(shm).trace(0) / RESULT).read_text()
 elif tool.startswith("thread-"):
     request_trace()
     torch_profiling.WAIT_S = 0.1 if tool == "thread-joined" else 600
@@ -67,11 +68,11 @@ elif tool.startswith("thread-"):
     wait([task], 0.5 if tool == "thread-later" else None)
     train(STEPS)
     assert "only one profiler" in str(task.exception()) if tool == "thread-joined" else task.result() != []
-    assert (trace_link(shm, 0) / RESULT).read_text() == f"[{STEPS}, null]"
+    assert (NodeFiles(shm).trace(0) / RESULT).read_text() == f"[{STEPS}, null]"
 else:
     request_trace()
     with torch.profiler.profile() as own:
         train(1 if tool == "profiler" else STEPS)
     train(STEPS)
     assert own.key_averages()
-    assert (trace_link(shm, 0) / RESULT).read_text() == "[1, null]"
+    assert (NodeFiles(shm).trace(0) / RESULT).read_text() == "[1, null]"

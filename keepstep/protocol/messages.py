@@ -1,0 +1,187 @@
+"""The messages between an agent and its launchers. PURE.
+
+Each is the JSON list ``[version, class name, fields]``. That shape never changes, so any two versions can tell that they differ. Fields are
+plain JSON values and are not validated: both sides are ours, and a restart waits for these messages.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from keepstep.protocol import VERSION, VersionMismatch
+
+MESSAGE_BYTES = 131_072  # per message on a launcher's socket
+
+
+class Message:
+    """What ``encode`` and ``decode`` take."""
+
+
+@dataclass(frozen=True)
+class LauncherConfig(Message):
+    """What a launcher reads from a file at its start. ``secrets``: only their names."""
+
+    framework: str
+    command: list[str]
+    cwd: str
+    shm: str
+    secrets: list[str] = field(default_factory=list)
+
+
+class Order(Message):
+    """From an agent to its launcher."""
+
+
+@dataclass(frozen=True)
+class StartRank(Order):
+    """Comes with the rank's log pipe. ``secret`` and ``doubtful`` name the variables whose values are masked in errors."""
+
+    rank: int
+    generation: int
+    env: dict[str, str] = field(repr=False)
+    secret: list[str] = field(default_factory=list)
+    doubtful: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class OpenStore(Order):
+    generation: int
+    host: str
+    port: int
+
+
+@dataclass(frozen=True)
+class CheckRestore(Order):
+    """Test the checkpoint in the folder ``staged`` of shared memory, for at most ``limit_s`` seconds."""
+
+    staged: str
+    step: int
+    ranks: list[int]
+    world_size: int
+    limit_s: int
+
+
+@dataclass(frozen=True)
+class Terminate(Order):
+    """Send SIGTERM to all ranks except ``spared``."""
+
+    spared: list[int]
+
+
+@dataclass(frozen=True)
+class Kill(Order):
+    """Kill all descendants, except standbys and the stores of later generations."""
+
+    generation: int
+
+
+class Report(Message):
+    """From a launcher to its agent."""
+
+
+@dataclass(frozen=True)
+class Ready(Report):
+    """The first report. ``problem``: why no rank can start. ``cold``: why each rank needs a new interpreter."""
+
+    problem: str | None
+    cold: str | None = None
+
+
+@dataclass(frozen=True)
+class Forked(Report):
+    rank: int
+    generation: int
+    pid: int
+
+
+@dataclass(frozen=True)
+class Exited(Report):
+    """``at``: Unix time. ``code``: negative for a signal."""
+
+    rank: int
+    pid: int
+    at: float
+    code: int
+
+
+@dataclass(frozen=True)
+class StoreOpened(Report):
+    generation: int
+    port: int  # 0: the store exited before it listened
+
+
+@dataclass(frozen=True)
+class StoreEnded(Report):
+    generation: int
+
+
+@dataclass(frozen=True)
+class RestoreCheckEnded(Report):
+    """The child has exited. Unless it was killed, it has left a RestoreChecked in shared memory."""
+
+
+@dataclass(frozen=True)
+class RestoreChecked(Message):
+    """``problem``: why a restart would fail. ``damaged``: because of wrong bytes. ``compared``: the snapshot was still there."""
+
+    problem: str | None
+    damaged: bool
+    compared: bool
+
+
+@dataclass(frozen=True)
+class Killed(Report):
+    """Answers Kill, after the Exited of each rank. ``stuck``: pids that did not end."""
+
+    generation: int
+    stuck: list[int]
+
+
+# Between an agent and a warm launcher
+
+
+@dataclass(frozen=True)
+class StartLauncher(Message):
+    """``config``: the file with a LauncherConfig. ``errors``: the file for the launcher's own output."""
+
+    env: dict[str, str] = field(repr=False)
+    cwd: str
+    config: str
+    errors: str
+
+
+@dataclass(frozen=True)
+class LauncherRefused(Message):
+    reason: str
+
+
+@dataclass(frozen=True)
+class LauncherForked(Message):
+    pid: int
+    reaper: int
+
+
+@dataclass(frozen=True)
+class LauncherExited(Message):
+    code: int
+
+
+_KINDS = {kind.__name__: kind for kind in (*Message.__subclasses__(), *Order.__subclasses__(), *Report.__subclasses__())}
+M = TypeVar("M", bound=Message)
+
+
+def encode(message: Message) -> bytes:
+    return json.dumps([VERSION, type(message).__name__, vars(message)]).encode()
+
+
+def decode(data: bytes, expected: type[M]) -> M:
+    """Return the message, which must be an ``expected``. Raises VersionMismatch, and ValueError for other data."""
+    version, name, fields = json.loads(data)
+    if version != VERSION:
+        raise VersionMismatch(version)
+    kind = _KINDS.get(name)
+    if kind is None or not issubclass(kind, expected):
+        raise ValueError(f"expected the message {expected.__name__}, but got {name}")
+    return kind(**fields)

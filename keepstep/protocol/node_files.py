@@ -1,0 +1,87 @@
+"""The names of the files that an agent, its launcher and its ranks keep in their node's shared memory."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True)
+class NodeFiles:
+    """``shm``: the node's folder. Where a method takes a string, "*" makes the name a pattern for ``glob``."""
+
+    shm: Path
+
+    # Written by the agent
+
+    def launcher_config(self) -> Path:
+        return self.shm / "launcher.json"
+
+    def coordinator_state(self) -> Path:
+        return self.shm / "group.json"
+
+    def trusted(self) -> Path:
+        """Two lines: the addresses and the networks that may connect to ranks."""
+        return self.shm / "trusted"
+
+    def copies(self, step: int | str) -> Path:
+        """A folder with copies of snapshots."""
+        return self.shm / f"copies-{step}"
+
+    def staged(self, checkpoint: str) -> Path:
+        """A folder with a checkpoint from storage, for a restart."""
+        return self.shm / f"staged-{checkpoint}"
+
+    def staged_for_test(self, key: str) -> Path:
+        return self.shm / f"trial-{key}"
+
+    def trace(self, rank: int) -> Path:
+        """A link to the folder for a profile. The folder is on disk, because snapshots need the shared memory."""
+        return self.shm / f"trace-{rank}"
+
+    def collective_question(self, rank: int) -> Path:
+        return self.shm / f"collective-{rank}.ask"
+
+    # Written by the launcher
+
+    def launcher_output(self) -> Path:
+        return self.shm / "launcher.err"
+
+    def restore_result(self) -> Path:
+        return self.shm / "trial.json"
+
+    # Written by ranks
+
+    def status_page(self, rank: int) -> Path:
+        return self.shm / f"board-{rank}"
+
+    def snapshot(self, rank: int | str, slot: int | str) -> Path:
+        return self.shm / f"snap-{rank}-{slot}"
+
+    def error(self, rank: int) -> Path:
+        return self.shm / f"error-{rank}.json"
+
+    def note(self, reason: str, key: str) -> Path:
+        return self.shm / f"note-{reason}-{key}"
+
+    def metrics(self, generation: int | str) -> Path:
+        return self.shm / f"metrics-{generation}"
+
+    def step_calls(self, rank: int) -> Path:
+        return self.shm / f"calls-{rank}.json"
+
+    def collective_answer(self, rank: int) -> Path:
+        return self.shm / f"collective-{rank}.json"
+
+    def claim(self, rank: int) -> Path:
+        return self.shm / f"claim-{rank}"
+
+    def stages(self, rank: int) -> Path:
+        return self.shm / f"stages-{rank}.json"
+
+    def finished_stage(self, key: str) -> Path:
+        return self.shm / f"finished-{key}"
+
+    def held(self, staged: str) -> Path:
+        """A folder with links to a staged checkpoint that a later stage needs."""
+        return self.shm / f"held-{staged}"

@@ -1,0 +1,56 @@
+"""An agent and a launcher of different protocol versions refuse to work together, and say why."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from keepstep.launcher.launcher import launcher_command
+from keepstep.protocol import VERSION, mismatch_text
+from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Order, Ready, Report, StartRank, decode, encode
+from tests.workers.ranked import Ranked
+from workers.system.processes import sweep
+
+
+def test_a_message_survives_the_trip_and_hides_its_secrets() -> None:
+    order = StartRank(1, 2, {"KEY": "hunter2 \udcff"}, ["KEY"])
+    assert decode(encode(order), Order) == order
+    assert "hunter2" not in repr(order)
+
+
+def test_a_message_of_another_kind_is_refused() -> None:
+    with pytest.raises(ValueError, match="expected the message Report, but got Kill"):
+        decode(encode(Kill(1)), Report)
+
+
+def test_a_launcher_refuses_the_config_of_another_version(tmp_path: Path) -> None:
+    (tmp_path / "config").write_text(f'[{VERSION + 1}, "NewKindOfConfig", {{}}]')
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        ours.shutdown(socket.SHUT_WR)
+        assert subprocess.call(launcher_command(theirs.fileno(), tmp_path / "config"), pass_fds=[theirs.fileno()]) == 1
+        assert decode(ours.recv(MESSAGE_BYTES), Ready).problem == mismatch_text(agent=VERSION + 1, job=VERSION)
+
+
+def test_a_launcher_of_another_version_fails_the_start(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import keepstep.protocol\nkeepstep.protocol.VERSION = 999")
+
+    async def start() -> str | None:
+        node = Ranked(tmp_path, "", 1, env={"PYTHONPATH": str(tmp_path)})
+        try:
+            node.ranks.start_launcher(node.work)
+            await node.until(lambda: node.ranks.problem or node.ranks.ready)
+            assert not node.ranks.ready
+            return node.ranks.problem
+        finally:
+            node.ranks.close()
+            sweep(node.ranks.spec.key)
+
+    assert asyncio.run(start()) == (
+        f"KeepStep on the node speaks protocol version {VERSION}, but KeepStep in the job's Python speaks version 999, "
+        "so no rank can start. Install the same version of keepstep in both"
+    )
