@@ -12,6 +12,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from keepstep.client.errors import SettingsError
+from orchestrator.adapters.db.engine import FAILURES, open_engine
+from orchestrator.adapters.db.leases import OtherServer, SqlLeases, only_server
+from orchestrator.adapters.db.notifications import listening
+from orchestrator.adapters.db.queries import JobQueries
+from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.access import close_storage
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
@@ -35,7 +40,7 @@ from orchestrator.loop.reconciler import Reconciler, Work
 from orchestrator.loop.stopwatch import RemoteClock
 from orchestrator.maintenance import require_schema, upgrade_database
 from orchestrator.node_service import NodeService
-from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes, Store
+from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes
 from orchestrator.roles import Role
 from orchestrator.settings import Settings, cluster_name, secrets_keys
 from workers.system.clock import SteadyClock
@@ -53,7 +58,7 @@ class Control:
     reconciler: Reconciler | None
     leadership: Leadership
     leases: Leases
-    store: Store
+    store: SqlStore
     bundles: Bundles
     roots: Roots
     clock: Clock
@@ -61,6 +66,10 @@ class Control:
     profiles: Profiles
     cluster_problem: Callable[[], str | None] = lambda: None  # why this server is not connected to Ray; None: it is
     _leader_clock: RemoteClock = field(default_factory=RemoteClock)
+
+    @property
+    def queries(self) -> JobQueries:
+        return self.store
 
     def pass_age_s(self) -> float | None:
         """Return the seconds since the leading server's last complete pass; None: there was none yet. Raises Unavailable."""
@@ -85,13 +94,11 @@ class Control:
 
 def database_failures() -> int:
     """Return how many transactions of this process failed because the database did not respond."""
-    from orchestrator.adapters.db.engine import FAILURES
-
     return FAILURES["unavailable"]
 
 
 def assemble(
-    store: Store,
+    store: SqlStore,
     groups: Groups,
     nodes: Nodes,
     clock: Clock,
@@ -138,10 +145,6 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
     UP also upgrades the database, and starts an embedded cluster unless one runs or the settings name another. The embedded cluster keeps
     running afterwards. ``nodes``, ``gpus_per_node``: its size, see ``embedded_cluster.start``. Raises SettingsError, Unavailable.
     """
-    from orchestrator.adapters.db.engine import open_engine
-    from orchestrator.adapters.db.leases import SqlLeases
-    from orchestrator.adapters.db.notifications import listening
-    from orchestrator.adapters.db.store import SqlStore
     from orchestrator.adapters.ray.connection import ClusterProvider, connected
     from orchestrator.adapters.ray.embedded_cluster import EmbeddedCluster, WrongSize
     from orchestrator.adapters.ray.existing import Existing
@@ -228,8 +231,6 @@ def _require_shared(settings: Settings, role: Role) -> None:
 @contextmanager
 def _only_server(settings: Settings) -> Iterator[bool]:
     """Yield whether no other server can use the database. Raises SettingsError if another one uses the SQLite file."""
-    from orchestrator.adapters.db.leases import OtherServer, only_server
-
     try:
         with only_server(settings.database_url) as sole:
             yield sole

@@ -8,16 +8,13 @@ from typing import Protocol
 
 from orchestrator.core.actions import JobStep
 from orchestrator.core.lease import Lease
-from orchestrator.core.ledger.totals import Entry, Selection
-from orchestrator.core.metrics import JobMetrics
-from orchestrator.core.model import Attempt, Checkpoint, Event, GroupView, Job, Node
+from orchestrator.core.model import Attempt, GroupView, Job, Node
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord
 from orchestrator.core.notices import Notice
-from orchestrator.core.states import JobState
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
-from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, Incident
+from workers.contract.messages import CheckpointRecord, Grant, Incident
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 
@@ -194,42 +191,13 @@ class Outbox(Protocol):
         ...
 
 
-class LedgerStore(Protocol):
-    """The periods in which jobs held nodes, including deleted jobs. Raises Unavailable."""
-
-    def entries(self, selection: Selection, price_changes: Collection[float]) -> list[Entry]:
-        """Sum up the selected periods. No sum reaches across one of ``price_changes`` (Unix seconds)."""
-        ...
-
-
 class Store(Protocol):
-    """Jobs in SQL. Every method is one transaction. Raises Unavailable if the database does not respond, Unreadable if a requested record
-    is damaged. Lists skip such records."""
+    """What the control loop needs of the database. Every method is one transaction. Raises Unavailable if the database does not respond,
+    Unreadable if a requested record is damaged. Lists skip such records."""
 
     @property
     def nodes(self) -> NodeStore: ...
 
-    @property
-    def outbox(self) -> Outbox: ...
-
-    @property
-    def ledger(self) -> LedgerStore: ...
-
-    # intent: written by the service
-    def add_job(self, job: Job, event: Event, idempotency_key: str | None, body_hash: str, sealed: str | None = None) -> tuple[Job, bool]:
-        """Insert a job with its ``sealed`` secrets and return (job, True). Return (existing job, False) if the key was used before or the
-        same retry is still active. Raises KeyReused if the key was used with another ``body_hash``, Gone if the job's source is deleted."""
-        ...
-
-    def begin_delete(self, job_id: str, now: float) -> list[str]:
-        """Keep new jobs from starting from this job's checkpoints. If active jobs still need one, return their ids and change nothing."""
-        ...
-
-    def save_intent(self, job: Job, event: Event) -> Job:
-        """Save ``desired`` and ``grace_s``, and return the job with its new version. Raises Conflict if the job has changed."""
-        ...
-
-    # status: written by the reconciler
     def save_step(self, step: JobStep, fence: int) -> Job:
         """Save one decision with all its records, and return the job with its new version. Raises Conflict, LeaseLost."""
         ...
@@ -238,7 +206,6 @@ class Store(Protocol):
         """Save why each job waits. Jobs that have changed since they were read are skipped. Raises LeaseLost."""
         ...
 
-    # reads
     def open_jobs(self) -> tuple[list[Job], dict[str, Attempt]]:
         """Return jobs that are not final or whose newest attempt has not ENDED, and their newest attempts by job id."""
         ...
@@ -251,117 +218,12 @@ class Store(Protocol):
         """Return the job's encrypted secrets; None: it has none."""
         ...
 
-    def ended_before(self, moment: float, limit: int) -> list[str]:
-        """Return ids of jobs that ended before ``moment`` (Unix seconds), oldest first, without those that have pinned checkpoints or later
-        events."""
-        ...
-
-    def being_deleted(self) -> list[str]:
-        """Return ids of jobs whose deletion has begun but not finished, oldest first."""
-        ...
-
-    def bundles_in_use(self) -> set[str]:
-        """Return the sha256 of every bundle that a job uses."""
-        ...
-
-    def active(self, name: str) -> list[Job]:
-        """Return active jobs with this name, newest first, at most 20."""
-        ...
-
-    def jobs(
-        self, state: str | None, labels: dict[str, str], limit: int, after: str | None, text: str = "", active_first: bool = False
-    ) -> tuple[list[Job], str | None]:
-        """Return a page of jobs after the cursor ``after``, and the next cursor. ``text``: a part of the name or id.
-
-        The newest job comes first. With ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last."""
-        ...
-
-    def job_counts(self, labels: dict[str, str], text: str) -> dict[JobState, int]:
-        """Return how many jobs match in each state that has any."""
-        ...
-
-    def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
-        """Return the names of these jobs by id."""
-        ...
-
-    def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
-        """Return the steps at which each job had incidents."""
-        ...
-
-    def attempts(self, job_id: str, *, brief: bool = False) -> list[Attempt]:
-        """Return all attempts, oldest first. ``brief``: without nodes, ranks and meter, which can take megabytes."""
-        ...
-
-    def attempt(self, job_id: str, number: int) -> Attempt | None: ...
-
-    def last_timed_attempt(self, job_id: str) -> Attempt | None:
-        """Return the newest attempt in which a rank measured its steps."""
-        ...
-
-    def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident | None: ...
-
-    def brief_incidents(self, job_id: str) -> list[Incident]:
-        """Return all incidents, oldest first, without excerpts and stacks."""
-        ...
-
-    def incidents(self, job_id: str, limit: int, after: str | None) -> tuple[list[Incident], str | None]: ...
-
-    def events(self, job_id: str, limit: int, after: str | None, *, newest_first: bool = False) -> tuple[list[Event], str | None]: ...
-
-    def events_after(self, job_id: str, event_id: int, limit: int) -> list[Event]:
-        """Return up to ``limit`` events with an id above ``event_id``, oldest first."""
-        ...
-
-    def warnings(self, job_ids: Collection[str]) -> dict[str, list[Event]]: ...
-
-    def checkpoints(self, job_id: str, limit: int, after: str | None) -> tuple[list[Checkpoint], str | None]: ...
-
-    def checkpoint(self, job_id: str, step: int) -> Checkpoint | None:
-        """Return the newest checkpoint of a step."""
-        ...
-
     def checkpoint_urls(self, job_id: str) -> set[str]:
         """Return the URLs of all listed checkpoints of a job."""
         ...
 
     def relist(self, job_id: str, new: Sequence[CheckpointRecord], gone: Collection[str]) -> None:
         """Add ``new`` checkpoints (oldest first) to the job's list, and remove those whose URLs are in ``gone``."""
-        ...
-
-    def save_check(self, job_id: str, check: CheckpointCheck) -> None:
-        """Save the result of a checkpoint verification unless a later one is known."""
-        ...
-
-    def pinned(self, job_id: str) -> list[int]:
-        """Return the steps of the job's pinned checkpoints."""
-        ...
-
-    def delete_job(self, job_id: str) -> None:
-        """Delete a job and all its records, if it exists."""
-        ...
-
-    def save_pin(self, job_id: str, url: str, at: float | None) -> None:
-        """Save since when (Unix seconds) a checkpoint is pinned; None: not pinned."""
-        ...
-
-    def figures(self) -> JobMetrics:
-        """Return figures over all jobs for ``/metrics``."""
-        ...
-
-    def use_ticket(self, ticket_id: str, now: float) -> bool:
-        """Mark a login link, a form or a session as used up. Return False if it already was."""
-        ...
-
-    def is_ticket_used(self, ticket_id: str) -> bool:
-        """Return whether ``use_ticket`` was called with this id."""
-        ...
-
-    def ping(self) -> None:
-        """Check the database. Raises Unavailable."""
-        ...
-
-    def writable(self) -> bool:
-        """Return whether the database accepts writes. The answer may be a second old."""
         ...
 
 

@@ -21,8 +21,9 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from api.server import connections, errors, sessions
 from api.server.flood_log import Repeated
+from orchestrator.adapters.db.store import SqlStore
 from orchestrator.errors import Unavailable
-from orchestrator.ports import Clock, Store
+from orchestrator.ports import Clock
 
 log = logging.getLogger(__name__)
 OPEN = frozenset({"/healthz", "/readyz", "/openapi.json", "/docs", connections.LOGIN})
@@ -37,7 +38,7 @@ REFUSE_S = 1.0  # delay of a refusal; limits 1000 connections to 1000 guesses a 
 class Credentials:
     """The token, and the sessions and login links that are signed with it."""
 
-    def __init__(self, token: str, clock: Clock, store: Store) -> None:
+    def __init__(self, token: str, clock: Clock, store: SqlStore) -> None:
         self.sessions = sessions.Sessions(token, clock, store)
         self.links = sessions.Tickets(token, "login link", sessions.LINK_S, clock)
         self._expected = _digest(token.encode())

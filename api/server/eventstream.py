@@ -12,8 +12,8 @@ from collections.abc import AsyncGenerator
 
 from api.server import threads
 from api.server.answers.jobs import event_answer
+from orchestrator.bootstrap import Control
 from orchestrator.core.model import Job
-from orchestrator.jobs.service import Service
 
 POLL_S = 0.5
 ALIVE_S = 15.0  # after this much silence, send a comment so that proxies and clients keep the connection
@@ -21,11 +21,11 @@ WAITING = b": waiting\n\n"
 PAGE = 200
 
 
-async def as_events(service: Service, job_id: str, since: int) -> AsyncGenerator[bytes]:
+async def as_events(here: Control, job_id: str, since: int) -> AsyncGenerator[bytes]:
     """Yield an ``event`` for each event after the id ``since``, then ``end`` with the job's state."""
     sent_at = time.monotonic()
     while True:
-        job, since, news = await threads.STREAMS.run(_news, service, job_id, since)
+        job, since, news = await threads.STREAMS.run(_news, here, job_id, since)
         if news:
             sent_at = time.monotonic()
             yield news
@@ -40,10 +40,10 @@ async def as_events(service: Service, job_id: str, since: int) -> AsyncGenerator
             await asyncio.sleep(POLL_S)
 
 
-def _news(service: Service, job_id: str, since: int) -> tuple[Job, int, bytes]:
+def _news(here: Control, job_id: str, since: int) -> tuple[Job, int, bytes]:
     """Return the job, the id of the last new event, and the new events as they are sent."""
-    job = service.job(job_id)  # before its events: if it is final now, the list below is complete
-    events = [event_answer(event) for event in service.events_after(job_id, since, PAGE)]
+    job = here.service.job(job_id)  # before its events: if it is final now, the list below is complete
+    events = [event_answer(event) for event in here.queries.events_after(job_id, since, PAGE)]
     # json.dumps escapes characters that clients may take for line ends, such as U+2028.
     text = "".join(f"event: event\nid: {event['id']}\ndata: {json.dumps(event)}\n\n" for event in events)
     return job, max((event["id"] or since for event in events), default=since), text.encode()

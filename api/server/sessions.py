@@ -16,7 +16,8 @@ from starlette.requests import Request
 from starlette.types import Scope
 
 from api.server import threads
-from orchestrator.ports import Clock, Store
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.ports import Clock
 
 SESSION_S = 7 * 24 * 3600
 LINK_S = 5 * 60
@@ -49,7 +50,7 @@ class Tickets:
 class Sessions(Tickets):
     """Tickets in a cookie. The id of a session is also its CSRF value."""
 
-    def __init__(self, token: str, clock: Clock, store: Store) -> None:
+    def __init__(self, token: str, clock: Clock, store: SqlStore) -> None:
         super().__init__(token, "session", SESSION_S, clock)
         self._store = store
         self._active, self._active_since = set[str](), clock.now()

@@ -9,13 +9,14 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 
+from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.bottleneck import Bottleneck, BottleneckKind, find_bottleneck
 from orchestrator.core.ledger.booking import waits_until
 from orchestrator.core.ledger.periods import HOUR, Waits, overlap
 from orchestrator.core.ledger.prices import Price, Rate, rate
 from orchestrator.core.ledger.totals import Entry, Selection, Totals, Waste, total
 from orchestrator.core.model import Attempt, Job
-from orchestrator.ports import Clock, Store
+from orchestrator.ports import Clock
 from workers.contract.messages import Incident
 from workers.contract.timesheet import Bucket
 
@@ -64,7 +65,7 @@ class UsageGroup:
 class Costs:
     """Every method raises Unavailable if the database does not respond."""
 
-    def __init__(self, store: Store, clock: Clock, prices: Sequence[Price] = (), currency: str = "USD") -> None:
+    def __init__(self, store: SqlStore, clock: Clock, prices: Sequence[Price] = (), currency: str = "USD") -> None:
         self._store, self._clock = store, clock
         self.currency = currency if prices else None
         self._changes = sorted({price.valid_from.timestamp() for price in prices})

@@ -12,10 +12,11 @@ import threading
 import time
 from collections.abc import Callable
 
+from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.errors import NotFound, Refused, Unavailable, Unreadable
 from orchestrator.jobs.service import Service
-from orchestrator.ports import Clock, Store
+from orchestrator.ports import Clock
 
 _log = logging.getLogger(__name__)
 INTERVAL_S = 600.0
@@ -28,7 +29,7 @@ class Retention:
     """``keep_days``: None keeps ended jobs forever. ``leads`` returns whether this server is the leader."""
 
     def __init__(
-        self, service: Service, store: Store, bundles: Bundles, clock: Clock, leads: Callable[[], bool], keep_days: float | None
+        self, service: Service, store: SqlStore, bundles: Bundles, clock: Clock, leads: Callable[[], bool], keep_days: float | None
     ) -> None:
         self._service, self._store, self._bundles, self._clock = service, store, bundles, clock
         self._leads, self._keep_days = leads, keep_days

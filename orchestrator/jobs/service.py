@@ -1,4 +1,4 @@
-"""The operations behind the API. They only save what the user wants; the reconciler does the work.
+"""The operations behind the API. They only save what the user wants; the reconciler does the work. Plain reads are in ``JobQueries``.
 
 Every operation is idempotent, and every refusal has a stable ``code``. All can also raise the store's Unavailable and Unreadable.
 """
@@ -9,14 +9,15 @@ import hashlib
 import json
 import threading
 from base64 import b32encode
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from secrets import token_bytes
 from typing import Any, TypeVar
 
 from keepstep.client.drills import Fault
 from keepstep.reasons import EventReason, Reason
-from orchestrator.core.model import Attempt, Checkpoint, Event, Job
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.model import Checkpoint, Event, Job
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import place_or_explain, waits
 from orchestrator.core.scheduling import Placement, Waiting
@@ -30,8 +31,8 @@ from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.start_from import Origins, no_checkpoint
 from orchestrator.loop.observer import Observer
-from orchestrator.ports import Archive, Checkpoints, Clock, Groups, Nodes, Store
-from workers.contract.messages import CheckpointCheck, Incident, Origin, RankReport
+from orchestrator.ports import Archive, Checkpoints, Clock, Groups, Nodes
+from workers.contract.messages import CheckpointCheck, Incident, Origin
 
 T = TypeVar("T")
 _TRIES = 20  # if the reconciler changes the same job at the same time
@@ -43,7 +44,7 @@ class Service:
 
     def __init__(
         self,
-        store: Store,
+        store: SqlStore,
         groups: Groups,
         nodes: Nodes,
         clock: Clock,
@@ -123,24 +124,6 @@ class Service:
         if job is None:
             raise NotFound("job_not_found", f"no job has the id or name {ref!r}; `keepstep ls` lists them")
         return job
-
-    def jobs(
-        self, state: str | None, labels: dict[str, str], limit: int, cursor: str | None, text: str = "", active_first: bool = False
-    ) -> tuple[list[Job], str | None]:
-        """Return a page of jobs and the next cursor, as ``Store.jobs`` does. Raises BadCursor."""
-        return self._store.jobs(state, labels, limit, cursor, text, active_first)
-
-    def job_counts(self, labels: dict[str, str], text: str) -> dict[JobState, int]:
-        """Return how many jobs match in each state that has any."""
-        return self._store.job_counts(labels, text)
-
-    def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
-        """Return the names of these jobs by id."""
-        return self._store.job_names(job_ids)
-
-    def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
-        """Return the steps at which each job had incidents."""
-        return self._store.incident_steps(job_ids)
 
     def cancel(self, ref: str, grace_s: float | None = None, force: bool = False) -> Job:
         """Cancel a job. ``force``: kill its ranks at once, and skip the final checkpoint. If it is already being cancelled, this can only
@@ -259,25 +242,6 @@ class Service:
         self._store.delete_job(job.id)
         log_events(Event(job.id, self._clock.now(), str(EventReason.DELETED), f"{why}; its checkpoints, logs and history are gone"))
 
-    def attempts(self, ref: str) -> list[Attempt]:
-        """Return all attempts of a job, oldest first."""
-        return self._store.attempts(self.job(ref).id)
-
-    def newest_attempt(self, job: Job) -> Attempt | None:
-        return self._store.attempt(job.id, job.attempt)
-
-    def ranks(self, ref: str) -> list[RankReport]:
-        """Return the ranks of the newest attempt, in order."""
-        newest = self.newest_attempt(self.job(ref))
-        return [] if newest is None else sorted(newest.ranks, key=lambda report: report.rank)
-
-    def incidents(self, ref: str, limit: int, cursor: str | None) -> tuple[list[Incident], str | None]:
-        return self._store.incidents(self.job(ref).id, limit, cursor)
-
-    def brief_incidents(self, job_id: str) -> list[Incident]:
-        """Return all incidents of a job, oldest first, without excerpts and stacks."""
-        return self._store.brief_incidents(job_id)
-
     def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident:
         """Return the incident with this key. Raises NotFound ``incident_not_found``."""
         found = self._store.incident(job_id, attempt, generation, number)
@@ -285,20 +249,6 @@ class Service:
             text = f"job {job_id} has no incident in attempt {attempt}, generation {generation}; `keepstep incidents` lists them"
             raise NotFound("incident_not_found", text)
         return found
-
-    def events(self, ref: str, limit: int, cursor: str | None, *, newest_first: bool = False) -> tuple[list[Event], str | None]:
-        return self._store.events(self.job(ref).id, limit, cursor, newest_first=newest_first)
-
-    def events_after(self, job_id: str, event_id: int, limit: int) -> list[Event]:
-        """Return up to ``limit`` events with an id above ``event_id``, oldest first."""
-        return self._store.events_after(job_id, event_id, limit)
-
-    def warnings(self, job_ids: Collection[str]) -> dict[str, list[Event]]:
-        """Return by job id the events that say that a resume is or will be wrong, oldest first."""
-        return self._store.warnings(job_ids)
-
-    def checkpoints(self, ref: str, limit: int, cursor: str | None) -> tuple[list[Checkpoint], str | None]:
-        return self._store.checkpoints(self.job(ref).id, limit, cursor)
 
     def checkpoint(self, ref: str, step: int) -> Checkpoint:
         """Return the newest checkpoint of a step. Raises NotFound ``job_not_found``, ``checkpoint_not_found``."""

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
+from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.core.model import Checkpoint, Job
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.spec_sections import StartFrom
 from orchestrator.errors import NotFound, Refused
 from orchestrator.jobs.checkpoint_inventory import Inventory
-from orchestrator.ports import Store
 from workers.contract.messages import Origin
 
 NEWEST = 200  # how many checkpoints to search for an intact one
 
 
 class Origins:
-    def __init__(self, store: Store, inventory: Inventory) -> None:
-        self._store, self._inventory = store, inventory
+    def __init__(self, queries: JobQueries, inventory: Inventory) -> None:
+        self._queries, self._inventory = queries, inventory
 
     def of_retry(self, parent: Job, step: int | None) -> Origin | None:
         """Return the checkpoint of ``step``, or the newest intact one that NaN has not ruined. If there is none, return the one that
@@ -25,7 +25,7 @@ class Origins:
         """
         self._inventory.refresh(parent)
         if step is not None:
-            known = self._store.checkpoint(parent.id, step)
+            known = self._queries.checkpoint(parent.id, step)
             if known is None:
                 raise NotFound("checkpoint_not_found", no_checkpoint(parent, step))
             if known.problem is not None:
@@ -45,12 +45,12 @@ class Origins:
 
     def named(self, wanted: StartFrom) -> Origin:
         """Return the checkpoint that ``start_from`` of a job spec refers to. Raises InvalidSpec."""
-        source = self._store.job(wanted.job)
+        source = self._queries.job(wanted.job)
         if source is None:
             raise _refusal("job", f"no job has the id or name {wanted.job!r}; `keepstep ls` lists them")
         self._inventory.refresh(source)
         if wanted.step is not None:
-            known = self._store.checkpoint(source.id, wanted.step)
+            known = self._queries.checkpoint(source.id, wanted.step)
             if known is None:
                 raise _refusal("step", no_checkpoint(source, wanted.step))
             if known.problem is not None:
@@ -68,7 +68,7 @@ class Origins:
         return _origin(kept)
 
     def _newest(self, job: Job) -> list[Checkpoint]:
-        return self._store.checkpoints(job.id, NEWEST, None)[0]
+        return self._queries.checkpoints(job.id, NEWEST, None)[0]
 
 
 def _origin(checkpoint: Checkpoint) -> Origin:

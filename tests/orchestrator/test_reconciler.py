@@ -140,7 +140,7 @@ def test_a_failed_removal_is_reported_and_retried(place: Place) -> None:
     current = place.service.job(job.id)
     assert (current.state, current.reason, current.ended_at) == (JobState.CANCELLING, "NotRemoved", None)
     assert current.message == "attempt 1 cannot be removed yet: processes [71] on node n1 do not end; KeepStep tries again"
-    assert [e.reason for e in place.service.events(job.id, 200, None)[0]].count("NotRemoved") == 1
+    assert [e.reason for e in place.store.events(job.id, 200, None)[0]].count("NotRemoved") == 1
     place.cluster.remove = remove  # type: ignore[method-assign]
     place.look(2)
     assert place.service.job(job.id).state is JobState.CANCELLED
@@ -185,7 +185,7 @@ def test_queue_positions_update_without_events(place: Place) -> None:
     moved = [place.service.job(job.id) for job in waiting[1:]]
     assert [job.message.rpartition("; ")[2] for job in moved] == [f"position {n} in the queue" for n in (1, 2)]
     assert [job.version for job in moved] == [job.version + 1 for job in before[1:]]
-    assert [event.reason for event in place.service.events(waiting[1].id, 50, None)[0]] == ["Submitted", "WaitingForRoom"]
+    assert [event.reason for event in place.store.events(waiting[1].id, 50, None)[0]] == ["Submitted", "WaitingForRoom"]
     assert place.service.job(first.id).state is JobState.STARTING
 
 

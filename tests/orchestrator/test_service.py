@@ -36,10 +36,10 @@ def test_a_job_runs_to_its_end(place: Place) -> None:
     place.look(40)
     ended = place.service.job("a")
     assert (ended.id, ended.state, ended.reason, ended.best_step) == (job.id, JobState.SUCCEEDED, "Completed", 20)
-    assert [a.state for a in place.service.attempts(job.id)] == ["ENDED"]
-    reasons = [e.reason for e in place.service.events(job.id, 200, None)[0]]
+    assert [a.state for a in place.store.attempts(job.id)] == ["ENDED"]
+    reasons = [e.reason for e in place.store.events(job.id, 200, None)[0]]
     assert {"Submitted", "Placed", "Training", "Completed"} <= set(reasons)
-    assert [r.rank for r in place.service.ranks("a")] == [0]
+    assert [r.rank for r in place.store.attempts(job.id)[0].ranks] == [0]
     assert place.loop.errors == 0
 
 
@@ -63,7 +63,7 @@ def test_plan_predicts_the_placement_and_changes_nothing(place: Place) -> None:
     answer = place.service.plan(spec())
     assert isinstance(answer, Waiting)
     assert answer.message.endswith("position 2 in the queue")
-    assert len(place.service.jobs(None, {}, 50, None)[0]) == 1
+    assert len(place.store.jobs(None, {}, 50, None)[0]) == 1
 
 
 def test_cancel_is_idempotent_and_stops_at_final_jobs(place: Place) -> None:
@@ -73,7 +73,7 @@ def test_cancel_is_idempotent_and_stops_at_final_jobs(place: Place) -> None:
     assert {(a.desired, a.grace_s) for a in answers} == {(Desired.CANCEL, 3.0)}
     place.look()
     assert place.service.cancel(job.id).state is JobState.CANCELLED
-    assert [e.reason for e in place.service.events(job.id, 200, None)[0]].count("CancelRequested") == 1
+    assert [e.reason for e in place.store.events(job.id, 200, None)[0]].count("CancelRequested") == 1
     done = place.submit()
     place.look(40)
     assert code(place.service.cancel, done.id) == "job_is_final"
@@ -89,7 +89,7 @@ def test_a_second_cancel_may_only_shorten_the_grace(place: Place) -> None:
         place.loop.once()
         assert group.end_request is not None
         assert group.end_request.grace_s == used
-    messages = [e.message for e in place.service.events(job.id, 200, None)[0] if e.message.startswith("a user ")]
+    messages = [e.message for e in place.store.events(job.id, 200, None)[0] if e.message.startswith("a user ")]
     assert messages == ["a user cancelled the job", *(f"a user shortened the grace period to {s} s" for s in (40, 5))]
 
 
@@ -104,7 +104,7 @@ def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> Non
     rests = place.service.job(job.id)
     assert (rests.state, rests.reason, place.cluster.groups) == (JobState.SUSPENDED, "Suspended", {})
     assert (rests.checkpoint_step, rests.failures, rests.saving) == (rests.best_step, (), None)
-    assert place.service.checkpoints(job.id, 9, None)[0][0].step == rests.best_step
+    assert place.store.checkpoints(job.id, 9, None)[0][0].step == rests.best_step
     assert f"the checkpoint of step {rests.best_step}, its last step" in rests.message
     place.look(30)
     assert place.service.job(job.id) == rests
@@ -112,7 +112,7 @@ def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> Non
     place.look(80)
     ended = place.service.job(job.id)
     assert (ended.state, ended.attempt, ended.best_step, ended.failures) == (JobState.SUCCEEDED, 2, 60, ())
-    events = place.service.events(job.id, 200, None)[0]
+    events = place.store.events(job.id, 200, None)[0]
     assert [e.reason for e in events if e.message.startswith("a user ")] == ["SuspendRequested", "ResumeRequested"]
     assert f"resuming from the checkpoint of step {rests.best_step}" in [e.message for e in events]
 
@@ -169,7 +169,7 @@ def test_a_retry_is_a_new_job_that_continues_from_the_newest_checkpoint(place: P
     ended = place.service.job(child.id)
     assert (ended.state, ended.best_step, ended.failures) == (JobState.SUCCEEDED, 100, ())
     assert place.cluster.secrets[f"{child.id}.1"] == {"TOKEN": "hunter2"}
-    messages = [e.message for e in place.service.events(child.id, 200, None)[0]]
+    messages = [e.message for e in place.store.events(child.id, 200, None)[0]]
     assert f"resuming from the checkpoint of step {parent.checkpoint_step}" in messages
     assert place.service.job(parent.id) == parent
     second, created = place.service.retry(parent.id)
@@ -214,13 +214,13 @@ def test_a_retry_skips_states_that_nan_has_ruined(place: Place, marks: list[dict
     place.cluster.storage.commits[job.id] = {record.url: record for record in records}
     child = place.service.retry(job.id)[0]
     assert (child.origin and child.origin.step) == step
-    assert ("NaN has ruined the newest state, of step 20" in place.service.events(child.id, 9, None)[0][0].message) == (step != 20)
+    assert ("NaN has ruined the newest state, of step 20" in place.store.events(child.id, 9, None)[0][0].message) == (step != 20)
     assert place.service.retry_starts_from(place.service.job(job.id), 20) is not None
 
 
 def test_a_retry_starts_from_the_requested_step(place: Place) -> None:
     parent = failed(place)
-    known = place.service.checkpoints(parent.id, 9, None)[0]
+    known = place.store.checkpoints(parent.id, 9, None)[0]
     assert code(place.service.retry, parent.id, 7) == "checkpoint_not_found"
     child, _ = place.service.retry(parent.id, 20)
     assert child.origin is not None
@@ -258,7 +258,7 @@ def test_a_retry_of_a_job_without_checkpoints_starts_from_zero(place: Place) -> 
     place.look()
     child, created = place.service.retry(job.id)
     assert (created, child.origin) == (True, None)
-    assert place.service.events(child.id, 9, None)[0][0].message == f"submitted as a retry of job {job.id}; starts from zero"
+    assert place.store.events(child.id, 9, None)[0][0].message == f"submitted as a retry of job {job.id}; starts from zero"
 
 
 def test_a_retry_continues_with_other_settings(place: Place) -> None:
@@ -272,7 +272,7 @@ def test_a_retry_continues_with_other_settings(place: Place) -> None:
     assert place.service.retry(parent.id, changes=asked) == (child, False)
     assert place.service.retry(parent.id) == (same, False)
     assert code(lambda: place.service.retry(parent.id, changes={**asked, "secrets.TOKEN": "newer"})) == "retry_is_active"
-    message = place.service.events(child.id, 9, None)[0][0].message
+    message = place.store.events(child.id, 9, None)[0][0].message
     assert message.endswith("; changed: checkpoint.every_steps, env.LR, secrets.OLD, secrets.TOKEN")
     assert code(lambda: place.service.retry(parent.id, changes={"bundle": "b" * 64})) == "bundle_not_found"
     assert place.service.retry(parent.id, changes={"bundle": "a" * 64})[0].spec.bundle == "a" * 64
@@ -290,7 +290,7 @@ def test_a_job_starts_from_a_checkpoint_of_another(place: Place) -> None:
         assert code(place.service.delete, source.id) == "checkpoint_in_use"
         place.look(90)
         assert (place.service.job(job.id).state, place.service.job(job.id).best_step) == (JobState.SUCCEEDED, 100)
-        messages = [e.message for e in place.service.events(job.id, 200, None)[0]]
+        messages = [e.message for e in place.store.events(job.id, 200, None)[0]]
         assert f"resuming from the checkpoint of step {source.checkpoint_step}" in messages
         place.service.delete(job.id)  # else it is the newest of that name
     older = place.service.starts_from(spec(start_from={"job": source.id, "step": 20}))
@@ -302,17 +302,17 @@ def test_a_start_that_is_not_possible_names_its_field(place: Place) -> None:
     source = failed(place)
 
     def refused(**start: Any) -> str:
-        before = place.service.jobs(None, {}, 50, None)
+        before = place.store.jobs(None, {}, 50, None)
         with pytest.raises(InvalidSpec) as caught:
             place.submit(start_from=start)
-        assert place.service.jobs(None, {}, 50, None) == before
+        assert place.store.jobs(None, {}, 50, None) == before
         return str(caught.value)
 
     assert refused(job="nothing") == "start_from.job: no job has the id or name 'nothing'; `keepstep ls` lists them"
     assert refused(job=source.id, step=7).startswith(f"start_from.step: job {source.id} has no checkpoint of step 7")
     fresh = place.submit(name="fresh")
     assert refused(job=fresh.id).startswith(f"start_from.job: job {fresh.id} has no intact checkpoint; choose another job")
-    for checkpoint in place.service.checkpoints(source.id, 9, None)[0]:
+    for checkpoint in place.store.checkpoints(source.id, 9, None)[0]:
         place.store.save_check(source.id, CheckpointCheck(checkpoint.url, 1.0, "a byte was changed"))
     assert "start_from.step: the checkpoint of step 20 is damaged" in refused(job=source.id, step=20)
     assert "no intact checkpoint" in refused(job=source.id)
@@ -325,7 +325,7 @@ def test_only_a_pinned_checkpoint_of_a_running_job_is_taken(place: Place) -> Non
     wanted = spec(start_from={"job": source.id})
     with pytest.raises(InvalidSpec, match=f"pin it first: `keepstep checkpoints pin {source.id} 40`"):
         place.service.starts_from(wanted)
-    (older,) = (c for c in place.service.checkpoints(source.id, 9, None)[0] if c.step == 20)
+    (older,) = (c for c in place.store.checkpoints(source.id, 9, None)[0] if c.step == 20)
     place.store.save_pin(source.id, older.url, 1.0)
     origin = place.service.starts_from(wanted)
     assert origin is not None
@@ -357,7 +357,7 @@ def test_every_verb_does_what_its_table_says(place: Place, verb: Verb, at: Stand
     getattr(place.service, verb)(job.id)
     if verb is Verb.RETRY:
         assert place.service.job(job.id) == before
-        assert {j.parent for j in place.service.jobs(None, {}, 9, None)[0]} == {job.id, None}
+        assert {j.parent for j in place.store.jobs(None, {}, 9, None)[0]} == {job.id, None}
     elif verb is Verb.DELETE:
         assert code(place.service.job, job.id) == "job_not_found"
     else:
@@ -445,7 +445,7 @@ def test_a_retry_finds_checkpoints_that_were_never_reported(place: Place) -> Non
     child, _ = place.service.retry(parent.id)
     assert child.origin is not None
     assert (child.origin.step, child.origin.url in folder) == (920, True)
-    listed = place.service.checkpoints(parent.id, 99, None)[0]
+    listed = place.store.checkpoints(parent.id, 99, None)[0]
     assert [c.step for c in listed] == [920, 900]
     assert place.service.job(parent.id).checkpoint_step == 920
     assert not {c.url for c in listed} & set(old)
@@ -459,4 +459,4 @@ def test_what_an_attempt_left_in_storage_is_listed_when_it_is_over(place: Place)
     group.storage.commits.setdefault(job.id, {})[unheard.url] = unheard
     place.look(60)
     assert place.service.job(job.id).state is JobState.SUCCEEDED
-    assert 3 in {c.step for c in place.service.checkpoints(job.id, 99, None)[0]}
+    assert 3 in {c.step for c in place.store.checkpoints(job.id, 99, None)[0]}

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from orchestrator.adapters.db.ledger import SqlLedger
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.booking import HOLDING, UNWATCHED_START_S
 from orchestrator.core.ledger.periods import Buckets, added
 from orchestrator.core.ledger.totals import Selection
 from orchestrator.core.model import Attempt
-from orchestrator.ports import LedgerStore
 from tests.simulation.checks import Violation
 from tests.simulation.cluster import Key, SimCluster
 
@@ -17,7 +17,7 @@ TOLERANCE_S = 0.1
 
 
 class Audit:
-    def __init__(self, ledger: LedgerStore, cluster: SimCluster, skewed: Callable[[], bool]) -> None:
+    def __init__(self, ledger: SqlLedger, cluster: SimCluster, skewed: Callable[[], bool]) -> None:
         self._ledger, self._cluster, self._skewed = ledger, cluster, skewed
         self._placed_at: dict[Key, float] = {}
         self._wrong_clock: set[Key] = set()  # a server had one before the first timesheet came

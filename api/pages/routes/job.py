@@ -60,7 +60,7 @@ async def job_page(
 def incidents_page(request: Request, here: ServerContext, ref: Ref, cursor: Cursor = None) -> Response:
     job = here.service.job(ref)
     return _list(
-        request, here, job, "incidents", *_views(here, job, here.service.brief_incidents(job.id), _warnings(here, job), PAGE, cursor)
+        request, here, job, "incidents", *_views(here, job, here.queries.brief_incidents(job.id), _warnings(here, job), PAGE, cursor)
     )
 
 
@@ -73,7 +73,7 @@ def attempts_page(request: Request, here: ServerContext, ref: Ref, cursor: Curso
 @router.get("/ranks")
 def ranks_page(request: Request, here: ServerContext, ref: Ref, cursor: Cursor = None) -> Response:
     job = here.service.job(ref)
-    newest = here.service.newest_attempt(job)
+    newest = here.queries.attempt(job.id, job.attempt)
     rows = performance.rank_rows(newest.ranks if newest else ())
     return _list(request, here, job, "ranks", *page_of(rows, 2 * PAGE, cursor), newest=newest)
 
@@ -81,13 +81,13 @@ def ranks_page(request: Request, here: ServerContext, ref: Ref, cursor: Cursor =
 @router.get("/checkpoints")
 def checkpoints_page(request: Request, here: ServerContext, ref: Ref, cursor: Cursor = None) -> Response:
     job = here.service.job(ref)
-    return _list(request, here, job, "checkpoints", *here.service.checkpoints(job.id, PAGE, cursor))
+    return _list(request, here, job, "checkpoints", *here.queries.checkpoints(job.id, PAGE, cursor))
 
 
 @router.get("/events")
 def events_page(request: Request, here: ServerContext, ref: Ref, cursor: Cursor = None) -> Response:
     job = here.service.job(ref)
-    return _list(request, here, job, "events", *here.service.events(job.id, PAGE, cursor, newest_first=True))
+    return _list(request, here, job, "events", *here.queries.events(job.id, PAGE, cursor, newest_first=True))
 
 
 @router.get("/incidents/{attempt}/{generation}")
@@ -102,11 +102,11 @@ def incident_page(
 
 def _records(here: Control, ref: str) -> tuple[Job, Ledger, list[Incident]]:
     job = here.service.job(ref)
-    return job, here.costs.ledger(job), here.service.brief_incidents(job.id)
+    return job, here.costs.ledger(job), here.queries.brief_incidents(job.id)
 
 
 def _warnings(here: Control, job: Job) -> list[Event]:
-    return here.service.warnings([job.id])[job.id]
+    return here.queries.warnings([job.id])[job.id]
 
 
 def _curve(history: MetricHistory, wanted: str, since: float | None) -> Curve:
@@ -139,8 +139,8 @@ def _overview(
     now, attempts = here.clock.now(), [attempt for attempt, _ in ledger.attempts]
     reports = ledger.newest.ranks if ledger.newest else ()
     ranks = performance.rank_rows(reports)
-    checkpoints, _ = here.service.checkpoints(job.id, CHECKPOINTS, None)
-    events, _ = here.service.events(job.id, FEW + 1, None, newest_first=True)
+    checkpoints, _ = here.queries.checkpoints(job.id, CHECKPOINTS, None)
+    events, _ = here.queries.events(job.id, FEW + 1, None, newest_first=True)
     warnings = _warnings(here, job)
     return _page(
         request, "job/page.html", job=job, ledger=ledger, newest=ledger.newest, currency=here.costs.currency,

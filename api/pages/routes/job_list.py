@@ -37,10 +37,10 @@ def jobs_page(
         query = {"state": state, "q": q, "label": label} | changes
         return f"/jobs?{urlencode({name: value for name, value in query.items() if value})}".removesuffix("?")
 
-    jobs, following = here.service.jobs(state, labels, threads.PAGE, cursor, q, active_first=True)
+    jobs, following = here.queries.jobs(state, labels, threads.PAGE, cursor, q, active_first=True)
     totals = here.costs.of_jobs([job.id for job in jobs])
-    incidents = here.service.incident_steps([job.id for job in jobs if not job.state.final])
-    all_counts = here.service.job_counts({}, "")
+    incidents = here.queries.incident_steps([job.id for job in jobs if not job.state.final])
+    all_counts = here.queries.job_counts({}, "")
     return page(
         request,
         "jobs/list.html",
@@ -48,7 +48,7 @@ def jobs_page(
         currency=here.costs.currency,
         states=STATES,
         all_counts=all_counts,
-        counts=here.service.job_counts(labels, q) if labels or q else all_counts,
+        counts=here.queries.job_counts(labels, q) if labels or q else all_counts,
         chosen={"state": state, "q": q, "label": label, "cursor": cursor},
         problem=problem,
         following=following,

@@ -21,14 +21,16 @@ router = APIRouter(prefix="/jobs/{ref}", tags=["history"], responses=documented(
 @router.get("/attempts", summary="List a job's attempts")
 def attempts(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Attempt]:
     """Each attempt is one placement of the job on nodes. Oldest first."""
-    items, following = page_of(here.service.attempts(ref), limit, cursor)
+    items, following = page_of(here.queries.attempts(here.service.job(ref).id), limit, cursor)
     return Page[answers.Attempt](items=[attempt_answer(attempt) for attempt in items], next_cursor=following)
 
 
 @router.get("/ranks", summary="List a job's ranks")
 def ranks(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Rank]:
     """The training processes of the newest attempt, ordered by rank."""
-    items, following = page_of(here.service.ranks(ref), limit, cursor)
+    job = here.service.job(ref)
+    newest = here.queries.attempt(job.id, job.attempt)
+    items, following = page_of(sorted(newest.ranks if newest else (), key=lambda report: report.rank), limit, cursor)
     return Page[answers.Rank](items=[rank_answer(rank) for rank in items], next_cursor=following)
 
 
@@ -36,8 +38,8 @@ def ranks(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = Non
 def incidents(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Incident]:
     """Each incident is one failure and its recovery. Oldest first."""
     job_id = here.service.job(ref).id
-    items, following = here.service.incidents(job_id, limit, cursor)
-    warnings = here.service.warnings([job_id])[job_id]
+    items, following = here.queries.incidents(job_id, limit, cursor)
+    warnings = here.queries.warnings([job_id])[job_id]
     return Page[answers.Incident](items=[incident_answer(incident, warnings) for incident in items], next_cursor=following)
 
 
@@ -45,7 +47,7 @@ def incidents(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor =
 def incident(here: ServerContext, ref: Ref, attempt: Number, generation: Number) -> answers.IncidentCost:
     """The incident in which this generation of this attempt failed, and what it cost."""
     found = here.service.incident(here.service.job(ref).id, attempt, generation)
-    fields = incident_answer(found, here.service.warnings([found.job_id])[found.job_id])
+    fields = incident_answer(found, here.queries.warnings([found.job_id])[found.job_id])
     return {**fields, "cost": here.costs.of_incident(found).cost(), "currency": here.costs.currency}
 
 
@@ -65,8 +67,8 @@ async def events(
     ] = None,
 ) -> Page[answers.Event] | Stream:
     """Oldest first. With `Accept: text/event-stream`, sends new events until the job has ended, and ignores `limit` and `cursor`."""
+    job = await threads.STREAMS.run(here.service.job, ref)
     if EVENTS in accept:
-        job = await threads.STREAMS.run(here.service.job, ref)
-        return streaming.events(eventstream.as_events(here.service, job.id, last_event_id or 0))
-    items, following = await threads.STREAMS.run(here.service.events, ref, limit, cursor, newest_first=newest_first)
+        return streaming.events(eventstream.as_events(here, job.id, last_event_id or 0))
+    items, following = await threads.STREAMS.run(here.queries.events, job.id, limit, cursor, newest_first=newest_first)
     return Page[answers.Event](items=[event_answer(event) for event in items], next_cursor=following)

@@ -137,7 +137,7 @@ def _out(here: Control, job: Job) -> answers.Job:
 
 
 def _all_out(here: Control, jobs: list[Job]) -> list[answers.Job]:
-    warnings = here.service.warnings([job.id for job in jobs])
+    warnings = here.queries.warnings([job.id for job in jobs])
     return [job_answer(job, warnings[job.id], here.folder_of(job), here.clock.now()) for job in jobs]
 
 
@@ -174,7 +174,7 @@ def jobs(
     active_first: Annotated[bool, Query(description="true or false. true lists active jobs by state, then those that ended last.")] = False,
 ) -> Page[answers.Job]:
     """Newest first, unless you set `active_first`."""
-    page, following = here.service.jobs(state, parse_labels(label or []), limit, cursor, q, active_first)
+    page, following = here.queries.jobs(state, parse_labels(label or []), limit, cursor, q, active_first)
     return Page[answers.Job](items=_all_out(here, page), next_cursor=following)
 
 

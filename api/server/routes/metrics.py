@@ -38,7 +38,7 @@ def metrics(here: ServerContext) -> Response:
     found: list[Metric] = []
     with suppress(Unavailable):  # metrics of this process do not need the database
         found += _of_loop(here.pass_age_s())
-        found += _of_jobs(here.store.figures(), here.clock.now())
+        found += _of_jobs(here.queries.figures(), here.clock.now())
         found += _of_usage(here.costs.overall(), here.costs.currency)
         found += _of_nodes(here.nodes.stored(), here.store.nodes.alarms())
     registry = CollectorRegistry()

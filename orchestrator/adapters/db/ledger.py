@@ -1,4 +1,4 @@
-"""The LedgerStore port in SQL, and the bookings that are saved with a job's step."""
+"""The periods in which jobs held nodes, including deleted jobs, and the bookings that are saved with a job's step."""
 
 from __future__ import annotations
 
@@ -30,12 +30,13 @@ _SUMS = [func.sum(PERIODS.c[name]) for name in ("steps", *map(str, Bucket))]
 
 
 class SqlLedger:
-    """Implements orchestrator.ports.LedgerStore. Thread-safe."""
+    """Thread-safe. Raises Unavailable."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
     def entries(self, selection: Selection, price_changes: Collection[float]) -> list[Entry]:
+        """Sum up the selected periods. No sum reaches across one of ``price_changes`` (Unix seconds)."""
         kind, _, label = (selection.group_by or "").partition(":")
         source: Any = PERIODS
         key: Any = _KEYS.get(kind)

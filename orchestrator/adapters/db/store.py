@@ -1,4 +1,4 @@
-"""The Store port in SQL. Every public method is one transaction, so a state, its reason and its event are saved together or not at all.
+"""Saves jobs in SQL. Every public method is one transaction, so a state, its reason and its event are saved together or not at all.
 
 - A job's row changes only if its version is still the one that was read.
 - That update comes first in its transaction. It locks the row, so a job's events get ids in the order of their commits.
@@ -11,82 +11,55 @@ import logging
 import re
 from collections.abc import Collection, Sequence
 from secrets import token_hex
-from typing import TypeVar
 
 from pydantic_core import to_json
-from sqlalchemy import (
-    Connection,
-    Engine,
-    Table,
-    Text,
-    and_,
-    bindparam,
-    case,
-    delete,
-    exists,
-    func,
-    insert,
-    or_,
-    select,
-    text,
-    update,
-)
+from sqlalchemy import Connection, Engine, and_, delete, exists, func, insert, or_, select, text, update
 
-from keepstep.reasons import WARNINGS
-from orchestrator.adapters.db import cursors, tickets
+from orchestrator.adapters.db import tickets
 from orchestrator.adapters.db.engine import reading, writing
-from orchestrator.adapters.db.job_lists import matching, page_of_jobs
 from orchestrator.adapters.db.leases import guard
 from orchestrator.adapters.db.ledger import SqlLedger, keep_labels, save_bookings
-from orchestrator.adapters.db.metrics import archive, figures
+from orchestrator.adapters.db.metrics import archive
 from orchestrator.adapters.db.nodes import SqlNodes, SqlOutbox, add_notices
 from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.origins import active_retry, lock_sources, waiting_for_checkpoint_of
-from orchestrator.adapters.db.pages import named, page, readable, select_without
+from orchestrator.adapters.db.pages import named
+from orchestrator.adapters.db.queries import FINAL_STATES, OPEN_STATES, JobQueries
 from orchestrator.adapters.db.rows import clean, row, value
 from orchestrator.adapters.db.statements import guarded, guarded_update, guarded_values, insert_new, record_check, upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, IDEMPOTENCY_KEYS, INCIDENTS, JOBS, LABELS, META, SECRETS
 from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.actions import JobStep
-from orchestrator.core.metrics import JobMetrics
-from orchestrator.core.model import Attempt, Checkpoint, Event, Job
+from orchestrator.core.model import Attempt, Event, Job
 from orchestrator.core.notices import about_job
-from orchestrator.core.states import FINAL, AttemptState, JobState
+from orchestrator.core.states import AttemptState
 from orchestrator.errors import KeyReused, Unreadable
-from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
+from workers.contract.messages import CheckpointCheck, CheckpointRecord
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 _BUNDLE = re.compile(r'"bundle":"([0-9a-f]{64})"')
-_FINAL = sorted(state.value for state in FINAL)
-_OPEN = sorted(state.value for state in JobState if not state.final)
 _ATTEMPT_OPEN = sorted(state.value for state in AttemptState if state != AttemptState.ENDED)
 _INTENT = ("desired", "grace_s", "forced")
 _EXPLANATION = ("reason", "message", "estimated_start_at", "look_again_at")
 _FIXED = ("id", "name", "spec", "created_at", "version", "parent", "origin", "deleting_at")
 
-# These run often, and building a statement takes longer than running it.
-_BY_ID = select(JOBS).where(JOBS.c.id == bindparam("ref"))
-_FINAL_LAST = case((JOBS.c.state.in_(_FINAL), 1), else_=0)
-_BY_NAME = select(JOBS).where(JOBS.c.name == bindparam("ref")).order_by(_FINAL_LAST, JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(1)
+# This runs often, and building a statement takes longer than running it.
 _RUNS = JOBS.c.id.in_(select(ATTEMPTS.c.job_id).where(ATTEMPTS.c.state.in_(_ATTEMPT_OPEN)))
-_BRIEF_ATTEMPTS = select_without(ATTEMPTS, nodes="[]", ranks="[]", meter="null")
-_BRIEF_INCIDENTS = select_without(INCIDENTS, excerpt="", stacks="{}")
-_WARNINGS = select(EVENTS).where(EVENTS.c.reason.in_([*map(str, WARNINGS)]), EVENTS.c.job_id.in_(bindparam("ids", expanding=True)))
 _UNFINISHED = (
     select(JOBS, ATTEMPTS)
     .join(ATTEMPTS, and_(ATTEMPTS.c.job_id == JOBS.c.id, ATTEMPTS.c.number == JOBS.c.attempt), isouter=True)
-    .where(or_(JOBS.c.state.in_(_OPEN), _RUNS))
+    .where(or_(JOBS.c.state.in_(OPEN_STATES), _RUNS))
     .order_by(JOBS.c.created_at, JOBS.c.id)
 )
 
 
-class SqlStore:
+class SqlStore(JobQueries):
     """Jobs in SQLite or PostgreSQL. Thread-safe. ``engine`` comes from ``open_engine``; ``schema.upgrade`` creates the tables."""
 
     def __init__(self, engine: Engine) -> None:
-        self._engine, self._write_probe = engine, WriteProbe(engine)
+        super().__init__(engine)
+        self._write_probe = WriteProbe(engine)
         self.nodes, self.outbox, self.ledger = SqlNodes(engine), SqlOutbox(engine), SqlLedger(engine)
 
     def close(self) -> None:
@@ -176,7 +149,7 @@ class SqlStore:
                 guard(connection, fence)
                 connection.execute(guarded(_EXPLANATION), [guarded_values(job, _EXPLANATION) for job in jobs])
 
-    # reads
+    # the records that the control loop and retention work on
 
     def open_jobs(self) -> tuple[list[Job], dict[str, Attempt]]:
         """Return jobs that the reconciler still handles, oldest first, and their newest attempts. Logs and skips unreadable rows."""
@@ -197,55 +170,11 @@ class SqlStore:
                 attempts[job.id] = attempt
         return jobs, attempts
 
-    def job(self, ref: str) -> Job | None:
-        """Return the job with this id, else the newest job with this name; active jobs win."""
-        if clean(ref) != ref:
-            return None
-        with reading(self._engine) as connection:
-            found = connection.execute(_BY_ID, {"ref": ref}).first() or connection.execute(_BY_NAME, {"ref": ref}).first()
-        return None if found is None else value(Job, JOBS, named(JOBS, found))
-
     def sealed(self, job_id: str) -> str | None:
         """Return the job's sealed secrets. None if it has none."""
         with reading(self._engine) as connection:
             found: str | None = connection.execute(select(SECRETS.c.sealed).where(SECRETS.c.job_id == clean(job_id))).scalar()
         return found
-
-    def active(self, name: str) -> list[Job]:
-        """Return active jobs with this name, newest first, at most 20."""
-        if clean(name) != name:
-            return []
-        query = select(JOBS).where(JOBS.c.name == name, JOBS.c.state.in_(_OPEN))
-        query = query.order_by(JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(20)
-        with reading(self._engine) as connection:
-            found = connection.execute(query).all()
-        return [value(Job, JOBS, named(JOBS, columns)) for columns in found]
-
-    def jobs(
-        self, state: str | None, labels: dict[str, str], limit: int, after: str | None, text: str = "", active_first: bool = False
-    ) -> tuple[list[Job], str | None]:
-        """Return a page of jobs and the next cursor. Raises BadCursor."""
-        with reading(self._engine) as connection:
-            return page_of_jobs(connection, matching(state, labels, text), limit, after, active_first)
-
-    def job_counts(self, labels: dict[str, str], text: str) -> dict[JobState, int]:
-        """Return how many jobs match in each state that has any."""
-        query = select(JOBS.c.state, func.count()).where(*matching(None, labels, text)).group_by(JOBS.c.state)
-        with reading(self._engine) as connection:
-            counts = {state: int(count) for state, count in connection.execute(query)}
-        return {state: counts[state] for state in JobState if state in counts}
-
-    def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
-        """Return the names of these jobs by id."""
-        with reading(self._engine) as connection:
-            return {job.id: job.name for job in connection.execute(select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids))).all()}
-
-    def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
-        """Return the steps at which each job had incidents."""
-        steps = func.aggregate_strings(INCIDENTS.c.last_step.cast(Text), " ")  # much faster than a row for each
-        query = select(INCIDENTS.c.job_id, steps).where(INCIDENTS.c.job_id.in_(job_ids)).group_by(INCIDENTS.c.job_id)
-        with reading(self._engine) as connection:
-            return {job_id: [*map(int, found.split())] for job_id, found in connection.execute(query) if found}
 
     def ended_before(self, moment: float, limit: int) -> list[str]:
         """Return ids of jobs that ended before ``moment`` (Unix seconds), oldest first, without those that have pinned checkpoints.
@@ -253,7 +182,7 @@ class SqlStore:
         A job with an event since ``moment`` does not count: its end may have been reported late or with a wrong clock."""
         pinned = select(CHECKPOINTS.c.job_id).where(CHECKPOINTS.c.pinned_at.is_not(None))
         recorded = exists().where(EVENTS.c.job_id == JOBS.c.id, EVENTS.c.at >= moment)
-        query = select(JOBS.c.id).where(JOBS.c.state.in_(_FINAL), JOBS.c.ended_at < moment, JOBS.c.id.not_in(pinned), ~recorded)
+        query = select(JOBS.c.id).where(JOBS.c.state.in_(FINAL_STATES), JOBS.c.ended_at < moment, JOBS.c.id.not_in(pinned), ~recorded)
         with reading(self._engine) as connection:
             return list(connection.execute(query.order_by(JOBS.c.ended_at).limit(limit)).scalars())
 
@@ -268,72 +197,6 @@ class SqlStore:
         with reading(self._engine) as connection:
             specs = connection.execute(select(JOBS.c.spec).where(JOBS.c.spec.contains('"bundle":"'))).scalars()
             return {match[1] for spec in specs if (match := _BUNDLE.search(spec))}
-
-    def attempts(self, job_id: str, *, brief: bool = False) -> list[Attempt]:
-        """Return all attempts of a job, oldest first."""
-        query = _BRIEF_ATTEMPTS if brief else select(ATTEMPTS)
-        with reading(self._engine) as connection:
-            found = connection.execute(query.where(ATTEMPTS.c.job_id == clean(job_id)).order_by(ATTEMPTS.c.number)).all()
-        return readable(Attempt, ATTEMPTS, found)
-
-    def attempt(self, job_id: str, number: int) -> Attempt | None:
-        with reading(self._engine) as connection:
-            found = connection.execute(select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.number == number)).first()
-        return None if found is None else value(Attempt, ATTEMPTS, named(ATTEMPTS, found))
-
-    def last_timed_attempt(self, job_id: str) -> Attempt | None:
-        query = select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.ranks.contains('"recent_times":{'))
-        with reading(self._engine) as connection:
-            found = connection.execute(query.order_by(ATTEMPTS.c.number.desc()).limit(1)).all()
-        return next(iter(readable(Attempt, ATTEMPTS, found)), None)
-
-    def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident | None:
-        query = select(INCIDENTS).filter_by(job_id=clean(job_id), attempt=attempt, generation=generation, number=number)
-        with reading(self._engine) as connection:
-            found = connection.execute(query).first()
-        return None if found is None else value(Incident, INCIDENTS, named(INCIDENTS, found))
-
-    def brief_incidents(self, job_id: str) -> list[Incident]:
-        with reading(self._engine) as connection:
-            found = connection.execute(_BRIEF_INCIDENTS.where(INCIDENTS.c.job_id == clean(job_id)).order_by(INCIDENTS.c.id)).all()
-        return readable(Incident, INCIDENTS, found)
-
-    def incidents(self, job_id: str, limit: int, after: str | None) -> tuple[list[Incident], str | None]:
-        """Return a page of incidents, oldest first, and the next cursor. Raises BadCursor."""
-        return self._history("incidents", Incident, INCIDENTS, job_id, limit, after)
-
-    def events(self, job_id: str, limit: int, after: str | None, *, newest_first: bool = False) -> tuple[list[Event], str | None]:
-        """Return a page of events and the next cursor. Raises BadCursor."""
-        return self._history("events", Event, EVENTS, job_id, limit, after, newest_first=newest_first)
-
-    def events_after(self, job_id: str, event_id: int, limit: int) -> list[Event]:
-        """Return up to ``limit`` events with an id above ``event_id``, oldest first."""
-        newer = select(EVENTS).where(EVENTS.c.job_id == clean(job_id), EVENTS.c.id > event_id)
-        with reading(self._engine) as connection:
-            found = connection.execute(newer.order_by(EVENTS.c.id).limit(limit)).all()
-        return readable(Event, EVENTS, found)
-
-    def warnings(self, job_ids: Collection[str]) -> dict[str, list[Event]]:
-        """Return the warnings of each job, oldest first."""
-        by_job: dict[str, list[Event]] = {job_id: [] for job_id in job_ids}
-        with reading(self._engine) as connection:
-            found = connection.execute(_WARNINGS, {"ids": [*by_job]}).all()
-        # With ORDER BY, the database may prefer the index that reads all events of a job.
-        for event in sorted(readable(Event, EVENTS, found), key=lambda event: event.id or 0):
-            by_job[event.job_id].append(event)
-        return by_job
-
-    def checkpoints(self, job_id: str, limit: int, after: str | None) -> tuple[list[Checkpoint], str | None]:
-        """Return a page of checkpoints, newest first, and the next cursor. Raises BadCursor."""
-        return self._history("checkpoints", Checkpoint, CHECKPOINTS, job_id, limit, after, newest_first=True)
-
-    def checkpoint(self, job_id: str, step: int) -> Checkpoint | None:
-        """Return the newest checkpoint of a step."""
-        query = select(CHECKPOINTS).where(CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.step == step)
-        query = query.order_by(CHECKPOINTS.c.attempt.desc(), CHECKPOINTS.c.generation.desc()).limit(1)
-        with reading(self._engine) as connection:
-            found = connection.execute(query).first()
-        return None if found is None else value(Checkpoint, CHECKPOINTS, named(CHECKPOINTS, found))
 
     def checkpoint_urls(self, job_id: str) -> set[str]:
         """Return the URLs of all listed checkpoints of a job."""
@@ -365,12 +228,6 @@ class SqlStore:
         with writing(self._engine) as connection:
             connection.execute(update(CHECKPOINTS).where(*mine).values(pinned_at=at))
 
-    def pinned(self, job_id: str) -> list[int]:
-        """Return the steps of the job's pinned checkpoints."""
-        mine = (CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.pinned_at.is_not(None))
-        with reading(self._engine) as connection:
-            return list(connection.execute(select(CHECKPOINTS.c.step).where(*mine).order_by(CHECKPOINTS.c.step)).scalars())
-
     def delete_job(self, job_id: str) -> None:
         """Delete a job with all its rows. Its usage and its share in the counters stay."""
         mine = JOBS.c.id == clean(job_id)
@@ -379,21 +236,6 @@ class SqlStore:
                 archive(connection, clean(job_id))
                 keep_labels(connection, clean(job_id))
                 connection.execute(delete(JOBS).where(mine))
-
-    def _history(
-        self, kind: str, cls: type[T], table: Table, job_id: str, limit: int, after: str | None, *, newest_first: bool = False
-    ) -> tuple[list[T], str | None]:
-        query = select(table).where(table.c.job_id == clean(job_id))
-        if after is not None:
-            (last,) = cursors.decode(kind, after, (int,))
-            query = query.where(table.c.id < last if newest_first else table.c.id > last)
-        query = query.order_by(table.c.id.desc() if newest_first else table.c.id).limit(limit + 1)
-        with reading(self._engine) as connection:
-            found = connection.execute(query).all()
-        return page(kind, cls, table, found, limit, lambda columns: (columns["id"],))
-
-    def figures(self) -> JobMetrics:
-        return figures(self._engine)
 
     def installation(self) -> str:
         """Return the id of the KeepStep installation that owns this database. The first call creates it."""
@@ -419,6 +261,7 @@ class SqlStore:
                 connection.execute(update(JOBS).where(started).values(origin=func.replace(JOBS.c.origin, old, new)))
 
     def use_ticket(self, ticket_id: str, now: float) -> bool:
+        """Mark a login link, a form or a session as used up. Return False if it already was."""
         return tickets.use(self._engine, ticket_id, now)
 
     def is_ticket_used(self, ticket_id: str) -> bool:

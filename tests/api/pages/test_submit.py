@@ -40,7 +40,7 @@ def send(visitor: Visitor, page: httpx.Response, code: bytes | None = None, **fi
 
 
 def jobs(server: Running) -> list[Job]:
-    return server.control.service.jobs(None, {}, 10, None)[0]
+    return server.control.store.jobs(None, {}, 10, None)[0]
 
 
 def test_the_plan_starts_nothing_and_a_double_click_starts_one_job(server: Running, visitor: Visitor) -> None:

@@ -1,0 +1,177 @@
+"""What people can ask about jobs and their history."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TypeVar
+
+from sqlalchemy import Engine, Table, Text, bindparam, case, func, select
+
+from keepstep.reasons import WARNINGS
+from orchestrator.adapters.db import cursors
+from orchestrator.adapters.db.engine import reading
+from orchestrator.adapters.db.job_lists import matching, page_of_jobs
+from orchestrator.adapters.db.metrics import figures
+from orchestrator.adapters.db.pages import named, page, readable, select_without
+from orchestrator.adapters.db.rows import clean, value
+from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOBS
+from orchestrator.core.metrics import JobMetrics
+from orchestrator.core.model import Attempt, Checkpoint, Event, Job
+from orchestrator.core.states import FINAL, JobState
+from workers.contract.messages import Incident
+
+T = TypeVar("T")
+FINAL_STATES = sorted(state.value for state in FINAL)
+OPEN_STATES = sorted(state.value for state in JobState if not state.final)
+
+# These run often, and building a statement takes longer than running it.
+_BY_ID = select(JOBS).where(JOBS.c.id == bindparam("ref"))
+_FINAL_LAST = case((JOBS.c.state.in_(FINAL_STATES), 1), else_=0)
+_BY_NAME = select(JOBS).where(JOBS.c.name == bindparam("ref")).order_by(_FINAL_LAST, JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(1)
+_BRIEF_ATTEMPTS = select_without(ATTEMPTS, nodes="[]", ranks="[]", meter="null")
+_BRIEF_INCIDENTS = select_without(INCIDENTS, excerpt="", stacks="{}")
+_WARNINGS = select(EVENTS).where(EVENTS.c.reason.in_([*map(str, WARNINGS)]), EVENTS.c.job_id.in_(bindparam("ids", expanding=True)))
+
+
+class JobQueries:
+    """Every method is one transaction. Raises Unavailable if the database does not respond, Unreadable if a requested record is damaged.
+    Lists skip such records. Thread-safe."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def job(self, ref: str) -> Job | None:
+        """Return the job with this id, else the newest job with this name; active jobs win."""
+        if clean(ref) != ref:
+            return None
+        with reading(self._engine) as connection:
+            found = connection.execute(_BY_ID, {"ref": ref}).first() or connection.execute(_BY_NAME, {"ref": ref}).first()
+        return None if found is None else value(Job, JOBS, named(JOBS, found))
+
+    def active(self, name: str) -> list[Job]:
+        """Return active jobs with this name, newest first, at most 20."""
+        if clean(name) != name:
+            return []
+        query = select(JOBS).where(JOBS.c.name == name, JOBS.c.state.in_(OPEN_STATES))
+        query = query.order_by(JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(20)
+        with reading(self._engine) as connection:
+            found = connection.execute(query).all()
+        return [value(Job, JOBS, named(JOBS, columns)) for columns in found]
+
+    def jobs(
+        self, state: str | None, labels: dict[str, str], limit: int, after: str | None, text: str = "", active_first: bool = False
+    ) -> tuple[list[Job], str | None]:
+        """Return a page of jobs after the cursor ``after``, and the next cursor. ``text``: a part of the name or id. Raises BadCursor.
+
+        The newest job comes first. With ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last."""
+        with reading(self._engine) as connection:
+            return page_of_jobs(connection, matching(state, labels, text), limit, after, active_first)
+
+    def job_counts(self, labels: dict[str, str], text: str) -> dict[JobState, int]:
+        """Return how many jobs match in each state that has any."""
+        query = select(JOBS.c.state, func.count()).where(*matching(None, labels, text)).group_by(JOBS.c.state)
+        with reading(self._engine) as connection:
+            counts = {state: int(count) for state, count in connection.execute(query)}
+        return {state: counts[state] for state in JobState if state in counts}
+
+    def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
+        """Return the names of these jobs by id."""
+        with reading(self._engine) as connection:
+            return {job.id: job.name for job in connection.execute(select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids))).all()}
+
+    def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
+        """Return the steps at which each job had incidents."""
+        steps = func.aggregate_strings(INCIDENTS.c.last_step.cast(Text), " ")  # much faster than a row for each
+        query = select(INCIDENTS.c.job_id, steps).where(INCIDENTS.c.job_id.in_(job_ids)).group_by(INCIDENTS.c.job_id)
+        with reading(self._engine) as connection:
+            return {job_id: [*map(int, found.split())] for job_id, found in connection.execute(query) if found}
+
+    def attempts(self, job_id: str, *, brief: bool = False) -> list[Attempt]:
+        """Return all attempts, oldest first. ``brief``: without nodes, ranks and meter, which can take megabytes."""
+        query = _BRIEF_ATTEMPTS if brief else select(ATTEMPTS)
+        with reading(self._engine) as connection:
+            found = connection.execute(query.where(ATTEMPTS.c.job_id == clean(job_id)).order_by(ATTEMPTS.c.number)).all()
+        return readable(Attempt, ATTEMPTS, found)
+
+    def attempt(self, job_id: str, number: int) -> Attempt | None:
+        with reading(self._engine) as connection:
+            found = connection.execute(select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.number == number)).first()
+        return None if found is None else value(Attempt, ATTEMPTS, named(ATTEMPTS, found))
+
+    def last_timed_attempt(self, job_id: str) -> Attempt | None:
+        """Return the newest attempt in which a rank measured its steps."""
+        query = select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.ranks.contains('"recent_times":{'))
+        with reading(self._engine) as connection:
+            found = connection.execute(query.order_by(ATTEMPTS.c.number.desc()).limit(1)).all()
+        return next(iter(readable(Attempt, ATTEMPTS, found)), None)
+
+    def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident | None:
+        query = select(INCIDENTS).filter_by(job_id=clean(job_id), attempt=attempt, generation=generation, number=number)
+        with reading(self._engine) as connection:
+            found = connection.execute(query).first()
+        return None if found is None else value(Incident, INCIDENTS, named(INCIDENTS, found))
+
+    def brief_incidents(self, job_id: str) -> list[Incident]:
+        """Return all incidents, oldest first, without excerpts and stacks."""
+        with reading(self._engine) as connection:
+            found = connection.execute(_BRIEF_INCIDENTS.where(INCIDENTS.c.job_id == clean(job_id)).order_by(INCIDENTS.c.id)).all()
+        return readable(Incident, INCIDENTS, found)
+
+    def incidents(self, job_id: str, limit: int, after: str | None) -> tuple[list[Incident], str | None]:
+        """Return a page of incidents, oldest first, and the next cursor. Raises BadCursor."""
+        return self._history("incidents", Incident, INCIDENTS, job_id, limit, after)
+
+    def events(self, job_id: str, limit: int, after: str | None, *, newest_first: bool = False) -> tuple[list[Event], str | None]:
+        """Return a page of events and the next cursor. Raises BadCursor."""
+        return self._history("events", Event, EVENTS, job_id, limit, after, newest_first=newest_first)
+
+    def events_after(self, job_id: str, event_id: int, limit: int) -> list[Event]:
+        """Return up to ``limit`` events with an id above ``event_id``, oldest first."""
+        newer = select(EVENTS).where(EVENTS.c.job_id == clean(job_id), EVENTS.c.id > event_id)
+        with reading(self._engine) as connection:
+            found = connection.execute(newer.order_by(EVENTS.c.id).limit(limit)).all()
+        return readable(Event, EVENTS, found)
+
+    def warnings(self, job_ids: Collection[str]) -> dict[str, list[Event]]:
+        """Return by job id the events that say that a resume is or will be wrong, oldest first."""
+        by_job: dict[str, list[Event]] = {job_id: [] for job_id in job_ids}
+        with reading(self._engine) as connection:
+            found = connection.execute(_WARNINGS, {"ids": [*by_job]}).all()
+        # With ORDER BY, the database may prefer the index that reads all events of a job.
+        for event in sorted(readable(Event, EVENTS, found), key=lambda event: event.id or 0):
+            by_job[event.job_id].append(event)
+        return by_job
+
+    def checkpoints(self, job_id: str, limit: int, after: str | None) -> tuple[list[Checkpoint], str | None]:
+        """Return a page of checkpoints, newest first, and the next cursor. Raises BadCursor."""
+        return self._history("checkpoints", Checkpoint, CHECKPOINTS, job_id, limit, after, newest_first=True)
+
+    def checkpoint(self, job_id: str, step: int) -> Checkpoint | None:
+        """Return the newest checkpoint of a step."""
+        query = select(CHECKPOINTS).where(CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.step == step)
+        query = query.order_by(CHECKPOINTS.c.attempt.desc(), CHECKPOINTS.c.generation.desc()).limit(1)
+        with reading(self._engine) as connection:
+            found = connection.execute(query).first()
+        return None if found is None else value(Checkpoint, CHECKPOINTS, named(CHECKPOINTS, found))
+
+    def pinned(self, job_id: str) -> list[int]:
+        """Return the steps of the job's pinned checkpoints."""
+        mine = (CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.pinned_at.is_not(None))
+        with reading(self._engine) as connection:
+            return list(connection.execute(select(CHECKPOINTS.c.step).where(*mine).order_by(CHECKPOINTS.c.step)).scalars())
+
+    def figures(self) -> JobMetrics:
+        """Return figures over all jobs for ``/metrics``."""
+        return figures(self._engine)
+
+    def _history(
+        self, kind: str, cls: type[T], table: Table, job_id: str, limit: int, after: str | None, *, newest_first: bool = False
+    ) -> tuple[list[T], str | None]:
+        query = select(table).where(table.c.job_id == clean(job_id))
+        if after is not None:
+            (last,) = cursors.decode(kind, after, (int,))
+            query = query.where(table.c.id < last if newest_first else table.c.id > last)
+        query = query.order_by(table.c.id.desc() if newest_first else table.c.id).limit(limit + 1)
+        with reading(self._engine) as connection:
+            found = connection.execute(query).all()
+        return page(kind, cls, table, found, limit, lambda columns: (columns["id"],))
