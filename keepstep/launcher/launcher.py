@@ -1,4 +1,4 @@
-"""The launcher: a warm interpreter that forks ranks. Start it with ``launcher_command``.
+"""The launcher: a warm interpreter that forks ranks. Start it with ``launcher_arguments``.
 
 - It has one thread and no Ray, CUDA, OpenMP or autograd threads, so forks are safe.
 - It adopts all orphans of its ranks, so ``end_all`` can end every process that a rank ever started.
@@ -290,9 +290,9 @@ class Launcher:
             self.link.send(encode(report))
 
 
-def launcher_command(link: int, config: Path) -> list[str]:
-    """Return the command that starts a launcher. ``link``: descriptor of its end of the socket to the agent."""
-    return [sys.executable, START_SCRIPT, str(link), str(config)]
+def launcher_arguments(link: int, config: Path) -> list[str]:
+    """Return the arguments with which Python starts a launcher. ``link``: descriptor of its end of the socket to the agent."""
+    return [START_SCRIPT, str(link), str(config)]
 
 
 def die_with_parent(parent: int) -> None:

@@ -53,10 +53,12 @@ class Program:
             _run_file(os.path.join(os.getcwd(), self.argv[0]), main.__dict__)
 
 
-def parse_python(command: list[str]) -> Program | None:
-    """Parse ``[python, options..., script | -m module | -c code, ...]``. Return None for any other command."""
+def parse_python(command: list[str], python: str = sys.executable) -> Program | None:
+    """Parse ``[python, options..., script | -m module | -c code, ...]``. Return None for any other command.
+
+    A path to an interpreter counts only if it is ``python``, the one that runs the launcher."""
     interpreter, *rest = command
-    if os.path.basename(interpreter) not in ("python", "python3") or ("/" in interpreter and interpreter != sys.executable):
+    if os.path.basename(interpreter) not in ("python", "python3") or ("/" in interpreter and interpreter != python):
         return None
     flags: list[str] = []
     while rest:

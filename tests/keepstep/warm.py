@@ -14,10 +14,11 @@ from typing import Any
 from torch.distributed import TCPStore
 
 from keepstep.frameworks.registry import strategy_of
-from keepstep.launcher.launcher import launcher_command
+from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol.messages import MESSAGE_BYTES, Exited, Kill, LauncherConfig, Ready, Report, StartRank, decode, encode
 from keepstep.rank.status_page import StatusPage
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, lines
+from workers.agent.runtime import NODE_RUNTIME
 from workers.agent.tcp_ports import ReservedPorts
 
 
@@ -32,7 +33,7 @@ class Warm:
         config = home / "launcher.json"
         command = ["python", str(PROGRAMS / script)]
         config.write_bytes(encode(LauncherConfig(framework, command, str(home), str(home))))
-        arguments = launcher_command(theirs.fileno(), config)
+        arguments = NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), config))
         self.tmp = tempfile.TemporaryDirectory(prefix="keepstep-test-")  # a short path, for sockets
         env = CLEAN | QUIET | {"TMPDIR": self.tmp.name}
         self.process = subprocess.Popen(arguments, pass_fds=[theirs.fileno()], cwd=home, env=env, start_new_session=True)

@@ -11,7 +11,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from keepstep.launcher.launcher import launcher_command
+from keepstep.launcher.launcher import launcher_arguments
 from keepstep.launcher.process_tree import os_state
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
@@ -28,6 +28,7 @@ from keepstep.protocol.messages import (
     encode,
 )
 from keepstep.rank.report import ErrorReport
+from workers.agent.runtime import NODE_RUNTIME
 
 CASES = r'''
 import atexit, os, pickle, signal, sys, threading, time
@@ -111,7 +112,7 @@ class Launched:
         self.link.settimeout(15 if framework == "plain" else 120)
         config = self.shm / "launcher.json"
         config.write_bytes(encode(LauncherConfig(framework, command, str(self.work), str(self.shm))))
-        arguments = launcher_command(theirs.fileno(), config)
+        arguments = NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), config))
         self.tmp = tempfile.TemporaryDirectory(prefix="keepstep-test-")  # a short path, for sockets
         env = os.environ | {"TMPDIR": self.tmp.name}
         self.process = subprocess.Popen(

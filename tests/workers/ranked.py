@@ -13,6 +13,7 @@ from keepstep.rank.report import Source
 from tests.workers.make import spec
 from workers.agent.network_interface import LOOPBACK
 from workers.agent.ranks import Ranks
+from workers.agent.runtime import NODE_RUNTIME, Runtime
 from workers.agent.warm_launchers import WarmLauncher
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import RankReport
@@ -65,10 +66,12 @@ class Ranked:
 
 
 @contextlib.asynccontextmanager
-async def ranked(home: Path, script: str, ranks: int = 1, warm: WarmLauncher | None = None, **changes: Any) -> AsyncIterator[Ranked]:
+async def ranked(
+    home: Path, script: str, ranks: int = 1, warm: WarmLauncher | None = None, runtime: Runtime = NODE_RUNTIME, **changes: Any
+) -> AsyncIterator[Ranked]:
     """The ranks of generation 0 have been launched; at the end nothing of them is left."""
     one = Ranked(home, script, ranks, **changes)
-    one.ranks.warm = warm
+    one.ranks.warm, one.ranks.runtime = warm, runtime
     try:
         one.ranks.start_launcher(one.work)
         await one.until(lambda: one.ranks.ready)

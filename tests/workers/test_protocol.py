@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.launcher import launcher_command
+from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol import VERSION, mismatch_text
 from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Order, Ready, Report, StartRank, decode, encode
 from tests.workers.ranked import Ranked
+from workers.agent.runtime import NODE_RUNTIME
 from workers.system.processes import sweep
 
 
@@ -32,7 +33,10 @@ def test_a_launcher_refuses_the_config_of_another_version(tmp_path: Path) -> Non
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         ours.shutdown(socket.SHUT_WR)
-        assert subprocess.call(launcher_command(theirs.fileno(), tmp_path / "config"), pass_fds=[theirs.fileno()]) == 1
+        assert (
+            subprocess.call(NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), tmp_path / "config")), pass_fds=[theirs.fileno()])
+            == 1
+        )
         assert decode(ours.recv(MESSAGE_BYTES), Ready).problem == mismatch_text(agent=VERSION + 1, job=VERSION)
 
 

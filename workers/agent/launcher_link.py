@@ -14,18 +14,19 @@ from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 
-from keepstep.launcher.launcher import launcher_command
+from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
 from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Order, Ready, Report, StartLauncher, decode, encode
 from keepstep.protocol.node_files import NodeFiles
+from workers.agent.runtime import Runtime
 from workers.agent.warm_launchers import ForkedLauncher, NotWarm, WarmLauncher
 from workers.system.processes import AGENT_MARK
 
 
-def _start_cold(link: socket.socket, request: StartLauncher) -> subprocess.Popen[bytes]:
+def _start_cold(runtime: Runtime, link: socket.socket, request: StartLauncher) -> subprocess.Popen[bytes]:
     with open(request.errors, "ab") as log:
         return subprocess.Popen(
-            launcher_command(link.fileno(), Path(request.config)),
+            runtime.command(*launcher_arguments(link.fileno(), Path(request.config))),
             pass_fds=[link.fileno()],
             env=request.env,
             cwd=request.cwd,
@@ -60,7 +61,7 @@ class LauncherLink:
     def is_open(self) -> bool:
         return self._socket is not None
 
-    def start(self, config: LauncherConfig, env: dict[str, str], warm: WarmLauncher | None) -> None:
+    def start(self, runtime: Runtime, config: LauncherConfig, env: dict[str, str], warm: WarmLauncher | None) -> None:
         """Start the launcher in ``config.cwd``, as a fork of ``warm`` if possible. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         for end in (ours, theirs):
@@ -73,9 +74,9 @@ class LauncherLink:
             env | {AGENT_MARK: str(os.getpid())}, config.cwd, str(files.launcher_config()), str(files.launcher_output())
         )
         self.process = self.not_warm = None
-        if warm is None:
+        if warm is None or warm.runtime != runtime:
             with theirs:
-                self.process = _start_cold(theirs, request)
+                self.process = _start_cold(runtime, theirs, request)
         else:
             self._starting = asyncio.create_task(self._start_warm(warm, theirs, request))
             self._starting.add_done_callback(lambda _: theirs.close())
@@ -89,7 +90,7 @@ class LauncherLink:
         except NotWarm as reason:
             self.not_warm = str(reason)
             with contextlib.suppress(OSError):  # counts as an exit; the next start is cold and raises it
-                self.process = _start_cold(theirs, request)
+                self.process = _start_cold(warm.runtime, theirs, request)
 
     def send(self, order: Order, fds: tuple[int, ...] = ()) -> None:
         """Send an order, or queue it until the launcher can take it. Raises ConnectionError if the launcher is gone."""

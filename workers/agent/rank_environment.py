@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
@@ -13,6 +12,7 @@ from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.launcher.warm_rules import NO_GPUS
 from keepstep.rank.report import Source
 from keepstep.rank.roles import serves
+from workers.agent.runtime import NODE_RUNTIME, Runtime
 from workers.checkpoint.storage import local_path
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.group_spec import GroupSpec
@@ -22,8 +22,8 @@ from workers.system.processes import CLUSTER_MARK, MARK
 _REMOVED_PREFIXES = ("RAY_", "PYTHONBREAKPOINT", "OMP_NUM_THREADS", "KEEPSTEP_")
 
 
-def node_environment(base: Mapping[str, str]) -> dict[str, str]:
-    """Return the part of a launcher's environment that is the same for all jobs. ``base``: that of a Ray worker."""
+def node_environment(base: Mapping[str, str], runtime: Runtime = NODE_RUNTIME) -> dict[str, str]:
+    """Return the part of a launcher's environment that is the same for all jobs of a runtime. ``base``: that of a Ray worker."""
     env = {k: v for k, v in base.items() if not k.startswith(_REMOVED_PREFIXES)}
     if CLUSTER_MARK in base:
         env[CLUSTER_MARK] = base[CLUSTER_MARK]
@@ -32,14 +32,17 @@ def node_environment(base: Mapping[str, str]) -> dict[str, str]:
     env.setdefault("PYTHONHASHSEED", "0")  # so that a set of strings has the same order on every node and after every restart
     for row in FRAMEWORKS.values():
         env.update(row.environment)
-    env["PATH"] = _with_folder(env.get("PATH", os.defpath), os.path.dirname(sys.executable))
+    env.update(runtime.env)
+    env["PATH"] = _with_folder(env.get("PATH", os.defpath), os.path.dirname(runtime.python))
     return env
 
 
-def launcher_environment(base: Mapping[str, str], spec: GroupSpec, mark: str, interface: str | None, tmp: str) -> dict[str, str]:
+def launcher_environment(
+    base: Mapping[str, str], spec: GroupSpec, mark: str, interface: str | None, tmp: str, runtime: Runtime = NODE_RUNTIME
+) -> dict[str, str]:
     """Return the environment of the launcher, which all processes of the node inherit. ``mark``: see ``processes.node_mark``.
     ``interface``: the network interface with the node's address."""
-    env = node_environment(base)
+    env = node_environment(base, runtime)
     env["OMP_NUM_THREADS"] = str(max(1, int(spec.resources.cpus_per_node) // spec.resources.processes_per_node))
     env["TMPDIR"] = tmp  # we remove what killed processes leave there
     if interface is not None:  # by default, gloo uses the address of the host name, which other hosts may not reach

@@ -31,6 +31,7 @@ from workers.agent.rank_environment import launcher_environment, rank_environmen
 from workers.agent.rank_reports import Window, urgent
 from workers.agent.rendezvous import RendezvousStores
 from workers.agent.restore_tester import RestoreTester
+from workers.agent.runtime import NODE_RUNTIME
 from workers.agent.tcp_ports import ReservedPorts
 from workers.agent.warm_launchers import WarmLauncher
 from workers.agent.watched_rank import WatchedRank
@@ -78,6 +79,7 @@ class Ranks:
         self.mask = Mask(secrets.values.values(), [spec.env[name] for name in exposed(spec.env)])
         self._log_pump = LogPump(lambda rank, text: self.notes.append((rank, EventReason.LOG_PROBLEM, text)), self.mask)
         self._link = LauncherLink(self._on_report, self._on_launcher_exit)
+        self.runtime = NODE_RUNTIME
         self.warm: WarmLauncher | None = None  # None: launchers start cold
         self._early_exits = 0  # of launchers that were never ready
         self._never_forked = True  # this launcher has no ranks to stop
@@ -102,8 +104,8 @@ class Ranks:
     def start_launcher(self, cwd: Path) -> None:
         """Start the launcher. ``ready`` becomes true once it has imported the framework. Raises OSError."""
         config = messages.LauncherConfig(self.spec.framework, list(self.spec.command), str(cwd), str(self.shm), list(self._secrets.values))
-        env = launcher_environment(os.environ, self.spec, self.mark, self._interface, str(self.tmp))
-        self._link.start(config, env, None if self._early_exits else self.warm)
+        env = launcher_environment(os.environ, self.spec, self.mark, self._interface, str(self.tmp), self.runtime)
+        self._link.start(self.runtime, config, env, None if self._early_exits else self.warm)
         self._never_forked = True
         self.saved = str(saved_folder(cwd))
         checkpoints, temporary = local_path(self.spec.storage_url), self.spec.env.get("TMPDIR") or str(self.tmp)
@@ -168,7 +170,7 @@ class Ranks:
         if self.ready and self._link.not_warm is not None:
             text = f"a node had to import {self.spec.framework} for this job, which takes seconds: {self._link.not_warm}"
             self.notes.append((0, EventReason.COLD_START, text))
-        if self.warm is not None and parse_python(list(self.spec.command)) is None:
+        if self.warm is not None and parse_python(list(self.spec.command), self.runtime.python) is None:
             cold = "the command does not run a script with the node's own `python`"
         if cold is not None and not self._cold and self.index == 0:
             text = f"each start of the ranks has to repeat the script's imports, because they need a new interpreter: {cold}"
@@ -294,7 +296,7 @@ class Ranks:
             raise ValueError(f"rank {number} serves from other threads than the one that this drill blocks; use the drill stop")
         previous = rank.report
         rank.report = replace(previous, drill=fault)  # set before the rank's end can be reported
-        python = parse_python(list(self.spec.command)) is not None and not self._cold
+        python = parse_python(list(self.spec.command), self.runtime.python) is not None and not self._cold
         try:
             description, cgroup = inject(
                 fault, pid, python, hang_is_detected=previous.reports_steps or self.spec.timeouts.silence_s is not None

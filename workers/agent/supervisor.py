@@ -95,7 +95,7 @@ class Supervisor:
         if adopts:
             self.ranks.own_children = adopt_orphans()
         if spec.warm:
-            self.ranks.warm = WarmLauncher(node_folder(), spec.framework)
+            self.ranks.warm = WarmLauncher(node_folder(), spec.framework, self.ranks.runtime)
         self.recorder = MetricRecorder(self.shm, spec.storage_url, spec.attempt, self.ranks.mask.text)
         self.recorder.start()
         self.profiling = Profiling(self.ranks)

@@ -13,7 +13,6 @@ import signal
 import socket
 import struct
 import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -37,6 +36,7 @@ from keepstep.protocol.messages import (
 )
 from workers.agent.rank_environment import node_environment
 from workers.agent.ray_settings import copy_parent_settings
+from workers.agent.runtime import NODE_RUNTIME, Runtime
 from workers.system.background import in_thread
 from workers.system.private_files import make_private
 from workers.system.processes import CLUSTER_MARK
@@ -84,10 +84,11 @@ class ForkedLauncher:
 
 
 class WarmLauncher:
-    """The warm launcher of one framework, running or not. ``folder``: see ``node_folder``. Methods raise FAILURES."""
+    """The warm launcher of one framework and runtime, running or not. ``folder``: see ``node_folder``. Methods raise FAILURES."""
 
-    def __init__(self, folder: Path, framework: str) -> None:
-        self.home = folder / framework
+    def __init__(self, folder: Path, framework: str, runtime: Runtime = NODE_RUNTIME) -> None:
+        self.runtime = runtime
+        self.home = (folder if runtime == NODE_RUNTIME else folder.with_name(f"{folder.name}-{runtime.key}")) / framework
 
     def process(self) -> psutil.Process | None:
         with contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess), open(self.home / LOCK) as lock:
@@ -109,7 +110,7 @@ class WarmLauncher:
         """Start it, after ``register_node``. Does not wait for its imports."""
         with open(self.home / "log", "wb") as log, not_adopting():
             subprocess.run(
-                [sys.executable, START_SCRIPT, "warm", self.home],
+                self.runtime.command(START_SCRIPT, "warm", str(self.home)),
                 env=self._environment(),
                 cwd=self.home / "work",
                 stdin=subprocess.DEVNULL,
@@ -121,7 +122,7 @@ class WarmLauncher:
             )
 
     def _environment(self) -> dict[str, str]:
-        node = {name: value for name, value in node_environment(os.environ).items() if name not in NO_GPUS}
+        node = {name: value for name, value in node_environment(os.environ, self.runtime).items() if name not in NO_GPUS}
         return node | {THREADS: "1", "TMPDIR": str(self.home / "tmp"), MARK_ROOM: " " * MARK_ROOM_BYTES}
 
     async def fork(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:

@@ -19,8 +19,9 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from keepstep.launcher.launcher import launcher_command
+from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Ready, decode, encode
+from workers.agent.runtime import NODE_RUNTIME
 from workers.checkpoint.storage import local_path, open_folder
 from workers.contract.health import CheckStatus
 from workers.system.private_files import make_private
@@ -82,7 +83,7 @@ def launch(options: CheckOptions) -> Result:
     with ours, theirs, tempfile.TemporaryFile(dir=SHM) as config, tempfile.TemporaryFile(dir=TMP) as log:
         config.write(encode(LauncherConfig("plain", ["true"], str(TMP), str(SHM)))[options.corrupt :])
         config.flush()
-        command = launcher_command(theirs.fileno(), Path(f"/proc/self/fd/{config.fileno()}"))
+        command = NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), Path(f"/proc/self/fd/{config.fileno()}")))
         ours.shutdown(socket.SHUT_WR)  # no orders follow, so it exits when it is ready
         passed = (theirs.fileno(), config.fileno())
         code = subprocess.call(command, pass_fds=passed, cwd=TMP, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
