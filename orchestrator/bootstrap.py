@@ -15,13 +15,11 @@ from keepstep.client.errors import SettingsError
 from orchestrator.adapters.db.engine import FAILURES, open_engine
 from orchestrator.adapters.db.leases import OtherServer, SqlLeases, only_server
 from orchestrator.adapters.db.notifications import listening
-from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.access import close_storage
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.storage.home import require_home
-from orchestrator.adapters.storage.logs import LogStore
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.adapters.webhook import Webhook
 from orchestrator.core.group_spec import Roots, roots, storage_url
@@ -29,7 +27,6 @@ from orchestrator.core.lease import Lease, foreign
 from orchestrator.core.model import Job
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.costs import Costs
-from orchestrator.jobs.metric_history import MetricHistory
 from orchestrator.jobs.profiles import Profiles
 from orchestrator.jobs.retention import Retention
 from orchestrator.jobs.secrets import JobSecrets
@@ -41,8 +38,10 @@ from orchestrator.loop.stopwatch import RemoteClock
 from orchestrator.maintenance import require_schema, upgrade_database
 from orchestrator.node_service import NodeService
 from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes
+from orchestrator.principal import Principal
 from orchestrator.roles import Role
 from orchestrator.settings import Settings, cluster_name, secrets_keys
+from orchestrator.use_cases import UseCases
 from workers.system.clock import SteadyClock
 
 log = logging.getLogger(__name__)
@@ -51,7 +50,7 @@ STOP_S = 5.0  # for the current reconciler pass, which may be waiting for Ray
 
 @dataclass(frozen=True)
 class Control:
-    """The parts of a running server that the API uses. ``reconciler``: None if it runs in another process."""
+    """The parts of a running server. Routes get only its ``use_cases``. ``reconciler``: None if it runs in another process."""
 
     service: Service
     nodes: NodeService
@@ -67,9 +66,13 @@ class Control:
     cluster_problem: Callable[[], str | None] = lambda: None  # why this server is not connected to Ray; None: it is
     _leader_clock: RemoteClock = field(default_factory=RemoteClock)
 
-    @property
-    def queries(self) -> JobQueries:
-        return self.store
+    def use_cases(self, principal: Principal) -> UseCases:
+        """Return the use cases, each acting for ``principal``."""
+        return UseCases(
+            principal, self.service.acting_for(principal), self.store.queries(principal), self.nodes.acting_for(principal),
+            self.costs.acting_for(principal), self.profiles.acting_for(principal), self.bundles, self.roots, self.clock, self,
+            self.store.use_ticket,
+        )  # fmt: skip
 
     def pass_age_s(self) -> float | None:
         """Return the seconds since the leading server's last complete pass; None: there was none yet. Raises Unavailable."""
@@ -82,19 +85,14 @@ class Control:
         """Return the statistics of this process's reconciler; None: it has no reconciler."""
         return None if self.reconciler is None else self.reconciler.work
 
-    def folder_of(self, job: Job) -> str:
-        return storage_url(job.id, job.spec, self.roots)
+    def database_writable(self) -> bool:
+        """Return whether the database accepts writes. Raises Unavailable if it does not respond."""
+        self.store.ping()
+        return self.store.writable()
 
-    def metrics_of(self, job: Job) -> MetricHistory:
-        return MetricHistory(self.folder_of(job))
-
-    def logs_of(self, job: Job) -> LogStore:
-        return LogStore(self.folder_of(job))
-
-
-def database_failures() -> int:
-    """Return how many transactions of this process failed because the database did not respond."""
-    return FAILURES["unavailable"]
+    def database_failures(self) -> int:
+        """Return how many transactions of this process failed because the database did not respond."""
+        return FAILURES["unavailable"]
 
 
 def assemble(

@@ -20,6 +20,7 @@ from orchestrator.core.nodes.records import Alarms, NodeChange, NodeEvent, NodeR
 from orchestrator.errors import Conflict, NotFound, Unavailable
 from orchestrator.jobs.event_log import log_node_events
 from orchestrator.ports import Clock, Nodes, NodeStore
+from orchestrator.principal import OnBehalf
 from workers.contract.health import Usage
 
 _TRIES = 20  # if the reconciler changes the same node at the same time
@@ -35,7 +36,7 @@ class NodeView:
     stale: bool
 
 
-class NodeService:
+class NodeService(OnBehalf):
     """``wake`` starts the next reconciler pass. ``ref`` is a node's name, its Ray id, or at least 12 characters of that id."""
 
     def __init__(self, store: NodeStore, nodes: Nodes, clock: Clock, wake: threading.Event) -> None:
@@ -82,33 +83,33 @@ class NodeService:
     def alarms(self) -> Alarms:
         return self._store.alarms()
 
-    def cordon(self, ref: str, actor: str, reason: str, wish: Wish = Wish.CORDONED) -> NodeView:
-        return self._change(ref, actor, lambda change, _: verbs.cordon(change, reason, wish))
+    def cordon(self, ref: str, reason: str, wish: Wish = Wish.CORDONED) -> NodeView:
+        return self._change(ref, lambda change, _: verbs.cordon(change, reason, wish))
 
-    def uncordon(self, ref: str, actor: str, reason: str, force: bool = False) -> NodeView:
-        return self._change(ref, actor, lambda change, _: verbs.uncordon(change, reason, force))
+    def uncordon(self, ref: str, reason: str, force: bool = False) -> NodeView:
+        return self._change(ref, lambda change, _: verbs.uncordon(change, reason, force))
 
-    def check(self, ref: str, actor: str, reason: str) -> NodeView:
-        return self._change(ref, actor, lambda change, busy: verbs.check(change, reason, busy))
+    def check(self, ref: str, reason: str) -> NodeView:
+        return self._change(ref, lambda change, busy: verbs.check(change, reason, busy))
 
-    def clear(self, ref: str, actor: str, reason: str, condition: str | None = None) -> NodeView:
-        return self._change(ref, actor, lambda change, _: verbs.clear(change, reason, condition))
+    def clear(self, ref: str, reason: str, condition: str | None = None) -> NodeView:
+        return self._change(ref, lambda change, _: verbs.clear(change, reason, condition))
 
-    def reset_breaker(self, actor: str, reason: str) -> None:
+    def reset_breaker(self, reason: str) -> None:
         """Let KeepStep cordon nodes again. Does nothing unless the breaker has tripped."""
         since, now = self._store.alarms().breaker_since, self._clock.now()
         if since is not None:
-            event = NodeEvent(None, now, NodeReason.BREAKER_RESET, reason, actor)
+            event = NodeEvent(None, now, NodeReason.BREAKER_RESET, reason, self.principal.actor)
             self._save(NodePlan(alarms={"breaker_since": None, "breaker_reset_at": since}, events=[event]))
             self._wake.set()
 
-    def _change(self, ref: str, actor: str, verb: Callable[[NodeChange, bool], None]) -> NodeView:
+    def _change(self, ref: str, verb: Callable[[NodeChange, bool], None]) -> NodeView:
         """Apply a verb, which also learns whether jobs hold the node. Raises NotFound, Refused."""
         listed = self._listed()
         for _ in range(_TRIES):
             view = self._view(listed, ref)
             # Start from the stored record: only the reconciler saves observations, with their events.
-            change = NodeChange(self._store.records().get(view.record.name, view.record), self._clock.now(), actor)
+            change = NodeChange(self._store.records().get(view.record.name, view.record), self._clock.now(), self.principal.actor)
             verb(change, bool(view.jobs))
             with suppress(Conflict):
                 if change.changed:

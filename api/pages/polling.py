@@ -1,7 +1,7 @@
 """Answers polls from a short-lived cache, so that open tabs cost little.
 
-Invariants: only polls read the cache, and only after authentication; losing it loses nothing; errors are never cached; a slow page delays
-only its own polls.
+Invariants: only polls read the cache, and only after authentication; principals never share an answer; losing it loses nothing; errors are
+never cached; a slow page delays only its own polls.
 """
 
 from __future__ import annotations
@@ -19,12 +19,14 @@ from api.pages.compression import Compressed
 from api.pages.rendering import is_poll
 from api.server import auth
 from orchestrator.ports import Clock
+from orchestrator.principal import Principal
 
 RENDERED = "KeepStep-Rendered"  # response header: Unix time of the data
 MIN_AGE_S, MAX_AGE_S = 1.9, 30.0  # the script polls every 2 s, so a single tab always gets new data
 CPU_SHARE = 0.02  # of one core, for rendering all watched pages
 WATCHED_S = 5.0  # a page without a poll for this long is no longer open
 MAX_PAGES = 500
+Key = tuple[Principal, str, bytes]  # who asks, path and query
 
 
 def max_age_s(costs_s: Iterable[float]) -> float:
@@ -34,7 +36,7 @@ def max_age_s(costs_s: Iterable[float]) -> float:
 
 @dataclass
 class WatchedPage:
-    """The newest answer for one URL. ``cost_s``: the CPU time that it took."""
+    """The newest answer for one principal and URL. ``cost_s``: the CPU time that it took."""
 
     content: Compressed | None = None
     rendered_at: float = 0.0
@@ -44,32 +46,32 @@ class WatchedPage:
 
 
 class PollCache:
-    """ASGI middleware that renders a page once for all tabs that poll it."""
+    """ASGI middleware that renders a page once for all tabs in which a principal polls it."""
 
     def __init__(self, app: ASGIApp, clock: Clock) -> None:
         self._app, self._clock = app, clock
-        self._pages: dict[tuple[str, bytes], WatchedPage] = {}  # least recently polled first
+        self._pages: dict[Key, WatchedPage] = {}  # least recently polled first
         self._rendering = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope.get("method") != "GET" or scope["path"] in auth.OPEN or not auth.PAGES.match(scope["path"]):
             await self._app(scope, receive, send)
             return
-        request, url = Request(scope), (scope["path"], scope["query_string"])
+        request, key = Request(scope), (auth.principal_of(scope), scope["path"], scope["query_string"])
         if not is_poll(request):
-            self._pages.pop(url, None)  # this tab's first poll must not get older data
+            self._pages.pop(key, None)  # this tab's first poll must not get older data
             await self._app(scope, receive, send)
             return
-        page = self._watch(url)
+        page = self._watch(key)
         async with page.lock:
             if page.content is None or page.polled_at - page.rendered_at > max_age_s(each.cost_s for each in self._pages.values()):
                 await self._refresh(page, scope, receive, send)
         if page.content is not None:
             await page.content.response(request, {RENDERED: str(page.rendered_at)})(scope, receive, send)
 
-    def _watch(self, url: tuple[str, bytes]) -> WatchedPage:
-        """Return the entry for ``url``, and forget pages that are no longer open."""
-        page = self._pages[url] = self._pages.pop(url, WatchedPage())
+    def _watch(self, key: Key) -> WatchedPage:
+        """Return the entry for ``key``, and forget pages that are no longer open."""
+        page = self._pages[key] = self._pages.pop(key, WatchedPage())
         page.polled_at = self._clock.now()
         while self._pages[oldest := next(iter(self._pages))].polled_at < page.polled_at - WATCHED_S or len(self._pages) > MAX_PAGES:
             del self._pages[oldest]

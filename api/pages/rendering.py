@@ -34,7 +34,7 @@ def is_poll(request: Request) -> bool:
 def page(request: Request, template: str, /, status: int = 200, **values: Any) -> HTMLResponse:
     """Render ``template``. Besides ``values`` it sees ``request``, ``now``, ``polled`` and ``csrf``."""
     polled = is_poll(request)
-    csrf = "" if polled else sessions.csrf_of(request.scope)  # all sessions share the answer to a poll
+    csrf = "" if polled else sessions.csrf_of(request.scope)  # all sessions of a principal share the answer to a poll
     common = {"request": request, "now": request.app.state.control.clock.now(), "polled": polled, "csrf": csrf}
     return HTMLResponse(TEMPLATES.get_template(template).render(common | values).encode(errors="replace"), status)
 

@@ -24,11 +24,13 @@ from api.server.flood_log import Repeated
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.errors import Unavailable
 from orchestrator.ports import Clock
+from orchestrator.principal import TOKEN_HOLDER, Principal
 
 log = logging.getLogger(__name__)
 OPEN = frozenset({"/healthz", "/readyz", "/openapi.json", "/docs", connections.LOGIN})
 ASSETS = ("/docs/", "/static/")  # contain only stylesheets, scripts and icons
 PAGES = re.compile(r"/$|/(jobs|nodes|submit|login|logout)(/|$)")
+PRINCIPAL = "keepstep.principal"  # key in the scope of an authenticated request
 LOGOUT = "/logout"
 READS = ("GET", "HEAD")
 CLOSE = {"Connection": "close"}  # a browser's next request would wait behind the body that we do not read
@@ -58,6 +60,11 @@ def of(request: Request) -> Credentials:
     return cast(Credentials, request.app.state.credentials)
 
 
+def principal_of(scope: Scope) -> Principal:
+    """Return who sent the request. Raises KeyError at an OPEN path, so its route cannot use anything that needs a principal."""
+    return cast(Principal, scope[PRINCIPAL])
+
+
 def wants_page(request: Request) -> bool:
     """Return whether a person expects HTML: at the path of a page, or with a browser at any path outside the REST API."""
     path = request.scope["path"]
@@ -65,7 +72,7 @@ def wants_page(request: Request) -> bool:
 
 
 class Authentication:
-    """ASGI middleware that refuses requests without the token or a session."""
+    """ASGI middleware that refuses requests without the token or a session, and gives all others their principal."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -76,27 +83,28 @@ class Authentication:
             return
         request = Request(scope)
         try:
-            refusal = await _refusal(request)
+            found = await _identify(request)
         except Unavailable as error:  # the application's handlers do not cover middleware
-            refusal = await request.app.exception_handlers[Unavailable](request, error)
-            refusal.headers.update(CLOSE)
-        if refusal:
-            await refusal(scope, receive, send)
+            found = cast(Response, await request.app.exception_handlers[Unavailable](request, error))
+            found.headers.update(CLOSE)
+        if isinstance(found, Response):
+            await found(scope, receive, send)
         else:
+            scope[PRINCIPAL] = found
             with connections.trusted(scope):
                 await self._app(scope, receive, send)
 
 
-async def _refusal(request: Request) -> Response | None:
-    """Return the answer to a request that may not pass, else None. Raises Unavailable."""
-    credentials = of(request)
+async def _identify(request: Request) -> Principal | Response:
+    """Return who sends the request, or the answer that refuses it. Raises Unavailable."""
+    credentials, holder = of(request), Principal(TOKEN_HOLDER, request.client.host if request.client else "unknown")
     scheme, _, given = request.headers.get("authorization", "").partition(" ")
     if scheme.lower() == "bearer":
         if credentials.is_token(given.strip(" \t").encode("latin-1")):
-            return None
+            return holder
     elif await _session(request):
         if request.method in READS or sessions.same_origin(request.headers):
-            return None
+            return holder
         detail = "a session permits changes only from KeepStep's own pages; send the token instead"
         return errors.answer(403, "cross_origin", detail, headers=CLOSE)
     elif wants_page(request) and (request.method in READS or "origin" in request.headers):  # browsers send Origin with every form

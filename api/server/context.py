@@ -7,17 +7,24 @@ from typing import Annotated, cast
 
 from fastapi import Depends, Path, Query, Request
 
+from api.server import auth
 from api.server.errors import invalid
 from keepstep.client.answers import FieldProblem
 from orchestrator.bootstrap import Control
 from orchestrator.core.spec_errors import MAX_PROBLEMS
+from orchestrator.use_cases import Status, UseCases
 
 
-async def _control(request: Request) -> Control:  # async, because FastAPI runs other dependencies in a thread
+async def _use_cases(request: Request) -> UseCases:  # async, because FastAPI runs other dependencies in a thread
+    return cast(Control, request.app.state.control).use_cases(auth.principal_of(request.scope))
+
+
+async def _status(request: Request) -> Status:
     return cast(Control, request.app.state.control)
 
 
-ServerContext = Annotated[Control, Depends(_control)]
+ServerContext = Annotated[UseCases, Depends(_use_cases)]
+ServerStatus = Annotated[Status, Depends(_status)]
 Ref = Annotated[
     str,
     Path(min_length=1, max_length=200, description="Job id or name, 1 to 200 characters. If shared: the newest job, active first."),

@@ -12,8 +12,8 @@ from collections.abc import AsyncGenerator
 
 from api.server import threads
 from api.server.answers.jobs import event_answer
-from orchestrator.bootstrap import Control
 from orchestrator.core.model import Job
+from orchestrator.use_cases import UseCases
 
 POLL_S = 0.5
 ALIVE_S = 15.0  # after this much silence, send a comment so that proxies and clients keep the connection
@@ -21,7 +21,7 @@ WAITING = b": waiting\n\n"
 PAGE = 200
 
 
-async def as_events(here: Control, job_id: str, since: int) -> AsyncGenerator[bytes]:
+async def as_events(here: UseCases, job_id: str, since: int) -> AsyncGenerator[bytes]:
     """Yield an ``event`` for each event after the id ``since``, then ``end`` with the job's state."""
     sent_at = time.monotonic()
     while True:
@@ -40,7 +40,7 @@ async def as_events(here: Control, job_id: str, since: int) -> AsyncGenerator[by
             await asyncio.sleep(POLL_S)
 
 
-def _news(here: Control, job_id: str, since: int) -> tuple[Job, int, bytes]:
+def _news(here: UseCases, job_id: str, since: int) -> tuple[Job, int, bytes]:
     """Return the job, the id of the last new event, and the new events as they are sent."""
     job = here.service.job(job_id)  # before its events: if it is final now, the list below is complete
     events = [event_answer(event) for event in here.queries.events_after(job_id, since, PAGE)]

@@ -72,6 +72,10 @@ class Sessions(Tickets):
             active.add(session)
         return session
 
+    async def use_link(self, link_id: str) -> bool:
+        """Use up a login link. Return False if it was used before. Raises Unavailable."""
+        return await THREADS.run(self._store.use_ticket, link_id, self._clock.now())
+
     async def revoke(self, request: Request) -> None:
         """End the request's session, for every copy of its cookie. Raises Unavailable."""
         if session := self.read(request):

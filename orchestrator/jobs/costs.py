@@ -17,6 +17,7 @@ from orchestrator.core.ledger.prices import Price, Rate, rate
 from orchestrator.core.ledger.totals import Entry, Selection, Totals, Waste, total
 from orchestrator.core.model import Attempt, Job
 from orchestrator.ports import Clock
+from orchestrator.principal import OnBehalf, Principal
 from workers.contract.messages import Incident
 from workers.contract.timesheet import Bucket
 
@@ -62,7 +63,7 @@ class UsageGroup:
     totals: Totals
 
 
-class Costs:
+class Costs(OnBehalf):
     """Every method raises Unavailable if the database does not respond."""
 
     def __init__(self, store: SqlStore, clock: Clock, prices: Sequence[Price] = (), currency: str = "USD") -> None:
@@ -70,7 +71,7 @@ class Costs:
         self.currency = currency if prices else None
         self._changes = sorted({price.valid_from.timestamp() for price in prices})
         self._rate = lru_cache(maxsize=1000)(partial(rate, prices))
-        self._overall = (0.0, Totals())  # with the time until which it is reused
+        self._overall: dict[Principal, tuple[float, Totals]] = {}  # with the time until which it is reused
 
     def ledger(self, job: Job) -> Ledger:
         priced = self._priced(Selection("attempt", job_ids=[job.id]))
@@ -118,10 +119,10 @@ class Costs:
 
     def overall(self) -> Totals:
         """Return the sum over all jobs ever. With a long history, it may be ``REUSE_S`` old."""
-        began, (until, totals) = self._clock.now(), self._overall
+        began, (until, totals) = self._clock.now(), self._overall.get(self.principal, (0.0, Totals()))
         if began >= until:
             totals = total(self._priced(Selection()))
-            self._overall = (began + REUSE_S if self._clock.now() - began > SLOW_S else 0.0, totals)
+            self._overall[self.principal] = (began + REUSE_S if self._clock.now() - began > SLOW_S else 0.0, totals)
         return totals
 
     def _priced(self, selection: Selection) -> Priced:

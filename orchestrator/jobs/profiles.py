@@ -15,6 +15,7 @@ from orchestrator.core.model import Job
 from orchestrator.core.states import Desired, JobState
 from orchestrator.errors import NotFound, Refused
 from orchestrator.ports import Archive, Clock, Groups
+from orchestrator.principal import OnBehalf
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, open_folder, read_small
 from workers.contract.profiles import FOLDER, INTERRUPTED, PROFILE_ID, SUFFIXES, Profile, ProfileState
 
@@ -23,7 +24,7 @@ _RECORD = TypeAdapter(Profile)
 _LATEST = 1e11  # Unix seconds that still make a date
 
 
-class Profiles:
+class Profiles(OnBehalf):
     """``folder_of`` returns the URL of a job's folder. Reading raises OSError if storage fails."""
 
     def __init__(self, groups: Groups, clock: Clock, folder_of: Callable[[Job], str]) -> None:

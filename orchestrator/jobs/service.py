@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from keepstep.client.drills import Fault
 from keepstep.reasons import EventReason, Reason
+from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.model import Checkpoint, Event, Job
 from orchestrator.core.nodes.waiting import apply_cordons
@@ -32,13 +33,14 @@ from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.start_from import Origins, no_checkpoint
 from orchestrator.loop.observer import Observer
 from orchestrator.ports import Archive, Checkpoints, Clock, Groups, Nodes
+from orchestrator.principal import OnBehalf
 from workers.contract.messages import CheckpointCheck, Incident, Origin
 
 T = TypeVar("T")
 _TRIES = 20  # if the reconciler changes the same job at the same time
 
 
-class Service:
+class Service(OnBehalf):
     """``bundle_exists`` returns whether a bundle (sha256) was uploaded. ``folder_of`` returns the URL of a job's folder. ``wake`` starts
     the next reconciler pass."""
 
@@ -62,10 +64,17 @@ class Service:
         self._secrets = secrets
         self._bundle_exists = bundle_exists
         self._stored, self._inventory = stored, inventory
-        self._origins = Origins(store, inventory)
         self._folder_of = folder_of
         self._new_id = new_id or new_job_id
         self._planning = threading.Lock()
+
+    @property
+    def _queries(self) -> JobQueries:
+        return self._store.queries(self.principal)
+
+    @property
+    def _origins(self) -> Origins:
+        return Origins(self._queries, self._inventory)
 
     def submit(self, spec: JobSpec, idempotency_key: str | None, body_hash: str) -> tuple[Job, bool]:
         """Create a job, or find the one that the same key created before. Return it and whether it is new. ``body_hash``: of the spec
@@ -120,7 +129,7 @@ class Service:
 
     def job(self, ref: str) -> Job:
         """Return the job with this id, else the newest job with this name; active jobs win. Raises NotFound ``job_not_found``."""
-        job = self._store.job(ref)
+        job = self._queries.job(ref)
         if job is None:
             raise NotFound("job_not_found", f"no job has the id or name {ref!r}; `keepstep ls` lists them")
         return job
@@ -221,11 +230,11 @@ class Service:
             raise Refused("id_needed", f"{job_id!r} is not a job id; deletion is final, so it needs the id; run `keepstep ls` to see it")
         job = self.job(job_id)
         check(Verb.DELETE, job)
-        newest = self._store.attempt(job.id, job.attempt)
+        newest = self._queries.attempt(job.id, job.attempt)
         if newest is not None and newest.state is not AttemptState.ENDED:
             text = f"KeepStep is still cleaning up after attempt {newest.number} of job {job.id}; try again in a moment"
             raise Refused("job_not_removed", text)
-        if steps := self._store.pinned(job.id):
+        if steps := self._queries.pinned(job.id):
             raise Refused(
                 "checkpoint_pinned", f"job {job.id} has pinned checkpoints (steps {', '.join(map(str, steps))}); unpin them first"
             )
@@ -244,7 +253,7 @@ class Service:
 
     def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident:
         """Return the incident with this key. Raises NotFound ``incident_not_found``."""
-        found = self._store.incident(job_id, attempt, generation, number)
+        found = self._queries.incident(job_id, attempt, generation, number)
         if found is None:
             text = f"job {job_id} has no incident in attempt {attempt}, generation {generation}; `keepstep incidents` lists them"
             raise NotFound("incident_not_found", text)
@@ -253,7 +262,7 @@ class Service:
     def checkpoint(self, ref: str, step: int) -> Checkpoint:
         """Return the newest checkpoint of a step. Raises NotFound ``job_not_found``, ``checkpoint_not_found``."""
         job = self.job(ref)
-        found = self._store.checkpoint(job.id, step)
+        found = self._queries.checkpoint(job.id, step)
         if found is None:
             raise NotFound("checkpoint_not_found", no_checkpoint(job, step))
         return found
@@ -334,7 +343,7 @@ class Service:
 
     def _one(self, ref: str) -> Job:
         """Return the job that an operation refers to. Raises Refused ``ambiguous_name`` if several active jobs share the name."""
-        active = [] if JOB_ID.fullmatch(ref) else self._store.active(ref)
+        active = [] if JOB_ID.fullmatch(ref) else self._queries.active(ref)
         if len(active) > 1:
             ids = ", ".join(job.id for job in active)
             raise Refused("ambiguous_name", f"several active jobs have the name {ref!r}: {ids}; use an id instead")

@@ -9,7 +9,6 @@ import time
 
 import pytest
 
-from orchestrator.bootstrap import database_failures
 from tests.api.conftest import Running
 
 
@@ -38,9 +37,9 @@ def test_waiting_and_following_survive_a_database_outage(
     assert process.stdout is not None
     while begun not in (line := process.stdout.readline()):
         assert line, "it ended too soon"
-    before = database_failures()
+    before = server.control.database_failures()
     with server.without_database():
-        while database_failures() < before + asked:
+        while server.control.database_failures() < before + asked:
             assert process.poll() is None, process.stdout.read()
             time.sleep(0.01)
     server.http.post(f"/api/v1/jobs/{job}/cancel")

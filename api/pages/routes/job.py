@@ -21,12 +21,12 @@ from api.pages.views.timeline import Curve, main_metric, ranges, timeline
 from api.server import threads
 from api.server.context import Cursor, Number, Ref, ServerContext
 from api.server.pagination import page_of
-from orchestrator.bootstrap import Control
 from orchestrator.core import job_warnings
 from orchestrator.core.model import Event, Job
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.costs import Ledger
 from orchestrator.jobs.metric_history import MetricHistory
+from orchestrator.use_cases import UseCases
 from workers.contract.messages import Incident
 
 FEW, PAGE = 5, 50  # rows on the job's page, and on the page of a list
@@ -100,12 +100,12 @@ def incident_page(
     return _page(request, "job/incident.html", job=job, incident=incident, view=view, currency=here.costs.currency)
 
 
-def _records(here: Control, ref: str) -> tuple[Job, Ledger, list[Incident]]:
+def _records(here: UseCases, ref: str) -> tuple[Job, Ledger, list[Incident]]:
     job = here.service.job(ref)
     return job, here.costs.ledger(job), here.queries.brief_incidents(job.id)
 
 
-def _warnings(here: Control, job: Job) -> list[Event]:
+def _warnings(here: UseCases, job: Job) -> list[Event]:
     return here.queries.warnings([job.id])[job.id]
 
 
@@ -128,7 +128,7 @@ def _curve(history: MetricHistory, wanted: str, since: float | None) -> Curve:
 
 def _overview(
     request: Request,
-    here: Control,
+    here: UseCases,
     job: Job,
     ledger: Ledger,
     incidents: list[Incident],
@@ -155,7 +155,7 @@ def _overview(
 
 
 def _views(
-    here: Control, job: Job, incidents: list[Incident], warnings: list[Event], limit: int, cursor: str | None
+    here: UseCases, job: Job, incidents: list[Incident], warnings: list[Event], limit: int, cursor: str | None
 ) -> tuple[list[IncidentView], str | None]:
     """Return a page of incidents with their costs and warnings, newest first, and the next cursor."""
     indexes, following = page_of(range(len(incidents))[::-1], limit, cursor)
@@ -166,5 +166,5 @@ def _views(
     return [replace(view, cost=costs[index - indexes[-1]].cost()) for index, view in views.items()], following
 
 
-def _list(request: Request, here: Control, job: Job, kind: str, rows: Sequence[object], following: str | None, **more: Any) -> Response:
+def _list(request: Request, here: UseCases, job: Job, kind: str, rows: Sequence[object], following: str | None, **more: Any) -> Response:
     return _page(request, "job/list.html", job=job, kind=kind, rows=rows, following=following, currency=here.costs.currency, **more)

@@ -55,7 +55,7 @@ def resume(here: ServerContext, ref: Ref) -> Response:
 @router.post("/drill")
 def drill(here: ServerContext, ref: Ref, form: Form) -> Response:
     asked = validated(DrillForm, form)
-    if not here.store.use_ticket(f"drill {asked.key}", here.clock.now()):
+    if not here.use_ticket(f"drill {asked.key}", here.clock.now()):
         raise ApiProblem(409, "form_used", "this form was sent twice, and only the first time counts. See the job's events for the result")
     here.service.drill(ref, asked.fault, asked.rank)
     return redirect(f"/jobs/{here.service.job(ref).id}")

@@ -14,9 +14,9 @@ from api.server import threads
 from api.server.context import Cursor, ServerContext
 from api.server.errors import ApiProblem
 from api.server.routes.jobs import parse_labels
-from orchestrator.bootstrap import Control
 from orchestrator.core.nodes.advice import raised_alarms
 from orchestrator.core.states import ACTIVE, JobState
+from orchestrator.use_cases import UseCases
 
 router = APIRouter(route_class=threads.Route)
 STATES = (*ACTIVE, JobState.FAILED, JobState.SUCCEEDED, JobState.CANCELLED)
@@ -57,7 +57,7 @@ def jobs_page(
     )
 
 
-def _cluster(here: Control) -> dict[str, object]:
+def _cluster(here: UseCases) -> dict[str, object]:
     records = here.nodes.stored_records()
     capacity = nodes.capacity(records)
     return {
@@ -66,5 +66,5 @@ def _cluster(here: Control) -> dict[str, object]:
         "uses": nodes.USES,
         "urgent": sum(nodes.urgency(record) is nodes.Urgency.NEEDS_YOU for record in records),
         "alarms": raised_alarms(here.nodes.alarms()),
-        "problem": here.cluster_problem(),
+        "problem": here.status.cluster_problem(),
     }

@@ -10,7 +10,6 @@ from fastapi import APIRouter, Request, Response
 from api.pages import forms
 from api.pages.rendering import page, redirect
 from api.server import auth, connections, sessions
-from api.server.context import ServerContext
 from api.server.errors import ApiProblem
 from orchestrator.errors import Unavailable
 
@@ -33,11 +32,11 @@ async def home() -> Response:
 
 
 @public.get("/login")
-async def login_form(request: Request, here: ServerContext, next: str = HOME, code: str = "") -> Response:
+async def login_form(request: Request, next: str = HOME, code: str = "") -> Response:
     """Show the form, or exchange the ``code`` of a login link for a session."""
     credentials, wanted = auth.of(request), destination(next)
     link_id = credentials.links.id_of(code)
-    if link_id is not None and await sessions.THREADS.run(here.store.use_ticket, link_id, here.clock.now()):
+    if link_id is not None and await credentials.sessions.use_link(link_id):
         return await _signed_in(request, wanted)
     if await credentials.sessions.active(request):
         return redirect(wanted)

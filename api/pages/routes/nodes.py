@@ -21,6 +21,8 @@ from orchestrator.core.nodes.advice import raised_alarms
 from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.core.spec_errors import InvalidSpec
 from orchestrator.errors import Refused
+from orchestrator.node_service import NodeService
+from orchestrator.use_cases import UseCases
 
 router = APIRouter(route_class=threads.Route)
 Action = Literal["cordon", "drain", "uncordon", "check", "clear"]
@@ -45,7 +47,7 @@ def nodes_page(request: Request, here: ServerContext, q: Search = "", cursor: Cu
         counts=Counter(urgency[record.name] for record in found),
         capacity=nodes.capacity(records),
         raised=raised_alarms(here.nodes.alarms()),
-        cluster_problem=here.cluster_problem(),
+        cluster_problem=here.status.cluster_problem(),
         q=q,
         cursor=cursor,
         following=following,
@@ -62,7 +64,7 @@ def node_page(request: Request, here: ServerContext, name: Name) -> Response:
         job_names=here.queries.job_names(view.jobs),
         actions=nodes.actions(view.record),
         history=here.nodes.history(view.record.name, HISTORY),
-        cluster_problem=here.cluster_problem(),
+        cluster_problem=here.status.cluster_problem(),
     )
 
 
@@ -75,16 +77,16 @@ def confirm_node_action(request: Request, here: ServerContext, name: Name, actio
 @router.post("/nodes/{name}/{action}")
 def act_on_node(request: Request, here: ServerContext, name: Name, action: Action, form: Form) -> Response:
     try:
-        actor, reason = _who_and_why(request, form)
+        service, reason = _who_and_why(here, form)
         match action:
             case "cordon" | "drain":
-                view = here.nodes.cordon(name, actor, reason, Wish.DRAINING if action == "drain" else Wish.CORDONED)
+                view = service.cordon(name, reason, Wish.DRAINING if action == "drain" else Wish.CORDONED)
             case "uncordon":
-                view = here.nodes.uncordon(name, actor, reason, force="force" in form)
+                view = service.uncordon(name, reason, force="force" in form)
             case "check":
-                view = here.nodes.check(name, actor, reason)
+                view = service.check(name, reason)
             case "clear":
-                view = here.nodes.clear(name, actor, reason, form.get("condition") or None)
+                view = service.clear(name, reason, form.get("condition") or None)
     except Refused as refused:
         return _confirmation(request, here.nodes.stored_node(name).record, [action], form, refused)
     return redirect(nodes.path(view.record))
@@ -98,20 +100,21 @@ def confirm_breaker_reset(request: Request) -> Response:
 @router.post(BREAKER)
 def reset_breaker(request: Request, here: ServerContext, form: Form) -> Response:
     try:
-        here.nodes.reset_breaker(*_who_and_why(request, form))
+        service, reason = _who_and_why(here, form)
+        service.reset_breaker(reason)
     except Refused as refused:
         return page(request, "nodes/breaker.html", 422, form=form, refused=refused)
     return redirect("/nodes")
 
 
-def _who_and_why(request: Request, form: Form) -> tuple[str, str]:
-    """Return actor and reason. Raises Refused if they break the limits of the REST API."""
+def _who_and_why(here: UseCases, form: Form) -> tuple[NodeService, str]:
+    """Return the operations in the actor's name, and the reason. Raises Refused if the fields break the limits of the REST API."""
     try:
         asked = validated(NodeRequest, {"reason": form.get("reason", ""), "actor": form.get("actor", "").strip()})
     except InvalidSpec as error:
         first = error.problems[0]
         raise Refused("invalid_input", first.message, first.field) from error
-    return asked.by(request), asked.reason
+    return asked.signed(here), asked.reason
 
 
 def _confirmation(request: Request, record: NodeRecord, actions: list[str], form: Form, refused: Refused | None = None) -> Response:

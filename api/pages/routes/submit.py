@@ -27,7 +27,6 @@ from api.server.routes.bundles import LIMITS, STORE_S
 from api.server.routes.jobs import RetryRequest, fingerprint
 from keepstep.client.errors import BadInput
 from orchestrator.adapters.storage.zip_check import BadBundle
-from orchestrator.bootstrap import Control
 from orchestrator.core.model import Job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_changes import with_changes
@@ -35,6 +34,7 @@ from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.verbs import Verb
 from orchestrator.errors import NotFound, Refused, Unavailable
 from orchestrator.jobs.service import check
+from orchestrator.use_cases import UseCases
 
 router = APIRouter(route_class=threads.Route)
 THREADS = threads.Threads("submit-form")
@@ -76,7 +76,7 @@ async def retry(here: ServerContext, request: Request, ref: Ref, form: forms.For
     return await _advance(here, request, await THREADS.run(here.service.job, ref), forms.validated(Draft, form))
 
 
-async def _advance(here: Control, request: Request, parent: Job | None, draft: Draft) -> Response:
+async def _advance(here: UseCases, request: Request, parent: Job | None, draft: Draft) -> Response:
     """Go to the stage that the form asks for, or back to the editor with what was typed and what is wrong."""
     if draft.stage == "edit":
         return _editor(request, parent, draft)
@@ -95,7 +95,7 @@ async def _advance(here: Control, request: Request, parent: Job | None, draft: D
         return _editor(request, parent, draft, 503, FieldError("", f"{error}; {advice}"))
 
 
-async def _chosen_code(here: Control, draft: Draft, upload: IO[bytes] | None) -> str:
+async def _chosen_code(here: UseCases, draft: Draft, upload: IO[bytes] | None) -> str:
     """Return the bundle that the form chooses; empty if it leaves that to the spec."""
     if upload is not None and draft.code_of:
         raise InvalidSpec(FieldError("code", "choose either a zip or another job, not both"))
@@ -109,7 +109,7 @@ async def _chosen_code(here: Control, draft: Draft, upload: IO[bytes] | None) ->
     return source.spec.bundle
 
 
-def _store(here: Control, upload: IO[bytes]) -> str:
+def _store(here: UseCases, upload: IO[bytes]) -> str:
     with upload, tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
         shutil.copyfileobj(upload, file)
         file.seek(0)
@@ -118,7 +118,7 @@ def _store(here: Control, upload: IO[bytes]) -> str:
     return sha256
 
 
-def _review(here: Control, request: Request, parent: Job | None, draft: Draft, spec: JobSpec) -> Response:
+def _review(here: UseCases, request: Request, parent: Job | None, draft: Draft, spec: JobSpec) -> Response:
     changes = spec_form.changes(parent.spec, spec) if parent else {}
     if parent is None:
         origin = here.service.starts_from(spec)
@@ -129,7 +129,7 @@ def _review(here: Control, request: Request, parent: Job | None, draft: Draft, s
     return page(request, "submit/review.html", 200, parent=parent, draft=draft, **shown)
 
 
-def _start(here: Control, parent: Job | None, draft: Draft, spec: JobSpec) -> Job:
+def _start(here: UseCases, parent: Job | None, draft: Draft, spec: JobSpec) -> Job:
     if parent is None:
         return here.service.submit(spec, str(draft.key), fingerprint(spec))[0]
     return here.service.retry(parent.id, draft.start_step(), str(draft.key), spec_form.changes(parent.spec, spec))[0]

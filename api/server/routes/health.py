@@ -9,7 +9,7 @@ from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
 
 from api.server import threads
-from api.server.context import ServerContext
+from api.server.context import ServerStatus
 from api.server.errors import RETRY_AFTER_S, documented
 from orchestrator.errors import Unavailable
 from workers.contract.messages import SCHEMA
@@ -47,17 +47,17 @@ async def healthz() -> Health:
 
 
 @router.get("/readyz", summary="Check whether jobs are managed", responses={503: {"model": Ready, "description": "Not ready"}})
-def readyz(here: ServerContext) -> JSONResponse:
+def readyz(status: ServerStatus) -> JSONResponse:
     """Returns 200 if the database accepts writes and the control loop finished a pass within the last 30 s, on whichever server leads.
     Otherwise returns 503. Needs no token."""
-    age, detail, problem = None, "the database responds and the reconciler works", here.cluster_problem()
+    age, detail, problem = None, "the database responds and the reconciler works", status.cluster_problem()
     try:
-        age = here.pass_age_s()
-        here.store.ping()
+        age = status.pass_age_s()
+        writable = status.database_writable()
     except Unavailable:
         detail = "the database does not respond"
     else:
-        if not here.store.writable():
+        if not writable:
             detail = "the database cannot be written; check whether it is read-only, locked, or out of disk space"
         elif age is None:
             detail = "the reconciler has not finished its first pass"

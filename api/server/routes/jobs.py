@@ -18,11 +18,11 @@ from api.server.errors import documented, invalid
 from api.server.pagination import Page
 from keepstep.client import answers
 from keepstep.client.drills import Fault
-from orchestrator.bootstrap import Control
 from orchestrator.core.model import Job
 from orchestrator.core.spec import JobSpec, without_values
 from orchestrator.core.spec_values import LabelName, LabelValue, refuse
 from orchestrator.core.states import JobState
+from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/jobs", tags=["jobs"], route_class=threads.Route)
 LABELS = TypeAdapter(dict[LabelName, LabelValue])
@@ -94,7 +94,7 @@ async def _with_bundle(here: ServerContext, spec: Submitted) -> JobSpec:
     return spec
 
 
-async def _keep_bundle(here: Control, sha256: object) -> None:
+async def _keep_bundle(here: UseCases, sha256: object) -> None:
     """Renew a bundle if it exists, so that retention keeps it until the job is saved. Uses separate threads, because storage may hang."""
     if isinstance(sha256, str):
         await threads.BUNDLES.ask(here.bundles.renew, sha256)
@@ -132,16 +132,16 @@ def submit(
     return _made(here, request, response, job, created)
 
 
-def _out(here: Control, job: Job) -> answers.Job:
+def _out(here: UseCases, job: Job) -> answers.Job:
     return _all_out(here, [job])[0]
 
 
-def _all_out(here: Control, jobs: list[Job]) -> list[answers.Job]:
+def _all_out(here: UseCases, jobs: list[Job]) -> list[answers.Job]:
     warnings = here.queries.warnings([job.id for job in jobs])
     return [job_answer(job, warnings[job.id], here.folder_of(job), here.clock.now()) for job in jobs]
 
 
-def _made(here: Control, request: Request, response: Response, job: Job, created: bool) -> answers.Job:
+def _made(here: UseCases, request: Request, response: Response, job: Job, created: bool) -> answers.Job:
     response.status_code = 201 if created else 200
     response.headers["Location"] = str(request.app.url_path_for("job", ref=job.id))
     return _out(here, job)

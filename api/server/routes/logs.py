@@ -12,8 +12,8 @@ from api.server.errors import ApiProblem, documented, invalid
 from api.server.streaming import EVENTS, Stream
 from keepstep.client import answers
 from orchestrator.adapters.storage import log_search
-from orchestrator.bootstrap import Control
 from orchestrator.core.model import Job
+from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/jobs/{ref}", tags=["logs"], route_class=threads.Route)
 ANSWER = "Plain text. With `Accept: text/event-stream`, a stream of the events `log`, `job` and `end`"
@@ -79,7 +79,7 @@ async def search_logs(
 
 
 async def find_lines(
-    here: Control, job: Job, text: str, rank: int | None, generation: int | None, limit: int, wait_s: float
+    here: UseCases, job: Job, text: str, rank: int | None, generation: int | None, limit: int, wait_s: float
 ) -> log_search.Found:
     """Search in the threads of the job's storage. Raises ApiProblem 404, Unavailable."""
     _check_exists(job, rank, generation)

@@ -17,7 +17,6 @@ from prometheus_client.registry import Collector
 from api.server import threads
 from api.server.context import ServerContext
 from api.server.errors import documented
-from orchestrator.bootstrap import database_failures
 from orchestrator.core.ledger.totals import Totals
 from orchestrator.core.metrics import JobMetrics, Spread
 from orchestrator.core.nodes.advice import NodeStatus
@@ -37,12 +36,12 @@ def metrics(here: ServerContext) -> Response:
     database does not respond."""
     found: list[Metric] = []
     with suppress(Unavailable):  # metrics of this process do not need the database
-        found += _of_loop(here.pass_age_s())
+        found += _of_loop(here.status.pass_age_s())
         found += _of_jobs(here.queries.figures(), here.clock.now())
         found += _of_usage(here.costs.overall(), here.costs.currency)
-        found += _of_nodes(here.nodes.stored(), here.store.nodes.alarms())
+        found += _of_nodes(here.nodes.stored(), here.nodes.alarms())
     registry = CollectorRegistry()
-    registry.register(_Collected([*found, *_of_server(here.work(), database_failures())]))
+    registry.register(_Collected([*found, *_of_server(here.status.work(), here.status.database_failures())]))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
 
 

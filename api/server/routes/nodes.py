@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Depends, Path, Request, Response
+from fastapi import APIRouter, Depends, Path, Response
 from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from api.server import threads
@@ -15,11 +15,11 @@ from api.server.context import Cursor, Limit, ServerContext
 from api.server.errors import documented
 from api.server.pagination import Page, page_of
 from keepstep.client import answers
-from orchestrator.bootstrap import Control
 from orchestrator.core.model import Wish
 from orchestrator.core.nodes.records import KEEPSTEP
 from orchestrator.core.spec_values import Visible, refuse
-from orchestrator.node_service import NodeView
+from orchestrator.node_service import NodeService, NodeView
+from orchestrator.use_cases import UseCases
 
 router = APIRouter(tags=["nodes"], route_class=threads.Route)
 Name = Annotated[str, Path(min_length=1, max_length=255, description="Node name or id, 1 to 255 characters.")]
@@ -42,8 +42,9 @@ class NodeRequest(BaseModel):
             raise refuse(f"{KEEPSTEP} stands for automatic actions; use your own name")
         return actor
 
-    def by(self, request: Request) -> str:
-        return self.actor or (request.client.host if request.client else "unknown")
+    def signed(self, here: UseCases) -> NodeService:
+        """Return the operations on nodes, with ``actor`` as the principal's name."""
+        return here.nodes.acting_for(here.principal.named(self.actor))
 
 
 class UncordonRequest(NodeRequest):
@@ -77,15 +78,15 @@ def node(here: ServerContext, name: Name) -> answers.Node:
 
 
 @router.post("/nodes/{name}/cordon", summary="Cordon a node", responses=documented(404, 413, 422), openapi_extra=body(NodeRequest))
-def cordon(here: ServerContext, name: Name, asked: Asked, request: Request) -> answers.Node:
+def cordon(here: ServerContext, name: Name, asked: Asked) -> answers.Node:
     """Keeps new jobs off the node until a person uncordons it. Running jobs stay. This also stops a drain that a person asked for."""
-    return _whole(here, here.nodes.cordon(name, asked.by(request), asked.reason))
+    return _whole(here, asked.signed(here).cordon(name, asked.reason))
 
 
 @router.post("/nodes/{name}/drain", summary="Drain a node", responses=ACCEPTED | documented(404, 413, 422), openapi_extra=body(NodeRequest))
-def drain(here: ServerContext, name: Name, asked: Asked, request: Request, response: Response) -> answers.Node:
+def drain(here: ServerContext, name: Name, asked: Asked, response: Response) -> answers.Node:
     """Cordons the node and moves its jobs to other nodes. Returns 202 while it has jobs. When all have left, its `status` is `drained`."""
-    view = here.nodes.cordon(name, asked.by(request), asked.reason, Wish.DRAINING)
+    view = asked.signed(here).cordon(name, asked.reason, Wish.DRAINING)
     response.status_code = 202 if view.jobs else 200
     return _whole(here, view)
 
@@ -93,12 +94,10 @@ def drain(here: ServerContext, name: Name, asked: Asked, request: Request, respo
 @router.post(
     "/nodes/{name}/uncordon", summary="Uncordon a node", responses=documented(404, 409, 413, 422), openapi_extra=body(UncordonRequest)
 )
-def uncordon(
-    here: ServerContext, name: Name, asked: Annotated[UncordonRequest, Depends(json_body(UncordonRequest))], request: Request
-) -> answers.Node:
+def uncordon(here: ServerContext, name: Name, asked: Annotated[UncordonRequest, Depends(json_body(UncordonRequest))]) -> answers.Node:
     """Lets the node take jobs again at once, and forgets its strikes. While its monitor or a check shows a fault, KeepStep's own cordon
     stays unless you use `force`. Returns 409 if that is the only cordon."""
-    return _whole(here, here.nodes.uncordon(name, asked.by(request), asked.reason, asked.force))
+    return _whole(here, asked.signed(here).uncordon(name, asked.reason, asked.force))
 
 
 @router.post(
@@ -108,11 +107,11 @@ def uncordon(
     responses=documented(404, 409, 413, 422),
     openapi_extra=body(NodeRequest),
 )
-def check(here: ServerContext, name: Name, asked: Asked, request: Request) -> answers.Node:
+def check(here: ServerContext, name: Name, asked: Asked) -> answers.Node:
     """Starts an active check. A cordoned node without jobs is checked under load, and KeepStep lifts its own cordon if it passes. Other
     nodes get a quick check. When `pending_check` is null again, `last_check` has the result. Returns 409 if the node is lost or is not
     a worker."""
-    return _whole(here, here.nodes.check(name, asked.by(request), asked.reason))
+    return _whole(here, asked.signed(here).check(name, asked.reason))
 
 
 @router.post(
@@ -122,11 +121,11 @@ def check(here: ServerContext, name: Name, asked: Asked, request: Request) -> an
     openapi_extra=body(ClearRequest),
 )
 def clear(
-    here: ServerContext, name: Name, asked: Annotated[ClearRequest, Depends(json_body(ClearRequest))], request: Request, response: Response
+    here: ServerContext, name: Name, asked: Annotated[ClearRequest, Depends(json_body(ClearRequest))], response: Response
 ) -> answers.Node:
     """Ends conditions after a repair. A fault that persists comes back. If KeepStep cordoned the node, it then checks the node under load
     and takes it back. Returns 202 until the node's monitor has cleared its conditions."""
-    view = here.nodes.clear(name, asked.by(request), asked.reason, asked.condition)
+    view = asked.signed(here).clear(name, asked.reason, asked.condition)
     response.status_code = 202 if view.record.pending_clear else 200
     return _whole(here, view)
 
@@ -138,12 +137,12 @@ def cluster(here: ServerContext) -> answers.Cluster:
 
 
 @router.post("/cluster/reset-breaker", summary="Reset the circuit breaker", responses=documented(413, 422), openapi_extra=body(NodeRequest))
-def reset_breaker(here: ServerContext, asked: Asked, request: Request) -> answers.Cluster:
+def reset_breaker(here: ServerContext, asked: Asked) -> answers.Cluster:
     """Lets KeepStep cordon nodes again, including those that have a fault now. Does nothing unless the breaker has tripped."""
-    here.nodes.reset_breaker(asked.by(request), asked.reason)
+    asked.signed(here).reset_breaker(asked.reason)
     return cluster(here)
 
 
-def _whole(here: Control, view: NodeView) -> answers.Node:
+def _whole(here: UseCases, view: NodeView) -> answers.Node:
     name = view.record.name
     return node_answer(view, here.nodes.usage([view]).get(name), here.nodes.history(name, HISTORY))

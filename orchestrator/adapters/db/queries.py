@@ -18,6 +18,7 @@ from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCID
 from orchestrator.core.metrics import JobMetrics
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.states import FINAL, JobState
+from orchestrator.principal import Principal
 from workers.contract.messages import Incident
 
 T = TypeVar("T")
@@ -35,10 +36,10 @@ _WARNINGS = select(EVENTS).where(EVENTS.c.reason.in_([*map(str, WARNINGS)]), EVE
 
 class JobQueries:
     """Every method is one transaction. Raises Unavailable if the database does not respond, Unreadable if a requested record is damaged.
-    Lists skip such records. Thread-safe."""
+    Lists skip such records. So far, every ``principal`` sees all jobs. Thread-safe."""
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+    def __init__(self, engine: Engine, principal: Principal) -> None:
+        self._engine, self.principal = engine, principal
 
     def job(self, ref: str) -> Job | None:
         """Return the job with this id, else the newest job with this name; active jobs win."""

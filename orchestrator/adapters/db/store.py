@@ -34,6 +34,7 @@ from orchestrator.core.model import Attempt, Event, Job
 from orchestrator.core.notices import about_job
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import KeyReused, Unreadable
+from orchestrator.principal import SERVER, Principal
 from workers.contract.messages import CheckpointCheck, CheckpointRecord
 
 _log = logging.getLogger(__name__)
@@ -58,9 +59,13 @@ class SqlStore(JobQueries):
     """Jobs in SQLite or PostgreSQL. Thread-safe. ``engine`` comes from ``open_engine``; ``schema.upgrade`` creates the tables."""
 
     def __init__(self, engine: Engine) -> None:
-        super().__init__(engine)
+        super().__init__(engine, SERVER)
         self._write_probe = WriteProbe(engine)
         self.nodes, self.outbox, self.ledger = SqlNodes(engine), SqlOutbox(engine), SqlLedger(engine)
+
+    def queries(self, principal: Principal) -> JobQueries:
+        """Return the queries for ``principal``, without a way to write."""
+        return JobQueries(self._engine, principal)
 
     def close(self) -> None:
         """Close idle connections."""

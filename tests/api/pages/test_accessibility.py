@@ -66,7 +66,7 @@ def add_nodes(server: Running) -> None:
         store.save(plan_nodes(NodeWorld(store.records(), listed, reports=reports), now), None)
     store.save(NodePlan(alarms={"breaker_since": now}), None)
     store.save_usage(dict.fromkeys(reports, usage), server.control.leadership.require())
-    server.control.nodes.cordon("node-7", "ann", LONG)
+    server.control.nodes.acting_for(make.ANN).cordon("node-7", LONG)
 
 
 def ugly_pages(server: Running) -> dict[str, str]:

@@ -85,7 +85,7 @@ def test_advice_links_to_the_node_of_a_slow_rank(server: Running, visitor: Visit
 def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "PAGE", 2)
     sicken(server, cluster.nodes(), "node2")
-    server.control.nodes.cordon("node1", "ann", "new fan")
+    server.control.nodes.acting_for(make.ANN).cordon("node1", "new fan")
     first = visitor.get("/nodes")
     assert re.search("1 of 3 nodes needs you.*node2.*fell off the bus.*by KeepStep.*Reboot.*node1.*new fan.*by ann", text(first))
     assert link(first, "uncordon it") == "/nodes/node1/uncordon"

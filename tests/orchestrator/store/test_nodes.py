@@ -21,7 +21,7 @@ from orchestrator.core.plan import place_or_explain
 from orchestrator.errors import Conflict, LeaseLost
 from orchestrator.loop.node_pass import MAX_CALLS, NodePass
 from orchestrator.node_service import NodeService
-from tests.orchestrator.make import job, node
+from tests.orchestrator.make import ANN, job, node
 from tests.orchestrator.nodes.fleet import PASSED, failure, fault
 from tests.orchestrator.store.values import new_job, submitted
 from tests.simulation.clock import SimClock, at_once
@@ -35,7 +35,7 @@ class Site:
     def __init__(self, engine: Engine, size: int = 3, gpus: int = 0) -> None:
         self.engine, self.store, self.clock, self.sick = engine, SqlNodes(engine), SimClock(), set[str]()
         self.listed = tuple(node(f"n{n}", gpus=gpus) for n in range(size))
-        self.service = NodeService(self.store, self, self.clock, threading.Event())
+        self.service = NodeService(self.store, self, self.clock, threading.Event()).acting_for(ANN)
         self.meanwhile: Any = lambda: None
         self.restart()
 
@@ -72,7 +72,7 @@ def test_the_server_may_die_after_any_pass(engine: Engine) -> None:
         site.sick = {"n0"}
         for number in range(7):
             if number == 2:
-                assert site.service.clear("n0", "ann", "rebooted").record.wish == "draining"
+                assert site.service.clear("n0", "rebooted").record.wish == "draining"
             site.look()
             site.sick = set()
             if number == dies_after:
@@ -97,7 +97,7 @@ def test_a_cordon_during_a_pass_is_kept(engine: Engine, known: bool) -> None:
     site = Site(engine)
     if known:
         site.look()
-    site.meanwhile = lambda: site.service.cordon("n1", "ann", "new fan")
+    site.meanwhile = lambda: site.service.cordon("n1", "new fan")
     with pytest.raises(Conflict):
         site.look()
     assert [n.wish for n in site.look().nodes] == ["schedulable", "cordoned", "schedulable"]
@@ -110,7 +110,7 @@ def test_the_breaker_stays_until_a_person_resets_it(engine: Engine) -> None:
     site.restart()
     assert [n.wish for n in site.look().nodes].count("draining") == 3
     assert "circuit breaker" in site.service.node("n3").advice.next_step
-    site.service.reset_breaker("ann", "they are really broken")
+    site.service.reset_breaker("they are really broken")
     assert ([n.wish for n in site.look().nodes].count("draining"), site.store.alarms().breaker_since) == (4, None)
     assert [(e.reason, e.actor) for e in site.store.history(None, 9)] == [("BreakerTripped", "keepstep"), ("BreakerReset", "ann")]
 
@@ -126,11 +126,11 @@ def test_checks_that_hang_are_few_and_hold_jobs_up_only_briefly(engine: Engine) 
 
 def test_a_damaged_record_keeps_its_cordon(engine: Engine) -> None:
     site = Site(engine)
-    site.service.cordon("n0", "ann", "new fan")
+    site.service.cordon("n0", "new fan")
     with engine.begin() as connection:
         connection.execute(update(NODES).values(manual="{"))
     assert site.look().nodes[0].wish == "cordoned"
-    assert site.service.uncordon("n0", "ann", "done").advice.status == "healthy"
+    assert site.service.uncordon("n0", "done").advice.status == "healthy"
 
 
 def test_blame_that_moves_gives_one_strike(engine: Engine, store: SqlStore) -> None:

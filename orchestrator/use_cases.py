@@ -1,0 +1,61 @@
+"""What routes and pages can reach. ``Control.use_cases`` creates it for each request, and needs a principal for that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+from orchestrator.adapters.db.queries import JobQueries
+from orchestrator.adapters.storage.bundles import Bundles
+from orchestrator.adapters.storage.logs import LogStore
+from orchestrator.core.group_spec import Roots, storage_url
+from orchestrator.core.model import Job
+from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.metric_history import MetricHistory
+from orchestrator.jobs.profiles import Profiles
+from orchestrator.jobs.service import Service
+from orchestrator.loop.reconciler import Work
+from orchestrator.node_service import NodeService
+from orchestrator.ports import Clock
+from orchestrator.principal import Principal
+
+
+class Status(Protocol):
+    """The health of the server itself. It reveals nothing about jobs or nodes, so it needs no principal."""
+
+    def pass_age_s(self) -> float | None: ...
+
+    def work(self) -> Work | None: ...
+
+    def cluster_problem(self) -> str | None: ...
+
+    def database_writable(self) -> bool: ...
+
+    def database_failures(self) -> int: ...
+
+
+@dataclass(frozen=True)
+class UseCases:
+    """Everything that ``principal`` can ask for. ``use_ticket``: see ``SqlStore``."""
+
+    principal: Principal
+    service: Service
+    queries: JobQueries
+    nodes: NodeService
+    costs: Costs
+    profiles: Profiles
+    bundles: Bundles
+    roots: Roots
+    clock: Clock
+    status: Status
+    use_ticket: Callable[[str, float], bool]
+
+    def folder_of(self, job: Job) -> str:
+        return storage_url(job.id, job.spec, self.roots)
+
+    def metrics_of(self, job: Job) -> MetricHistory:
+        return MetricHistory(self.folder_of(job))
+
+    def logs_of(self, job: Job) -> LogStore:
+        return LogStore(self.folder_of(job))
