@@ -24,7 +24,7 @@ from sqlalchemy import insert
 
 from api.server import connections, serve
 from api.server.app import create_app
-from keepstep.rank.report import RankPhase
+from keepstep.protocol.report import RankPhase
 from orchestrator.adapters.db.engine import open_engine, writing
 from orchestrator.adapters.db.leases import SqlLeases
 from orchestrator.adapters.db.rows import row

@@ -11,8 +11,8 @@ from typing import Any
 import torch
 
 from keepstep.frameworks.torch import Torch
-from keepstep.rank.environment import read_environment
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
 
 EXAMPLE = Path(__file__).parents[1] / "examples" / "shakespeare"

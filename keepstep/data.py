@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from keepstep.position.feed import EARLY, Feed
-from keepstep.rank.environment import read_environment
+from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.stopwatch import DATA_WAIT, STOPWATCH, timed
 from keepstep.snapshot.tree import StateError, is_torch
 

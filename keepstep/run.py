@@ -29,17 +29,17 @@ from keepstep.frameworks.versions import untested_libraries
 from keepstep.position.epoch_ends import EpochEnds
 from keepstep.position.sources import PREFETCHING, Feeds
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.notes import leave_note
+from keepstep.protocol.rank_config import RankConfig, read_environment
+from keepstep.protocol.report import RankPhase, Source
+from keepstep.protocol.status_page import StatusPage, unix_time
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.claim import claim
-from keepstep.rank.environment import Environment, read_environment
 from keepstep.rank.metric_buffer import MetricBuffer
 from keepstep.rank.metrics import Metrics
-from keepstep.rank.notes import leave_note
 from keepstep.rank.progress import PROGRESS
-from keepstep.rank.report import RankPhase, Source
 from keepstep.rank.restoring import KEEPS_SIZE, indivisible
 from keepstep.rank.roles import serves
-from keepstep.rank.status_page import StatusPage, unix_time
 from keepstep.rank.step_calls import note_calls, repeated_loop
 from keepstep.rank.stopwatch import CHECKPOINT, COMMUNICATION, STOPWATCH
 from keepstep.rank.tracing import Tracer
@@ -70,7 +70,7 @@ class Run:
     a tf.distribute strategy or None. ``job_steps`` counts the finished steps of all stages.
     """
 
-    def __init__(self, environment: Environment, framework: Adapter) -> None:
+    def __init__(self, environment: RankConfig, framework: Adapter) -> None:
         place = environment.place
         self.rank, self.world_size, self.local_rank = place.rank, place.world_size, place.local_rank
         self.device, self.strategy = framework.device, framework.strategy
@@ -601,7 +601,7 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
     return _started
 
 
-def _serve(adapter: type[Serves], environment: Environment) -> NoReturn:
+def _serve(adapter: type[Serves], environment: RankConfig) -> NoReturn:
     """Serve the training ranks until KeepStep ends this process."""
     assert environment.shm is not None
     _server = adapter.serve(environment)

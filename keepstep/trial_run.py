@@ -11,9 +11,9 @@ from keepstep.frameworks.plain import replaces
 from keepstep.frameworks.registry import Adapter
 from keepstep.frameworks.trials import fp32_problem, prepare_comparison, switches
 from keepstep.position.sources import PREFETCHING
-from keepstep.rank.environment import Environment
+from keepstep.protocol.rank_config import RankConfig
+from keepstep.protocol.report import RankPhase
 from keepstep.rank.fingerprints import fingerprints, to_lines
-from keepstep.rank.report import RankPhase
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 
@@ -21,7 +21,7 @@ from keepstep.run import Run
 class TrialRun(Run):
     """Logs fingerprints, pauses where the trial is to be disturbed, and ends the script after the trial's last step."""
 
-    def __init__(self, environment: Environment, framework: Adapter, may_seed: bool) -> None:
+    def __init__(self, environment: RankConfig, framework: Adapter, may_seed: bool) -> None:
         super().__init__(environment, framework)
         assert environment.trial is not None
         self._trial = trial = environment.trial

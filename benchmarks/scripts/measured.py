@@ -15,7 +15,7 @@ import torch.distributed as dist
 from steady import steady
 
 from keepstep.frameworks.torch_timing import Timing
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.stopwatch import STOPWATCH
 
 BLOCK = 4  # steps between two switches; the first does not count

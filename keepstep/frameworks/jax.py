@@ -24,7 +24,7 @@ from keepstep.frameworks.jax_arrays import array_of, fingerprint, is_on_all_rank
 from keepstep.frameworks.jax_settings import JaxSettings
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import Plain, is_generator
-from keepstep.rank.environment import Environment
+from keepstep.protocol.rank_config import RankConfig
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import MAPPINGS, StateError, are_scalars
 
@@ -53,7 +53,7 @@ class Jax(Plain):
         self._resumed = False
 
     @classmethod
-    def join(cls, environment: Environment) -> Jax:
+    def join(cls, environment: RankConfig) -> Jax:
         if environment.place.world_size > 1 and not jax.distributed.is_initialized() and xla_bridge.backends_are_initialized():
             raise RuntimeError("keepstep.start connects the devices of all ranks, so call it before jax.devices() and the first JAX array")
         jax_group.join()

@@ -25,7 +25,7 @@ from jax.experimental.multihost_utils import sync_global_devices
 
 import keepstep.run
 from keepstep.frameworks.jax_cache import use_job_cache
-from keepstep.rank.environment import read_environment
+from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.strangers import cutting_strangers
 
 NEVER_S = 7 * 24 * 3600  # for JAX's time limits, which would abort the healthy ranks; the job's own limits apply instead

@@ -17,7 +17,7 @@ import tensorflow as tf
 from keepstep.frameworks.multi_worker import refuse_keras_3_fit, wait_for_peer
 from keepstep.frameworks.registry import tf_config
 from keepstep.frameworks.tensorflow import TensorFlow
-from keepstep.rank.environment import Environment
+from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.listening import keep_local
 from keepstep.snapshot.writer import RankPosition
 
@@ -34,7 +34,7 @@ class ParameterServer(TensorFlow):
         self._coordinator = tf.distribute.coordinator.ClusterCoordinator(strategy)  # the script gets the same object
 
     @classmethod
-    def join(cls, environment: Environment) -> ParameterServer:
+    def join(cls, environment: RankConfig) -> ParameterServer:
         os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")  # else the chief waits for a dead worker, and never hands its work on
         servers = []
         if "TF_CONFIG" in os.environ:
@@ -52,7 +52,7 @@ class ParameterServer(TensorFlow):
         return cls(strategy, servers)
 
     @classmethod
-    def serve(cls, environment: Environment) -> object:
+    def serve(cls, environment: RankConfig) -> object:
         os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")
         task = tf.distribute.cluster_resolver.TFConfigClusterResolver()
         gpus = gpu_share(len(tf.config.list_physical_devices("GPU")), environment.place) if task.task_type == "worker" else []

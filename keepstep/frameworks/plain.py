@@ -14,8 +14,8 @@ from collections.abc import Collection
 from numbers import Real
 from typing import Any
 
+from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
-from keepstep.rank.environment import Environment
 from keepstep.snapshot.tree import StateError, is_torch
 
 
@@ -27,7 +27,7 @@ class Plain:
     store: Store | None = None
 
     @classmethod
-    def join(cls, _: Environment) -> Plain:
+    def join(cls, _: RankConfig) -> Plain:
         return cls()
 
     def begin(self, parts: dict[str, Any]) -> None:

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from keepstep.frameworks.settings import Settings
+    from keepstep.protocol.rank_config import RankConfig
     from keepstep.rank.agreement import Store
-    from keepstep.rank.environment import Environment
 
 
 @dataclass(frozen=True)
@@ -186,7 +186,7 @@ class Adapter(Protocol):
     store: Store | None  # through which the ranks agree on snapshots; None: each rank decides alone
 
     @classmethod
-    def join(cls, environment: Environment) -> Adapter:
+    def join(cls, environment: RankConfig) -> Adapter:
         """Called by ``keepstep.start``. Join the group of ranks that ``environment`` describes, and return the adapter. With more than one
         rank, MASTER_ADDR and MASTER_PORT say where rank 0 meets the others."""
 
@@ -268,7 +268,7 @@ class Serves(Protocol):
     """For the ``Adapter`` of a strategy with roles."""
 
     @classmethod
-    def serve(cls, environment: Environment) -> object:
+    def serve(cls, environment: RankConfig) -> object:
         """Called instead of ``join`` in a serving rank. Start a server that runs in other threads, and return it."""
 
 

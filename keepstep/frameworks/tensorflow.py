@@ -25,8 +25,8 @@ from keepstep.frameworks.keras_variables import replicas_of, spread, unwrapped
 from keepstep.frameworks.multi_worker import join_workers
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import derive_generators, derive_random, load_into, random_state, refuse, set_random_state, state_of
+from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
-from keepstep.rank.environment import Environment
 from keepstep.rank.store import open_store
 from keepstep.snapshot.tree import StateError
 
@@ -52,7 +52,7 @@ class TensorFlow:
             self.strategy = tf.distribute.MirroredStrategy(_devices(devices))
 
     @classmethod
-    def join(cls, environment: Environment) -> TensorFlow:
+    def join(cls, environment: RankConfig) -> TensorFlow:
         adapter = cls(environment.strategy, environment.devices)
         if environment.strategy == MULTI_WORKER:
             adapter.store = open_store(environment)

@@ -52,8 +52,8 @@ from keepstep.frameworks.torch_profiling import profiled
 from keepstep.frameworks.torch_settings import TorchSettings
 from keepstep.frameworks.torch_timing import Timing
 from keepstep.frameworks.wrapping import uncompiled, unwrap
+from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
-from keepstep.rank.environment import Environment
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
 
@@ -90,7 +90,7 @@ class Torch:
             self.store = dist.distributed_c10d._get_default_store()
 
     @classmethod
-    def join(cls, environment: Environment) -> Torch:
+    def join(cls, environment: RankConfig) -> Torch:
         return cls(environment.place, environment.launched)
 
     def _join(self, place: RankPosition, launched: bool) -> Store:

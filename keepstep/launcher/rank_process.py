@@ -20,10 +20,10 @@ from keepstep.launcher.drills import install_drill_handlers
 from keepstep.launcher.libraries import set_library_ranks
 from keepstep.protocol.messages import LauncherConfig, StartRank
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.report import ErrorReport
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.errors import report_error, write_error
 from keepstep.rank.program import cold_command, parse_python, run
-from keepstep.rank.report import ErrorReport
-from keepstep.rank.status_page import StatusPage
 
 CANNOT_START = 125  # exit code of a rank whose own setup failed
 _PR_SET_PTRACER = 0x59616D61

@@ -19,8 +19,8 @@ import threading
 from pathlib import Path
 
 from keepstep.protocol.messages import OpenStore
+from keepstep.protocol.notes import leave_note
 from keepstep.rank.connections import end_of, was_reset
-from keepstep.rank.notes import leave_note
 from keepstep.rank.strangers import report, stranger
 from keepstep.reasons import EventReason
 from keepstep.snapshot.neighbor import family_of

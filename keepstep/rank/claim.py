@@ -16,10 +16,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.rank.environment import Environment
+from keepstep.protocol.rank_config import RankConfig
+from keepstep.protocol.report import ErrorReport
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.errors import write_error
-from keepstep.rank.report import ErrorReport
-from keepstep.rank.status_page import StatusPage
 from keepstep.snapshot.writer import RankPosition
 
 
@@ -30,7 +30,7 @@ class NestedLauncher(Exception):
 _held: int | None = None  # lock file of this process's claim
 
 
-def claim(environment: Environment, env: Mapping[str, str] = os.environ) -> None:
+def claim(environment: RankConfig, env: Mapping[str, str] = os.environ) -> None:
     """Claim the rank for this process. Raises NestedLauncher.
 
     It also reports the error to the agent, because the launcher in between may hide it or wait for its other processes.

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.report import ErrorReport
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.mask import Mask
-from keepstep.rank.report import ErrorReport
-from keepstep.rank.status_page import StatusPage
 
 TRACEBACK_BYTES = 16_384
 

@@ -17,7 +17,7 @@ from types import NoneType
 from typing import Any, TypeVar, get_args, get_type_hints
 from urllib.parse import quote, quote_plus, unquote, urlsplit
 
-from keepstep.rank.report import Identifier
+from keepstep.protocol.report import Identifier
 
 MIN_BYTES = 6  # shorter values occur in any text
 LONG_BYTES = 16  # names of programs and databases are shorter

@@ -6,8 +6,8 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from keepstep.protocol.status_page import StatusPage, unix_time
 from keepstep.rank.metric_buffer import MetricBuffer
-from keepstep.rank.status_page import StatusPage, unix_time
 
 PERSISTENT = 3  # consecutive reports with a non-finite metric
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from threading import get_native_id
 
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.status_page import StatusPage
 
 
 class Progress:

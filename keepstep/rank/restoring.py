@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from keepstep.rank.environment import Environment, RestoreFrom
+from keepstep.protocol.rank_config import RankConfig, RestoreFrom
 from keepstep.snapshot.elastic import CONSENT, adapt
 from keepstep.snapshot.reader import Restored, read_gathered, read_snapshot, read_staged
 from keepstep.snapshot.tree import StateError, StateUnavailable
@@ -32,7 +32,7 @@ def indivisible(parts: Mapping[str, Any]) -> str | None:
     return None
 
 
-def read_state(environment: Environment, begin: RestoreFrom) -> Restored:
+def read_state(environment: RankConfig, begin: RestoreFrom) -> Restored:
     """Raises StateUnavailable."""
     assert environment.shm is not None
     place = environment.place
@@ -47,7 +47,7 @@ def read_state(environment: Environment, begin: RestoreFrom) -> Restored:
         raise StateUnavailable(f"restore: cannot read the state of step {begin.step}: {error}") from error
 
 
-def stages_of(environment: Environment, state: Restored, elastic: bool) -> tuple[list[SavedStage], int]:
+def stages_of(environment: RankConfig, state: Restored, elastic: bool) -> tuple[list[SavedStage], int]:
     """Return (this rank's state of each stage, the index of the stage that saved them). Raises StateError."""
     if not state.ranks:
         return unpack(state.step, state.shared, state.own)

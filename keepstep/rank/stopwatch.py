@@ -12,8 +12,8 @@ from threading import get_ident
 from time import perf_counter
 from typing import Any, TypeVar
 
+from keepstep.protocol.report import RankPhase, StepTimes
 from keepstep.rank.progress import PROGRESS
-from keepstep.rank.report import RankPhase, StepTimes
 
 T = TypeVar("T")
 DATA_WAIT, COMMUNICATION, CHECKPOINT, BETWEEN_STEPS, COMPILE = range(2, 7)  # positions in StepTimes

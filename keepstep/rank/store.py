@@ -12,8 +12,8 @@ import socket
 import threading
 import time
 
+from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
-from keepstep.rank.environment import Environment
 from keepstep.snapshot.neighbor import family_of
 
 KEPT = 64  # values; together they fit into a socket's buffer, so sending never waits
@@ -22,7 +22,7 @@ ANSWER_S = 1.0  # the longest that a step waits for rank 0
 PAUSE_S = 30.0  # without questions after a timeout, so that a blocked port does not slow down every step
 
 
-def open_store(environment: Environment) -> Store | None:
+def open_store(environment: RankConfig) -> Store | None:
     """Return this rank's side of the store, or None if it runs alone or without KeepStep. Raises OSError if the port is taken."""
     if environment.master is None or environment.place.world_size == 1:
         return None

@@ -14,8 +14,8 @@ from ipaddress import ip_network
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.notes import leave_note
 from keepstep.rank.connections import ESTABLISHED, Address, End, end_of, find_socket, is_listening, is_own_address, own_sockets, tcp_sockets
-from keepstep.rank.notes import leave_note
 from keepstep.reasons import EventReason
 
 TRUSTED_NETWORKS = "KEEPSTEP_TRUSTED_NETWORKS"

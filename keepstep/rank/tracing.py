@@ -11,8 +11,8 @@ from pathlib import Path
 from threading import get_ident, main_thread
 
 from keepstep.frameworks.registry import Adapter, Traces
-from keepstep.rank.report import RankPhase
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.report import RankPhase
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.stopwatch import BETWEEN_STEPS, STOPWATCH
 
 STEPS = 5

@@ -13,7 +13,7 @@ import socket
 import time
 from dataclasses import dataclass, field
 
-from keepstep.rank.report import Identifier
+from keepstep.protocol.report import Identifier
 
 MAX_BYTES = 4 << 20  # larger own state, such as shards, is copied only with checkpoints
 SEND_S = 0.05  # the longest that a step waits for the network

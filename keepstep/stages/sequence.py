@@ -8,8 +8,8 @@ from dataclasses import astuple, replace
 from typing import Any
 
 from keepstep.frameworks.plain import is_generator
-from keepstep.rank.environment import Environment, RestoreFrom
-from keepstep.rank.report import Source
+from keepstep.protocol.rank_config import RankConfig, RestoreFrom
+from keepstep.protocol.report import Source
 from keepstep.rank.restoring import read_state, stages_of
 from keepstep.reasons import EventReason
 from keepstep.snapshot.elastic import CONSENT
@@ -44,7 +44,7 @@ class Stages:
     """``started_at`` tells this start of the rank from others. Raises StateError if an earlier stage broke off, and SystemExit if it was
     stopped. ``store`` is the adapter's, and ``warn`` is ``Run.warn``."""
 
-    def __init__(self, environment: Environment, started_at: float, store: Any, warn: Callable[[EventReason, str, str], None]) -> None:
+    def __init__(self, environment: RankConfig, started_at: float, store: Any, warn: Callable[[EventReason, str, str], None]) -> None:
         self._environment, self._store, self._warn = environment, store, warn
         shm, place = environment.shm, environment.place
         earlier = read_handover(shm, place.rank, place.generation) if shm else None

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from statistics import median, median_low
 
-from keepstep.rank.report import ENOUGH_STEPS, StepTimes
+from keepstep.protocol.report import ENOUGH_STEPS, StepTimes
 from orchestrator.core.model import Attempt
 from orchestrator.core.spec import JobSpec
 from workers.contract.messages import RankReport

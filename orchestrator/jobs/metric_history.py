@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import numpy as np
 
 from keepstep.client.answers import MetricPoint
-from keepstep.rank.status_page import MAX_STEP
+from keepstep.protocol.status_page import MAX_STEP
 from orchestrator.errors import Unavailable
 from workers.metrics.history import History
 from workers.metrics.series import COUNT, MEAN, STEP, TIME, Series

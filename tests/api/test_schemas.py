@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from api.server.answers.jobs import rank_answer
 from api.server.answers.nodes import HISTORY
-from keepstep.rank.report import ErrorReport
+from keepstep.protocol.report import ErrorReport
 from orchestrator.adapters.storage.log_search import MAX_CHARACTERS
 from orchestrator.core.spec_errors import MAX_PROBLEMS
 from tests.api.conftest import Running

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.registry import strategy_of
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.status_page import StatusPage
 from workers.agent.tcp_ports import ReservedPorts
 
 PROGRAMS = Path(__file__).parent / "programs"

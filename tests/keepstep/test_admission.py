@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from keepstep.frameworks.plain import Plain
-from keepstep.rank.environment import read_environment
-from keepstep.rank.notes import leave_note, notes
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.notes import leave_note, notes
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 from keepstep.snapshot import room

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.rank.report import StepTimes
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.report import StepTimes
+from keepstep.protocol.status_page import StatusPage
 from orchestrator.core.bottleneck import Bottleneck
 from tests.keepstep.warm import Warm
 from tests.orchestrator.test_bottleneck import judge

@@ -10,9 +10,9 @@ import torch
 
 from keepstep.frameworks.plain import Plain
 from keepstep.frameworks.torch import Torch
-from keepstep.rank.environment import read_environment
-from keepstep.rank.notes import notes
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.notes import notes
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 from keepstep.snapshot.structure import differences

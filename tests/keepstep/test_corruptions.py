@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from keepstep.snapshot.format import FOLDER, folder_name
 from keepstep.snapshot.reader import Restored, read_snapshot, read_staged
 from keepstep.snapshot.slots import holdings, read_header, slot_path, unpin

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.notes import notes
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.notes import notes
+from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.rank.notes import notes
-from keepstep.rank.report import RankPhase
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.notes import notes
+from keepstep.protocol.report import RankPhase
+from keepstep.protocol.status_page import StatusPage
 from keepstep.snapshot.slots import holdings, pinned_steps
 from tests.keepstep.group import Group, alone
 from tests.keepstep.warm import Warm

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.rank.notes import notes
+from keepstep.protocol.notes import notes
 from keepstep.snapshot.reader import read_snapshot
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, Group
 from tests.keepstep.restore_testing import try_restore

@@ -21,9 +21,9 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from keepstep.data import Batches
 from keepstep.frameworks.plain import Plain
-from keepstep.rank.environment import read_environment
-from keepstep.rank.notes import notes
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.notes import notes
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
 from keepstep.snapshot.slots import holdings
 

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.frameworks.plain import Plain
 from keepstep.frameworks.replay import DataPosition, private_worker_seeds
-from keepstep.rank.environment import read_environment
+from keepstep.protocol.rank_config import read_environment
 from keepstep.run import Run
 
 pytestmark = pytest.mark.slow

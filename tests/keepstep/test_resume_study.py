@@ -16,7 +16,7 @@ from keepstep.client.resume import Answer, Trace, TrialWarning, judge, judge_alo
 from keepstep.client.trials import trial_spec
 from keepstep.frameworks.plain import Plain
 from keepstep.frameworks.replay import UNKNOWN, warn_lost
-from keepstep.rank.environment import read_environment
+from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.fingerprints import LINE_BYTES, fingerprints, from_log, to_lines
 from keepstep.reasons import EventReason
 from keepstep.run import Run

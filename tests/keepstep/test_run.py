@@ -19,9 +19,9 @@ import torch
 from keepstep.data import Batches
 from keepstep.frameworks.plain import Plain
 from keepstep.frameworks.torch import Torch
+from keepstep.protocol.rank_config import BadEnvironment, read_environment
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.agreement import Agreement, LocalStore
-from keepstep.rank.environment import BadEnvironment, read_environment
-from keepstep.rank.status_page import StatusPage
 from keepstep.run import Run
 from keepstep.snapshot.slots import holdings
 from keepstep.snapshot.tree import StateError
@@ -344,7 +344,7 @@ if child == 0:
     run.step()  # of the child's own
     sys.exit(3)
 assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
-page = keepstep.rank.status_page.StatusPage.open(sys.argv[1]).read()
+page = keepstep.protocol.status_page.StatusPage.open(sys.argv[1]).read()
 print(page.phase, page.step)
 """
 

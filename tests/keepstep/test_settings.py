@@ -15,8 +15,8 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import lr_scheduler as lr
 
 from keepstep.frameworks.torch import Torch
-from keepstep.rank.environment import read_environment
-from keepstep.rank.notes import notes
+from keepstep.protocol.notes import notes
+from keepstep.protocol.rank_config import read_environment
 from keepstep.reasons import EventReason
 from tests.keepstep.group import alone
 from tests.keepstep.test_changing import torch_run

@@ -16,10 +16,10 @@ import torch
 
 from keepstep.frameworks.plain import Plain
 from keepstep.frameworks.torch import Torch
-from keepstep.rank.environment import read_environment
+from keepstep.protocol.notes import notes
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.loops import surroundings
-from keepstep.rank.notes import notes
-from keepstep.rank.status_page import StatusPage
 from keepstep.run import Run
 from keepstep.snapshot.tree import StateError
 from keepstep.stages.keys import StageKey, find_stage, stable_words

@@ -6,8 +6,8 @@ import math
 import threading
 from pathlib import Path
 
-from keepstep.rank.report import RankPhase, StepTimes
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.report import RankPhase, StepTimes
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.stopwatch import COMMUNICATION, DATA_WAIT, Stopwatch
 from workers.agent.rank_reports import WINDOW_S, Window
 

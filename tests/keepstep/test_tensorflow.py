@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.data import Batches
-from keepstep.rank.notes import notes
+from keepstep.protocol.notes import notes
 from keepstep.snapshot.reader import read_snapshot
 from tests.keepstep.group import alone
 from tests.keepstep.test_exact import complete, result, steps

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from keepstep.frameworks.torch import Torch, load
-from keepstep.rank.environment import read_environment
+from keepstep.protocol.rank_config import read_environment
 from keepstep.snapshot.tree import flatten
 
 SCHEDULERS = [

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.resume import judge
-from keepstep.rank.notes import notes
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.notes import notes
+from keepstep.protocol.status_page import StatusPage
 from keepstep.snapshot.slots import pinned_steps
 from tests.keepstep.test_elastic import checkpoint
 from tests.keepstep.test_exact import steps

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from keepstep.rank.notes import notes
+from keepstep.protocol.notes import notes
 from keepstep.unsaved import walk
 from keepstep.unsaved.script import Script
 from tests.keepstep.test_changing import torch_run

@@ -16,7 +16,7 @@ from torch.distributed import TCPStore
 from keepstep.frameworks.registry import strategy_of
 from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol.messages import MESSAGE_BYTES, Exited, Kill, LauncherConfig, Ready, Report, StartRank, decode, encode
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, lines
 from workers.agent.runtime import NODE_RUNTIME
 from workers.agent.tcp_ports import ReservedPorts

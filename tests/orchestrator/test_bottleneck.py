@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.report import StepTimes
+from keepstep.protocol.report import StepTimes
 from orchestrator.core.bottleneck import Bottleneck, find_bottleneck
 from orchestrator.core.model import Attempt
 from orchestrator.core.spec import JobSpec

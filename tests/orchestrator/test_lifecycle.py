@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from orchestrator.core.actions import CreateGroup
 from orchestrator.core.group_spec import group_spec
 from orchestrator.core.lifecycle import START_MARGIN_S, decide_job, taken_down

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from keepstep.rank.report import ErrorReport, RankPhase, Source
+from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot
 from workers.contract.agent_messages import (

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank
 from tests.simulation.checkpoint_tasks import SimTasks, Storage
 from tests.simulation.clock import Dice

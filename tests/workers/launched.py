@@ -27,7 +27,7 @@ from keepstep.protocol.messages import (
     decode,
     encode,
 )
-from keepstep.rank.report import ErrorReport
+from keepstep.protocol.report import ErrorReport
 from workers.agent.runtime import NODE_RUNTIME
 
 CASES = r'''

@@ -9,7 +9,7 @@ import dataclasses
 from dataclasses import replace
 from typing import Any
 
-from keepstep.rank.report import ErrorReport, RankPhase, Source
+from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from keepstep.snapshot.slots import StoredSnapshot
 from workers.contract.agent_messages import (
     AgentStatus,

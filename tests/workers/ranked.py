@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from tests.workers.make import spec
 from workers.agent.network_interface import LOOPBACK
 from workers.agent.ranks import Ranks

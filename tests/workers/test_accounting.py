@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.report import RankPhase, StepTimes
+from keepstep.protocol.report import RankPhase, StepTimes
 from tests.workers.make import spec
 from workers.contract.messages import FailureClass, FollowUp, Incident, RankReport, RankState
 from workers.policy.accounting import keep_books, timesheet

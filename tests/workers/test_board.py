@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.rank import status_page as layout
-from keepstep.rank.report import RankPhase
-from keepstep.rank.status_page import RING, SIZE, StatusPage
+from keepstep.protocol import status_page as layout
+from keepstep.protocol.report import RankPhase
+from keepstep.protocol.status_page import RING, SIZE, StatusPage
 
 
 @pytest.fixture
@@ -160,7 +160,7 @@ def test_no_page_yet(path: Path) -> None:
 
 def test_the_page_outlives_a_killed_rank(path: Path) -> None:
     script = (
-        "import os, sys, pathlib; from keepstep.rank.status_page import StatusPage;"
+        "import os, sys, pathlib; from keepstep.protocol.status_page import StatusPage;"
         "b = StatusPage.create(pathlib.Path(sys.argv[1]), 1, os.getpid());"
         "b.finish_step(12, 1012.0); b.metrics({'loss': 3.0}); os.kill(os.getpid(), 9)"
     )

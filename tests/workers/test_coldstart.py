@@ -13,8 +13,8 @@ from types import ModuleType
 import pytest
 
 from keepstep.launcher.cold_start import cold_start_reason
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.program import parse_python
-from keepstep.rank.status_page import StatusPage
 from tests.workers.launched import Launched
 
 LOADED = {name: sys.modules[name] for name in ("os", "sys", "json", "posixpath")}

@@ -11,8 +11,8 @@ from typing import Any
 import psutil
 import pytest
 
-from keepstep.rank.environment import read_environment
-from keepstep.rank.report import Source
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.report import Source
 from tests.workers.make import GENERATION, NOTHING, order, spec
 from workers.agent.network_interface import interface_of
 from workers.agent.rank_environment import launcher_environment, rank_environment

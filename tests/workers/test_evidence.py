@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from keepstep.snapshot.cgroups import ROOT
 from tests.workers.ranked import ranked
 from workers.contract.agent_messages import LaunchOrder, RankStacks, RestoreOrder

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.report import RankPhase
+from keepstep.protocol.report import RankPhase
 from tests.workers.make import NOW, ended, rank, spec, stacks
 from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
 from workers.contract.messages import FailureClass, RankReport

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from tests.workers.make import NOW, ended, group, look, rank, ranks_seen, status
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.actions import Launch, StopRanks

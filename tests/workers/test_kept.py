@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from tests.workers.make import NOW, ended, group, rank, ranks_seen
 from workers.agent.coordinator_state import StateKeeper
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, RestoreOrder, Unfit

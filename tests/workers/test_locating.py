@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from tests.workers.make import NOW, committed, found, group, held, idle, look, recovery, said, short, spec, status, with_memory
 from workers.contract.agent_messages import AgentStatus, Copy, Fetch, RestoreOrder
 from workers.contract.messages import Outcome

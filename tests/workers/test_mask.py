@@ -15,8 +15,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from keepstep.protocol.report import ErrorReport
 from keepstep.rank.mask import Mask, Stream
-from keepstep.rank.report import ErrorReport
 from keepstep.reasons import EventReason
 from keepstep.snapshot.slots import StoredSnapshot
 from orchestrator.core.spec import MAX_SECRETS_BYTES

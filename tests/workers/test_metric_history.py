@@ -16,9 +16,9 @@ import numpy as np
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
+from keepstep.protocol.status_page import MAX_STEP
 from keepstep.rank.mask import Mask
 from keepstep.rank.metric_buffer import CAPACITY, MAX_NAMES, MetricBuffer
-from keepstep.rank.status_page import MAX_STEP
 from tests.keepstep.test_s3 import url as url  # a fixture
 from workers.metrics import history, recorder
 from workers.metrics.history import History

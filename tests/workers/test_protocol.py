@@ -1,17 +1,22 @@
-"""An agent and a launcher of different protocol versions refuse to work together, and say why."""
+"""What one side writes, the other reads. An agent and a launcher of different versions refuse to work together, and say why."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from keepstep.frameworks.trials import Trial
 from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol import VERSION, mismatch_text
 from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Order, Ready, Report, StartRank, decode, encode
+from keepstep.protocol.rank_config import RankConfig, RestoreFrom, read_environment
+from keepstep.snapshot.neighbor import InboxAddress
+from keepstep.snapshot.writer import RankPosition
 from tests.workers.ranked import Ranked
 from workers.agent.runtime import NODE_RUNTIME
 from workers.system.processes import sweep
@@ -21,6 +26,15 @@ def test_a_message_survives_the_trip_and_hides_its_secrets() -> None:
     order = StartRank(1, 2, {"KEY": "hunter2 \udcff"}, ["KEY"])
     assert decode(encode(order), Order) == order
     assert "hunter2" not in repr(order)
+
+
+def test_every_field_of_a_rank_config_survives_the_trip() -> None:
+    config = RankConfig(
+        RankPosition(3, 4, 1, 2, 7), "tensorflow", "mirrored", 2, Path("/shm"), 100, 5, RestoreFrom(40, "storage", "staged-40", 8),
+        "secret", Trial(9, 1, fp32=True), InboxAddress("10.0.0.1", 5, "token"), 6, role="ps",
+    )  # fmt: skip
+    read = read_environment(config.variables())
+    assert replace(read, trial=replace(read.trial, pauses=tuple(read.trial.pauses))) == config  # JSON has no tuples
 
 
 def test_a_message_of_another_kind_is_refused() -> None:

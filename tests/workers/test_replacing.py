@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.report import RankPhase
+from keepstep.protocol.report import RankPhase
 from keepstep.reasons import EventReason
 from keepstep.snapshot.neighbor import InboxAddress
 from tests.workers.make import (

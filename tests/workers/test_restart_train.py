@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from tests.workers.make import (
     DIED,

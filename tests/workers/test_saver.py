@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from keepstep.snapshot.format import FOLDER, folder_name
 from keepstep.snapshot.tree import StateError
 from tests.workers.led import SCRIPT, Led, led, led_spec

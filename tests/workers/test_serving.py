@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.report import RankPhase
+from keepstep.protocol.report import RankPhase
 from tests.workers.make import END, GENERATION, NOW, ended, error, group, look, rank, short, silent, spec, stacks, status
 from tests.workers.ranked import ranked
 from workers.contract.messages import RankReport

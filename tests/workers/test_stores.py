@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from keepstep.launcher.process_tree import descendants
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from tests.workers.ranked import Ranked, ranked
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 

@@ -16,10 +16,10 @@ import psutil
 import pytest
 
 from keepstep.launcher.store_gate import STORE_HOST
+from keepstep.protocol.notes import notes
+from keepstep.protocol.report import Source
 from keepstep.rank import connections
 from keepstep.rank.connections import end_of, was_reset
-from keepstep.rank.notes import notes
-from keepstep.rank.report import Source
 from keepstep.rank.strangers import MAX_NOTES, report, report_strangers_at, stranger, trust
 from tests.users import NOBODY, needs_root
 from tests.workers.ranked import Ranked, ranked

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.launcher.process_tree import os_state
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from tests.workers.make import NOW, ended, group, look, rank, short, spec, status
 from tests.workers.ranked import ranked
 from workers.agent import ranks

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.report import RankPhase, Source
+from keepstep.protocol.report import RankPhase, Source
 from tests.workers.make import (
     END,
     NOW,

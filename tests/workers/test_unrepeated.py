@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.protocol.report import RankPhase
 from keepstep.rank.loops import repeats_fully, work_after
-from keepstep.rank.report import RankPhase
 from keepstep.rank.step_calls import note_calls
 from tests.workers.make import NOW, ended, rank
 from workers.contract.messages import RankReport

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.report import RankPhase
+from keepstep.protocol.report import RankPhase
 from tests.workers.make import NOW, ended, group, look, rank, ranks_seen, recovery, silent, spec, status
 from workers.contract.messages import RankReport
 from workers.policy.group import AgentSeen, Observation, Recovery, Stage

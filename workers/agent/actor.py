@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from keepstep.rank.strangers import TRUSTED_NETWORKS, trust
 from keepstep.snapshot.slots import discard_newer, unpin
 from workers.agent.supervisor import Supervisor

@@ -12,7 +12,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.tracing import RESULT
 from workers.agent.ranks import Ranks
 from workers.checkpoint.storage import LocalFolder, open_folder

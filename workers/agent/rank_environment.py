@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Mapping
-from dataclasses import asdict
-from typing import Any
+from pathlib import Path
 
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.launcher.warm_rules import NO_GPUS
-from keepstep.rank.report import Source
+from keepstep.protocol.rank_config import RankConfig, RestoreFrom
+from keepstep.protocol.report import Source
 from keepstep.rank.roles import serves
+from keepstep.snapshot.writer import RankPosition
 from workers.agent.runtime import NODE_RUNTIME, Runtime
 from workers.checkpoint.storage import local_path
 from workers.contract.agent_messages import LaunchOrder
@@ -70,49 +70,39 @@ def rank_environment(
     spec: GroupSpec, position: int, local_rank: int, order: LaunchOrder, shm: str, saved: str, staged: str | None
 ) -> dict[str, str]:
     """Return the variables that a rank gets in addition to the launcher's. ``position``: of its node in the lineup."""
-    per_node, every = spec.resources.processes_per_node, spec.checkpoint.every_steps
-    rank = position * per_node + local_rank
-    restore: dict[str, Any] | None = None
-    if order.restore.source != Source.NONE:
-        restore = {
-            "step": order.restore.step,
-            "source": str(order.restore.source),
-            "staged": staged,
-            "world_size": order.restore.world_size,
-        }
-    role = spec.role_of(rank)
-    size = spec.processes if serves(role) else spec.world_size  # training ranks do not count the serving ones
-    place = {"RANK": rank, "WORLD_SIZE": size, "LOCAL_RANK": local_rank, "LOCAL_WORLD_SIZE": min(per_node, size), "NODE_RANK": position}
-    env = {f"KEEPSTEP_{name}": str(value) for name, value in place.items()}
-    env |= {
-        "KEEPSTEP_GENERATION": str(order.generation),
-        "KEEPSTEP_FRAMEWORK": spec.framework,
-        "KEEPSTEP_STRATEGY": spec.strategy or "",
-        "KEEPSTEP_SHM": shm,
-        "KEEPSTEP_CHECKPOINT_DIR": saved,
-        "KEEPSTEP_EVERY_STEPS": "" if every in (None, "auto") else str(every),
-        "KEEPSTEP_SNAPSHOT_EVERY": str(spec.checkpoint.snapshot_every_steps),
-        "KEEPSTEP_RESTORE": json.dumps(restore),
-        "KEEPSTEP_STORE_SECRET": order.store_secret,
-        "KEEPSTEP_FULL_WORLD_SIZE": str(size if role else spec.resources.nodes * per_node),
-    }
+    rank = position * spec.resources.processes_per_node + local_rank
+    config = _rank_config(spec, rank, local_rank, order, shm, staged)
+    env = config.variables() | {"KEEPSTEP_NODE_RANK": str(position), "KEEPSTEP_CHECKPOINT_DIR": saved}
     # GPUs tune their kernels together, and may deadlock if only some nodes find a function in the cache.
     if local_path(spec.storage_url) or not spec.resources.gpus_per_node or spec.resources.nodes == 1:
         env["KEEPSTEP_CACHE_DIR"] = os.path.join(os.path.dirname(saved), "cache")
-    if spec.trial:
-        env["KEEPSTEP_TRIAL"] = json.dumps(asdict(spec.trial))
-    if role is not None:
-        env["KEEPSTEP_ROLE"] = role
-    if order.neighbors:
-        env["KEEPSTEP_NEIGHBOR"] = json.dumps(asdict(order.neighbors[0]))
-    if spec.resources.devices_per_node is not None:
-        env["KEEPSTEP_DEVICES"] = str(spec.resources.devices_per_node)
     if FRAMEWORKS[spec.framework].rendezvous_store or spec.world_size > 1:
-        env |= {name: str(value) for name, value in place.items()}
+        env |= {name: env[f"KEEPSTEP_{name}"] for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK")}
         env |= _torchrun(spec, position, rank, order)
     if peer_variables := strategy_of(spec.framework, spec.strategy).peer_variables:
         env |= peer_variables(order.peers, rank, spec.roles)
     return env
+
+
+def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder, shm: str, staged: str | None) -> RankConfig:
+    per_node, role, restore = spec.resources.processes_per_node, spec.role_of(rank), order.restore
+    size = spec.processes if serves(role) else spec.world_size  # training ranks do not count the serving ones
+    every, snapshot_every = spec.checkpoint.every_steps, spec.checkpoint.snapshot_every_steps
+    return RankConfig(
+        place=RankPosition(rank, size, local_rank, min(per_node, size), order.generation),
+        framework=spec.framework,
+        strategy=spec.strategy,
+        devices=spec.resources.devices_per_node,
+        shm=Path(shm),
+        every_steps=None if every == "auto" else every,
+        snapshot_every=None if snapshot_every == "auto" else snapshot_every,
+        restore=None if restore.source == Source.NONE else RestoreFrom(restore.step, str(restore.source), staged, restore.world_size),
+        store_secret=order.store_secret,
+        trial=spec.trial,
+        neighbor=order.neighbors[0] if order.neighbors else None,
+        full_world_size=size if role else spec.resources.nodes * per_node,
+        role=role,
+    )
 
 
 def _torchrun(spec: GroupSpec, position: int, rank: int, order: LaunchOrder) -> dict[str, str]:

@@ -6,8 +6,8 @@ import statistics
 from dataclasses import dataclass, replace
 from typing import Any
 
-from keepstep.rank.report import ENOUGH_STEPS, RankPhase, StepTimes
-from keepstep.rank.status_page import StatusView
+from keepstep.protocol.report import ENOUGH_STEPS, RankPhase, StepTimes
+from keepstep.protocol.status_page import StatusView
 from workers.contract.messages import RankReport, RankState
 
 WINDOW_S = 180.0  # recent times cover once to twice this much, or more if steps are slow

@@ -21,10 +21,10 @@ from keepstep.launcher.drills import inject, remove_cgroup
 from keepstep.launcher.process_tree import end_orphans
 from keepstep.protocol import messages
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.notes import notes
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.mask import Mask
-from keepstep.rank.notes import notes
 from keepstep.rank.program import parse_python
-from keepstep.rank.status_page import StatusPage
 from keepstep.reasons import EventReason
 from workers.agent.launcher_link import LauncherLink
 from workers.agent.rank_environment import launcher_environment, rank_environment

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from keepstep.launcher.process_tree import os_state
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.errors import read_error
-from keepstep.rank.status_page import StatusPage
 from workers.agent.rank_reports import Window, from_board
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.messages import RankReport, RankState

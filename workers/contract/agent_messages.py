@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from keepstep.rank.report import Identifier, Source
+from keepstep.protocol.report import Identifier, Source
 from keepstep.reasons import EventReason
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot

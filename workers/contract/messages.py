@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import Any
 
-from keepstep.rank.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
+from keepstep.protocol.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
 from keepstep.rank.roles import serves
 from keepstep.reasons import Reason
 from workers.contract.names import short_id

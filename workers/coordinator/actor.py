@@ -17,7 +17,7 @@ from typing import Any
 from ray.exceptions import RayActorError, RayTaskError
 
 from keepstep.frameworks.registry import strategy_of
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.agent.ray_settings import copy_parent_settings
 from workers.contract.agent_messages import LaunchOrder

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.report import RankPhase
 from keepstep.rank.loops import work_after
-from keepstep.rank.report import RankPhase
 from workers.contract.messages import RankReport
 
 MIN_SECONDS_AFTER_STEP, MIN_STEPS_AFTER_STEP = 1.0, 3.0  # a rank that dies sooner after a step was probably in the next one

@@ -19,8 +19,8 @@ from typing import TypeVar
 
 import numpy as np
 
+from keepstep.protocol.status_page import MAX_STEP
 from keepstep.rank.metric_buffer import MAX_NAMES
-from keepstep.rank.status_page import MAX_STEP
 from workers.checkpoint.storage import File, RemoteFolder, open_folder
 from workers.metrics.segment import MAX_POINTS, Contents, Damaged, decode, encode, summarize
 from workers.metrics.series import Downsampler, Series, between, level_for

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.rank.report import RankPhase, StepTimes
+from keepstep.protocol.report import RankPhase, StepTimes
 from workers.contract.messages import Incident, Outcome, RankReport
 from workers.contract.timesheet import Bucket, Timesheet
 from workers.policy.group import Books, Group, Stage

@@ -9,7 +9,7 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
-from keepstep.rank.report import RankPhase
+from keepstep.protocol.report import RankPhase
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FollowUp, Outcome, RankReport
 from workers.policy.actions import Action, StopRanks, TerminateRanks

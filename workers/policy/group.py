@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
-from keepstep.rank.report import StepTimes
+from keepstep.protocol.report import StepTimes
 from keepstep.reasons import WARNINGS, Affects, EventReason, Reason
 from workers.contract.agent_messages import AgentStatus, CheckpointFound, RestoreOrder
 from workers.contract.group_spec import GroupSpec

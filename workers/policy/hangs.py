@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.rank.report import RankPhase
+from keepstep.protocol.report import RankPhase
 from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import FailureClass, RankReport

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FollowUp, Incident, RankReport
 from workers.policy.group import KEPT_INCIDENTS, Group, Recovery

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Fetch, RestoreOrder, Unfit
 from workers.policy.group import Group, Observation, holders

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.rank.report import RankPhase
+from keepstep.protocol.report import RankPhase
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import CheckpointFound, RestoreOrder, Unfit
 from workers.contract.messages import Outcome

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from keepstep.rank.report import RankPhase
+from keepstep.protocol.report import RankPhase
 from keepstep.reasons import Reason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import RankReport

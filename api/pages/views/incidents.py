@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from keepstep.rank.report import Source
+from keepstep.protocol.report import Source
 from orchestrator.core.model import Event
 from workers.contract.messages import FailureClass, FollowUp, Incident
 

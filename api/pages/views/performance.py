@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from statistics import median_low
 from typing import NamedTuple
 
-from keepstep.rank.report import RankPhase
+from keepstep.protocol.report import RankPhase
 from orchestrator.core.bottleneck import BottleneckKind, mean_step
 from orchestrator.core.ledger.totals import FAILURES, Totals
 from workers.contract.messages import RankReport, RankState

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from api.server.answers.times import utc, utc_or_none
 from keepstep.client import answers
-from keepstep.rank.report import StepTimes
+from keepstep.protocol.report import StepTimes
 from keepstep.reasons import Reason
 from orchestrator.core import job_warnings
 from orchestrator.core.bottleneck import mean_step

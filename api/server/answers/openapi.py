@@ -15,7 +15,7 @@ from pydantic import TypeAdapter
 from typing_extensions import is_typeddict
 
 from keepstep.client import answers
-from keepstep.rank.report import RankPhase, Source
+from keepstep.protocol.report import RankPhase, Source
 from orchestrator.core.model import NodeState, Wish
 from orchestrator.core.nodes.advice import NodeStatus
 from orchestrator.core.states import AttemptState, JobState

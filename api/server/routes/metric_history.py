@@ -12,7 +12,7 @@ from api.server.context import Ref, ServerContext
 from api.server.errors import documented
 from api.server.pagination import Page
 from keepstep.client import answers
-from keepstep.rank.status_page import MAX_STEP
+from keepstep.protocol.status_page import MAX_STEP
 from orchestrator.jobs.metric_history import POINTS, Curves, MetricHistory
 
 router = APIRouter(prefix="/jobs/{ref}/metrics", tags=["history"], responses=documented(404, 422), route_class=threads.Route)

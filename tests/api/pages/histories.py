@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from keepstep.rank.report import RankPhase, Source, StepTimes
+from keepstep.protocol.report import RankPhase, Source, StepTimes
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.periods import Period, Share, scaled, stretch
 from orchestrator.core.model import Event, Job

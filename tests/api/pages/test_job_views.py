@@ -13,7 +13,7 @@ from api.pages.charts.timeline import Mark, Point, Timeline, draw
 from api.pages.views import incidents, performance
 from api.pages.views.headline import headline
 from api.pages.views.timeline import main_metric
-from keepstep.rank.report import RankPhase, Source
+from keepstep.protocol.report import RankPhase, Source
 from orchestrator.core.ledger.totals import Totals
 from orchestrator.core.pace import Pace, Progress
 from orchestrator.core.states import JobState

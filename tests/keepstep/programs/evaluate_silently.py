@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import keepstep
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.status_page import StatusPage
 
 board, counts = StatusPage.open(Path(os.environ["KEEPSTEP_SHM"]) / "board-0"), []
 

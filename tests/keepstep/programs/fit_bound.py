@@ -11,7 +11,7 @@ import tensorflow as tf
 import keepstep
 from keepstep.keras import KeepStep
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.status_page import StatusPage
 from workers.agent.rank_reports import Window
 
 run = keepstep.start()

@@ -16,9 +16,9 @@ from keepstep.data import Batches
 from keepstep.frameworks.keras_variables import spread
 from keepstep.frameworks.tensorflow import TensorFlow
 from keepstep.keras import KeepStep
-from keepstep.rank.environment import read_environment
-from keepstep.rank.notes import notes
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.notes import notes
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
 from keepstep.snapshot.slots import holdings
 from keepstep.snapshot.tree import StateError

@@ -10,9 +10,9 @@ from pathlib import Path
 import numpy as np
 
 from keepstep.frameworks.registry import adapter_of
-from keepstep.rank.environment import read_environment
-from keepstep.rank.notes import notes
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.notes import notes
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
 
 library, shm = sys.argv[1], Path(sys.argv[2])

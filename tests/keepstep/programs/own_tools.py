@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 import keepstep
 from keepstep.frameworks import torch_profiling
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.rank.status_page import StatusPage
+from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.tracing import RESULT, STEPS
 
 

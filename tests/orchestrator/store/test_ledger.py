@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.report import StepTimes
+from keepstep.protocol.report import StepTimes
 from keepstep.reasons import Reason
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.rank.report import ErrorReport
+from keepstep.protocol.report import ErrorReport
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Event

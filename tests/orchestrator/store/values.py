@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 from typing import Any
 
-from keepstep.rank.report import ErrorReport, RankPhase, Source
+from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.periods import Meter, Period, Share, Waits
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from keepstep.rank.report import RankPhase, StepTimes
+from keepstep.protocol.report import RankPhase, StepTimes
 
 MAGIC = 0x4B53424F41524431  # "KSBOARD1"
 SIZE = 12288

@@ -1,0 +1,132 @@
+"""A rank's place in the group, its shared memory and the state to resume from. The agent passes them as environment variables.
+
+There are three cases: under KeepStep (KEEPSTEP_SHM is set), under another launcher that sets torchrun's variables, and without a launcher.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, field, is_dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from keepstep.frameworks.trials import Trial
+from keepstep.snapshot.neighbor import InboxAddress
+from keepstep.snapshot.writer import RankPosition
+
+
+class BadEnvironment(Exception):
+    """An invalid environment variable. The message has its name, its value and what is expected."""
+
+
+@dataclass(frozen=True)
+class RestoreFrom:
+    """The state to resume from. ``staged`` is a folder in shared memory with a checkpoint, or None to use the snapshots there."""
+
+    step: int
+    source: str
+    staged: str | None
+    world_size: int | None = None  # if another number of ranks took the snapshots
+
+
+@dataclass(frozen=True)
+class RankConfig:
+    """``shm`` is None if no snapshots are taken. ``snapshot_every`` None means "auto". ``every_steps`` None: no periodic checkpoints."""
+
+    place: RankPosition
+    framework: str | None
+    strategy: str | None
+    devices: int | None
+    shm: Path | None
+    every_steps: int | None
+    snapshot_every: int | None
+    restore: RestoreFrom | None
+    store_secret: str = field(default="", repr=False)
+    trial: Trial | None = None
+    neighbor: InboxAddress | None = None  # keeps a copy of this rank's own state
+    full_world_size: int = 0  # of a job that has shrunk, when it has all its nodes
+    master: tuple[str, int] | None = None  # host and port of the store, from torchrun's variables
+    role: str | None = None  # a key of ROLES
+
+    @property
+    def launched(self) -> bool:
+        """Whether a launcher started this process, so that other ranks may exist."""
+        return self.shm is not None or self.place.world_size > 1
+
+    def variables(self) -> dict[str, str]:
+        """Return the variables from which ``read_environment`` builds this config again, except for ``master``."""
+        env = {f"KEEPSTEP_{name.upper()}": str(value) for name, value in asdict(self.place).items()}
+        for name, variable in _VARIABLES.items():
+            value = getattr(self, name)
+            text = variable.for_none if value is None else json.dumps(vars(value)) if is_dataclass(value) else str(value)
+            if text is not None:
+                env[variable.name] = text
+        return env
+
+
+def read_environment(env: Mapping[str, str] = os.environ) -> RankConfig:
+    """Read ``env``. Raises BadEnvironment naming the variable."""
+    prefix = "KEEPSTEP_" if env.get(_VARIABLES["shm"].name) else ""
+    place = RankPosition(
+        rank=_number(env, f"{prefix}RANK", 0),
+        world_size=_number(env, f"{prefix}WORLD_SIZE", 1),
+        local_rank=_number(env, f"{prefix}LOCAL_RANK", 0),
+        local_world_size=_number(env, f"{prefix}LOCAL_WORLD_SIZE", 1),
+        generation=_number(env, "KEEPSTEP_GENERATION", 0),
+    )
+    if place.rank >= max(1, place.world_size):
+        raise BadEnvironment(f"{prefix}RANK is {place.rank}, but must be below {prefix}WORLD_SIZE, which is {place.world_size}")
+    master = (env["MASTER_ADDR"], _number(env, "MASTER_PORT", 0)) if prefix and "MASTER_ADDR" in env else None
+    return RankConfig(place, master=master, **{name: variable.read(env) for name, variable in _VARIABLES.items()})
+
+
+def _number(env: Mapping[str, str], name: str, default: int) -> int:
+    value: int = _Variable(name, _whole, _WHOLE, default=default).read(env)
+    return value
+
+
+def _whole(text: str) -> int:
+    if not text.isdecimal():
+        raise ValueError(text)
+    return int(text)
+
+
+def _restore(text: str) -> RestoreFrom:
+    value = json.loads(text)
+    return RestoreFrom(int(value["step"]), str(value["source"]), value.get("staged"), value.get("world_size"))
+
+
+class _Variable(NamedTuple):
+    name: str
+    parse: Callable[[str], Any] = str
+    expected: str = "as KeepStep sets it"
+    for_none: str | None = None  # the text that stands for None; None: the variable is left out
+    default: Any = None  # if the variable is missing or empty
+
+    def read(self, env: Mapping[str, str]) -> Any:
+        text = env.get(self.name)
+        if not text or text == self.for_none:
+            return self.default
+        try:
+            return self.parse(text)
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            raise BadEnvironment(f"{self.name} is {text!r}, but must be {self.expected}") from error
+
+
+_WHOLE = "a whole number, 0 or more"
+_VARIABLES = {  # by field of RankConfig
+    "framework": _Variable("KEEPSTEP_FRAMEWORK"),
+    "strategy": _Variable("KEEPSTEP_STRATEGY", for_none=""),
+    "devices": _Variable("KEEPSTEP_DEVICES", lambda text: _whole(text) or None, _WHOLE),
+    "shm": _Variable("KEEPSTEP_SHM", Path),
+    "every_steps": _Variable("KEEPSTEP_EVERY_STEPS", lambda text: _whole(text) or None, _WHOLE, for_none=""),
+    "snapshot_every": _Variable("KEEPSTEP_SNAPSHOT_EVERY", _whole, _WHOLE, for_none="auto"),
+    "restore": _Variable("KEEPSTEP_RESTORE", _restore, 'null or an object with "step", "source" and "staged"', for_none="null"),
+    "store_secret": _Variable("KEEPSTEP_STORE_SECRET", default=""),
+    "trial": _Variable("KEEPSTEP_TRIAL", lambda text: Trial(**json.loads(text))),
+    "neighbor": _Variable("KEEPSTEP_NEIGHBOR", lambda text: InboxAddress(**json.loads(text))),
+    "full_world_size": _Variable("KEEPSTEP_FULL_WORLD_SIZE", _whole, _WHOLE, default=0),
+    "role": _Variable("KEEPSTEP_ROLE"),
+}
