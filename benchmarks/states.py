@@ -51,7 +51,7 @@ def snapshots_of(state: State, shm: Path) -> Iterator[Run]:
     run = Run(environment, Torch(environment.place, launched=False))
     run.restore(model=state.model, optimizer=state.optimizer)
     yield run
-    run.finish()
+    run._session.finish()
 
 
 def _layers(megabytes: int) -> torch.nn.Module:

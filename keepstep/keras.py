@@ -54,7 +54,7 @@ class _Fits:
 
 
 def _fits_of(run: Run) -> _Fits:
-    fits: _Fits = run.stage_memory.setdefault("fits", _Fits())
+    fits: _Fits = run._session.stage.memory.setdefault("fits", _Fits())
     return fits
 
 
@@ -87,7 +87,7 @@ class KeepStep(_Callback):
         self._data: Batches | None = None
         self._list: Any = None  # keras.callbacks.CallbackList of this fit
         self._all: list[Any] = []  # its callbacks
-        self._others = Attributes({}, {}, run.warn)
+        self._others = Attributes({}, {}, run._session.warn)
         self._whole_fit = self._others  # also has what ``on_train_begin`` creates, because a skipped fit does not call it
         self._saved: dict[str, Any] | None = None  # restored state, until the first batch
         self._earlier_fits = 0
@@ -119,23 +119,24 @@ class KeepStep(_Callback):
             raise StateError(f"steps_per_execution is {executions}, but KeepStep counts every step. Set it to 1 in model.compile")
         run, source = self._run, batches_of_fit(self.model)
         if _fits_of(run).restored and self.model not in _trained:  # a new model, such as that of the next fold
-            run.end_stage()
-        fresh = not run.restored
+            run._session.end_stage()
+        fresh = not run._session.stage.restored
         if fresh:
             run.restore(model=self.model, **self._named)
             _fits_of(run).restored = True
             _trained.add(self.model)
         self._warn_about_unsaved(source)
-        self._data = next((part for part in run.parts.values() if isinstance(part, Batches) and source in (None, part)), None)
+        stage = run._session.stage
+        self._data = next((part for part in stage.parts.values() if isinstance(part, Batches) and source in (None, part)), None)
         past = _fits_of(run).finished
         self._earlier_fits, self.skipped, self._first_epoch = len(past), False, None
         if run.should_stop:  # during an earlier fit
             self._skip()
             return
         if past:  # the script may have compiled the model again
-            run.accept_changes()
+            stage.accept_changes()
         self._whole_fit = self._track_callbacks(lambda *_: None)
-        saved = run.attach("fit", self._state)
+        saved = stage.attach("fit", self._state)
         if saved is None:
             if fresh and self._data is not None:
                 self._first_epoch = self._data.epoch
@@ -151,16 +152,16 @@ class KeepStep(_Callback):
                     logger.append = True
 
     def _warn_about_unsaved(self, source: Batches | None) -> None:
-        parts = self._run.parts
+        parts = self._run._session.stage.parts
         expected = [(self.model, _LOST_MODEL), (source, _LOST_DATA)]
         expected += [(part, _LATE_PART.format(name=name)) for name, part in self._named.items() if name not in (*parts, "elastic")]
         for part, text in expected:
             if part is not None and all(part is not saved for saved in parts.values()):
-                self._run.warn(EventReason.STATE_NOT_SAVED, text, text)
+                self._run._session.warn(EventReason.STATE_NOT_SAVED, text, text)
 
     def on_train_begin(self, logs: Any = None) -> None:
         if not self.skipped:
-            self._others = self._track_callbacks(self._run.warn)
+            self._others = self._track_callbacks(self._run._session.warn)
         if self._saved is not None:
             self._restore_again(self._saved)
         if self._first_epoch is not None and legacy_keras.is_layer(self.model):
@@ -177,13 +178,13 @@ class KeepStep(_Callback):
         self.skipped = True
 
     def _track_callbacks(self, warn: Callable[[EventReason, str, str], None]) -> Attributes:
-        parts = self._run.parts | {"fit.model": self.model, "fit.optimizer": getattr(self.model, "optimizer", None)}
-        self._run.saves_attributes_of(self._all[1:-1])
+        parts = self._run._session.stage.parts | {"fit.model": self.model, "fit.optimizer": getattr(self.model, "optimizer", None)}
+        self._run._session.stage.saves_attributes_of(self._all[1:-1])
         return Attributes(by_class(self._all[1:-1]), parts, warn)
 
     def _restore_again(self, saved: dict[str, Any]) -> None:
         """Restore again: callbacks may have changed the state in ``on_train_begin`` or ``on_epoch_begin``."""
-        self._run.reapply()
+        self._run._session.stage.reapply()
         self._others.load_state_dict(saved["callbacks"])
 
     def _csv_loggers(self) -> list[Any]:
@@ -227,7 +228,7 @@ class KeepStep(_Callback):
         self._run.step(**self._batch_metrics(logs))
         if self._run.should_stop:
             # The epoch continues after the restart, so the other callbacks must not see it end now.
-            self._run.save_last_step()
+            self._run._session.save_last_step()
             self.model.stop_training = True
             self._list.callbacks = [self]
 
@@ -253,7 +254,7 @@ class KeepStep(_Callback):
         self._ending.close()
         self._run.step(**metrics)
         if self._run.should_stop:
-            self._run.save_last_step()
+            self._run._session.save_last_step()
             self.model.stop_training = True
 
     def on_test_begin(self, logs: Any = None) -> None:

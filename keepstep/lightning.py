@@ -130,7 +130,7 @@ class _Fit(Training):
         self.finish_step()
 
     def _end(self, end: Any) -> None:
-        self.run.save_last_step()  # before on_train_end can change the model
+        self.run._session.save_last_step()  # before on_train_end can change the model
         self.in_phase("save", end)
         self._warn_if_best_is_gone()
 
@@ -184,10 +184,10 @@ class _Fit(Training):
         found = {key: relocated(value) for key, value in saved.items()} | {"dirpath": callback.dirpath, "best_k_models": best}
         # If others have replaced it, the steps that are about to be repeated will write those again.
         if found.get("best_model_path") in self._lost and not (os.path.isdir(old) and os.listdir(old)):
-            self.run.warn(EventReason.STATE_NOT_SAVED, found["best_model_path"], GONE.format(path=saved["best_model_path"]))
+            self.run._session.warn(EventReason.STATE_NOT_SAVED, found["best_model_path"], GONE.format(path=saved["best_model_path"]))
         return found
 
     def _warn_if_best_is_gone(self) -> None:
         for path, callback in self._lost.items():
             if path in (callback.best_model_path, *callback.best_k_models) and not os.path.exists(path):
-                self.run.warn(EventReason.STATE_NOT_SAVED, path, GONE.format(path=path))
+                self.run._session.warn(EventReason.STATE_NOT_SAVED, path, GONE.format(path=path))

@@ -106,7 +106,7 @@ class _Train(Training):
                 run_epoch(epoch=self._epoch, train_dataloader=_Loader(train_dataloader, batches), **options)
                 self._epoch, self.data.taken, begun = self._epoch + 1, 0, False
                 self.finish_step()
-        self.run.save_last_step()  # before the trainer loads its best model
+        self.run._session.save_last_step()  # before the trainer loads its best model
         self._check_best()
         trainer.control.should_training_stop = True
 
@@ -182,13 +182,13 @@ class _Train(Training):
             # If a later one has replaced it, the steps that are about to be repeated will write that one again.
             steps = (path.name.removeprefix("checkpoint-") for path in Path(output_dir).glob("checkpoint-*"))
             if not any(step.isdecimal() and int(step) > state.global_step for step in steps):
-                self.run.warn(EventReason.STATE_NOT_SAVED, self._lost_best, GONE.format(path=best))
+                self.run._session.warn(EventReason.STATE_NOT_SAVED, self._lost_best, GONE.format(path=best))
 
     def _check_best(self) -> None:
         """Raise StateError if the trainer is about to load a best model that is gone. It would only log a line and keep the last one."""
         state, lost = self.trainer.state, self._lost_best
         if lost is not None and state.best_model_checkpoint == lost and not _holds_best(state):
-            self.run.warn(EventReason.STATE_NOT_SAVED, lost, GONE.format(path=os.path.abspath(lost)))
+            self.run._session.warn(EventReason.STATE_NOT_SAVED, lost, GONE.format(path=os.path.abspath(lost)))
             if self.trainer.args.load_best_model_at_end:
                 raise StateError(_NO_BEST_MODEL.format(path=os.path.abspath(lost)))
             state.best_model_checkpoint = None

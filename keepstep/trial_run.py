@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from typing import Any
 
 from keepstep.frameworks.plain import replaces
@@ -40,12 +39,13 @@ class TrialRun(Run):
     def step(self, **values: Any) -> None:
         if self._has_paused:  # the script ignores ``should_stop``, and fast steps could finish the trial within the grace period
             os.kill(os.getpid(), signal.SIGKILL)
-        parts = self.parts
+        stage = self._session.stage
+        parts = stage.parts
         metrics = {name: value for name, value in values.items() if name not in parts or not replaces(value, parts[name])}
         super().step(**values)
         step = self.job_steps
-        if self._checks_fp32 and (problem := fp32_problem(self.parts)):
-            self.warn(EventReason.FP32_NOT_FORCED, "", problem)
+        if self._checks_fp32 and (problem := fp32_problem(stage.parts)):
+            self._session.warn(EventReason.FP32_NOT_FORCED, "", problem)
         self._checks_fp32 = False
         if self._trial.fingerprints and step <= self._trial.last_step:
             self._log_fingerprints(step, metrics)
@@ -55,10 +55,11 @@ class TrialRun(Run):
             self._wait_for_signal()
 
     def _log_fingerprints(self, step: int, metrics: dict[str, Any]) -> None:
+        stage = self._session.stage
         trees: list[tuple[str, Any]] = []
-        if self.restored:
-            shared, own = self._framework.capture(self.parts)
-            attached = {name: state() for name, state in self._extras.items() if name != PREFETCHING}
+        if stage.restored:
+            shared, own = self._session.framework.capture(stage.parts)
+            attached = {name: state() for name, state in stage.attached.items() if name != PREFETCHING}
             trees = [*shared.items(), *own["parts"].items(), ("random", own["random"]), ("attached", attached)]
         numbers = {name: float(value.item() if hasattr(value, "item") else value) for name, value in metrics.items()}
         folders = [os.environ[name] for name in ("KEEPSTEP_JOB_ID", "TMPDIR") if os.environ.get(name)]
@@ -67,8 +68,7 @@ class TrialRun(Run):
 
     def _wait_for_signal(self) -> None:
         """Wait for SIGKILL or SIGTERM. All ranks wait after the same step, so they need not agree on where to stop."""
-        self.save_last_step()
+        self._session.save_last_step()
         with self.phase(RankPhase.EVAL):  # in the phase PAUSED, the coordinator would move the job
-            while not self._stop_requested:
-                time.sleep(0.05)
-        self._agreement.stop_at, self._has_paused = self.job_steps, True
+            self._session.stop.wait_for_request()
+        self._session.agreement.stop_at, self._has_paused = self.job_steps, True

@@ -48,7 +48,7 @@ class Attributes:
     """A part with the attributes of ``owners``. Create it after the hooks for the start of training have run.
 
     ``parts`` are objects that are saved elsewhere. For a torch module among the owners, that must include its weights. An owner's own
-    ``state_dict`` is saved too, unless it is a part or belongs to Lightning. ``warn`` is ``Run.warn``.
+    ``state_dict`` is saved too, unless it is a part or belongs to Lightning. ``warn`` is ``Reporter.warn``.
     """
 
     def __init__(self, owners: Mapping[str, Any], parts: Mapping[str, Any], warn: Callable[[EventReason, str, str], None]) -> None:

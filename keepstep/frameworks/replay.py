@@ -53,7 +53,7 @@ class DataPosition:
     def batches(self, source: Iterable[Any], loaders: Sequence[Any], epoch: int) -> Iterator[Any]:
         """Yield the rest of an epoch from ``source``, which reads ``loaders``. Set ``taken`` to 0 once the epoch has ended."""
         for kind in {type(loader).__name__ for loader in loaders if not isinstance(loader, DataLoader)}:
-            self._run.warn(EventReason.STATE_NOT_SAVED, kind, UNKNOWN.format(kind=kind))
+            self._run._session.warn(EventReason.STATE_NOT_SAVED, kind, UNKNOWN.format(kind=kind))
         self._generators = {path: found for i, loader in enumerate(loaders) for path, found in _generators(loader, str(i))}
         self._set_generators(self._restored)
         self._restored, self.seed = {}, [torch.initial_seed(), self._run.rank, epoch]
@@ -114,7 +114,7 @@ class DataPosition:
                 self._rewind(self._marks[number - self.taken])
         self._rewind(now)
         if self._expected not in (None, self._checksum()):
-            self._run.warn(EventReason.STATE_NOT_SAVED, "data", DIFFERS.format(number=self.taken, epoch=epoch))
+            self._run._session.warn(EventReason.STATE_NOT_SAVED, "data", DIFFERS.format(number=self.taken, epoch=epoch))
 
     def _mark(self) -> dict[str, Any]:
         return random_state() | {"torch": torch.get_rng_state(), "own": self._generator_states()}
@@ -199,7 +199,7 @@ def private_worker_seeds() -> AbstractContextManager[None]:
 
 
 def warn_lost(run: Run, lost: str, remedy: str) -> None:
-    run.warn(EventReason.STATE_NOT_SAVED, lost, f"A restart loses {lost}, so training may not resume bit for bit. {remedy}")
+    run._session.warn(EventReason.STATE_NOT_SAVED, lost, f"A restart loses {lost}, so training may not resume bit for bit. {remedy}")
 
 
 def _data_generators(loaders: Sequence[Any]) -> set[str]:

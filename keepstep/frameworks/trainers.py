@@ -67,9 +67,9 @@ class Training:
     def __init__(self, world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
         """Raise StateError if the trainer's ``world_size`` is not the job's, or if a value in ``unsupported`` is true."""
         self.run = run = current_or_start("pytorch")
-        if run.restored and not run.steps and "trainer" not in run.parts:
+        if run._session.stage.restored and not run.steps and "trainer" not in run._session.stage.parts:
             raise StateError("KeepStep: the callback restores the training itself. Remove run.restore, and pass its parts to KeepStep(...)")
-        run.end_stage()
+        run._session.end_stage()
         if world_size != run.world_size:
             raise StateError(f"KeepStep: the job has {run.world_size} ranks, but the trainer uses {world_size}. {remedy}")
         if used := [name for name, value in unsupported.items() if value]:
@@ -96,7 +96,7 @@ class Training:
 
     def track_attributes(self, parts: Mapping[str, Any]) -> None:
         """Save the attributes that change from now on. Call it after the hooks for the start of training, and before ``restore``."""
-        self.attributes = Attributes(by_class(self.owners()), parts, self.run.warn)
+        self.attributes = Attributes(by_class(self.owners()), parts, self.run._session.warn)
         if self._first_validation:
             self.attributes.keep_changes(*self._first_validation)
         self._first_validation = None
@@ -107,9 +107,9 @@ class Training:
             raise StateError("KeepStep: the callback cannot resume with another number of ranks. Remove `elastic`, and keep that number")
         parts = {name: part for name, part in parts.items() if part is not None} | {"plain_attributes": self.attributes}
         self.run.restore(trainer=SimpleNamespace(state_dict=save, load_state_dict=load), data_position=self.data, **parts)
-        self.run.saves_attributes_of(self.owners())
+        self.run._session.stage.saves_attributes_of(self.owners())
         self._ddp = ddp_modules(parts).get("model", self._ddp)
-        if (saved := self.run.attach("syncs_buffers", lambda: self._syncs_buffers)) is not None:
+        if (saved := self.run._session.stage.attach("syncs_buffers", lambda: self._syncs_buffers)) is not None:
             self._ddp.require_forward_param_sync = self._syncs_buffers = saved
 
     def finish_step(self) -> None:
@@ -121,7 +121,7 @@ class Training:
         scores, self._scores = dict(islice(self._scores.items(), MAX_SCORES)), {}
         self.run.step(**scores | ({"loss": sum(self.losses) / len(self.losses)} if self.losses else {}))
         if self.run.should_stop:
-            self.run.save_last_step()
+            self.run._session.save_last_step()
             raise SystemExit(0)  # the rest of the script would test or publish a half-trained model
         self._ddp.require_forward_param_sync, self.updated, self.losses = self._syncs_buffers, False, []
 
@@ -135,7 +135,7 @@ class Training:
 
     def _is_metric(self, name: str, value: Any) -> bool:
         is_number = isinstance(value, Real) or (torch.is_tensor(value) and value.numel() == 1)
-        return is_number and math.isfinite(value) and name not in self.run.parts and len(name.encode()) <= MAX_NAME_BYTES
+        return is_number and math.isfinite(value) and name not in self.run._session.stage.parts and len(name.encode()) <= MAX_NAME_BYTES
 
     def in_phase(self, phase: str, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call a method that may take long, so that it does not look like a hang."""

@@ -42,7 +42,7 @@ TRAINS_AGAIN = (
 
 class Stages:
     """``started_at`` tells this start of the rank from others. Raises StateError if an earlier stage broke off, and SystemExit if it was
-    stopped. ``store`` is the adapter's, and ``warn`` is ``Run.warn``."""
+    stopped. ``store`` is the adapter's, and ``warn`` is ``Reporter.warn``."""
 
     def __init__(self, environment: RankConfig, started_at: float, store: Any, warn: Callable[[EventReason, str, str], None]) -> None:
         self._environment, self._store, self._warn = environment, store, warn

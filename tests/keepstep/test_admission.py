@@ -135,7 +135,7 @@ def test_with_one_slot_the_last_step_still_becomes_the_final_checkpoint(shm: Pat
         if step == 3:
             assert pinned_steps(shm, [0]) == {0: 3}
             unpin(shm, [0], 3)
-    training.finish()
+    training._session.finish()
     assert pinned_steps(shm, [0]) == {0: 5}
     assert steps(shm) == [5]
 

@@ -33,7 +33,7 @@ def epochs(run: Run, dies_after: int = 0, batch_size: int = 2, stops_after: int 
     for _ in range(data.epoch, 3):
         for batch in data:
             seen.append((batch * rate).tolist())
-            run._stop_requested |= run.steps + 1 == stops_after
+            run._session.stop.requested |= run.steps + 1 == stops_after
             run.step()
             if run.steps == dies_after:
                 raise Died
@@ -76,7 +76,7 @@ def test_a_script_that_asks_once_per_epoch_stops_after_its_validation(shm: Path)
     run.restore(data=data, held_out=held_out)
     while data.epoch < 9 and not run.should_stop:
         for _ in data:
-            run._stop_requested = run.steps >= 7
+            run._session.stop.requested = run.steps >= 7
             run.step()
         list(held_out)
     assert (run.steps, said(shm, "StateChanged")) == (9, "")
@@ -89,7 +89,7 @@ def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
         for _batch in data:
             run.step()
         list(held_out)
-    run.finish()
+    run._session.finish()
     assert newest(shm) == 6
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import math
 import os
 import subprocess
 import sys
 import time
+import weakref
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -120,7 +122,7 @@ def test_alone_nothing_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     run = rank(None)
     assert run.restore(state=1).step == 0
     run.step(loss=1)
-    run.finish()
+    run._session.finish()
     assert run.steps == 1
     assert list(tmp_path.iterdir()) == []
 
@@ -279,31 +281,31 @@ def kept(shm: Path) -> int:
 def test_the_end_keeps_the_last_step(shm: Path) -> None:
     run, _ = ending(shm)
     assert kept(shm) == 2
-    run.finish()
+    run._session.finish()
     assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (3, "done")
 
 
 def test_data_read_for_an_unfinished_step_is_not_kept(shm: Path) -> None:
     run, data = ending(shm)
     next(iter(data))
-    run.finish()
+    run._session.finish()
     assert kept(shm) == 2
     assert again(shm, 2).restore(data=data, state=None).data.state_dict()["sample"] == 8
 
 
 def test_an_end_with_another_code_than_0_keeps_nothing(shm: Path) -> None:
     run, _ = ending(shm)
-    run.fail()
-    run.finish()
+    run._session.fail()
+    run._session.finish()
     assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (2, "step")
 
 
 @pytest.mark.parametrize(("asks", "step", "phase"), [(False, 2, "step"), (True, 3, "done")])
 def test_after_sigterm_the_end_keeps_the_last_step_of_a_script_that_knew(shm: Path, asks: bool, step: int, phase: str) -> None:
     run, _ = ending(shm)
-    run._stop_requested = True
+    run._session.stop.requested = True
     assert not asks or run.should_stop
-    run.finish()
+    run._session.finish()
     assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (step, phase)
 
 
@@ -325,7 +327,7 @@ def test_a_torch_step_that_never_ended_is_not_kept(shm: Path, end: str) -> None:
             optimizer.step()
             run.step()
         exec(told, {"optimizer": optimizer, "loader": batches})
-        run.finish()
+        run._session.finish()
         assert kept(shm) == (2 if told else 3)
 
 
@@ -370,3 +372,23 @@ def test_a_script_that_replaces_the_time_changes_no_time_of_ours(shm: Path, monk
     monkeypatch.setattr(time, "time", lambda: really + 400 * 86400)
     run.step()
     assert StatusPage.open(shm / "board-0").read().step_at == pytest.approx(really, abs=60)
+
+
+def test_a_run_shows_only_what_scripts_use() -> None:
+    place = {"rank", "world_size", "local_rank", "device", "strategy"}
+    loop = {"restore", "step", "steps", "job_steps", "should_stop", "phase", "force_fp32"}
+    assert {name for name in dir(rank(None)) if not name.startswith("_")} == place | loop
+
+
+def test_the_next_stage_frees_the_parts_without_the_garbage_collector(shm: Path) -> None:
+    run, weights = rank(shm), np.zeros(3)
+    run.restore(weights=weights)
+    run.step()
+    freed = weakref.ref(weights)
+    del weights
+    gc.disable()
+    try:
+        run.restore(others=np.zeros(3))
+        assert freed() is None
+    finally:
+        gc.enable()

@@ -147,7 +147,7 @@ def test_another_command_resumes_only_a_broken_off_stage(shm: Path, monkeypatch:
         while run.steps < 3:
             run.step(total=(found := found + amount))
         if finished:
-            run.finish()
+            run._session.finish()
         return found
 
     assert restarted(shm, [0, 2], script) == total
@@ -157,7 +157,7 @@ def test_another_command_resumes_only_a_broken_off_stage(shm: Path, monkeypatch:
 
 def test_steps_after_another_start_need_another_restore(shm: Path) -> None:
     add_up(run := start(shm), [1])
-    run.end_stage()
+    run._session.end_stage()
     with pytest.raises(StateError, match=r"call run\.restore next"):
         run.step()
 
@@ -195,7 +195,7 @@ def test_processes_continue_the_steps_and_the_metrics_of_the_job(shm: Path, tmp_
     for amount in (1, 10):
         run = start(shm, restarts=amount == 1)
         add_up(run, [amount])
-        run.finish()
+        run._session.finish()
     MetricRecorder(shm, str(tmp_path), 1, str).flush()
     curves = {name: series[:, 0].tolist() for name, series in History(str(tmp_path)).overview((), 1, 9, 9).items()}
     assert curves == {"sum1": [1, 2, 3], "sum10": [4, 5, 6], "stage": [4, 5, 6]}
@@ -205,7 +205,7 @@ def test_processes_continue_the_steps_and_the_metrics_of_the_job(shm: Path, tmp_
 def test_no_stage_follows_one_that_was_stopped(shm: Path) -> None:
     run = start(shm)
     add_up(run, [1])
-    run._stop_requested = True
+    run._session.stop.requested = True
     with pytest.raises(SystemExit, match="0"):
         add_up(run, [10])
     with pytest.raises(SystemExit, match="0"):

@@ -156,7 +156,7 @@ def test_a_step_that_never_ended_is_not_kept(half, kept):
         run.step()
     if half:
         model.train_on_batch(X, X)
-    run.finish()
+    run._session.finish()
     assert max(h.step for h in holdings(Path.cwd(), [0], verify=True)) == kept
 
 

@@ -1,0 +1,176 @@
+"""What stands behind a ``Run``: it begins and ends stages, pauses, and saves the last step when the script ends.
+
+Scripts never see it. The callbacks for Keras, Lightning and Transformers reach it as ``run._session``.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import threading
+import time
+from typing import Any
+
+from keepstep.frameworks.registry import Adapter
+from keepstep.protocol.rank_config import RankConfig
+from keepstep.protocol.report import RankPhase, Source
+from keepstep.rank.agreement import Agreement
+from keepstep.rank.reporter import Reporter
+from keepstep.rank.restoring import KEEPS_SIZE, indivisible
+from keepstep.rank.snapshots import Snapshots
+from keepstep.rank.stop import Stop
+from keepstep.reasons import EventReason
+from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.writer import SnapshotWriter
+from keepstep.stages.sequence import Stages
+from keepstep.stages.stage import Stage
+
+LONGEST_WINDOW = 1024  # steps by which an open accumulation window may delay a pause
+
+
+class Session:
+    """Each stage gets a new ``stage`` and new ``snapshots``, so don't keep them."""
+
+    def __init__(self, environment: RankConfig, framework: Adapter) -> None:
+        place = environment.place
+        self.environment, self.framework = environment, framework
+        self.reporter = reporter = Reporter(environment)
+        self.warn = reporter.warn
+        self.stages = Stages(environment, reporter.earlier.started_at if reporter.earlier else 0.0, framework.store, self.warn)
+        self.agreement = Agreement(framework.store, place.rank, place.world_size, f"{environment.store_secret}/{place.generation}")
+        self.stop = Stop(self.agreement, is_alone=place.world_size == 1 or framework.store is None)
+        self._failed = self._has_ended_stage = False
+        self._new_stage(self.stages.job_steps)
+        reporter.begin(framework, self.stages.job_steps)
+
+    # -- stages
+
+    def _new_stage(self, job_steps: int) -> None:
+        self.stage = Stage(self.framework, self.stages, self.reporter, job_steps)
+        self.snapshots = Snapshots(self.environment, self.framework, self.stages, self.stage, self.agreement, self.reporter)
+
+    def begin_stage(self, parts: dict[str, Any], elastic: bool) -> str:
+        """End the current stage, and restore the next one into ``parts``. Return the ``Source`` of its state. Raises StateError."""
+        self.end_stage()
+        stage, environment = self.stage, self.environment
+        stage.begin(parts)
+        with self.reporter.phase(RankPhase.RESTORE):
+            saved = stage.load(parts, elastic, environment.place.rank)
+            if environment.shm:
+                self.snapshots.writer = SnapshotWriter(environment.shm, environment.place, stage.job_steps, environment.neighbor)
+                stage.watch_script(environment.place.world_size)
+        if self.reporter.board and stage.elastic and (problem := indivisible(stage.parts)):
+            self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
+            stage.elastic = False
+        if not self.stages.is_replayed:
+            self.reporter.restored(stage.elastic)
+        if stage.steps:
+            stage.settings.watch()
+        stage.step_ended = time.perf_counter()
+        return environment.restore.source if saved and environment.restore else Source.NONE
+
+    def first_step(self) -> None:
+        """Note that the stage trains in this process. Raises StateError if the script has skipped ``run.restore``."""
+        stage = self.stage
+        self.snapshots.overdue = self.stages.has_others  # their restored state is about to be freed
+        stage.first_step()
+        if stage.restored:
+            self.reporter.restored(stage.elastic)
+        elif self._has_ended_stage:
+            raise StateError("run.step: keepstep.start() has ended the stage, so call run.restore next. Within a stage, keep using `run`")
+        else:  # training starts from scratch
+            stage.steps_elsewhere = stage.job_steps
+        if stage.watch and stage.watch.owners is None:  # a callback counts a step only after the end of its epoch
+            stage.epoch_ends.first_step(resumed=stage.steps > 0)
+
+    def end_stage(self) -> None:
+        """End the current stage, if there is one. ``keepstep.start`` and ``run.restore`` call it."""
+        if not self.stage.restored:
+            return
+        if not self.stage.weights.changed_since_step():
+            self.save_last_step(is_regular=False)
+        self._hand_over()
+        self._new_stage(self.stage.job_steps)
+        self._has_ended_stage = True
+        self.reporter.set_phase(RankPhase.START)
+
+    def _hand_over(self) -> None:
+        regular = self.snapshots.regular_step
+        last = regular if self.stage.weights.changed_since_step() else self.snapshots.newest_step
+        self.stages.end(self.stage.job_steps, regular, last, self.stop.requested)
+
+    # -- the last step
+
+    def pause(self, requested_step: int) -> None:
+        """Take a snapshot and wait until KeepStep ends this process to move the job. Continue only if the job is being stopped."""
+        stage, writer = self.stage, self.snapshots.writer
+        if self.stop.requested or stage.epoch_ends.is_now:
+            return
+        if writer is not None:
+            # Gradients of an open accumulation window cannot be divided among another number of ranks.
+            if "window" in self.framework.capture(stage.parts)[1] and stage.job_steps < requested_step + LONGEST_WINDOW:
+                return
+            if writer.newest < stage.job_steps:
+                self.snapshots.take(pin=True)
+            else:
+                writer.pin_newest()
+        with self.reporter.phase(RankPhase.PAUSED):
+            self.stop.wait_for_request()
+
+    def save_last_step(self, is_regular: bool = True) -> None:
+        """Take a snapshot of the last step now, unless the next step has begun. ``is_regular``: no other code has run since that step."""
+        stage, writer = self.stage, self.snapshots.writer
+        if stage.epoch_ends.is_now and (is_regular or self.stop.requested):
+            return
+        if writer is not None and writer.newest < stage.job_steps and not self.stages.is_replayed and self._between_steps():
+            with self.reporter.phase(RankPhase.SAVE):
+                self.snapshots.take(pin=True, is_regular=is_regular)
+
+    def _between_steps(self) -> bool:
+        """Whether the state is still that of the last finished step, as far as we can tell.
+
+        After SIGTERM we trust only a script that saw ``should_stop``: any other may have ended in the middle of a step.
+        """
+        return (self.stop.seen or not self.stop.requested) and not self.stage.next_step_has_begun()
+
+    # -- the end of the script
+
+    def finish(self) -> None:
+        """Save the last step for the final checkpoint. Runs at exit, and does nothing the second time."""
+        if self.reporter.tracer:
+            self.reporter.tracer.stop()
+        if self._failed:
+            return
+        saved, snapshots = True, self.snapshots
+        self.save_last_step(is_regular=False)
+        if snapshots.writer is not None:  # None if the snapshot has just failed
+            snapshots.writer.pin_newest()
+            saved = snapshots.writer.newest >= self.stage.job_steps or self.stages.is_replayed
+        snapshots.writer = None
+        self._hand_over()
+        if saved or not self.stop.requested:
+            self.reporter.set_phase(RankPhase.DONE)
+        self.framework.close()
+
+    def fail(self) -> None:
+        """Make ``finish`` save nothing, because the script failed."""
+        self._failed = True
+
+    def install_handlers(self) -> None:
+        """Install handlers for SIGTERM, uncaught exceptions and exit. They act in this process only, not in its forks."""
+        atexit.register(self.finish)
+        hook = sys.excepthook
+
+        def mark_failed(*error: Any) -> None:
+            self.fail()
+            hook(*error)
+
+        sys.excepthook = mark_failed
+        if self.environment.launched and threading.current_thread() is threading.main_thread():
+            self.stop.handle_sigterm()
+        os.register_at_fork(after_in_child=self._forget_in_child)
+
+    def _forget_in_child(self) -> None:
+        atexit.unregister(self.finish)
+        self.reporter.board = self.reporter.tracer = self.snapshots.writer = None

@@ -1,0 +1,102 @@
+"""Decides when a stage takes a snapshot, and takes it. A snapshot that fails never ends training."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+
+from keepstep.frameworks.registry import Adapter
+from keepstep.protocol.rank_config import RankConfig
+from keepstep.protocol.report import RankPhase
+from keepstep.rank.agreement import LAG_STEPS, Agreement
+from keepstep.rank.reporter import Reporter
+from keepstep.rank.stopwatch import CHECKPOINT, STOPWATCH
+from keepstep.reasons import EventReason
+from keepstep.snapshot.admission import shortage_warning
+from keepstep.snapshot.interval import SnapshotInterval, decides_at
+from keepstep.snapshot.slots import SLOTS
+from keepstep.snapshot.writer import SnapshotWriter
+from keepstep.stages.sequence import Stages
+from keepstep.stages.stage import Stage
+
+
+class Snapshots:
+    """The snapshots of one stage. ``writer`` is None outside a job, before ``run.restore``, and after a snapshot has failed."""
+
+    def __init__(
+        self, environment: RankConfig, framework: Adapter, stages: Stages, stage: Stage, agreement: Agreement, reporter: Reporter
+    ) -> None:
+        self._environment, self._framework, self._stages, self._stage = environment, framework, stages, stage
+        self._agreement, self._reporter = agreement, reporter
+        self.writer: SnapshotWriter | None = None
+        self.interval = SnapshotInterval(environment.snapshot_every, agreed=agreement.common)
+        self.newest_step = self.regular_step = 0  # the job's steps of this stage's newest snapshot, and of its loop's newest
+        self.overdue = False  # a snapshot was due while ranks were out of step
+        self._pin_overdue = False
+        self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
+        self._shape_changes = 0  # writer.shape_changes when the structure was last compared
+        self._slots = SLOTS  # number that fit into memory, as last reported
+
+    def agree_on_interval(self) -> None:
+        """Call it after each step."""
+        if self.interval.auto and self.writer is not None:
+            step = self._stage.job_steps
+            if decides_at(step):
+                self._agreement.post_interval(step, self.interval.decide())
+            if step > LAG_STEPS and decides_at(step - LAG_STEPS):
+                self._undecided_step = step - LAG_STEPS
+            if self._undecided_step is not None and (every := self._agreement.interval(self._undecided_step)):
+                self.interval.every, self._undecided_step = every, None
+
+    def take_if_due(self) -> None:
+        """Call it after each step."""
+        if self.writer is None:
+            return
+        stage, board, every = self._stage, self._reporter.board, self._environment.every_steps
+        assert board is not None
+        step = stage.job_steps
+        pin = (every is not None and step % every == 0) or board.checkpoint_request == step
+        self.overdue = self.overdue or self.interval.due(step)
+        pin, self._pin_overdue = pin or self._pin_overdue, pin and stage.epoch_ends.is_now
+        if stage.epoch_ends.is_now:
+            self.overdue |= self._agreement.stop_at == step
+            return
+        # Ranks that do not wait for each other may be steps apart, and no step would be complete on all. Then only pinned snapshots help.
+        due = self.overdue and not self._framework.ranks_may_drift(stage.parts) and not stage.feeds.may_clear_up()
+        if pin or self._agreement.stop_at == step or due:
+            self.overdue = False
+            self.take(pin)
+
+    @partial(STOPWATCH.timed, CHECKPOINT)
+    def take(self, pin: bool, is_regular: bool = True) -> None:
+        """Take a snapshot now. ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step."""
+        stage, writer, shm, metrics = self._stage, self.writer, self._environment.shm, self._reporter.metrics
+        assert writer is not None
+        assert shm is not None
+        if not writer.takes(pin):
+            return
+        begun = time.perf_counter()
+        try:
+            shared, own = stage.capture()
+            if metrics and metrics.nonfinite_since:
+                own["nonfinite_since"] = metrics.nonfinite_since
+            written = writer.write(stage.job_steps, *self._stages.pack(shared, own, stage.steps), pin)
+        except OSError as error:
+            self.writer, self._slots = None, 0
+            text = f"Cannot write a snapshot to {shm} ({error.strerror}). Training continues without snapshots and "
+            text += "checkpoints, so the next failure loses all steps from here on. Enlarge shared memory; a restart tries again"
+            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
+            return
+        if writer.shape_changes != self._shape_changes:
+            self._shape_changes = writer.shape_changes
+            stage.warn_if_structure_changed()
+        if writer.limit < self._slots:
+            slots = self._slots = writer.limit
+            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, str(slots), shortage_warning(slots, writer.size, shm))
+        if written is not None:
+            self.newest_step = stage.job_steps
+            self.regular_step = stage.job_steps if is_regular else self.regular_step
+            if not written.cold:
+                self.interval.observe_stall(time.perf_counter() - begun)
+        if stage.watch and self._reporter.current_phase is RankPhase.STEP:  # otherwise the script has left its loop
+            stage.watch.look_if_due(stage.steps, stage.parts, (shared, own))

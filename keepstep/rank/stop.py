@@ -1,0 +1,46 @@
+"""Turns SIGTERM into a request to stop, which all ranks follow after the same step."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from types import FrameType
+
+from keepstep.rank.agreement import Agreement
+
+
+class Stop:
+    """``is_alone``: this rank cannot agree with any other, so it stops as soon as it is asked to."""
+
+    def __init__(self, agreement: Agreement, is_alone: bool) -> None:
+        self._agreement, self._is_alone = agreement, is_alone
+        self.requested = False
+        self.seen = False  # ``run.should_stop`` returned True
+
+    def is_due(self, job_steps: int) -> bool:
+        """Tell the script whether to leave its loop after this step. Call it only once a stop was requested."""
+        self.seen = self._is_alone or (self._agreement.stop_at is not None and job_steps >= self._agreement.stop_at)
+        return self.seen
+
+    def wait_for_request(self) -> None:
+        while not self.requested:
+            time.sleep(0.05)
+
+    def handle_sigterm(self) -> None:
+        """Install the handler in front of the script's own. Call it in the main thread."""
+        previous = signal.getsignal(signal.SIGTERM)
+        if previous is signal.SIG_IGN:
+            return
+
+        def on_sigterm(number: int, frame: FrameType | None) -> None:
+            self.requested = True
+            if callable(previous):
+                previous(number, frame)
+
+        def reset_in_child() -> None:  # otherwise SIGTERM could not end a forked child
+            if signal.getsignal(signal.SIGTERM) is on_sigterm:
+                signal.signal(signal.SIGTERM, previous)
+
+        signal.signal(signal.SIGTERM, on_sigterm)
+        os.register_at_fork(after_in_child=reset_in_child)

@@ -1,0 +1,201 @@
+"""The state of the stage that a rank is in: its parts, its steps, and everything that watches them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from types import MethodType
+from typing import Any
+
+from keepstep.frameworks.model_files import Move, location
+from keepstep.frameworks.plain import refill, replaces
+from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, StepListener, Tunes
+from keepstep.frameworks.settings import Settings
+from keepstep.position.epoch_ends import EpochEnds
+from keepstep.position.sources import PREFETCHING, Feeds
+from keepstep.rank.reporter import Reporter
+from keepstep.reasons import EventReason
+from keepstep.snapshot.elastic import CONSENT
+from keepstep.snapshot.structure import CHANGED, differences
+from keepstep.stages.saved import SavedStage
+from keepstep.stages.sequence import Stages
+from keepstep.stages.weights_watch import WeightsWatch
+from keepstep.unsaved.watch import Watch
+
+
+class Stage:
+    """One training, from before its ``run.restore`` to its end. ``job_steps`` counts the finished steps of all stages.
+
+    Nothing that a stage holds may refer back to it. Otherwise its model would stay in memory while the next stage builds its own."""
+
+    def __init__(self, framework: Adapter, stages: Stages, reporter: Reporter, job_steps: int) -> None:
+        self._framework, self._stages, self._warn = framework, stages, reporter.warn
+        self._wait = framework.wait_for_step if isinstance(framework, Asynchronous) else None
+        self.job_steps = job_steps
+        self.steps_elsewhere: int | None = None  # of the other stages; None until this one begins
+        self.stepped = False  # in this process
+        self.step_ended: float | None = None  # seconds of ``perf_counter``
+        self.calls_noted = False
+        self.asked_step = False  # the script has read ``run.steps`` before ``run.restore``
+        self.elastic = False
+        self.memory: dict[str, Any] = {}  # for trainers; not saved
+        self.attached: dict[str, Callable[[], Any]] = {}
+        self._restored_attached: dict[str, Any] = {}  # dropped at the first step
+        self._parts: dict[str, Any] | None = None
+        self._in_place: dict[str, Any] = {}  # plain parts that the script has never replaced
+        self._structure: dict[str, dict[str, Any]] = {}  # result of Adapter.structure
+        self._listeners: list[StepListener] = []
+        self.settings = Settings({})
+        self.weights = WeightsWatch({})
+        self.watch: Watch | None = None
+        self.feeds = Feeds(partial(self._warn, EventReason.STATE_NOT_SAVED))
+        self.epoch_ends = EpochEnds({}, 1, (), lambda *_: None)
+
+    @property
+    def steps(self) -> int:
+        """See ``Run.steps``."""
+        return self._stages.expected_steps() if self.steps_elsewhere is None else self.job_steps - self.steps_elsewhere
+
+    @property
+    def restored(self) -> bool:
+        return self._parts is not None
+
+    @property
+    def parts(self) -> dict[str, Any]:
+        """The parts passed to ``run.restore``; empty before that call."""
+        return dict(self._parts or {})
+
+    # -- restoring
+
+    def begin(self, parts: dict[str, Any]) -> None:
+        """Note the parts as the script has built them."""
+        self._framework.begin(parts)
+        self.settings = self._framework.settings(parts) if isinstance(self._framework, Tunes) else Settings(parts)
+
+    def load(self, given: dict[str, Any], elastic: bool, rank: int) -> SavedStage | None:
+        """Load the saved state into the parts, and return it if there is one. Raises StateError."""
+        saved, parts = self._stages.begin(given, elastic), given
+        if saved is not None:
+            parts = self._framework.apply(parts, saved.shared, saved.own)
+            self._framework.reseed(saved.reseed, parts, rank)
+            self._restored_attached = saved.own.get("attached", {})
+        self.job_steps = self._stages.job_steps
+        self.steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
+        parts = self._refill(given, self._adapt_to_script(parts))
+        self._parts, self.elastic = parts, elastic and self._stages.others_are_elastic
+        self._structure = self._framework.structure(parts)
+        self._find_listeners()
+        if self.feeds.by_name:
+            self.feeds.resume(self.attach(PREFETCHING, self.feeds.state) or {})
+        return saved
+
+    def watch_script(self, world_size: int) -> None:
+        """Look out for state that is not saved, and for work between epochs."""
+        self.watch = Watch(self._framework, partial(self._warn, EventReason.STATE_NOT_SAVED), self.steps, self._in_place)
+        self.epoch_ends = EpochEnds(self.parts, world_size, self._stages.caller.loops, partial(self._warn, EventReason.STATE_CHANGED))
+
+    def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
+        """Give the restored parts the settings that the user has changed, and fetch the best model from an earlier folder."""
+        move = Move(self.attach("location", partial(dict, location())) or location())
+        move.copy_best_files()
+        record = self.attach("settings", self.settings.state)
+        if not (self.asked_step and move.is_same_job):  # such a script may build its parts differently for each step
+            self.settings.load(record, not move.is_same_job, self.asked_step)
+        return self.settings.merge(parts)
+
+    def _refill(self, given: dict[str, Any], restored: dict[str, Any]) -> dict[str, Any]:
+        """Put restored values into the lists, dicts and arrays that the script changes in place. Return the parts."""
+        names = (self._restored_attached.get("in_place") or ()) if self.steps else given
+        self._in_place = {name: given[name] for name in names if refill(given[name], restored[name])}
+        self.attach("in_place", partial(list, self._in_place))
+        return restored | self._in_place
+
+    def _find_listeners(self) -> None:
+        self.feeds.follow(self._parts or {})
+        known = (self._framework, self.feeds, *(self._parts or {}).values())
+        methods = ("step_finished", "changed_since_step")  # not hasattr: Flax's Rngs has an attribute for every name
+        self._listeners = [part for part in known if all(isinstance(getattr(part, name, None), MethodType) for name in methods)]
+        self.weights = WeightsWatch(self._parts or {})
+
+    # -- steps
+
+    def take_parts(self, values: dict[str, Any]) -> dict[str, Any]:
+        """Remove the new parts from the arguments of ``run.step``. Return them once the framework has computed the step."""
+        fresh = {name: values.pop(name) for name, part in self.parts.items() if name in values and replaces(values[name], part)}
+        if self._wait and (warning := self._wait(self.parts | fresh, fresh)):
+            reason, text = warning
+            self._warn(reason, text, text)
+        return fresh
+
+    def first_step(self) -> None:
+        self.stepped, self._restored_attached = True, {}
+        self._stages.first_step()
+        for reason, text in self.settings.events():
+            self._warn(reason, text, text)
+
+    def count_step(self, fresh: dict[str, Any]) -> None:
+        """Count a step, after which ``fresh`` replaces the parts of the same names."""
+        self.job_steps += 1
+        if fresh and self._parts is not None:
+            replaced = any(hasattr(part, "load_state_dict") and part is not self._parts[name] for name, part in fresh.items())
+            self._parts |= fresh
+            for name in [name for name, part in fresh.items() if self._in_place.get(name, part) is not part]:
+                del self._in_place[name]
+            if replaced:  # trees are new at each step, other parts are not
+                self._framework.begin(self._parts)
+                self.settings.follow(self._parts)
+                self._find_listeners()
+        for part in self._listeners:
+            part.step_finished()
+        self.weights.step_finished()
+        self.epoch_ends.step_finished()
+        if self.watch:
+            self.watch.step_finished(self.steps)
+
+    def next_step_has_begun(self) -> bool:
+        """Whether a batch was taken or an optimizer has stepped since the last ``run.step``."""
+        return any(part.changed_since_step() for part in self._listeners)
+
+    # -- saving
+
+    def capture(self) -> tuple[Any, Any]:
+        """Return the state that all ranks share, and this rank's own."""
+        assert self._parts is not None
+        shared, own = self._framework.capture(self._parts)
+        if self.elastic:
+            own[CONSENT] = True
+        if self.attached:
+            own["attached"] = {name: state() for name, state in self.attached.items()}
+        return shared, own
+
+    def warn_if_structure_changed(self) -> None:
+        structure = self._framework.structure(self._parts or {})
+        if found := "; ".join(differences(self._structure, structure)):
+            self._warn(EventReason.STATE_CHANGED, found, CHANGED.format(found=found, step=self.steps))
+        self._structure = structure
+
+    # -- hooks for trainers
+
+    def attach(self, name: str, state: Callable[[], Any]) -> Any:
+        """Save the result of ``state()`` with every snapshot.
+
+        Returns the state restored under ``name``. Returns None if there is none, or after the first step."""
+        self.attached[name] = state
+        return self._restored_attached.get(name)
+
+    def saves_attributes_of(self, owners: list[Any]) -> None:
+        """Note that a callback saves all attributes of these objects. Call it after ``run.restore``."""
+        if self.watch:
+            self.watch.owners = owners
+
+    def reapply(self) -> None:
+        """Restore a Keras job's state again, before its first step."""
+        if isinstance(self._framework, Reapplies):
+            self._framework.reapply(self.parts)
+            self.settings.merge(self.parts)
+
+    def accept_changes(self) -> None:
+        """Accept the parts as they are now, because a restart gets here and then calls ``reapply``."""
+        self._framework.begin(self.parts)
+        self.settings.follow(self.parts)
+        self._structure = self._framework.structure(self.parts)
