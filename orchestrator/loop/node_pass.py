@@ -23,6 +23,7 @@ from orchestrator.errors import Unavailable
 from orchestrator.jobs.event_log import log_node_events
 from orchestrator.ports import Clock, Monitors, NodeStore
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
+from workers.system.background import start_thread
 
 _log = logging.getLogger(__name__)
 REPORTS_S = 0.5  # passes that follow each other faster reuse the monitors' reports
@@ -31,20 +32,6 @@ AMENDED_S = 120.0  # an incident is read again for this long, because its blame 
 MAX_CALLS, MAX_LOAD_CHECKS = 8, 4  # at a time; long checks must leave room for those that jobs wait for
 PARTNERS = 8  # offered to a network check
 Request = PendingCheck | PendingClear
-
-
-def in_thread(call: Callable[[], Any]) -> Future[Any]:
-    """Run ``call`` in a daemon thread. A pool would keep the server from exiting until a long check has ended."""
-    future: Future[Any] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(call())
-        except Exception as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="keepstep-node", daemon=True).start()
-    return future
 
 
 class NodePass:
@@ -56,7 +43,7 @@ class NodePass:
         monitors: Monitors | None,
         clock: Clock,
         wake: threading.Event,
-        submit: Callable[[Callable[[], Any]], Future[Any]] = in_thread,
+        submit: Callable[[Callable[[], Any]], Future[Any]] = start_thread,
     ) -> None:
         self._store, self._monitors, self._clock, self._wake, self._submit = store, monitors, clock, wake, submit
         self._calls: dict[str, tuple[Request, Future[Any]]] = {}  # by node

@@ -10,7 +10,7 @@ import re
 from typing import Any
 
 import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
+from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from workers.agent.actor import Agent
 from workers.agent.address import NodeGone, address_of
@@ -18,6 +18,7 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.names import agent_name, reservation_name
 from workers.contract.secrets import Secrets
+from workers.system.node_tasks import living_machines, start_on_node
 from workers.system.processes import sweep
 
 SWEEP_S = 60.0
@@ -69,14 +70,9 @@ def sweep_machine(key: str, place: NodePlace) -> bool:
     """Remove a node's processes and files without its agent, also after its machine has joined again with a new id.
 
     Returns False if the machine is not in the cluster. Raises Ray's errors."""
-    nodes = ray.nodes()
-    addresses = {node["NodeManagerAddress"] for node in nodes if node["NodeID"] == place.node_id}
-    living = next((node["NodeID"] for node in nodes if node["Alive"] and node["NodeManagerAddress"] in addresses), None)
-    if living is not None:
-        there = NodeAffinitySchedulingStrategy(living, soft=False)
-        ray.get(
-            ray.remote(sweep).options(num_cpus=0, max_retries=0, scheduling_strategy=there).remote(f"{key}.{place.index}"), timeout=SWEEP_S
-        )
+    address = next((node["NodeManagerAddress"] for node in ray.nodes() if node["NodeID"] == place.node_id), "")
+    if (living := living_machines().get(address)) is not None:
+        ray.get(start_on_node(living, sweep, f"{key}.{place.index}"), timeout=SWEEP_S)
     return living is not None
 
 

@@ -17,7 +17,8 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-def _start(function: Callable[..., T], *args: Any) -> futures.Future[T]:
+def start_thread(function: Callable[..., T], *args: Any) -> futures.Future[T]:
+    """Run ``function(*args)`` in a daemon thread. A pool would keep the process from exiting until a long call has ended."""
     call = futures.Future[T]()
     call.set_running_or_notify_cancel()  # whoever stops waiting cannot cancel it
 
@@ -35,7 +36,7 @@ def _start(function: Callable[..., T], *args: Any) -> futures.Future[T]:
 
 async def in_thread(function: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:
     """Return ``function(*args)`` without blocking the loop. Raises what it raises, and TimeoutError after ``limit_s`` seconds."""
-    return await asyncio.wait_for(asyncio.wrap_future(_start(function, *args)), limit_s)
+    return await asyncio.wait_for(asyncio.wrap_future(start_thread(function, *args)), limit_s)
 
 
 class Calls:
@@ -57,7 +58,7 @@ class Calls:
         if not self._places.acquire(timeout=wait_s):
             raise TimeoutError(f"{self._most} calls of this kind are already running, which is the limit")
         try:
-            return _start(run)
+            return start_thread(run)
         except RuntimeError:  # the machine has no thread left
             self._places.release()
             raise

@@ -27,6 +27,7 @@ from workers.contract.names import JOB, group_key
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.arguments import cut
+from workers.system.node_tasks import living_machines, start_on_node
 from workers.system.processes import clean_up_groups
 
 _log = logging.getLogger(__name__)
@@ -283,14 +284,10 @@ def _done_here(task: Future[dict[str, list[int]]]) -> dict[str, list[int]] | Non
 
 
 def _begin_sweep(address: str, keys: list[str]) -> Any:
-    import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-    node = next((node["NodeID"] for node in ray.nodes() if node["Alive"] and node["NodeManagerAddress"] == address), None)
+    node = living_machines().get(address)
     if node is None:
         raise Unavailable(f"node {address} has just left the cluster")
-    there = NodeAffinitySchedulingStrategy(node, soft=False)
-    return ray.remote(clean_up_groups).options(num_cpus=0, max_retries=0, scheduling_strategy=there).remote(keys)
+    return start_on_node(node, clean_up_groups, keys)
 
 
 def _swept(task: Any) -> dict[str, list[int]] | None:

@@ -9,6 +9,7 @@ import contextlib
 import time
 from typing import Any
 
+from workers.system.node_tasks import living_machines, start_on_node
 from workers.system.processes import leftover_groups
 
 FIRST_SEARCH_S = 15.0  # after a node joins; gives agents of ended groups time to clean up themselves
@@ -44,15 +45,9 @@ class Orphans:
         self._found.discard(key)
 
     def _start_searches(self) -> None:
-        import ray
-        from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-        now = time.monotonic()
-        nodes = {node["NodeManagerAddress"]: node["NodeID"] for node in ray.nodes() if node["Alive"]}
+        now, nodes = time.monotonic(), living_machines()
         self._due = {address: self._due.get(address, now + FIRST_SEARCH_S) for address in nodes}
         for address, node in nodes.items():
             if self._due[address] <= now:
                 self._due[address] = now + SEARCH_INTERVAL_S
-                there = NodeAffinitySchedulingStrategy(node, soft=False)
-                search = ray.remote(leftover_groups).options(num_cpus=0, max_retries=0, scheduling_strategy=there)
-                self._searches.append(search.remote(self._owner))
+                self._searches.append(start_on_node(node, leftover_groups, self._owner))
