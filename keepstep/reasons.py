@@ -57,87 +57,56 @@ class Reason(StrEnum):
 
 
 class EventReason(StrEnum):
-    """Events in a job's history, besides its state changes, which have a ``Reason``."""
+    """Events in a job's history, besides its state changes, which have a ``Reason``.
+
+    Add one only if a user, or our own code, must act differently on it. Details belong in the message."""
 
     # User actions
     RESUME_REQUESTED = "ResumeRequested"
     DELETED = "Deleted"
     DRILL_INJECTED = "DrillInjected"
-    CHECKPOINT_PINNED = "CheckpointPinned"
-    CHECKPOINT_UNPINNED = "CheckpointUnpinned"
+    PIN_CHANGED = "PinChanged"  # a checkpoint was pinned or unpinned
 
     # Failures and recovery
     FAILURE = "Failure"  # the verdict: its cause and what happens next
     RECOVERED = "Recovered"  # training reached a new step after a failure
-    RESTORING = "Restoring"  # loading a checkpoint
-    PEER_STATE_TAKEN = "PeerStateTaken"  # a node restored its state from other nodes' memory
-    PEER_STATE_FAILED = "PeerStateFailed"
-    SNAPSHOT_DAMAGED = "SnapshotDamaged"  # failed its checksum, so an older snapshot or a replica is used
-    STARTED_FROM_ZERO = "StartedFromZero"  # failed before the first snapshot
-    ROLLED_BACK = "RolledBack"  # metrics were NaN or infinite, so an older checkpoint is used
-    AGENT_REPLACED = "AgentReplaced"
-    COORDINATOR_RESTARTED = "CoordinatorRestarted"
-    STORE_LOST = "StoreLost"  # the ranks' rendezvous store died
-    WORK_SKIPPED = "WorkSkipped"  # the failure interrupted work after `run.step()`, which is not repeated
-    CURVE_JUMPED = "CurveJumped"  # a loss or a learning rate did not continue where it was before a restart
-    LONG_PAUSE = "LongPause"  # no step for a while, but a rank may still be working
+    RESTORING = "Restoring"  # which state training continues from
+    STATE_UNUSABLE = "StateUnusable"  # a snapshot, a replica or a checkpoint is damaged or cannot be read
+    COMPONENT_RESTARTED = "ComponentRestarted"  # an agent, the coordinator or the rendezvous store
 
     # Changing nodes
-    NODE_DRAINING = "NodeDraining"  # the job must leave one of its nodes
-    NODE_GRANTED = "NodeGranted"  # the job got another node, as a replacement or a spare
-    SPARE_LOST = "SpareLost"  # such a node failed, or was taken back, before it trained
-    MOVING = "Moving"  # ranks pause, to leave a draining node or to grow
-    MOVED = "Moved"
-    NODE_REPLACED = "NodeReplaced"
-    RESIZED = "Resized"  # the job continues on fewer or more nodes
+    NODES_CHANGING = "NodesChanging"  # a node is drained, granted or taken back, or ranks pause to move
+    NODES_CHANGED = "NodesChanged"  # the job continues on other, fewer or more nodes
     RESIZE_REFUSED = "ResizeRefused"  # the script is elastic, but its data position is not
 
     # Checkpoints
     CHECKPOINT_COMMITTED = "CheckpointCommitted"
-    CHECKPOINT_FAILED = "CheckpointFailed"
-    CHECKPOINT_STALLED = "CheckpointStalled"  # storage accepted no data for too long
-    CHECKPOINT_LEFT_OUT = "CheckpointLeftOut"  # the previous one was still being written
-    CHECKPOINT_INVALID = "CheckpointInvalid"  # damaged, as reading it back showed
-    CHECKPOINT_SKIPPED = "CheckpointSkipped"  # damaged, so an older one was restored
-    CHECKPOINT_UNREADABLE = "CheckpointUnreadable"  # storage lists it but cannot read it; KeepStep tries again
-    FINAL_CHECKPOINT_FAILED = "FinalCheckpointFailed"
-    MEMORY_CHECKPOINT_SKIPPED = "MemoryCheckpointSkipped"  # other nodes have no copy
+    CHECKPOINT_FAILED = "CheckpointFailed"  # it was not written to storage, or not copied to other nodes
     RESTORE_TESTED = "RestoreTested"
-    RESTORE_TEST_FAILED = "RestoreTestFailed"
-    RESTORE_NOT_TESTED = "RestoreNotTested"
+    CHECKPOINT_UNVERIFIED = "CheckpointUnverified"  # a restore test or a drill's check failed, or could not run
     RETENTION_FAILED = "RetentionFailed"  # old checkpoints could not be deleted
+    SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # too little memory for snapshots
+
+    # The script
     STATE_NOT_SAVED = "StateNotSaved"  # something that training changes is not in the snapshots
-    LOOP_STARTS_OVER = "LoopStartsOver"  # the loop ignores the restored step, so the job trains too long
-    RANKS_NOT_JOINED = "RanksNotJoined"  # each rank seems to train its own model
-    FP32_NOT_FORCED = "Fp32NotForced"  # the fp32 run of `keepstep study precision` is no reference for the other run
     STATE_CHANGED = "StateChanged"  # the parts no longer match those that the script created before `run.restore`
     SETTINGS_CHANGED = "SettingsChanged"  # the script has other settings than when the restored state was saved
-    SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # too little memory for snapshots
-    DRILL_NOT_CHECKED = "DrillNotChecked"
-    DRILL_NOT_FOUND = "DrillNotFound"  # a drill damaged a checkpoint, but verification did not notice
-
-    # Shutdown
-    END_REQUESTED = "EndRequested"  # SIGTERM was sent
-    RANKS_ENDED = "RanksEnded"  # within the grace period
-    GRACE_OVER = "GraceOver"  # SIGKILL was needed
-    NO_SAVE_WITHIN_GRACE = "NoSaveWithinGrace"
+    LOOP_STARTS_OVER = "LoopStartsOver"  # the loop ignores the restored step, so the job trains too long
+    RANKS_NOT_JOINED = "RanksNotJoined"  # each rank seems to train its own model
+    WORK_SKIPPED = "WorkSkipped"  # the failure interrupted work after `run.step()`, which is not repeated
+    CURVE_JUMPED = "CurveJumped"  # a loss or a learning rate did not continue where it was before a restart
+    LONG_PAUSE = "LongPause"  # no step for a while, but a rank may still be working
+    STAGE_STARTED = "StageStarted"  # the script begins another training
+    COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one
+    UNTESTED_VERSION = "UntestedVersion"  # of a library whose internals KeepStep uses
+    FP32_NOT_FORCED = "Fp32NotForced"  # the fp32 run of `keepstep study precision` is no reference for the other run
     FINISHED_WITHOUT_PROGRESS = "FinishedWithoutProgress"
-    NOT_ENDED = "NotEnded"  # the group did not stop in time and was removed
-    SUCCEEDED = "Succeeded"  # these four are outcomes of attempts
-    FAILED = "Failed"
-    STOPPED = "Stopped"
-    LOST = "Lost"
 
     # Other
-    STAGE_STARTED = "StageStarted"  # the script begins another training
+    ENDING = "Ending"  # how KeepStep ends the ranks, and whether they saved
     STRANGER_CONNECTED = "StrangerConnected"  # another user or machine connected to a port of the ranks
     STORE_UNPROTECTED = "StoreUnprotected"  # the kernel cannot keep other users of the node away from the rendezvous store
-    UNTESTED_VERSION = "UntestedVersion"  # of a library whose internals KeepStep uses
-    COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one
-    REACHABLE = "Reachable"  # the group responds again
-    EVENTS_MISSED = "EventsMissed"  # more events than a coordinator keeps occurred while the server was away
-    METRICS_NOT_RECORDED = "MetricsNotRecorded"
-    LOG_PROBLEM = "LogProblem"  # output was dropped, or could not be stored
+    RECORD_INCOMPLETE = "RecordIncomplete"  # logs, metrics or events were dropped
 
 
 class Affects(Enum):

@@ -41,7 +41,7 @@ class Reporter:
         """Start measuring, and show the agent that this process reports steps."""
         shm, place = self._environment.shm, self._environment.place
         if self.board and shm:
-            warn = partial(self.warn, EventReason.METRICS_NOT_RECORDED)
+            warn = partial(self.warn, EventReason.RECORD_INCOMPLETE)
             self.metrics = Metrics(self.board, MetricBuffer(shm, place.generation, warn, job_steps > 0) if place.rank == 0 else None)
             self.tracer = Tracer(framework, self.board, NodeFiles(shm).trace(place.rank))
         STOPWATCH.reset(self.earlier.times if self.earlier else None)

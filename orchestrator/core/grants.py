@@ -74,7 +74,8 @@ def _add_nodes(step: JobStep, report: NodeReport, count: int, pool: Pool, now: f
     if not chosen:
         return step
     new = pool.places(chosen, job.spec.resources.nodes + attempt.nodes_added)
-    event = Event(job.id, now, str(EventReason.NODE_GRANTED), f"warming up {', '.join(p.label for p in new)}", attempt=attempt.number)
+    text = f"the job was granted more nodes; warming up {', '.join(p.label for p in new)}"
+    event = Event(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=attempt.number)
     attempt = replace(attempt, nodes=attempt.nodes + new, nodes_added=attempt.nodes_added + len(new))
     return replace(step, attempt=attempt, events=(*step.events, event), changed=True)
 

@@ -122,8 +122,6 @@ def taken_down(job: Job, attempt: Attempt | None, now: float) -> JobStep | None:
 def _reachability(d: JobDecision, presence: Presence) -> str | None:
     """Record since when the group has not answered. Return that as text, or None for short silences."""
     if presence is Presence.PRESENT or (d.attempt.state is AttemptState.PLANNED and presence is not Presence.UNKNOWN):
-        if d.job.reason == Reason.UNREACHABLE:
-            d.tell(EventReason.REACHABLE, "the group answers again" if presence is Presence.PRESENT else "Ray answers again")
         d.learn(unreachable_since=None)
         return None
     since = d.job.unreachable_since if d.job.unreachable_since is not None else d.now
@@ -221,7 +219,7 @@ def _run_timeout(d: JobDecision, seen: ObservedGroup) -> bool:
         d.look_again(limit)
         return False
     if d.attempt.reason != Reason.RUN_TIMEOUT:
-        d.tell(Reason.RUN_TIMEOUT, run_timeout_text(d.job))
+        d.tell(EventReason.ENDING, run_timeout_text(d.job))
         d.learn_attempt(reason=str(Reason.RUN_TIMEOUT), message=run_timeout_text(d.job))
     _end(d, seen, d.job.spec.timeouts.grace_s, save=True)
     return True
@@ -313,7 +311,7 @@ def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool) -> Non
         _remove(d, message="its group disappeared before it reported an outcome")
     elif left_s <= 0:
         text = f"its group did not end within {limit_s:g} s"
-        d.tell(EventReason.NOT_ENDED, f"{text}; KeepStep removes it")
+        d.tell(EventReason.ENDING, f"{text}; KeepStep removes it")
         _remove(d, message=text)
     else:
         d.do(EndGroup(d.job.id, d.attempt.number, grace_s, save))

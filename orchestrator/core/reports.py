@@ -71,7 +71,9 @@ def _record_news(d: JobDecision, report: GroupReport) -> None:
     checks = _behind(report.checks, [check.at for check in report.checks], seen.checks_seen)
     new_events = tuple(_event(d.job.id, report.attempt, event) for event in events)
     if events and (missed := events[0].seq - max(seen.events_seen + 1, events[0].seq // TERM_NUMBERS * TERM_NUMBERS)) > 0:
-        d.tell(EventReason.EVENTS_MISSED, f"{missed} events of attempt {report.attempt} are lost: its coordinator keeps only the newest")
+        d.tell(
+            EventReason.RECORD_INCOMPLETE, f"{missed} events of attempt {report.attempt} are lost: its coordinator keeps only the newest"
+        )
     d.record(new_events, tuple(incidents), checkpoints, report.pruned, checks)
     d.learn_attempt(
         events_seen=max([seen.events_seen, *(event.seq for event in events)]),

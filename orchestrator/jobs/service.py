@@ -278,7 +278,7 @@ class Service(OnBehalf):
         self._store.save_check(known.job_id, CheckpointCheck(known.url, self._clock.now(), problem))
         if problem is not None and known.problem is None:
             text = f"the checkpoint of step {step} ({known.url}) is damaged: {problem}"
-            self._note(self.job(known.job_id), Event(known.job_id, self._clock.now(), str(EventReason.CHECKPOINT_INVALID), text))
+            self._note(self.job(known.job_id), Event(known.job_id, self._clock.now(), str(EventReason.STATE_UNUSABLE), text))
         return self.checkpoint(known.job_id, step)
 
     def pin_checkpoint(self, ref: str, step: int, pinned: bool) -> Checkpoint:
@@ -292,8 +292,9 @@ class Service(OnBehalf):
             now = self._clock.now()
             self._store.save_pin(known.job_id, known.url, now if pinned else None)
             text = "is pinned, so KeepStep will not remove it" if pinned else "is no longer pinned"
-            reason = EventReason.CHECKPOINT_PINNED if pinned else EventReason.CHECKPOINT_UNPINNED
-            self._note(self.job(known.job_id), Event(known.job_id, now, str(reason), f"the checkpoint of step {step} {text}"))
+            self._note(
+                self.job(known.job_id), Event(known.job_id, now, str(EventReason.PIN_CHANGED), f"the checkpoint of step {step} {text}")
+            )
         return self.checkpoint(known.job_id, step)
 
     def checkpoint_archive(self, ref: str, step: int) -> tuple[Checkpoint, Archive]:

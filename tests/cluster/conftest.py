@@ -201,6 +201,11 @@ class Job:
     def reasons(self) -> list[str]:
         return [e["reason"] for e in self.items("events")]
 
+    def messages(self, reason: str, part: str = "") -> list[str]:
+        """Return the messages of the events with this reason that contain ``part``, oldest first."""
+        events = sorted(self.items("events"), key=lambda event: event["id"])
+        return [event["message"] for event in events if event["reason"] == reason and part in event["message"]]
+
     def wait(self, limit_s: float = 90.0) -> dict[str, Any]:
         return wait_for(f"{self.id} is final", lambda: (job := self.get())["state"] in FINAL and job, limit_s)
 
@@ -263,7 +268,8 @@ class Job:
         *_, first, second = self.items("incidents")
         assert (first["cause"], second["cause"]) == ("non_finite", "non_finite")
         assert 0 < first["resumed_step"] < int(re.findall(r"since step (\d+)", first["message"])[0])
-        assert {"NonFinite", "RolledBack", "RestoreTested"} <= set(self.reasons())
+        assert {"NonFinite", "RestoreTested"} <= set(self.reasons())
+        assert self.messages("Restoring", "going back to the checkpoint")
 
     def assert_cancel_ends_a_sleeper(self, file: str = "sleep") -> None:
         """Make a rank sleep, so that SIGTERM cannot end it, and cancel the job. The script sleeps when ``file`` appears."""
@@ -272,7 +278,7 @@ class Job:
         wait_for("a rank sleeps", lambda: not asleep.exists())
         self.server.post(f"/jobs/{self.id}/cancel", {"grace_s": 2}).raise_for_status()
         assert (self.wait()["state"], len(self.items("incidents"))) == ("CANCELLED", before)
-        assert "GraceOver" in self.reasons()
+        assert self.messages("Ending", "sent SIGKILL")
         self.assert_nothing_left()
 
     def actors(self, kind: str) -> list[int]:

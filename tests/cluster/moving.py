@@ -23,15 +23,11 @@ def node_of(job: Job, rank: int) -> dict[str, Any]:
     return next(node for node in job.server.get("/nodes")["items"] if node["id"] == node_id)
 
 
-def wait_event(job: Job, reason: str, count: int = 1, limit_s: float = 120) -> str:
-    """Return the message of an event once it has happened ``count`` times, and the job has made new steps since."""
-
-    def messages() -> list[str]:
-        return [event["message"] for event in sorted(job.items("events"), key=lambda event: event["id"]) if event["reason"] == reason]
-
-    wait_for(f"{reason} {count}", lambda: len(messages()) >= count, limit_s)
+def wait_event(job: Job, reason: str, part: str = "", count: int = 1, limit_s: float = 120) -> str:
+    """Return the message of an event that contains ``part``, once it has happened ``count`` times and the job has made new steps since."""
+    wait_for(f"{reason} {part} {count}", lambda: len(job.messages(reason, part)) >= count, limit_s)
     job.wait_step(job.get()["best_step"] + 3, limit_s)
-    return messages()[count - 1]
+    return job.messages(reason, part)[count - 1]
 
 
 def curve(job: Job, name: str = "loss") -> list[tuple[int, float]]:

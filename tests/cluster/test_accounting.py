@@ -31,13 +31,13 @@ def test_five_kills_a_suspension_and_a_move(server: Server) -> None:
     server.post(f"/jobs/{waiting.id}/cancel")
 
     kill(*job.actors("Coordinator"))
-    wait_event(job, "CoordinatorRestarted")
+    wait_event(job, "ComponentRestarted", "a new coordinator")
     server.post(f"/jobs/{job.id}/suspend")
     job.wait_state("SUSPENDED")
     server.post(f"/jobs/{job.id}/resume")
     job.wait_step(job.get()["best_step"] + 5, 120)
     server.post(f"/nodes/{node_of(job, 0)['name']}/drain", {"reason": "a test"})
-    wait_event(job, "Moved")
+    wait_event(job, "Restoring", "training continues after")
     server.post(f"/jobs/{job.id}/cancel")
     steps = job.wait()["step"]
 

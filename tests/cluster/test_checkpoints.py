@@ -36,8 +36,8 @@ def test_a_damaged_checkpoint_is_found_and_the_one_before_taken(server: Server) 
     # A busy machine skips some, and the next generation may have made them since.
     before = [c["step"] for c in job.items("checkpoints") if c["generation"] <= incident["generation"] and c["step"] < damaged]
     assert incident["resumed_step"] == max(before)
-    assert "CheckpointInvalid" in job.reasons()
-    assert "CheckpointSkipped" in job.reasons()
+    assert job.messages("StateUnusable", "(found in ")
+    assert job.messages("StateUnusable", "cannot be used")
     job.let_finish()
     ended = job.wait()
     assert ended["state"] == "SUCCEEDED"

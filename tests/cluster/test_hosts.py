@@ -110,10 +110,10 @@ def wait_for_spare(job: Job) -> None:
 def lose_node(job: Job, count: int, fault: Callable[[int], AbstractContextManager[object]]) -> None:
     """Apply ``fault`` to a machine of the job, as its incident number ``count``. The spare must take over."""
     wait_for_spare(job)
-    lost, granted = node_of(job, count % 2)["id"], job.reasons().count("NodeGranted")
+    lost, granted = node_of(job, count % 2)["id"], len(job.messages("NodesChanging", "was granted"))
     with fault(number_of(job.server, lost)):
         assert_replaced(job, count, lost)
-    wait_event(job, "NodeGranted", granted + 1)  # the machine is back
+    wait_event(job, "NodesChanging", "was granted", granted + 1)  # the machine is back
 
 
 def kill_monitor(hosts: Hosts, number: int) -> None:

@@ -85,7 +85,7 @@ def test_it_survives_its_chief_a_frozen_ps_and_a_suspension(server: Server) -> N
 
     server.post(f"/jobs/{job.id}/suspend").raise_for_status()
     assert job.wait_state("SUSPENDED")["checkpoint_step"] == job.steps(0)[-1]
-    assert "GraceOver" not in job.reasons()
+    assert not job.messages("Ending", "sent SIGKILL")
     job.let_finish()
     server.post(f"/jobs/{job.id}/resume").raise_for_status()
     assert_learned(job, repeated=0)

@@ -64,6 +64,6 @@ def test_damaged_and_lost_memory_is_made_whole_by_the_other_node(server: Server,
     assert incident["lost_steps"] in (0, 1)
 
     assert job.wait(120)["state"] == "SUCCEEDED"
-    assert job.reasons().count("PeerStateTaken") == 2
+    assert len(job.messages("Restoring", "from other nodes' memory")) == 2
     assert weights(job) == uninterrupted
     job.assert_nothing_left()

@@ -41,14 +41,14 @@ def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server
     assert job.recovered(2)["cause"] == "agent_lost"
 
     kill(job.actors("Coordinator")[0])
-    wait_for("the coordinator's return", lambda: "CoordinatorRestarted" in job.reasons())
+    wait_for("the coordinator's return", lambda: job.messages("ComponentRestarted", "a new coordinator"))
     assert job.get()["generation"] == 2, "the coordinator's death must not touch the ranks"
 
     for pid in (*job.actors("Coordinator"), *job.actors("Agent")):
         kill(pid)
     incident = job.recovered(3)
     assert (incident["cause"], incident["restored_from"]) == ("agent_lost", "memory")
-    assert job.reasons().count("CoordinatorRestarted") == 2
+    assert len(job.messages("ComponentRestarted", "a new coordinator")) == 2
 
     server.kill()
     server.up()

@@ -43,13 +43,13 @@ def test_a_free_node_takes_over_also_under_a_new_coordinator(server: Server) -> 
     wait_for("the lost node is released", lambda: [node["index"] for node in job.items("attempts")[0]["nodes"]] == [1, 2])
 
     kill(*job.actors("Coordinator"))
-    wait_event(job, "CoordinatorRestarted")
+    wait_event(job, "ComponentRestarted", "a new coordinator")
     lost = node_of(job, 2)["id"]
     kill_everything(job, 2)
     assert_replaced(job, 2, lost)
 
     kill(*job.actors("Coordinator"))  # none of the nodes with which it was created is left
-    wait_event(job, "CoordinatorRestarted", 2)
+    wait_event(job, "ComponentRestarted", "a new coordinator", 2)
     assert_undisturbed(job)
     points, last = curve(job), job.get()["step"]
     assert points == sorted(set(points))
@@ -68,7 +68,7 @@ def test_a_spare_takes_over_without_the_server(server: Server) -> None:
     finally:
         server.up()
     assert_replaced(job, 1, lost)
-    wait_event(job, "NodeGranted", 2)  # the next spare
+    wait_event(job, "NodesChanging", "was granted", 2)  # the next spare
     finish(job)
     job.assert_nothing_left()
 
@@ -82,12 +82,12 @@ def test_a_job_loses_two_of_three_nodes_goes_on_alone_and_grows_back(server: Ser
         incident = job.recovered(count, 120)
         assert (incident["action"], incident["restored_from"]) == ("resize", "peer")
         assert incident["lost_steps"] <= 1
-        wait_event(job, "Resized", count)
+        wait_event(job, "NodesChanged", " nodes; ", count)
     assert "training on 1 of 3 nodes" in job.get()["message"]
     for name in names:
         order(server, "uncordon", name)
     wait_for("three ranks", lambda: len(job.items("ranks")) == 3 and job.get()["state"] == "RUNNING", 180)
-    assert wait_event(job, "Moved").endswith("from peer; 0 steps lost")
+    assert wait_event(job, "Restoring", "training continues after").endswith("from peer; 0 steps lost")
     finish(job)
     job.assert_nothing_left()
 
@@ -98,7 +98,7 @@ def test_a_size_with_which_the_script_fails_is_skipped(server: Server) -> None:
     incident = job.recovered(1, 120)
     assert (incident["cause"], incident["lost_steps"], incident["restored_from"]) == ("cannot_resize", 0, "peer")
     assert [checkpoint["step"] for checkpoint in job.items("checkpoints")] == [incident["resumed_step"]]
-    assert wait_event(job, "Resized", 2).startswith("from 2 to 1 nodes")
+    assert wait_event(job, "NodesChanged", " nodes; ", 2).startswith("from 2 to 1 nodes")
     finish(job)
     job.assert_nothing_left()
 
@@ -108,7 +108,7 @@ def test_a_drain_moves_a_job_without_losing_a_step(server: Server) -> None:
     job = moving(server, {"nodes": 1, "processes_per_node": 2}, checkpoint={"snapshot_every_steps": 10**6})
     drained = node_of(job, 0)
     order(server, "drain", drained["name"])
-    assert wait_event(job, "Moved").endswith("from peer; 0 steps lost")
+    assert wait_event(job, "Restoring", "training continues after").endswith("from peer; 0 steps lost")
     assert (node_of(job, 0)["id"] != drained["id"], job.items("incidents")) == (True, [])
     wait_for("the node is empty", lambda: not server.get(f"/nodes/{drained['name']}")["jobs"] and len(job.actors("Agent")) == 1)
     assert_undisturbed(job)
@@ -136,6 +136,6 @@ def test_ranks_that_fail_on_a_broken_gpu_before_its_monitor_knows_move_to_anothe
     server.start_monitor(sick["name"])
     (job.home / "work" / "broken-1").touch()
     shutil.copy(Path(workers.health.__file__).parent / "recordings" / "xid-79.yaml", devices / f"{sick['name']}.yaml")
-    wait_event(job, "NodeReplaced")
+    wait_event(job, "NodesChanged", "in: ")
     assert {(i["cause"], i["blamed_node"], i["lost_steps"]) for i in job.items("incidents")} == {("hardware", sick["id"], 0)}
     finish(job)

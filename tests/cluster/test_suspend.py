@@ -40,7 +40,9 @@ def test_a_suspended_job_frees_its_nodes_and_ends_with_the_weights_of_the_uninte
     assert rests["reason"] == "Suspended"
     assert f"it continues from the checkpoint of step {rests['best_step']}, its last step" in rests["message"]
     assert job.items("checkpoints")[0]["step"] == rests["checkpoint_step"] == rests["best_step"]
-    assert {"EndRequested", "RanksEnded", "CheckpointCommitted", "Suspended"} <= set(job.reasons())
+    assert {"CheckpointCommitted", "Suspended"} <= set(job.reasons())
+    assert job.messages("Ending", "sent SIGTERM")
+    assert job.messages("Ending", "exited within the grace period")
     job.assert_nothing_left()
     wait_for("the resources are back", lambda: free(server) == before, 15)
 

@@ -161,7 +161,8 @@ def test_a_program_that_fails_on_nan_goes_back_to_the_state_before(server: Serve
     assert incident["restored_from"] == "storage"
     assert incident["resumed_step"] in (10, 20)  # a busy machine leaves the second checkpoint out
     assert incident["lost_steps"] == 32 - incident["resumed_step"]
-    assert {"NonFinite", "RolledBack"} <= set(job.reasons())
+    assert "NonFinite" in job.reasons()
+    assert job.messages("Restoring", "going back to the checkpoint")
     assert "step=40 w=40.0" in job.log(0)
 
 

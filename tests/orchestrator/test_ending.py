@@ -42,7 +42,7 @@ def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int
     assert short(look(before, ending, replace(view, in_state_s=view.in_state_s - 1)))[2:] == (A.ENDING, END)
     step = look(before, ending, view)
     assert short(step)[2:] == (A.REMOVING, REMOVE)
-    assert [e.reason for e in step.events] == ["NotEnded"]
+    assert [e.reason for e in step.events] == ["Ending"]
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
     assert rests.message == (
         f"suspended; all its processes have ended; its group did not end within {90 + saves_s:g} s; "

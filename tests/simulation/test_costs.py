@@ -87,7 +87,7 @@ def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
 
 def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
     job_id, _ = training(run, nodes=1, spare_nodes=1).key
-    (granted,) = (event.at for event in run.store.events(job_id, 100, None)[0] if event.reason == "NodeGranted")
+    (granted,) = (event.at for event in run.store.events(job_id, 100, None)[0] if event.reason == "NodesChanging")
     ((attempt, totals),) = ledger(run).attempts
     assert totals.cost() == pytest.approx(2 * totals.held_s - (granted - attempt.created_at))
 
@@ -128,7 +128,7 @@ def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failure
     assert totals.cost(FAILURES) > 0 < costs(run).of_incident(incident).cost()
     (mark,) = timeline(Scale(job.created_at, run.clock.now()), run.store.attempts(job.id), [incident], [], Curve(), run.clock.now()).marks
     assert (mark.shape, "The job left a sick node" in mark.text) == ("move", True)
-    assert "Moved" in [event.reason for event in group.group.events]
+    assert any(event.message.startswith("training continues after") for event in group.group.events)
 
 
 @pytest.mark.parametrize("ending", ["a killed rank", "a lost node"])

@@ -64,7 +64,8 @@ def test_a_drain_loses_no_step_of_sharded_state_either(run: Run, nodes: int) -> 
     group = training(run, "sharded", nodes=nodes)
     run.cluster.draining = {"node0", "node1"}
     trains_again(run, group)
-    assert [event.message.partition(", ")[2] for event in group.group.events if event.reason == "Moved"] == ["from peer; 0 steps lost"]
+    moves = [event.message for event in group.group.events if event.message.startswith("training continues after")]
+    assert [message.partition(", ")[2] for message in moves] == ["from peer; 0 steps lost"]
     assert not run.cluster.draining & {agent.node_id for agent in group.reserved}
 
 

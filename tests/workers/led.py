@@ -113,8 +113,8 @@ class Led:
     def told(self) -> list[tuple[str, str]]:
         return [(e.reason, e.message) for e in self.group.events]
 
-    def heard(self, reason: str) -> list[str]:
-        return [message for told, message in self.told() if told == reason]
+    def heard(self, reason: str, part: str = "") -> list[str]:
+        return [message for told, message in self.told() if told == reason and part in message]
 
     async def launch(self, restore: RestoreOrder = NOTHING) -> None:
         await self.until(lambda: all(a.ranks.ready for a in self.agents))

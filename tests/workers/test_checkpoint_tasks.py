@@ -128,7 +128,7 @@ def test_a_commit_that_comes_back_late(tmp_path: Path, monkeypatch: pytest.Monke
         site = Site(tmp_path)
         (failed,) = await site.run(SAVE)
         assert isinstance(failed, Failed)
-        assert failed.stalled
+        assert "accepted no data" in failed.problem
         assert site.tasks.storage_hangs
         released.set()
         await site.tasks.committer.calls.settled()

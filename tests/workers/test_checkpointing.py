@@ -100,7 +100,7 @@ def test_next_actions_while_ranks_train(before: Group, seen: Observation, action
 
 def test_a_skipped_step_is_reported_once() -> None:
     first = decide_group(trains(), pins(40, 42), NOW)
-    assert said(first) == ["CheckpointLeftOut"]
+    assert said(first) == ["CheckpointFailed"]
     assert decide_group(first.group, pins(40, 42), NOW).group == first.group
 
 
@@ -139,9 +139,10 @@ OLD = Prune((found(10).url,))
         pytest.param(Saved(replace(AT_40, generation=2), late=True), (Prune((AT_40.url,)),), [], id="late, its generation has failed"),
         pytest.param(Saved(AT_40, late=True), (), ["CheckpointCommitted: step 40: 0.0 MiB in 0.10 s"], id="late, it still trains"),
         pytest.param(Failed(SAVE, "full"), (), ["CheckpointFailed: step 40: full"], id="failed"),
-        pytest.param(Failed(SAVE, "no byte", stalled=True), (), ["CheckpointStalled: step 40: no byte"], id="stalled"),
         pytest.param(Copied(COPY, None), (GUARD,), [], id="copied on each node"),
-        pytest.param(Copied(COPY, "no room"), (), ["MemoryCheckpointSkipped: step 40: no room"], id="not copied"),
+        pytest.param(
+            Copied(COPY, "no room"), (), ["CheckpointFailed: step 40 was not copied to other nodes' memory: no room"], id="not copied"
+        ),
         pytest.param(Copied(replace(COPY, generation=2), None), (), [], id="copied too late"),
         pytest.param(Failed(GUARD, "its agent is gone"), (), [], id="a lost agent is reported elsewhere"),
         pytest.param(
@@ -156,37 +157,47 @@ OLD = Prune((found(10).url,))
             [f"RestoreTested: step 40: read back in 0.20 s, checksums match (the snapshot was gone). {ONLY_FILES}"],
             id="only checksums",
         ),
-        pytest.param(trial(skipped="no room"), (), ["RestoreNotTested: step 40: node 1: no room"], id="skipped"),
+        pytest.param(trial(skipped="no room"), (), ["CheckpointUnverified: step 40: no restore test ran. node 1: no room"], id="skipped"),
         pytest.param(
             trial(problem="other bits", damaged=True),
             (),
-            ["RestoreTestFailed: step 40: a restart from this checkpoint would fail. node 1: other bits"],
+            ["CheckpointUnverified: step 40: a restart from this checkpoint would fail. node 1: other bits"],
             id="does not restore",
         ),
         pytest.param(RestoreTried(TRY, (None, None)), (), [], id="the ranks were restarted meanwhile"),
-        pytest.param(Failed(TRY, "no answer"), (), ["RestoreNotTested: step 40: no answer"], id="restore test failed"),
+        pytest.param(
+            Failed(TRY, "no answer"),
+            (),
+            ["CheckpointUnverified: step 40: the restore test did not finish: no answer"],
+            id="restore test failed",
+        ),
         pytest.param(BytesRead(READ, None, 0.1, LISTED), (OLD,), [], id="it holds: an older one may go"),
         pytest.param(BytesRead(READ, None, 0.1, LISTED[:3]), (), [], id="as many as are kept"),
         pytest.param(
             BytesRead(READ, "flipped", 0.1),
             (),
-            [f"CheckpointInvalid: {AT_40.url} is damaged: flipped (found in 0.100 s)"],
+            [f"StateUnusable: {AT_40.url} is damaged: flipped (found in 0.100 s)"],
             id="it does not hold: none goes",
         ),
         pytest.param(Failed(READ, "away"), (), ["RetentionFailed: old checkpoints were not removed: away"], id="storage does not answer"),
         pytest.param(
             BytesRead(DRILL, "flipped", 0.1),
             (),
-            [f"CheckpointInvalid: {AT_40.url} is damaged, caused by a drill: flipped (found in 0.100 s)"],
+            [f"StateUnusable: {AT_40.url} is damaged, caused by a drill: flipped (found in 0.100 s)"],
             id="a drill is found",
         ),
         pytest.param(
             BytesRead(DRILL, None, 0.1),
             (),
-            [f"DrillNotFound: a drill damaged {AT_40.url}, but reading it back found no error"],
+            [f"CheckpointUnverified: a drill damaged {AT_40.url}, but reading it back found no error"],
             id="it is not",
         ),
-        pytest.param(Failed(DRILL, "away"), (), [f"DrillNotChecked: {AT_40.url}: away"], id="a drill is not checked"),
+        pytest.param(
+            Failed(DRILL, "away"),
+            (),
+            [f"CheckpointUnverified: a drill damaged {AT_40.url}, but reading it back failed: away"],
+            id="a drill is not checked",
+        ),
         pytest.param(
             Pruned((found(10).url,), ("x is in use",)),
             (),
@@ -203,7 +214,7 @@ def test_results(result: Result, actions: Any, expected: list[str]) -> None:
 
 def test_a_copy_interrupted_by_the_end_causes_no_event() -> None:
     decision = decide_group(trains().go(Stage.FINISHING, NOW), pins(None, None, results=(Copied(COPY, "no such file"),)), NOW)
-    assert "MemoryCheckpointSkipped" not in [event.reason for event in decision.group.events]
+    assert "CheckpointFailed" not in [event.reason for event in decision.group.events]
 
 
 def test_what_results_leave_in_the_group() -> None:

@@ -49,7 +49,7 @@ def test_report_and_event_numbers_keep_rising_after_all_state_is_lost(tmp_path: 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
             await trains(group)
-            before = await group.coordinator.report()
+            before, unused = await group.coordinator.report(), group.coordinator.group.next_seq
             group.kill()
             await group.lose_agents()
             a_minute_later = SimpleNamespace(**vars(time) | {"time": lambda: time.time() + 60})
@@ -58,7 +58,7 @@ def test_report_and_event_numbers_keep_rising_after_all_state_is_lost(tmp_path: 
             await trains(group)
             after = await group.coordinator.report()
             assert after.version > before.version
-            assert min(e.seq for e in after.events) > max(e.seq for e in before.events)
+            assert min([group.coordinator.group.next_seq, *(e.seq for e in after.events)]) > unused
 
     asyncio.run(run())
 

@@ -159,7 +159,7 @@ def fetching(**changes: Any) -> Group:
 def test_ranks_start_once_every_node_is_whole() -> None:
     decision = decide_group(fetching(unfetched=(41,)), with_memory((39, 40), (40,)), NOW)
     assert short(decision) == (Stage.LAUNCHING, (Launch(4, PEER_40, 41),), "Launching")
-    assert said(decision) == ["PeerStateTaken"]
+    assert said(decision) == ["Restoring"]
     assert (decision.group.unfetched, decision.group.mirrored) == ((), 20)
     recovering = decision.group.recovery
     assert recovering is not None
@@ -183,7 +183,7 @@ def test_memory_checkpoints_newer_than_the_restored_step_are_dropped() -> None:
 def test_a_failed_fetch_is_reported_and_the_next_best_state_is_used(seen: Observation, since: float, problem: str) -> None:
     decision = decide_group(fetching(since=since), seen, NOW)
     assert short(decision) == (Stage.LOCATING, (ReadCatalog(NOW),), "ReadingCatalog")
-    assert said(decision) == ["PeerStateFailed"]
+    assert said(decision) == ["StateUnusable"]
     assert problem in decision.group.events[0].message
 
 

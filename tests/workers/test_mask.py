@@ -106,7 +106,7 @@ def told(text: str) -> AgentStatus:
         metrics={text: 0.5},
         missing_files=(name,),
         stacks=(stacks,),
-        notes=((0, EventReason.LOG_PROBLEM, text),),
+        notes=((0, EventReason.RECORD_INCOMPLETE, text),),
         unfetched={5: text},
     )
 

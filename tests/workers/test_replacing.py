@@ -143,7 +143,7 @@ def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None
     before = trained(Stage.REPLACING, recovery=recovery())
     decision = decide_group(before, look(status(0), GONE, others=(AgentSeen(2, status(2, ready=False, problem="no torch")),)), NOW)
     report = node_report(decision.group)
-    assert (decision.actions, said(decision)) == ((Release(PLACES[2]),), ["SpareLost"])
+    assert (decision.actions, said(decision)) == ((Release(PLACES[2]),), ["NodesChanging"])
     assert (report.missing, report.shunned, report.held) == (1, {"n2"}, {0, 1, 2})
     late = look(status(0), GONE, released=frozenset({2}), grant=Grant((PLACES[2],)))
     assert node_report(decide_group(decision.group, late, NOW).group).held == {0, 1}
@@ -226,10 +226,10 @@ def test_an_old_spare_may_restart_its_launcher() -> None:
     warm = decide_group(trained(Stage.TRAINING, given=spec(spare_nodes=1)), look(*training, others=(SPARE,)), NOW).group
     cold = look(*training, others=(AgentSeen(2, status(2, ready=False)),))
     restarted = decide_group(warm, cold, NOW + 3600)
-    assert (said(restarted), said(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["SpareLost"])
+    assert (said(restarted), said(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["NodesChanging"])
 
 
-@pytest.mark.parametrize(("notes", "events"), [((), ["Moving"]), (((0, EventReason.SNAPSHOTS_DEGRADED, ""),), [])])
+@pytest.mark.parametrize(("notes", "events"), [((), ["NodesChanging"]), (((0, EventReason.SNAPSHOTS_DEGRADED, ""),), [])])
 def test_a_job_grows_only_if_it_can_take_a_snapshot(notes: tuple[Any, ...], events: list[str]) -> None:
     before = trained(Stage.TRAINING, roster={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
     assert said(decide_group(before, look(status(0, rank(0), notes=notes), others=(SPARE,)), NOW)) == events

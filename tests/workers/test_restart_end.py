@@ -93,7 +93,7 @@ def test_when_all_had_stopped_is_kept_for_the_incident() -> None:
         (ranks_seen(ended(0), ended(1)), NOW - 1, Stage.FINISHING, STOP, "WritingFinalCheckpoint", []),
         (look(*LEFT_40), NOW - 1, Stage.FINISHING, SAVE, "WritingFinalCheckpoint", []),
         (idle(), NOW - 1, Stage.CLOSING, STOP, "Completed", []),
-        (look(*LEFT_40), NOW - FINAL_SAVE_S - 1, Stage.CLOSING, STOP, "Completed", ["FinalCheckpointFailed"]),
+        (look(*LEFT_40), NOW - FINAL_SAVE_S - 1, Stage.CLOSING, STOP, "Completed", ["CheckpointFailed"]),
         (look(*LEFT_40, end=END), NOW - 1, Stage.FINISHING, SAVE, "WritingFinalCheckpoint", []),
     ],
 )
@@ -163,15 +163,15 @@ def test_grace(seen: Observation, since: float, grace_s: float, stage: Stage, ac
     decision = decide_group(group(Stage.ENDING, since, end=EndRequest(since, grace_s)), seen, NOW)
     assert (*short(decision), decision.look_again_at) == (stage, actions, reason, look_again_at)
     assert decision.group.outcome == (Outcome.STOPPED if stage == Stage.CLOSING else None)
-    reasons = {e.reason for e in decision.group.events} & {"RanksEnded", "GraceOver"}
+    killed = ["sent SIGKILL" in e.message for e in decision.group.events if e.reason == "Ending" and "grace period" in e.message]
     by_themselves = all(r.ended_at is not None for a in seen.agents if a.status for r in a.status.ranks)
-    assert reasons == (set() if stage == Stage.ENDING else {"RanksEnded"} if by_themselves else {"GraceOver"})
+    assert killed == ([] if stage == Stage.ENDING else [not by_themselves])
 
 
 @pytest.mark.parametrize(("code", "remark"), [(-9, "died of signal 9"), (3, "exited with code 3"), (-15, None), (0, None)])
 def test_the_end_of_the_grace_names_a_rank_that_crashed(code: int, remark: str | None) -> None:
     decision = decide_group(group(Stage.ENDING, NOW - 30, end=EndRequest(NOW - 30, 30)), ranks_seen(rank(0), ended(1, code)), NOW)
-    (message,) = (event.message for event in decision.group.events if event.reason == "GraceOver")
+    (message,) = (event.message for event in decision.group.events if "grace period" in event.message)
     assert message.endswith(f"rank 1, which had {remark}" if remark else "sent SIGKILL")
 
 
@@ -220,7 +220,7 @@ def test_a_failed_final_checkpoint_is_reported_with_its_cause(checkpoints: tuple
     state = CheckpointState(read_back=AT_40.url, last_problem=problem)
     decision = decide_group(group(Stage.SAVING, end=KEEP, checkpoints=checkpoints, checkpointing=state), look(*LEFT_40), NOW)
     assert (decision.group.outcome, decision.group.unsaved) == (Outcome.STOPPED, problem)
-    assert said(decision) == (["FinalCheckpointFailed"] if problem else [])
+    assert said(decision) == (["CheckpointFailed"] if problem else [])
 
 
 FAILS = decide_group(TRAINS, ranks_seen(rank(0), RAISED), NOW).group
@@ -285,7 +285,7 @@ def test_closing(seen: Observation, stage: Stage, actions: Any, reason: str) -> 
 
 def test_the_end_is_when_the_last_rank_ended() -> None:
     after = decide_group(CLOSES, ranks_seen(ended(0, -9, NOW - 50), ended(1, 1, NOW - 60)), NOW).group
-    assert (after.ended_at, after.events[-1].reason, after.events[-1].message) == (NOW - 50, "Failed", "rank 1 raised")
+    assert (after.ended_at, after.message, after.events) == (NOW - 50, "rank 1 raised", CLOSES.events)
 
 
 @pytest.mark.parametrize("outcome", list(Outcome))

@@ -169,9 +169,9 @@ def test_no_valid_checkpoint_fails_with_the_list() -> None:
 def test_a_torn_checkpoint_is_skipped_with_an_event_once() -> None:
     seen = idle(catalog=(found(36, "truncated"), found(30)))
     first = decide_group(group(Stage.LOCATING), seen, NOW)
-    assert said(first) == ["CheckpointSkipped"]
+    assert said(first) == ["StateUnusable"]
     assert "step 36" in first.group.events[0].message
-    assert said(decide_group(first.group.go(Stage.LOCATING, NOW), seen, NOW)) == ["CheckpointSkipped"]
+    assert said(decide_group(first.group.go(Stage.LOCATING, NOW), seen, NOW)) == ["StateUnusable"]
 
 
 @pytest.mark.parametrize(
@@ -189,13 +189,13 @@ def test_another_attempt_does_not_go_on_from_metrics_that_would_stop_it(stop_on_
     after = decide_group(before, idle(catalog=catalog), NOW).group
     assert after.restore is not None
     assert (after.stage, after.restore.step) == (Stage.STAGING, step)
-    assert ("RolledBack" in [e.reason for e in after.events]) == (step == 20)
+    assert any("going back to" in e.message for e in after.events) == (step == 20)
     assert after.checks == ()
 
 
 def test_starting_from_zero_after_progress_is_reported() -> None:
     decision = decide_group(group(Stage.LOCATING), idle(catalog=()), NOW)
-    assert said(decision) == ["StartedFromZero"]
+    assert said(decision) == ["Restoring"]
     assert "40 steps are repeated" in decision.group.events[0].message
     assert said(decide_group(group(Stage.LOCATING, best_step=None), idle(catalog=()), NOW)) == []
 
@@ -212,7 +212,7 @@ def test_a_checkpoint_that_reads_badly_on_one_node_is_replaced_by_the_one_before
     decision = decide_group(group(Stage.STAGING, restore=RestoreOrder(Source.STORAGE, 36, url)), seen, NOW)
     assert short(decision) == (Stage.STAGING, (StageCheckpoint(found(30).url),), "ReadingCheckpoint")
     assert decision.group.excluded == (found(36, "checksum"),)
-    assert said(decision) == ["CheckpointSkipped"]
+    assert said(decision) == ["StateUnusable"]
 
 
 STAGING_36 = group(Stage.STAGING, restore=RestoreOrder(Source.STORAGE, 36, found(36).url))
@@ -245,7 +245,7 @@ def test_a_checkpoint_that_storage_does_not_give_is_asked_for_again_then_the_gro
     again = decide_group(first.group, away, NOW + STORAGE_S)
     for decision in (first, again):
         assert short(decision) == (Stage.STAGING, (StageCheckpoint(found(36).url),), "CheckpointUnreadable")
-        assert said(decision) == ["CheckpointUnreadable"]
+        assert said(decision) == ["StateUnusable"]
     late = decide_group(again.group, away, NOW + STORAGE_S + 0.1)
     assert short(late) == (Stage.CLOSING, STOP, "StorageUnavailable")
     assert (late.group.outcome, late.group.checks, late.group.excluded) == (Outcome.LOST, (), ())

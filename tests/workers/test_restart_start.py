@@ -227,7 +227,7 @@ def test_a_recovery_that_ends_an_agent_each_time_is_given_up(stage: Stage) -> No
 def test_an_end_before_the_ranks_run_is_immediate(stage: Stage) -> None:
     decision = decide_group(group(stage, restore=STORAGE_30), look(status(0), status(1, rank(1)), end=END), NOW)
     assert short(decision) == (Stage.CLOSING, STOP, "StoppingRanks")
-    assert (decision.group.outcome, decision.group.reason, said(decision)) == (Outcome.STOPPED, "Stopped", ["EndRequested"])
+    assert (decision.group.outcome, decision.group.reason, said(decision)) == (Outcome.STOPPED, "Stopped", ["Ending"])
 
 
 @pytest.mark.parametrize("stage", [Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.STOPPING])

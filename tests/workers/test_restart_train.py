@@ -184,7 +184,7 @@ def test_a_consequence_is_not_judged_before_the_other_node_has_answered() -> Non
 
 def test_first_step_starts_the_training() -> None:
     decision = decide_group(STARTS, ranks_seen(rank(0), rank(1)), NOW)
-    assert (decision.reason, decision.group.training, decision.group.started_at, said(decision)) == ("Training", True, NOW, ["Training"])
+    assert (decision.reason, decision.group.training, decision.group.started_at, said(decision)) == ("Training", True, NOW, [])
     assert decision.group.shown[0] == GroupPhase.RUNNING
 
 

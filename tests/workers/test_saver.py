@@ -166,8 +166,8 @@ def test_storage_that_hangs_holds_up_neither_the_next_nor_the_end(tmp_path: Path
         pipe = hang(tmp_path, 20)
         async with led(led_spec(tmp_path, every_steps=20)) as group:
             await group.launch()
-            await group.until(lambda: group.heard("CheckpointStalled"))
-            (told,) = group.heard("CheckpointStalled")
+            await group.until(lambda: group.heard("CheckpointFailed", "accepted no data"))
+            (told,) = group.heard("CheckpointFailed", "accepted no data")
             assert told.startswith(f"step 20: {tmp_path} accepted no data for ")
             assert "(0 of 40" in told
             assert len(group.agents[0].shares.stuck) == 1
@@ -185,9 +185,9 @@ def test_no_more_than_two_writes_are_left_hanging(tmp_path: Path) -> None:
         pipes = [hang(tmp_path, step) for step in (200, 400)]
         async with led(led_spec(tmp_path, every_steps=200)) as group:
             await group.launch()
-            await group.until(lambda: group.heard("CheckpointFailed"))
-            assert len(group.heard("CheckpointStalled")) == 2
-            assert group.heard("CheckpointFailed")[0].endswith(
+            await group.until(lambda: group.heard("CheckpointFailed", "earlier writes"))
+            assert len(group.heard("CheckpointFailed", "accepted no data")) == 2
+            assert group.heard("CheckpointFailed", "earlier writes")[0].endswith(
                 f"0: 2 earlier writes still wait for {tmp_path}; KeepStep retries when it responds"
             )
             await let_go(group, *pipes)
@@ -255,7 +255,7 @@ def test_the_drill_damages_for_real_and_is_found(tmp_path: Path) -> None:
             await group.until(lambda: len(group.group.checkpoints) >= 3 and not group.tasks.running)
             assert "was changed" in await group.tasks.corrupt_newest(group.group.damaged)
             await group.until(lambda: group.group.damaged)
-            (found,) = group.heard("CheckpointInvalid")
+            (found,) = group.heard("StateUnusable")
             assert "does not match its checksum" in found
             assert "is damaged, caused by a drill: " in found
             for _ in range(2):

@@ -136,7 +136,7 @@ DONE = {"phase": RankPhase.DONE}
 def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...], unsaved: str | None) -> None:
     before = group(Stage.ENDING, NOW - 31, end=END, reports_steps=ranks[0].reports_steps)
     after = decide_group(before, ranks_seen(*ranks), NOW)
-    messages = [e.message for e in after.group.events if e.reason == "NoSaveWithinGrace"]
+    messages = [e.message for e in after.group.events if e.reason == "Ending" and e.rank is not None]
     assert after.group.outcome == Outcome.STOPPED
     assert bool(messages) is (unsaved is not None)
     if unsaved is not None:
@@ -179,7 +179,7 @@ def test_a_program_that_fails_on_poisoned_metrics_goes_back_behind_them(
 ) -> None:
     decision = decide_group(poisoned_then_stopped(), with_memory((40,), (40,), catalog=catalog), NOW)
     assert (decision.reason, decision.group.restore) == (reason, restore)
-    assert ("RolledBack" in said(decision)) is (restore == BACK_AT_20)
+    assert any("going back to" in e.message for e in decision.group.events) is (restore == BACK_AT_20)
 
 
 @pytest.mark.parametrize(("in_memory", "stored", "taken"), [(37, (20,), 20), (40, (37, 20), 20), (40, (37,), 37), (36, (20,), 36)])

@@ -77,7 +77,7 @@ class Ranks:
         self._ranks: dict[int, WatchedRank] = {}
         self._secrets = secrets
         self.mask = Mask(secrets.values.values(), [spec.env[name] for name in exposed(spec.env)])
-        self._log_pump = LogPump(lambda rank, text: self.notes.append((rank, EventReason.LOG_PROBLEM, text)), self.mask)
+        self._log_pump = LogPump(lambda rank, text: self.notes.append((rank, EventReason.RECORD_INCOMPLETE, text)), self.mask)
         self._link = LauncherLink(self._on_report, self._on_launcher_exit)
         self.runtime = NODE_RUNTIME
         self.warm: WarmLauncher | None = None  # None: launchers start cold
@@ -194,7 +194,11 @@ class Ranks:
             if report.first_step_at is None and not report.signaled_by_us:
                 self._uses_own_store = False
                 self.notes.append(
-                    (number, EventReason.STORE_LOST, f"the rendezvous store of generation {self.generation} exited; its ranks restart")
+                    (
+                        number,
+                        EventReason.COMPONENT_RESTARTED,
+                        f"the rendezvous store of generation {self.generation} exited; its ranks restart",
+                    )
                 )
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

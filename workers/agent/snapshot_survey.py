@@ -51,7 +51,8 @@ class SnapshotSurvey:
 
     def damaged(self) -> list[tuple[int, EventReason, str]]:
         """Return (rank, reason, sentence) for each damaged snapshot."""
-        return [(held.rank, EventReason.SNAPSHOT_DAMAGED, f"step {held.step}: {held.problem}") for held in self.held if held.problem]
+        bad = (held for held in self.held if held.problem)
+        return [(held.rank, EventReason.STATE_UNUSABLE, f"the snapshot of step {held.step} is damaged: {held.problem}") for held in bad]
 
     async def fetched(self, ranks: Sequence[int], step: int | None) -> None:
         """Add the fetched snapshots of ``step``, which are already verified. If it is None, the fetch failed, so verify them all again."""

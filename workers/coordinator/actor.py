@@ -193,7 +193,7 @@ class Coordinator:
             self.clock.reach(kept.at)  # its deadlines use the clock of the previous coordinator
             group = replace(kept.group, fence=max(self.group.fence, kept.group.fence), next_seq=first)
             text = "a new coordinator took over; the ranks were not affected"
-            self.group = group.say(self.clock.now(), EventReason.COORDINATOR_RESTARTED, text)
+            self.group = group.say(self.clock.now(), EventReason.COMPONENT_RESTARTED, text)
             self.sequence = kept.sequence + 1
         await self.agents.lead(term, answers)
 

@@ -164,7 +164,9 @@ class Agents:
             self._agents[index] = await asyncio.to_thread(make_agent, self._spec, self._places[index], self._secrets)
             status, _, _ = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
             if had_one:
-                self._say(Note(EventReason.AGENT_REPLACED, f"node {self._places[index].label} has a new agent; its launcher is warming up"))
+                self._say(
+                    Note(EventReason.COMPONENT_RESTARTED, f"node {self._places[index].label} has a new agent; its launcher is warming up")
+                )
             self.heard(index, status)
         except NodeGone:
             await self._lost(index)

@@ -81,7 +81,7 @@ class Committer:
 
     def _failure(self, task: SaveCheckpoint, error: BaseException) -> Failed:
         if isinstance(error, TimeoutError):
-            return Failed(task, str(error) or self._hung(), stalled=True)
+            return Failed(task, str(error) or self._hung())
         if isinstance(error, RayActorError):
             return Failed(task, "KeepStep's agent on a node died during the write", agent_died=True)
         return Failed(task, _failure_text(error, self.spec.storage_url), unwanted=isinstance(error, Abandoned))

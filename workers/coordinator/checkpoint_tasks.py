@@ -135,6 +135,4 @@ class CheckpointTasks:
             self._drilled.discard(newest.url)
             raise
         self.start(ReadBack(newest.url, newest.record.bytes, drilled=True))
-        return (
-            f"step {newest.step}: {done}. The event CheckpointInvalid follows when KeepStep notices. A restart uses the previous checkpoint"
-        )
+        return f"step {newest.step}: {done}. The event StateUnusable follows when KeepStep notices. A restart uses the previous checkpoint"

@@ -76,12 +76,10 @@ Task = SaveCheckpoint | CopyToPeers | TryRestore | ReadBack | Prune
 
 @dataclass(frozen=True)
 class Failed:
-    """``stalled``: storage accepted no data for too long; ``unwanted``: the generation ended first, so storage is not to blame;
-    ``agent_died``: its successor will find the same snapshots."""
+    """``unwanted``: the generation ended first, so storage is not to blame; ``agent_died``: its successor finds the same snapshots."""
 
     task: Task
     problem: str
-    stalled: bool = False
     unwanted: bool = False
     agent_died: bool = False
 

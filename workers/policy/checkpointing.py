@@ -78,7 +78,7 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
         return group, (SaveCheckpoint(group.generation, step), *copy)
     if stale:
         text = f"step {min(stale)} was not saved: storage is slower than the checkpoint interval, or a rank was already past this step"
-        return _say_once(group, now, EventReason.CHECKPOINT_LEFT_OUT, text), _unpin(stale)
+        return _say_once(group, now, EventReason.CHECKPOINT_FAILED, text), _unpin(stale)
     wanted = None if waits else step_to_ask(group, [r for s in statuses for r in s.ranks if not r.serves], group.checkpointing.asked, now)
     if wanted is None:
         return group, ()
@@ -180,8 +180,8 @@ def _take_copied(group: Group, result: Copied, now: float) -> Follow:
     if result.problem is not None:
         if group.checkpointing.copies_fail or group.stage is not Stage.TRAINING:  # ending the ranks interrupts copies
             return group, ()
-        text = f"step {task.step}: {result.problem}"
-        return _note(group, copies_fail=True).say(now, EventReason.MEMORY_CHECKPOINT_SKIPPED, text), ()
+        text = f"step {task.step} was not copied to other nodes' memory: {result.problem}"
+        return _note(group, copies_fail=True).say(now, EventReason.CHECKPOINT_FAILED, text), ()
     if not task.guard:
         return group, (replace(task, guard=True),)
     return _note(replace(group, mirrored=task.step), copies_fail=False), ()
@@ -200,10 +200,10 @@ def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
         damage = next((trial.problem for trial in trials if trial.damaged), None)
         group = group if damage is None else group.checked(now, url, damage)
         return group.say(
-            now, EventReason.RESTORE_TEST_FAILED, f"step {step}: a restart from this checkpoint would fail. {'; '.join(problems)}"
+            now, EventReason.CHECKPOINT_UNVERIFIED, f"step {step}: a restart from this checkpoint would fail. {'; '.join(problems)}"
         )
     if skipped:
-        return group.say(now, EventReason.RESTORE_NOT_TESTED, f"step {step}: {'; '.join(skipped)}")
+        return group.say(now, EventReason.CHECKPOINT_UNVERIFIED, f"step {step}: no restore test ran. {'; '.join(skipped)}")
     found = "identical to the snapshot" if all(trial.compared for trial in trials) else "checksums match (the snapshot was gone)"
     seconds = max(trial.seconds for trial in trials)
     text = f"step {step}: read back in {seconds:.2f} s, {found}. This tests the files, not whether your script saves all that it needs"
@@ -216,9 +216,9 @@ def _take_read(group: Group, result: BytesRead, now: float) -> Follow:
     if damage is not None:
         why = ", caused by a drill" if drilled else ""
         text = f"{url} is damaged{why}: {damage} (found in {result.seconds:.3f} s)"
-        group = group.say(now, EventReason.CHECKPOINT_INVALID, text)
+        group = group.say(now, EventReason.STATE_UNUSABLE, text)
     elif drilled:
-        group = group.say(now, EventReason.DRILL_NOT_FOUND, f"a drill damaged {url}, but reading it back found no error")
+        group = group.say(now, EventReason.CHECKPOINT_UNVERIFIED, f"a drill damaged {url}, but reading it back found no error")
     if drilled:
         return group, ()
     urls = to_prune(group, url, result.found) if damage is None else ()
@@ -242,11 +242,12 @@ def _take_failure(group: Group, failed: Failed, now: float) -> Group:
                 group = _note(group, failures=failures, retry_at=now + pause(failures))
             if last and not (failed.agent_died and group.checkpointing.failures < LAST_TRIES):
                 group = _note(group, last_problem=text)
-            return group.say(now, EventReason.CHECKPOINT_STALLED if failed.stalled else EventReason.CHECKPOINT_FAILED, text)
+            return group.say(now, EventReason.CHECKPOINT_FAILED, text)
         case TryRestore(url, step):
-            return _note(group, tried=url).say(now, EventReason.RESTORE_NOT_TESTED, f"step {step}: {failed.problem}")
+            text = f"step {step}: the restore test did not finish: {failed.problem}"
+            return _note(group, tried=url).say(now, EventReason.CHECKPOINT_UNVERIFIED, text)
         case ReadBack(url, drilled=True):
-            return group.say(now, EventReason.DRILL_NOT_CHECKED, f"{url}: {failed.problem}")
+            return group.say(now, EventReason.CHECKPOINT_UNVERIFIED, f"a drill damaged {url}, but reading it back failed: {failed.problem}")
         case ReadBack(url):
             return _note(group, read_back=url).say(now, EventReason.RETENTION_FAILED, f"old checkpoints were not removed: {failed.problem}")
         case Prune():

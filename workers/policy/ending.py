@@ -65,7 +65,7 @@ def _save_last(group: Group, seen: Observation, now: float) -> tuple[Action, ...
 
 
 def _unsaved(group: Group, now: float, why: str) -> Group:
-    return replace(group, unsaved=why).say(now, EventReason.FINAL_CHECKPOINT_FAILED, why)
+    return replace(group, unsaved=why).say(now, EventReason.CHECKPOINT_FAILED, f"the final checkpoint was not written: {why}")
 
 
 def _cannot_save(group: Group, seen: Observation, now: float) -> str | None:
@@ -81,8 +81,8 @@ def end_idle(group: Group, now: float) -> Group:
     """End a group that is not training. Save the snapshots of the last generation if requested, unless the group was rolling back."""
     assert group.end is not None
     if group.end.save and group.may_hold_state:
-        return group.say(now, EventReason.END_REQUESTED, "the job was not training; its newest state is being saved").go(Stage.SAVING, now)
-    group = group.say(now, EventReason.END_REQUESTED, "the job was not training, so it ends at once")
+        return group.say(now, EventReason.ENDING, "the job was not training; its newest state is being saved").go(Stage.SAVING, now)
+    group = group.say(now, EventReason.ENDING, "the job was not training, so it ends at once")
     return group.close(now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
 
 
@@ -111,10 +111,10 @@ def end(group: Group, seen: Observation, now: float) -> Decision:
     all_ended = len(ranks) == group.spec.world_size and all(r.ended_at is not None for r in ranks)
     if all_ended or now >= group.since + asked.grace_s:
         if all_ended:
-            group = group.say(now, EventReason.RANKS_ENDED, f"all ranks exited within the grace period of {asked.grace_s:g} s")
+            group = group.say(now, EventReason.ENDING, f"all ranks exited within the grace period of {asked.grace_s:g} s")
         else:
             text = f"ranks still ran after the grace period of {asked.grace_s:g} s; sent SIGKILL"
-            group = group.say(now, EventReason.GRACE_OVER, text + _dead_rank_remark(ranks))
+            group = group.say(now, EventReason.ENDING, text + _dead_rank_remark(ranks))
         if asked.save and group.may_hold_state:
             return saving(group.go(Stage.SAVING, now), seen, now)
         return close_group(_report_unsaved(group, ranks, now), now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
@@ -143,14 +143,14 @@ def _report_unsaved(group: Group, ranks: tuple[RankReport, ...], now: float) -> 
     names = ", ".join(str(r.rank) for r in unsaved[:8])
     how = "ended without saving" if first.reports_steps else "ended by a signal or with an error"
     text = f"rank{'' if len(unsaved) == 1 else 's'} {names} {how}: {where}; {kept}"
-    return group.say(now, EventReason.NO_SAVE_WITHIN_GRACE, text, first.rank)
+    return group.say(now, EventReason.ENDING, text, first.rank)
 
 
 def lose_group(group: Group, now: float, reason: Reason, message: str) -> Decision:
     if group.recovery is not None:
         group = put(group, replace(group.recovery.incident, action=FollowUp.RELAUNCH, action_reason=message))
     saves = reason in (Reason.CANNOT_START, Reason.START_TIMEOUT)  # otherwise a node is missing, or storage has the newest state
-    return (give_up if saves else close_group)(group.say(now, reason, message), now, Outcome.LOST, reason, message)
+    return (give_up if saves else close_group)(group, now, Outcome.LOST, reason, message)
 
 
 def close_group(group: Group, now: float, outcome: Outcome, reason: Reason, message: str) -> Decision:
@@ -163,10 +163,9 @@ def closing(group: Group, seen: Observation, now: float) -> Decision:
     patient = now - group.since <= AGENT_RETURN_S and group.unsaved is None  # else the final checkpoint has waited already
     late = now - group.since > STOP_LIMIT_S
     if late or all(a.status and (a.status.stopped or (a.status.stuck and not patient)) for a in present):
-        outcome = group.outcome
-        assert outcome is not None
+        assert group.outcome is not None
         group = replace(group.go(Stage.ENDED, now), ended_at=group.ended_at or _ended_at(group, now))
-        return Decision(group.say(now, EventReason(outcome.capitalize()), group.message), (), group.reason)
+        return Decision(group, (), group.reason)
     return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
 
 

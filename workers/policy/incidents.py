@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.protocol.report import Source
-from keepstep.reasons import EventReason, Reason
+from keepstep.reasons import EventReason
 from workers.contract.messages import FollowUp, Incident, RankReport
 from workers.policy.group import KEPT_INCIDENTS, Group, Recovery
 from workers.policy.verdict import Verdict
@@ -108,9 +108,8 @@ def with_phases(recovery: Recovery, ranks: tuple[RankReport, ...], now: float) -
 def now_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Group:
     """Mark the generation as training, and close open incidents."""
     if group.first:
-        progress = "first step finished" if group.reports_steps else "the script is running and has not reported a step yet"
         started = min([now, *(r.ended_at for r in ranks if r.ended_at is not None)])  # ranks may have ended before we noticed
-        group = replace(group, started_at=started).say(now, Reason.TRAINING, f"generation {group.generation}: {progress}")
+        group = replace(group, started_at=started)
     group, incident = _close_all(group, ranks, now)
     if incident is not None:
         lost = incident.lost_steps

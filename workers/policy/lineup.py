@@ -27,7 +27,7 @@ def keep_roster(group: Group, seen: Observation, now: float) -> Group:
         for place in group.spec.nodes:
             if place.index in seen.grant.draining and place.index not in roster.draining:
                 text = f"node {place.label} is being drained, so the job will leave it. `keepstep node get {place.label}` says why"
-                group = group.say(now, EventReason.NODE_DRAINING, text)
+                group = group.say(now, EventReason.NODES_CHANGING, text)
         new = tuple(Spare(place, now) for place in seen.grant.nodes if place.index >= roster.next_index)
         next_index = max([roster.next_index, *(spare.place.index + 1 for spare in new)])
         roster = replace(roster, spares=roster.spares + new, next_index=next_index, draining=seen.grant.draining, sick=seen.grant.sick)
@@ -62,9 +62,9 @@ def _retire_spares(group: Group, agents: Mapping[int, AgentSeen], recalled: froz
         problem = _problem(group, spare, agents.get(place.index, AgentSeen(place.index, None)), now)
         if problem is not None:
             text = f"node {place.label} cannot stand in: {problem}. The job asks for another one"
-            group = shun(group, place, now).say(now, EventReason.SPARE_LOST, text)
+            group = shun(group, place, now).say(now, EventReason.NODES_CHANGING, text)
         elif place.index in recalled:
-            group = group.say(now, EventReason.SPARE_LOST, f"node {place.label} was cordoned, or another job needs it to train")
+            group = group.say(now, EventReason.NODES_CHANGING, f"spare node {place.label} was cordoned, or another job needs it")
         if problem is not None or place.index in group.roster.draining | recalled or _lacking(group) + group.spec.resources.spare_nodes < 0:
             spares = tuple(other for other in group.roster.spares if other is not spare)
             group = group.with_roster(spares=spares, retired=(*group.roster.retired, place))

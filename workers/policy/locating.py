@@ -132,14 +132,14 @@ def skip_nonfinite(group: Group, now: float, catalog: tuple[CheckpointFound, ...
         return group
     left = tuple(replace(c, problem=NONFINITE) for c in sound[: sound.index(taken)])
     text = f"metrics were NaN or infinite at step {left[-1].step}; going back to the checkpoint of step {taken.step}"
-    group = group.say(now, EventReason.ROLLED_BACK, text)
+    group = group.say(now, EventReason.RESTORING, text)
     return replace(group, excluded=(*group.excluded, *left))
 
 
 def skip_damaged(group: Group, now: float, damaged: CheckpointFound) -> Group:
     """Ignore a damaged checkpoint from now on."""
     group = group.say(
-        now, EventReason.CHECKPOINT_SKIPPED, f"the checkpoint of step {damaged.step} at {damaged.url} cannot be used: {damaged.problem}"
+        now, EventReason.STATE_UNUSABLE, f"the checkpoint of step {damaged.step} at {damaged.url} cannot be used: {damaged.problem}"
     )
     return replace(group.checked(now, damaged.url, str(damaged.problem)), excluded=(*group.excluded, damaged))
 

@@ -101,9 +101,9 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
     out, new = [place for place in before if place not in lineup], [place for place in lineup if place not in before]
     changes = "; ".join(f"{what}: {_names(places)}" for what, places in (("out", out), ("in", new)) if places)
     if len(lineup) == len(before):
-        action, reason, text = FollowUp.REPLACE, EventReason.NODE_REPLACED, changes
+        action, text = FollowUp.REPLACE, changes
     else:
-        action, reason, text = FollowUp.RESIZE, EventReason.RESIZED, f"from {len(before)} to {len(lineup)} nodes; {changes}"
+        action, text = FollowUp.RESIZE, f"from {len(before)} to {len(lineup)} nodes; {changes}"
     if group.recovery is not None:
         incident = group.recovery.incident
         faults = [fault for fault in _faults(group, out) if fault not in incident.message]  # the monitor may be slower than a rank's crash
@@ -115,7 +115,7 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
         lost=frozenset(),
         last_trained_size=roster.last_trained_size or len(before),
     )
-    return replace(group, spec=replace(group.spec, nodes=lineup), unfetched=()).say(now, reason, text)
+    return replace(group, spec=replace(group.spec, nodes=lineup), unfetched=()).say(now, EventReason.NODES_CHANGED, text)
 
 
 def _faults(group: Group, places: list[NodePlace]) -> list[str]:
@@ -160,7 +160,7 @@ def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
         why = "a node is being drained" if group.roster.short_since is not None else "more nodes are ready"
         move = Move(now, step, save=len(lineup) < len(group.spec.nodes))
-        group = replace(group, move=move).say(now, EventReason.MOVING, f"{why}, so {how}")
+        group = replace(group, move=move).say(now, EventReason.NODES_CHANGING, f"{why}, so {how}")
     assert group.move is not None
     return group, (TerminateRanks(group.generation) if group.move.step is None else PauseRanks(group.generation, group.move.step),)
 

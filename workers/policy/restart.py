@@ -158,7 +158,7 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
     ranks = tuple(settled(r, now) for r in ranks_of(group, seen))
     end = group.end
     if end is not None and any(r.ended_at is None for r in ranks):
-        group = group.say(now, EventReason.END_REQUESTED, f"sent SIGTERM to all ranks; SIGKILL follows after {end.grace_s:.0f} s").go(
+        group = group.say(now, EventReason.ENDING, f"sent SIGTERM to all ranks; SIGKILL follows after {end.grace_s:.0f} s").go(
             Stage.ENDING, now
         )
         return Decision(group, (TerminateRanks(group.generation),), "EndRequested", now + end.grace_s)

@@ -77,7 +77,7 @@ def _from_storage(group: Group, seen: Observation, now: float, catalog: tuple[Ch
         return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
     if group.best_step:
         text = f"there is no snapshot or checkpoint yet, so {group.best_step} steps are repeated"
-        group = group.say(now, EventReason.STARTED_FROM_ZERO, text)
+        group = group.say(now, EventReason.RESTORING, text)
     return _launch_from(group, seen, now, RestoreOrder(Source.NONE, 0))
 
 
@@ -92,7 +92,7 @@ def _unfit(group: Group, seen: Observation, now: float, found: CheckpointFound, 
     if group.away_since is None:
         remedy = "If it cannot be repaired, delete its folder, and KeepStep uses an older checkpoint"
         text = f"{why}. KeepStep keeps trying for {STORAGE_S:.0f} s. {remedy}"
-        group = replace(group, away_since=now).say(now, EventReason.CHECKPOINT_UNREADABLE, text)
+        group = replace(group, away_since=now).say(now, EventReason.STATE_UNUSABLE, text)
     if now - (group.away_since or now) > STORAGE_S:
         return _storage_away(group, seen, now, why)
     return Decision(group, (again,), "CheckpointUnreadable", now + REPEAT_S)
@@ -111,7 +111,7 @@ def _roll_back(group: Group, seen: Observation, now: float, since: int) -> Turn:
         return replace(group, roll_back=None)
     taken = next((c for c in earlier if c.step < since - 1), earlier[0])
     text = f"metrics have been NaN or infinite since step {since}; going back to the checkpoint of step {taken.step}"
-    group = group.say(now, EventReason.ROLLED_BACK, text)
+    group = group.say(now, EventReason.RESTORING, text)
     poisoned = tuple(replace(c, problem=NONFINITE) for c in left if c.step >= max(since - 1, taken.step + 1))
     restore = RestoreOrder(Source.STORAGE, taken.step, taken.url)
     return replace(group.go(Stage.STAGING, now), excluded=group.excluded + poisoned, restore=restore)
@@ -141,7 +141,7 @@ def fetch(group: Group, seen: Observation, now: float) -> Turn:
         return disturbed
     gather = restore.world_size is not None
     if all(a.status and a.status.gathered == step for a in seen.agents) if gather else whole_in_memory(group, seen, step):
-        group = group.say(now, EventReason.PEER_STATE_TAKEN, f"restored missing parts of step {step} from other nodes' memory")
+        group = group.say(now, EventReason.RESTORING, f"restored missing parts of step {step} from other nodes' memory")
         return _launch_from(group, seen, now, restore)
     problems = [f"node {a.index}: {a.status.unfetched[step]}" for a in seen.agents if a.status and step in a.status.unfetched]
     peers = from_peers(group, seen)
@@ -152,7 +152,7 @@ def fetch(group: Group, seen: Observation, now: float) -> Turn:
     elif peers is None or (peers.step, peers.world_size) != (step, restore.world_size):
         problems.append("a copy is gone")
     if problems:
-        group = group.say(now, EventReason.PEER_STATE_FAILED, f"step {step} cannot be restored from other nodes' memory: {problems[0]}")
+        group = group.say(now, EventReason.STATE_UNUSABLE, f"step {step} cannot be restored from other nodes' memory: {problems[0]}")
         return replace(group.go(Stage.LOCATING, now), unfetched=(*group.unfetched, step))
     assert peers is not None
     return Decision(group, (FetchPeers(step, peers.fetches, gather),), "FetchingFromPeers", now + REPEAT_S)
@@ -201,7 +201,7 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
             recovery = replace(recovery, incident=resumed(recovery.incident, restore.step, restore.source))
         group = put(group, recovery.incident)
     if group.move is not None and (recovery is None or recovery.incident.cause == SICK_NODE):
-        group = group.say(now, EventReason.MOVED, _moved_text(group, restore))
+        group = group.say(now, EventReason.RESTORING, _moved_text(group, restore))
     elif recovery is None and restore.source == Source.STORAGE:
         group = group.say(now, EventReason.RESTORING, f"resuming from the checkpoint of step {restore.step}")
     return replace(
