@@ -36,9 +36,8 @@ class Reason(StrEnum):
     # The attempt was lost; another one follows
     GROUP_LOST = "GroupLost"  # Ray no longer knows the group; for a job, any loss of its attempt
     NODE_LOST = "NodeLost"  # a node left the cluster, or its agent did not return
-    PLACING_TIMEOUT = "PlacingTimeout"  # agents did not respond in time
     CANNOT_START = "CannotStart"  # a node could not create the working directory or the launcher
-    START_TIMEOUT = "StartTimeout"  # nodes were not ready in time
+    START_TIMEOUT = "StartTimeout"  # nodes did not respond, or were not ready, in time
     PROCESSES_STUCK = "ProcessesStuck"  # ranks survive SIGKILL
     STORAGE_UNAVAILABLE = "StorageUnavailable"  # the checkpoint to start from cannot be read
     NO_ROOM_FOR_CHECKPOINT = "NoRoomForCheckpoint"  # the checkpoint to start from does not fit into a node's shared memory

@@ -58,7 +58,7 @@ def warming(since: float = NOW - 10, **changes: Any) -> Group:
             look(status(0), SILENT),
             Stage.CLOSING,
             STOP,
-            "PlacingTimeout",
+            "StartTimeout",
             NOW + 1,
             id="too long silent",
         ),

@@ -149,7 +149,8 @@ def _report_unsaved(group: Group, ranks: tuple[RankReport, ...], now: float) -> 
 def lose_group(group: Group, now: float, reason: Reason, message: str) -> Decision:
     if group.recovery is not None:
         group = put(group, replace(group.recovery.incident, action=FollowUp.RELAUNCH, action_reason=message))
-    saves = reason in (Reason.CANNOT_START, Reason.START_TIMEOUT)  # otherwise a node is missing, or storage has the newest state
+    # Otherwise a node is missing, or storage has the newest state.
+    saves = reason in (Reason.CANNOT_START, Reason.START_TIMEOUT) and group.stage is not Stage.PLACING
     return (give_up if saves else close_group)(group, now, Outcome.LOST, reason, message)
 
 

@@ -114,7 +114,7 @@ def _place(group: Group, seen: Observation, now: float) -> Turn:
     if now - group.since > PLACING_S:
         silent = node_names(group, [a for a in seen.agents if a.status is None or a.missing_since is not None])
         text = f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: {silent}"
-        return lose_group(group, now, Reason.PLACING_TIMEOUT, text)
+        return lose_group(group, now, Reason.START_TIMEOUT, text)
     return Decision(group, (), "WaitingForAgents", group.since + PLACING_S)
 
 

@@ -35,7 +35,6 @@ TITLES = {
     "stale_state": "The state to restore disappeared",
     "group_lost": "The whole attempt was lost",
     "start_timeout": "Nodes were not ready in time",
-    "placing_timeout": "Nodes did not respond in time",
     "processes_stuck": "Ranks could not be killed",
     "storage_unavailable": "Storage did not respond",
     "no_room_for_checkpoint": "The checkpoint did not fit into memory",
