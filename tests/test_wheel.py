@@ -95,7 +95,7 @@ def test_the_light_package_trains_and_has_the_commands_of_the_client(wheels: Pat
 def test_the_server_adds_its_commands_and_can_create_the_database(wheels: Path, tmp_path: Path) -> None:
     path = [wheels / "keepstep", wheels / "keepstep_server"]
     assert "upgraded the database" in python(path, MAIN, "db", "upgrade", "--state-dir", str(tmp_path / "state"))
-    listed = python(path, MAIN, "--help").partition("Commands:")[2]
+    listed = python(path, MAIN, "--help").partition("Jobs:")[2]
     assert set(SERVER_COMMANDS) <= {line.split()[0] for line in listed.splitlines() if line}
 
 

@@ -15,6 +15,7 @@ import typer
 
 from keepstep.cli import terminal
 from keepstep.cli.commands import browser, checkpoints, costs, jobs, metrics, nodes, profiles, show, study, top, watch
+from keepstep.cli.sections import SectionedGroup
 from keepstep.client.errors import BadInput, ClientError, StillRunning
 
 HELP = """Run training jobs on a cluster, and keep them going when processes, GPUs and nodes fail.
@@ -25,7 +26,9 @@ request, or it did not answer.
 
 The commands that run a server or a node come with keepstep[server]."""
 
-app = typer.Typer(help=HELP, no_args_is_help=True, pretty_exceptions_enable=False, add_completion=False, rich_markup_mode=None)
+app = typer.Typer(
+    cls=SectionedGroup, help=HELP, no_args_is_help=True, pretty_exceptions_enable=False, add_completion=False, rich_markup_mode=None
+)
 COMMANDS: list[Callable[..., None]] = [
     jobs.submit, jobs.plan, jobs.ls, jobs.get, costs.ledger, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile,
     watch.incidents, checkpoints.checkpoints, watch.attempts, watch.ranks, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,

@@ -17,6 +17,7 @@ from unittest.mock import patch
 import pytest
 from rich.cells import cell_len
 from typer.main import get_command
+from typer.testing import CliRunner
 
 from keepstep.cli.layout import Table, wrapped
 from keepstep.cli.main import app, main
@@ -129,3 +130,11 @@ def test_columns_that_do_not_fit_follow_below() -> None:
     assert ["".join(line).rstrip() for line in grid.lines(["a" * 10, "b" * 30, "c d"])] == [f"{'a' * 10}  {'b' * 11}…  c d"]
     grid = Table(["ID", "NAME", "SAYS"], [["a" * 10, "b" * 16, "c d"]], 30)
     assert ["".join(line).rstrip() for line in grid.lines(["a" * 10, "b" * 16, "c d"])] == [f"{'a' * 10}  {'b' * 16}", "    c d"]
+
+
+def test_the_help_lists_every_command_once_by_subject() -> None:
+    lines = ("Jobs:" + CliRunner().invoke(app, ["--help"]).output.partition("\nJobs:")[2]).splitlines()
+    assert [line for line in lines if line[:1].strip()] == ["Jobs:", "Look inside a job:", "Nodes:", "Server:"]
+    listed = [line.split()[0] for line in lines if line.startswith(" ")]
+    assert sorted(listed) == sorted(get_command(app).commands)  # type: ignore[attr-defined]
+    assert max(map(len, lines)) <= 80
