@@ -9,6 +9,7 @@ import pytest
 
 from keepstep.cli.commands import costs
 from keepstep.client import client
+from keepstep.client.buckets import BUCKETS
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import FAILURES, WASTES
 from orchestrator.jobs.costs import Costs
@@ -48,7 +49,7 @@ def test_the_guide_shows_what_the_commands_print(used: Running) -> None:
     for example in guide.split("```\n$ keepstep ")[1:]:
         command, *lines = example.split("```")[0].splitlines()
         assert set(lines) - {"..."} <= set(keepstep(*command.split()).stdout.splitlines())
-    assert all(f"| `{bucket}` | {costs.BUCKETS[bucket]} |" in guide for bucket in Bucket)
+    assert all(f"| `{bucket}` | {BUCKETS[bucket]} |" in guide for bucket in Bucket)
 
 
 def test_missing_prices_are_named(used: Running) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from statistics import median_low
 from typing import NamedTuple
 
+from keepstep.client.buckets import BUCKETS
 from keepstep.protocol.report import RankPhase
 from orchestrator.core.bottleneck import BottleneckKind, mean_step
 from orchestrator.core.ledger.totals import FAILURES, Totals
@@ -13,16 +14,16 @@ from workers.contract.messages import RankReport, RankState
 from workers.contract.timesheet import Bucket
 from workers.policy.verdict import failed
 
-# By color: the name, the explanation and the buckets.
+# By color: the name, and the ledger's rows that it covers.
 USES = {
-    "compute": ("Compute", "training new steps", (Bucket.PRODUCTIVE,)),
-    "comm": ("Communication", "waiting for other ranks", (Bucket.COMMUNICATION,)),
-    "data": ("Data wait", "waiting for the next batch", (Bucket.DATA_WAIT,)),
-    "save": ("Checkpoint stall", "saving the state", (Bucket.CHECKPOINT,)),
-    "between": ("Between steps", "such as evaluation", (Bucket.BETWEEN_STEPS,)),
-    "lost": ("Recovery", "restarts, repeated steps", FAILURES),
-    "setup": ("Setup", "starting, moving, ending", (Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.MOVING, Bucket.ENDING)),
-    "unmeasured": ("Not measured", "no steps reported", (Bucket.UNMEASURED,)),
+    "compute": (BUCKETS[Bucket.PRODUCTIVE], (Bucket.PRODUCTIVE,)),
+    "comm": (BUCKETS[Bucket.COMMUNICATION], (Bucket.COMMUNICATION,)),
+    "data": (BUCKETS[Bucket.DATA_WAIT], (Bucket.DATA_WAIT,)),
+    "save": (BUCKETS[Bucket.CHECKPOINT], (Bucket.CHECKPOINT,)),
+    "between": (BUCKETS[Bucket.BETWEEN_STEPS], (Bucket.BETWEEN_STEPS,)),
+    "lost": ("lost to failures", FAILURES),
+    "setup": ("starting, moving, ending", (Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.MOVING, Bucket.ENDING)),
+    "unmeasured": (BUCKETS[Bucket.UNMEASURED], (Bucket.UNMEASURED,)),
 }
 FINDINGS = {
     BottleneckKind.DATA: "Data loading holds it back",
@@ -62,10 +63,15 @@ class RankRow(NamedTuple):
 def uses(totals: Totals) -> list[Use]:
     """Return what the job did while it held nodes. The shares add up to 1."""
     return [
-        Use(color, name, explanation, seconds, seconds / totals.held_s)
-        for color, (name, explanation, buckets) in USES.items()
+        Use(color, name.capitalize(), _parts(buckets, totals), seconds, seconds / totals.held_s)
+        for color, (name, buckets) in USES.items()
         if (seconds := sum(totals.seconds.get(bucket, 0.0) for bucket in buckets)) > 0
     ]
+
+
+def _parts(buckets: Sequence[Bucket], totals: Totals) -> str:
+    """Name the rows of `keepstep ledger` that share a color."""
+    return "; ".join(BUCKETS[bucket] for bucket in buckets if totals.seconds.get(bucket)) if len(buckets) > 1 else ""
 
 
 def rank_rows(ranks: Sequence[RankReport]) -> list[RankRow]:

@@ -11,25 +11,12 @@ import typer
 
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
+from keepstep.client.buckets import BUCKETS
 from keepstep.client.errors import BadInput
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Ledger, Totals
 
-BUCKETS = {
-    "productive": "training new steps",
-    "data_wait": "waiting for data",
-    "communication": "waiting for other ranks",
-    "checkpoint": "saving state",
-    "between_steps": "work between steps",
-    "recovery": "recovering from failures",
-    "repeated_steps": "repeating lost steps",
-    "moving": "moving to other nodes",
-    "startup": "starting",
-    "first_step": "first step, compiling",
-    "ending": "ending",
-    "unmeasured": "no steps reported",
-}
 FAILURES = ("recovery", "repeated_steps")
 ROWS = 50
 CSV_FIELDS = ("key", "name", "cost", "cost_of_failures", "currency", "gpu_hours", "cpu_hours", "steps", "goodput", "held_seconds")
