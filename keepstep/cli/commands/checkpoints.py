@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, StateDir, connect
-from keepstep.client.answers import Checkpoint
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
+
+if TYPE_CHECKING:
+    from keepstep.client.answers import Checkpoint
 
 VERBS = ("verify", "pin", "unpin", "download")
 

@@ -5,16 +5,19 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 import typer
 
 from keepstep.cli.commands import show
 from keepstep.cli.terminal import Log, own
-from keepstep.client.answers import Event, Job
 from keepstep.client.client import Client
 from keepstep.client.errors import ClientError, ServerDown
 from keepstep.client.rank_lines import labelled
 from keepstep.client.transport import StreamEvent
+
+if TYPE_CHECKING:
+    from keepstep.client.answers import Event, Job
 
 ERASE = "\x1b[K"  # clears the rest of the line
 

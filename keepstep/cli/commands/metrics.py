@@ -7,15 +7,17 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing
 from datetime import datetime
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
-from keepstep.client.answers import Metric
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
+
+if TYPE_CHECKING:
+    from keepstep.client.answers import Metric
 
 BARS = "▁▂▃▄▅▆▇█"
 TREND_POINTS = 32

@@ -5,15 +5,17 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, StateDir, connect
-from keepstep.client.answers import Alarm, Check, Condition, Node
 from keepstep.client.client import POLL_S, Client
 from keepstep.client.errors import ServerDown
+
+if TYPE_CHECKING:
+    from keepstep.client.answers import Alarm, Check, Condition, Node
 
 node = typer.Typer(help="See how the nodes are, and take them out or back.", no_args_is_help=True, rich_markup_mode=None)
 NodeRef = Annotated[str, typer.Argument(metavar="NODE", help="Node name or id.")]
