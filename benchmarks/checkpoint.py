@@ -1,7 +1,7 @@
 """Measure what a snapshot and a checkpoint cost, compared to a plain copy and a plain write of the same bytes.
 
 ``python benchmarks/checkpoint.py [--sizes 0 100 500 2000] [--pairs 12]``, or for a quick look ``--sizes 0 100 --pairs 3``. Sizes are in MB,
-for a model with its AdamW state; 0 is the state of examples/shakespeare.
+for a model with its AdamW state; 0 is the state of examples/char_lm.
 
 - "snapshot" is a whole ``run.step`` that takes one. "memory copy" copies one block into used pages of /dev/shm, as a snapshot does.
 - ``torch.save`` writes to /dev/shm. For ``async_save``, only the part that blocks the caller counts.
@@ -162,7 +162,7 @@ def table(methods: Iterable[str], rows: Iterable[str]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--sizes", type=int, nargs="+", default=[0, 100, 500, 2000], help="MB; 0 is the state of examples/shakespeare")
+    parser.add_argument("--sizes", type=int, nargs="+", default=[0, 100, 500, 2000], help="MB; 0 is the state of examples/char_lm")
     parser.add_argument("--pairs", type=int, default=12)
     args = parser.parse_args()
     end_in_order()

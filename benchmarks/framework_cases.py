@@ -14,7 +14,7 @@ from systems.system import SCRIPTS
 
 from keepstep.frameworks.registry import tf_config
 
-EXAMPLE = Path(__file__).parents[1] / "examples" / "shakespeare"
+EXAMPLE = Path(__file__).parents[1] / "examples" / "char_lm"
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
 
-EXAMPLE = Path(__file__).parents[1] / "examples" / "shakespeare"
+EXAMPLE = Path(__file__).parents[1] / "examples" / "char_lm"
 WIDTH = 1024  # of a layer, which gives a matrix of 4 MiB as in a transformer with a few hundred million parameters
 LAYER_BYTES = 3 * 4 * WIDTH * (WIDTH + 1)  # parameters and two moments, 32 bits each
 
@@ -24,7 +24,7 @@ class State:
     """A model and its optimizer between two steps, without gradients."""
 
     def __init__(self, megabytes: int | None) -> None:
-        """If ``megabytes`` is None, use the state of examples/shakespeare: 2 MB in many small arrays."""
+        """If ``megabytes`` is None, use the state of examples/char_lm: 2 MB in many small arrays."""
         torch.manual_seed(0)
         self.model = _example() if megabytes is None else _layers(megabytes)
         self.optimizer = torch.optim.AdamW(self.model.parameters())

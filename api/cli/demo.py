@@ -35,7 +35,7 @@ from keepstep.client.finding import stored_token
 from keepstep.client.transport import StreamEvent
 
 # The wheel has its own copy. In a checkout, the example lies at the top.
-EXAMPLE = next(path for up in (0, 2) if (path := Path(__file__).parents[up] / "examples" / "shakespeare" / "job.yaml").is_file())
+EXAMPLE = next(path for up in (0, 2) if (path := Path(__file__).parents[up] / "examples" / "char_lm" / "job.yaml").is_file())
 STEPS = 300
 KILL_AT = 100
 LIMIT_S = 300

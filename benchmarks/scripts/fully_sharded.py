@@ -4,7 +4,6 @@ import hashlib
 import sys
 from pathlib import Path
 
-import numpy as np
 import torch
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -13,14 +12,14 @@ from torch.nn import functional as F
 import keepstep
 from keepstep.data import Batches
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "shakespeare"))
-from train import TEXT, Transformer, parse_arguments
+sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "char_lm"))
+from train import Transformer, parse_arguments, read_text
 
 args = parse_arguments()
 run = keepstep.start()
 torch.manual_seed(args.seed)
-tokens = torch.from_numpy(np.fromfile(TEXT, np.uint8)).to(run.device)
-model = Transformer(128, args.width, args.layers, args.heads, args.context)  # one token per ASCII code
+tokens = torch.from_numpy(read_text(args.text)[1]).to(run.device)
+model = Transformer(128, args.width, args.layers, args.heads, args.context)  # enough tokens for any ASCII text
 fully_shard(model, mesh=init_device_mesh(run.device.type, (run.world_size,)))
 optimizer = torch.optim.AdamW(model.parameters(), lr=args.learning_rate, weight_decay=0.1)
 data = Batches((len(tokens) - 1) // args.context, args.batch_size, seed=args.seed)

@@ -12,7 +12,7 @@ import tf_keras as keras
 from keepstep.data import Batches
 from keepstep.rank.listening import keep_local
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "shakespeare" / "with_tensorflow"))
+sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "char_lm" / "with_tensorflow"))
 from model import Transformer
 from train import learning_rate, parse_arguments, read_text
 
@@ -23,7 +23,7 @@ strategy = tf.distribute.MultiWorkerMirroredStrategy()
 keep_local(strategy.cluster_resolver.cluster_spec().task_address("worker", strategy.cluster_resolver.task_id))
 keras.utils.set_random_seed(args.seed)
 tf.config.experimental.enable_op_determinism()
-alphabet, tokens = read_text()
+alphabet, tokens = read_text(args.text)
 data = Batches((len(tokens) - 1) // args.context, args.batch_size, seed=args.seed, rank=0, world_size=1)
 with strategy.scope():
     network = Transformer(len(alphabet), args.width, args.layers, args.heads, args.context)

@@ -10,7 +10,7 @@ import orbax.checkpoint as ocp
 
 from keepstep.data import Batches
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "shakespeare" / "with_jax"))
+sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "char_lm" / "with_jax"))
 from train import build, digest, parse_arguments, read_text
 
 args = parse_arguments()
@@ -18,7 +18,7 @@ jax.config.update("jax_compilation_cache_dir", os.path.abspath("cache"))
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
 address = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
 jax.distributed.initialize(address, int(os.environ["WORLD_SIZE"]), int(os.environ["RANK"]), coordinator_bind_address=address)
-alphabet, tokens = read_text()
+alphabet, tokens = read_text(args.text)
 state, train_step = build(args, len(alphabet))
 data = Batches((len(tokens) - 1) // args.context, args.batch_size, seed=args.seed)
 

@@ -10,7 +10,7 @@ CONTENTS = {  # in the repository -> in the wheel
     "orchestrator": "orchestrator",
     "workers": "workers",
     "migrations": "orchestrator/migrations",
-    "examples/shakespeare": "api/cli/examples/shakespeare",  # for `keepstep demo`
+    "examples/char_lm": "api/cli/examples/char_lm",  # for `keepstep demo`
 }
 
 

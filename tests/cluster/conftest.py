@@ -29,7 +29,7 @@ from workers.system.processes import AGENT_MARK, SHARED
 
 SCRIPTS = Path(__file__).parent / "scripts"
 EXAMPLES = Path(__file__).parents[2] / "examples"
-STEPS = 120  # of the training that `shakespeare` starts
+STEPS = 120  # of the training that `char_lm` starts
 FINAL = ("SUCCEEDED", "FAILED", "CANCELLED")
 KEEPSTEP = str(Path(sys.executable).with_name("keepstep"))
 # Otherwise each restart of a server or node starts monitors, which check their nodes and import all frameworks.
@@ -179,8 +179,8 @@ class Server:
 
     def example(self, name: str, command: list[str], **spec: Any) -> Job:
         folder = EXAMPLES / name
-        files = {str(p.relative_to(folder)): p.read_text() for p in folder.rglob("*") if p.suffix in (".py", ".txt")}
-        return self.submit(files, command=command, env={"OMP_NUM_THREADS": "1"}, name=name, **spec)
+        files = {str(p.relative_to(folder)): p.read_text() for p in folder.rglob("*") if p.suffix == ".py"}
+        return self.submit(files, command=command, env={"OMP_NUM_THREADS": "1"}, name=name.replace("_", "-"), **spec)
 
 
 class Job:
@@ -297,11 +297,11 @@ class Job:
         return found
 
 
-def shakespeare(server: Server, **spec: Any) -> Job:
+def char_lm(server: Server, **spec: Any) -> Job:
     """Submit the training that must end with the weights of the ``uninterrupted`` one, despite any faults."""
     command = ["python", "train.py", "--steps", str(STEPS), "--sample", "1"]
     checkpoint = {"every_steps": 40, "snapshot_every_steps": 1} | spec.pop("checkpoint", {})
-    return server.example("shakespeare", command, checkpoint=checkpoint, **spec)
+    return server.example("char_lm", command, checkpoint=checkpoint, **spec)
 
 
 def weights(job: Job) -> str:
@@ -314,7 +314,7 @@ def weights(job: Job) -> str:
 @pytest.fixture(scope="session")
 def uninterrupted(shared: Server) -> str:
     """Weights of the training without faults."""
-    job = shakespeare(shared)
+    job = char_lm(shared)
     assert job.wait(200)["state"] == "SUCCEEDED"
     assert job.items("incidents") == []
     return weights(job)

@@ -39,7 +39,7 @@ def example(server: Server, framework: str, gpus: int) -> Job:
     train = f"import runpy, sys; sys.path.insert(0, '{folder}'); runpy.run_path('{folder}/train.py', run_name='__main__')"
     command = ["python", "-c", f"{before}; {train}; print('gpu', {has_gpu})", "--steps", "5000" if gpus else "300", "--sample", "1"]
     resources = {"nodes": 1, "gpus_per_node": gpus}
-    return server.example("shakespeare", command, framework=framework, resources=resources, checkpoint={"snapshot_every_steps": 1})
+    return server.example("char_lm", command, framework=framework, resources=resources, checkpoint={"snapshot_every_steps": 1})
 
 
 @pytest.mark.parametrize("gpus", [1, 0], ids=["cuda", "cpu"])

@@ -28,7 +28,7 @@ time.sleep(3600)
 
 def example(server: Server) -> Job:
     command = ["python", "with_jax/train.py", "--steps", "400", "--layers", "2", "--sample", "1"]
-    return server.example("shakespeare", command, framework="jax", checkpoint={"every_steps": 100, "snapshot_every_steps": 1})
+    return server.example("char_lm", command, framework="jax", checkpoint={"every_steps": 100, "snapshot_every_steps": 1})
 
 
 def sharded(server: Server, **spec: Any) -> Job:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.snapshot.slots import read_header
-from tests.cluster.conftest import Job, Server, kill, shakespeare, weights
+from tests.cluster.conftest import Job, Server, char_lm, kill, weights
 from workers.system.processes import SHARED
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
@@ -46,7 +46,7 @@ def stop(job: Job) -> list[int]:
 
 @pytest.mark.slow
 def test_damaged_and_lost_memory_is_made_whole_by_the_other_node(server: Server, uninterrupted: str) -> None:
-    job = shakespeare(server, checkpoint={"every_steps": 15})
+    job = char_lm(server, checkpoint={"every_steps": 15})
     job.wait_step(10)
     _, victim = stop(job)
     damage_shared_part(memory(job, 0))

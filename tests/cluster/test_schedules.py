@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import psutil
 import pytest
 
-from tests.cluster.conftest import FINAL, STEPS, Job, Server, kill, shakespeare, wait_for, weights
+from tests.cluster.conftest import FINAL, STEPS, Job, Server, char_lm, kill, wait_for, weights
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -75,7 +75,7 @@ def assert_succeeded(job: Job) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(20))
 def test_any_faults_leave_the_weights_of_the_uninterrupted_run(server: Server, uninterrupted: str, seed: int) -> None:
-    job = shakespeare(server, timeouts={"deadlock_s": 2})
+    job = char_lm(server, timeouts={"deadlock_s": 2})
     for fault in schedule(seed):
         wait_for(f"step {fault.step}", lambda at=fault.step: (job.get()["step"] or 0) >= at or job.get()["state"] == "SUCCEEDED", 120)
         inject(job, fault)
@@ -98,7 +98,7 @@ OFFSETS_S = (0.0, 0.01, 0.02, 0.03, 0.05, 0.07, 0.09, 0.12, 0.16, 0.25)
 @pytest.mark.parametrize("second", ["launcher's children", "coordinator", "stop"])
 def test_a_second_fault_at_any_moment_of_a_recovery(server: Server, uninterrupted: str, second: str) -> None:
     """The first ends a rank, the next comes while ranks are ended, state is looked for, ranks start and restore."""
-    job = shakespeare(server, timeouts={"deadlock_s": 2}, restart={"max_infrastructure": 100})
+    job = char_lm(server, timeouts={"deadlock_s": 2}, restart={"max_infrastructure": 100})
     launchers = [psutil.Process(psutil.Process(job.pid(rank)).ppid()) for rank in (0, 1)]
     for number, offset in enumerate(OFFSETS_S, 1):
         at = number * (STEPS - 40) // len(OFFSETS_S)

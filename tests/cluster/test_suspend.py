@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.conftest import Job, Server, kill, shakespeare, wait_for, weights
+from tests.cluster.conftest import Job, Server, char_lm, kill, wait_for, weights
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -31,7 +31,7 @@ def verb(server: Server, job_id: str, name: str, status: int = 200, body: Any = 
 @pytest.mark.slow
 def test_a_suspended_job_frees_its_nodes_and_ends_with_the_weights_of_the_uninterrupted_one(server: Server, uninterrupted: str) -> None:
     before = wait_for("no other job holds anything", lambda: (now := free(server)) and now)
-    job = shakespeare(server)
+    job = char_lm(server)
     job.wait_step(20)
     assert free(server) != before
     assert verb(server, job.id, "suspend")["state"] == "RUNNING"
@@ -61,7 +61,7 @@ def test_a_suspended_job_frees_its_nodes_and_ends_with_the_weights_of_the_uninte
 
 @pytest.mark.slow
 def test_a_retry_of_a_failed_job_ends_with_the_weights_of_the_uninterrupted_one(server: Server, uninterrupted: str) -> None:
-    parent = shakespeare(server, restart={"max_infrastructure": 0})
+    parent = char_lm(server, restart={"max_infrastructure": 0})
     wait_for("a checkpoint", lambda: parent.items("checkpoints"))
     kill(parent.pid(1))
     assert parent.wait()["reason"] == "BudgetSpent"

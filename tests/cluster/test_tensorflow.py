@@ -33,7 +33,7 @@ def test_the_example_survives_the_loss_of_a_rank_an_agent_and_a_node(server: Ser
     command = ["python", "with_tensorflow/train.py", "--steps", "200", "--layers", "1", "--sample", "2"]
     spec = WORKERS | {"strategy": strategy, "resources": resources, "checkpoint": {"every_steps": 20, "snapshot_every_steps": 1}}
     last = resources["nodes"] - 1
-    job = server.example("shakespeare", command, **spec)
+    job = server.example("char_lm", command, **spec)
     faults = (
         lambda: kill(job.pid(last)),
         lambda: verb(server, job.id, "drills", body={"fault": "agent"}),
@@ -49,7 +49,7 @@ def test_the_example_survives_the_loss_of_a_rank_an_agent_and_a_node(server: Ser
     assert max(rank["lost_steps"], agent["lost_steps"]) <= 1
     if last:
         assert (node["action"], node["restored_from"], node["lost_steps"] <= 1) == ("replace_node", "peer", True)
-    whole = server.example("shakespeare", command, **spec)
+    whole = server.example("char_lm", command, **spec)
     assert (whole.wait(180)["state"], whole.items("incidents")) == ("SUCCEEDED", [])
     assert weights(job) == weights(whole)
 

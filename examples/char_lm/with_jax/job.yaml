@@ -1,4 +1,4 @@
-name: shakespeare-jax
+name: char-lm-jax
 framework: jax
 command: [python, with_jax/train.py, --steps, "2000"]
 working_dir: ..  # includes the data

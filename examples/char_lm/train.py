@@ -1,4 +1,4 @@
-"""Train a small transformer on Shakespeare's plays, with DistributedDataParallel.
+"""Train a small transformer to continue a text, with DistributedDataParallel.
 
 ``python train.py`` runs it alone. ``keepstep submit -f job.yaml`` runs it on several nodes and resumes after a failure, bit for bit.
 """
@@ -9,6 +9,7 @@ import argparse
 import hashlib
 import math
 from pathlib import Path
+from pydoc_data.topics import topics
 
 import numpy as np
 import torch
@@ -19,11 +20,10 @@ from torch.nn.parallel import DistributedDataParallel
 import keepstep
 from keepstep.data import Batches
 
-TEXT = Path(__file__).parent / "data" / "tinyshakespeare.txt"
-
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--text", type=Path, metavar="FILE", help="the text to learn; default: the help topics that come with Python")
     parser.add_argument("--steps", type=int, default=500)
     parser.add_argument("--batch-size", type=int, default=16, help="samples per step, all ranks together")
     parser.add_argument("--width", type=int, default=64)
@@ -37,17 +37,23 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
+def read_text(file: Path | None) -> tuple[np.ndarray, np.ndarray]:
+    """Return the alphabet, and one token per byte of the text. This is fast, because every restart repeats it."""
+    text = "".join(topics.values()).encode("ascii", "ignore") if file is None else file.read_bytes()
+    characters = np.frombuffer(text, dtype=np.uint8)
+    alphabet = np.flatnonzero(np.bincount(characters))
+    token_of = np.zeros(256, dtype=np.int64)
+    token_of[alphabet] = np.arange(len(alphabet))
+    return alphabet, token_of[characters]
+
+
 def main() -> None:
     args = parse_arguments()
     run = keepstep.start()
     torch.manual_seed(args.seed)
 
-    # One token per character. The text is ASCII, so each byte is a character. This is fast, because every restart repeats it.
-    characters = np.frombuffer(TEXT.read_bytes(), dtype=np.uint8)
-    alphabet = np.flatnonzero(np.bincount(characters))
-    token_of = np.zeros(256, dtype=np.int64)
-    token_of[alphabet] = np.arange(len(alphabet))
-    tokens = torch.from_numpy(token_of[characters]).to(run.device)
+    alphabet, text = read_text(args.text)
+    tokens = torch.from_numpy(text).to(run.device)
 
     network = Transformer(len(alphabet), args.width, args.layers, args.heads, args.context).to(run.device)
     model = DistributedDataParallel(network)
@@ -83,9 +89,9 @@ def main() -> None:
         digest = hashlib.sha256(b"".join(p.detach().cpu().numpy().tobytes() for p in network.parameters()))
         print(f"weights={digest.hexdigest()}", flush=True)
         network.eval()
-        begin = torch.tensor([[token_of[ord("\n")]]], device=run.device)
+        begin = tokens[None, :1]
         written = network.continue_text(begin, args.sample, torch.Generator(run.device).manual_seed(args.seed))
-        print(bytes(alphabet[written[0].cpu().numpy()].tolist()).decode("ascii"), flush=True)
+        print(bytes(alphabet[written[0].cpu().numpy()].tolist()).decode(errors="replace"), flush=True)
 
 
 if __name__ == "__main__":

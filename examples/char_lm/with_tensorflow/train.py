@@ -1,4 +1,4 @@
-"""Train a small transformer on Shakespeare's plays, with TensorFlow.
+"""Train a small transformer to continue a text, with TensorFlow.
 
 ``python train.py`` runs it alone. ``keepstep submit -f job.yaml`` runs it on several nodes and resumes after a failure, bit for bit.
 ``mirrored.yaml`` does the same with several devices of one node.
@@ -11,6 +11,7 @@ import hashlib
 import math
 from collections.abc import Callable
 from pathlib import Path
+from pydoc_data.topics import topics
 
 import numpy as np
 import tensorflow as tf
@@ -20,11 +21,10 @@ from model import Transformer
 import keepstep
 from keepstep.data import Batches
 
-TEXT = Path(__file__).parents[1] / "data" / "tinyshakespeare.txt"
-
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--text", type=Path, metavar="FILE", help="the text to learn; default: the help topics that come with Python")
     parser.add_argument("--steps", type=int, default=500)
     parser.add_argument("--batch-size", type=int, default=16, help="samples per step, all ranks together")
     parser.add_argument("--width", type=int, default=64)
@@ -37,9 +37,10 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def read_text() -> tuple[np.ndarray, np.ndarray]:
-    """Return the alphabet, and one token per character. The text is ASCII, so each byte is a character."""
-    characters = np.frombuffer(TEXT.read_bytes(), dtype=np.uint8)
+def read_text(file: Path | None) -> tuple[np.ndarray, np.ndarray]:
+    """Return the alphabet, and one token per byte of the text. This is fast, because every restart repeats it."""
+    text = "".join(topics.values()).encode("ascii", "ignore") if file is None else file.read_bytes()
+    characters = np.frombuffer(text, dtype=np.uint8)
     alphabet = np.flatnonzero(np.bincount(characters))
     token_of = np.zeros(256, dtype=np.int32)
     token_of[alphabet] = np.arange(len(alphabet))
@@ -78,7 +79,7 @@ def main() -> None:
     run = keepstep.start(framework="tensorflow")
     keras.utils.set_random_seed(args.seed)
     tf.config.experimental.enable_op_determinism()
-    alphabet, tokens = read_text()
+    alphabet, tokens = read_text(args.text)
 
     with run.strategy.scope():
         model = Transformer(len(alphabet), args.width, args.layers, args.heads, args.context)
@@ -100,8 +101,8 @@ def main() -> None:
     if run.rank == 0 and run.steps >= args.steps:
         digest = hashlib.sha256(b"".join(variable.numpy().tobytes() for variable in model.trainable_variables))
         print(f"weights={digest.hexdigest()}", flush=True)
-        written = model.continue_text([alphabet.tolist().index(ord("\n"))], args.sample, args.seed)
-        print(bytes(alphabet[written].tolist()).decode("ascii"), flush=True)
+        written = model.continue_text([int(tokens[0])], args.sample, args.seed)
+        print(bytes(alphabet[written].tolist()).decode(errors="replace"), flush=True)
 
 
 if __name__ == "__main__":

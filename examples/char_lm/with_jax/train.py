@@ -1,4 +1,4 @@
-"""Train a small transformer on Shakespeare's plays, with JAX and Optax.
+"""Train a small transformer to continue a text, with JAX and Optax.
 
 ``python train.py`` runs it alone. ``keepstep submit -f job.yaml`` runs it on several nodes and resumes after a failure, bit for bit.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 from pathlib import Path
+from pydoc_data.topics import topics
 from typing import Any
 
 import jax
@@ -20,11 +21,10 @@ from model import continue_text, initialize, transformer
 import keepstep
 from keepstep.data import Batches
 
-TEXT = Path(__file__).parents[1] / "data" / "tinyshakespeare.txt"
-
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--text", type=Path, metavar="FILE", help="the text to learn; default: the help topics that come with Python")
     parser.add_argument("--steps", type=int, default=500)
     parser.add_argument("--batch-size", type=int, default=16, help="samples per step, all ranks together")
     parser.add_argument("--width", type=int, default=64)
@@ -38,9 +38,10 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def read_text() -> tuple[np.ndarray, np.ndarray]:
-    """Return the alphabet, and one token per character. The text is ASCII, so each byte is a character."""
-    characters = np.frombuffer(TEXT.read_bytes(), dtype=np.uint8)
+def read_text(file: Path | None) -> tuple[np.ndarray, np.ndarray]:
+    """Return the alphabet, and one token per byte of the text. This is fast, because every restart repeats it."""
+    text = "".join(topics.values()).encode("ascii", "ignore") if file is None else file.read_bytes()
+    characters = np.frombuffer(text, dtype=np.uint8)
     alphabet = np.flatnonzero(np.bincount(characters))
     token_of = np.zeros(256, dtype=np.int32)
     token_of[alphabet] = np.arange(len(alphabet))
@@ -86,7 +87,7 @@ def main() -> None:
     run = keepstep.start()
     if run.force_fp32:  # for `keepstep study precision`
         args.precision = "float32"
-    alphabet, tokens = read_text()
+    alphabet, tokens = read_text(args.text)
     state, train_step = build(args, len(alphabet))
     samples = (len(tokens) - 1) // args.context
     data = Batches(samples - samples % jax.device_count(), args.batch_size, seed=args.seed)  # all devices need equally many rows
@@ -103,8 +104,8 @@ def main() -> None:
     if run.rank == 0 and run.steps >= args.steps:
         parameters = jax.device_get(state["parameters"])  # a local copy, because the other ranks take no part from here on
         print(f"weights={digest(parameters)}", flush=True)
-        written = continue_text(parameters, args.heads, [list(alphabet).index(ord("\n"))], args.sample, args.seed)
-        print(bytes(alphabet[written].tolist()).decode("ascii"), flush=True)
+        written = continue_text(parameters, args.heads, [int(tokens[0])], args.sample, args.seed)
+        print(bytes(alphabet[written].tolist()).decode(errors="replace"), flush=True)
 
 
 if __name__ == "__main__":

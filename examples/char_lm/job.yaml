@@ -1,4 +1,4 @@
-name: shakespeare
+name: char-lm
 framework: pytorch
 command: [python, train.py, --steps, "2000"]
 working_dir: .
