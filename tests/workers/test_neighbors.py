@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import socket
 import time
 from dataclasses import replace
@@ -16,6 +17,7 @@ from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from workers.agent import links
 from workers.agent.inbox import Inbox
 from workers.checkpoint import peer_copies
+from workers.system.processes import CLUSTER_MARK
 
 PLACE = RankPosition(rank=1, world_size=2, local_rank=0, local_world_size=1, generation=3)
 
@@ -74,3 +76,16 @@ def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch
     with socket.create_server(address):
         assert [broken_after(1), broken_after(1)] == [[12], []]
     watched.connect(())
+
+
+def test_no_link_of_the_built_in_cluster_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(CLUSTER_MARK, "a cluster")
+    monkeypatch.setattr(links, "seconds_since_boot", itertools.count(step=1000).__next__)
+    with socket.socket() as refuses:
+        refuses.bind(("127.0.0.1", 0))
+        for watched in (links.Links("auto"), links.Links(1.0)):
+            watched.connect([InboxAddress(*refuses.getsockname(), "token")])
+            for restart_is_cheap in (False, False, True):
+                watched.probe(restart_is_cheap)
+                assert watched.broken() == ()
+            watched.connect(())

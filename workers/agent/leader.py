@@ -10,9 +10,9 @@ import logging
 import os
 import time
 
+from workers.agent.links import silence_limit
 from workers.system.background import in_thread
 from workers.system.clock import seconds_since_boot
-from workers.system.processes import CLUSTER_MARK
 
 _log = logging.getLogger(__name__)
 
@@ -34,8 +34,7 @@ class Leader:
         self._node_id = node_id
         self._last_contact, self._last_contact_awake = seconds_since_boot(), time.monotonic()
         self._raylet = os.getppid()
-        # An embedded cluster runs on this machine only. There, silence means that Ray is busy, and we end with our raylet anyway.
-        self._can_be_cut_off = CLUSTER_MARK not in os.environ
+        self._cut_off_s = silence_limit(CUT_OFF_S)
 
     def accept(self, term: int) -> None:
         """Record contact with the leader. Raises StaleLeader if a newer one has taken over."""
@@ -58,12 +57,10 @@ class Leader:
 
     async def _is_cut_off(self) -> bool:
         """Return whether the leader is silent and Ray reports this node as gone, or does not answer."""
-        if not self._can_be_cut_off:
-            return False
         from workers.agent.address import NodeGone, address_of  # imported late, because it imports Ray
 
         for _ in range(RAY_TRIES):
-            if self._silent_s <= CUT_OFF_S:
+            if self._silent_s <= self._cut_off_s:
                 return False
             confirmed = False
             try:
@@ -76,4 +73,4 @@ class Leader:
             await asyncio.sleep(RAY_PAUSE_S)
             if confirmed:
                 return False
-        return self._silent_s > CUT_OFF_S
+        return self._silent_s > self._cut_off_s

@@ -7,6 +7,8 @@ both directions, so the two ends of a link notice a break at the same time. ``wo
 from __future__ import annotations
 
 import contextlib
+import math
+import os
 import socket
 import struct
 from collections.abc import Collection
@@ -15,6 +17,7 @@ from typing import Literal
 from keepstep.snapshot.neighbor import InboxAddress
 from workers.contract.agent_messages import Link
 from workers.system.clock import seconds_since_boot
+from workers.system.processes import CLUSTER_MARK
 
 PROBE_S = 0.2  # between two probes of a link
 PENDING = 10  # unanswered probes that may still succeed
@@ -22,6 +25,13 @@ FIRST_CONTACT_S = 5.0  # with ``auto``, a link that never worked is broken after
 # ``network_s: auto``. Ranks without snapshots lose work in a restart, so they get more time.
 WITH_SNAPSHOTS_S, WITHOUT_SNAPSHOTS_S = 2.5, 20.0
 _RESET = struct.pack("ii", 1, 0)  # closes without leaving a socket in TIME_WAIT
+
+
+def silence_limit(seconds: float) -> float:
+    """Return the seconds of silence after which this node counts as cut off, if that is ``seconds`` on a real network.
+
+    The built-in cluster has no network that could fail. There, silence means that the machine is busy or a process has died."""
+    return math.inf if CLUSTER_MARK in os.environ else seconds
 
 
 class _Probe:
@@ -65,7 +75,7 @@ class Links:
 
     def __init__(self, network_s: float | Literal["auto"]) -> None:
         self._auto = network_s == "auto"
-        self.limit_s = WITHOUT_SNAPSHOTS_S if network_s == "auto" else network_s
+        self.limit_s = silence_limit(WITHOUT_SNAPSHOTS_S if network_s == "auto" else network_s)
         self._probes: dict[InboxAddress, _Probe] = {}
 
     def connect(self, neighbors: Collection[InboxAddress]) -> None:
@@ -76,11 +86,11 @@ class Links:
 
     def probe(self, restart_is_cheap: bool) -> None:
         if self._auto and restart_is_cheap:
-            self.limit_s = WITH_SNAPSHOTS_S
+            self.limit_s = silence_limit(WITH_SNAPSHOTS_S)
         for probe in self._probes.values():
             probe.repeat()
 
     def broken(self) -> tuple[Link, ...]:
         """Return the links that have been silent for ``limit_s`` seconds."""
-        first_s = min(self.limit_s, FIRST_CONTACT_S) if self._auto else self.limit_s
+        first_s = min(self.limit_s, silence_limit(FIRST_CONTACT_S)) if self._auto else self.limit_s
         return tuple(Link(p.address, p.silent_s) for p in self._probes.values() if p.silent_s >= (self.limit_s if p.worked else first_s))

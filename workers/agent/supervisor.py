@@ -43,7 +43,7 @@ from workers.contract.messages import FailureClass, NodePlace
 from workers.contract.secrets import Secrets
 from workers.metrics.recorder import MetricRecorder
 from workers.system.background import in_thread
-from workers.system.processes import CLUSTER_MARK, SHM, end_group, make_folders, node_mark, remove_folders, temporary_folder
+from workers.system.processes import SHM, end_group, make_folders, node_mark, remove_folders, temporary_folder
 
 _log = logging.getLogger(__name__)
 
@@ -108,7 +108,6 @@ class Supervisor:
             self._tasks.append(asyncio.create_task(self._watch_ports()))
         if self.inbox is not None:
             self._tasks.append(asyncio.create_task(self.inbox.serve()))
-        if self.inbox is not None and CLUSTER_MARK not in os.environ:  # an embedded cluster has no network that could fail
             self._tasks.append(asyncio.create_task(self._watch_links()))
 
     def _adopt(self, spec: GroupSpec) -> None:
