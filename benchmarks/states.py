@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from keepstep.frameworks.torch import Torch
+from keepstep.frameworks.pytorch.adapter import Torch
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run

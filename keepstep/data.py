@@ -18,7 +18,7 @@ from keepstep.rank.stopwatch import DATA_WAIT, STOPWATCH, timed
 from keepstep.snapshot.tree import StateError, is_torch
 
 if TYPE_CHECKING:
-    from keepstep.frameworks.loading import Loader
+    from keepstep.frameworks.pytorch.loading import Loader
 
 __all__ = ["Batches", "timed"]
 
@@ -128,7 +128,7 @@ class Batches:
 
         ``dataset`` must have as many samples as ``data``. ``options`` are passed to DataLoader. Batches that workers fetched ahead do not
         count as used. Raises ValueError naming the argument."""
-        from keepstep.frameworks.loading import Loader
+        from keepstep.frameworks.pytorch.loading import Loader
 
         return Loader(self, dataset, options)
 
@@ -139,7 +139,7 @@ class Batches:
         ranks, because ``fit`` and ``experimental_distribute_dataset`` split them. Do not repeat, cache or shuffle it."""
         import tensorflow as tf
 
-        from keepstep.frameworks.tensorflow import MULTI_WORKER, accept_uneven_batches
+        from keepstep.frameworks.tensorflow.adapter import MULTI_WORKER, accept_uneven_batches
 
         accept_uneven_batches()
         self._counts_steps, self._whole = True, read_environment().strategy == MULTI_WORKER

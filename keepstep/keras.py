@@ -18,12 +18,12 @@ import keras
 import tensorflow as tf
 
 from keepstep.data import Batches
-from keepstep.frameworks import legacy_keras
-from keepstep.frameworks.attributes import Attributes, by_class
-from keepstep.frameworks.keras_input import batches_of_fit
-from keepstep.frameworks.keras_timing import fetch_timer
-from keepstep.frameworks.keras_variables import assign, values_of
+from keepstep.frameworks.attributes.tracking import Attributes, by_class
 from keepstep.frameworks.plain import refuse_keras_backend
+from keepstep.frameworks.tensorflow import legacy_keras
+from keepstep.frameworks.tensorflow.keras_input import batches_of_fit
+from keepstep.frameworks.tensorflow.keras_timing import fetch_timer
+from keepstep.frameworks.tensorflow.keras_variables import assign, values_of
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
 from keepstep.run import Run

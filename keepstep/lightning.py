@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader
 
 from keepstep.frameworks.model_files import GONE, Move, copy, location
 from keepstep.frameworks.patching import patched, preceded
-from keepstep.frameworks.replay import private_worker_seeds
-from keepstep.frameworks.trainers import Modes, Training, in_job, wrap
+from keepstep.frameworks.trainers.replay import private_worker_seeds
+from keepstep.frameworks.trainers.training import Modes, Training, in_job, wrap
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
 

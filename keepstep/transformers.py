@@ -15,9 +15,9 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import ExportableState
 
 from keepstep.frameworks.model_files import GONE, copy
-from keepstep.frameworks.replay import private_worker_seeds
-from keepstep.frameworks.trainers import Training, in_job, wrap
-from keepstep.frameworks.wrapping import unwrap
+from keepstep.frameworks.pytorch.wrapping import unwrap
+from keepstep.frameworks.trainers.replay import private_worker_seeds
+from keepstep.frameworks.trainers.training import Training, in_job, wrap
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from steady import steady
 
-from keepstep.frameworks.torch_timing import Timing
+from keepstep.frameworks.pytorch.timing import Timing
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.stopwatch import STOPWATCH
 

@@ -1,1 +1,1 @@
-"""One adapter per framework."""
+"""One folder per framework, and what they share. ``registry`` lists them."""

@@ -20,7 +20,7 @@ import torch
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
-from keepstep.frameworks.attributes import Attributes, by_class
+from keepstep.frameworks.attributes.tracking import Attributes, by_class
 from keepstep.frameworks.model_files import Move, location
 from keepstep.snapshot.tree import flatten, unflatten
 

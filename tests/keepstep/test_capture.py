@@ -17,7 +17,7 @@ import xxhash
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keepstep.frameworks.torch import Torch, module_state
+from keepstep.frameworks.pytorch.adapter import Torch, module_state
 from keepstep.snapshot.copying import CHUNK, Copier
 from keepstep.snapshot.layout import LARGE, lay_out, locate
 from keepstep.snapshot.outline import Outline

@@ -12,7 +12,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.replay import DataPosition, private_worker_seeds
+from keepstep.frameworks.trainers.replay import DataPosition, private_worker_seeds
 from keepstep.protocol.rank_config import read_environment
 from keepstep.run import Run
 

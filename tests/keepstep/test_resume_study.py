@@ -15,7 +15,7 @@ import torch
 from keepstep.client.resume import Answer, Trace, TrialWarning, judge, judge_alone, pauses, read_trace
 from keepstep.client.trials import trial_spec
 from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.replay import UNKNOWN, warn_lost
+from keepstep.frameworks.trainers.replay import UNKNOWN, warn_lost
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.fingerprints import LINE_BYTES, fingerprints, from_log, to_lines
 from keepstep.reasons import EventReason

@@ -20,7 +20,7 @@ import torch
 
 from keepstep.data import Batches
 from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.torch import Torch
+from keepstep.frameworks.pytorch.adapter import Torch
 from keepstep.protocol.rank_config import BadEnvironment, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.agreement import Agreement, LocalStore

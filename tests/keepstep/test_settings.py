@@ -14,7 +14,7 @@ import torch
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import lr_scheduler as lr
 
-from keepstep.frameworks.torch import Torch
+from keepstep.frameworks.pytorch.adapter import Torch
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.reasons import EventReason

@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.torch import Torch
+from keepstep.frameworks.pytorch.adapter import Torch
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage

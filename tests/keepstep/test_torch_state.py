@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from keepstep.frameworks.torch import Torch, load
+from keepstep.frameworks.pytorch.adapter import Torch, load
 from keepstep.protocol.rank_config import read_environment
 from keepstep.snapshot.tree import flatten
 

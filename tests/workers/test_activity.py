@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.frameworks.collectives import BUFFER, BUFFER_SIZE, waits_in
+from keepstep.frameworks.pytorch.collectives import BUFFER, BUFFER_SIZE, waits_in
 from tests.workers.ranked import ranked
 from workers.evidence.stacks import take_stacks
 from workers.policy.hangs import Activity, activity, is_certain
@@ -99,7 +99,7 @@ GLOO = """
 import os, time
 from pathlib import Path
 import torch, torch.distributed as dist
-from keepstep.frameworks.collectives import answer_questions
+from keepstep.frameworks.pytorch.collectives import answer_questions
 answer_questions(Path(os.environ["KEEPSTEP_SHM"]), int(os.environ["RANK"]))
 dist.init_process_group("gloo", store=dist.FileStore("store", 2), rank=int(os.environ["RANK"]), world_size=2)
 other, *unused = (dist.new_group([0, 1]) for _ in range(24))  # their threads poll, and together cost what one does on a slow CPU

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from keepstep.frameworks.collectives import ANSWER_S, find_waiting_ranks
+from keepstep.frameworks.pytorch.collectives import ANSWER_S, find_waiting_ranks
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.launcher.process_tree import descendants, os_state
 from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
@@ -38,7 +38,7 @@ _OUTER_FRAMES = (
     "keepstep/rank/program.py",
     "<frozen runpy>",
 )
-_TIMERS = ("keepstep/rank/stopwatch.py", "keepstep/frameworks/torch_timing.py")  # they wrap calls of the script, in any of its threads
+_TIMERS = ("keepstep/rank/stopwatch.py", "keepstep/frameworks/pytorch/timing.py")  # they wrap calls of the script, in any of its threads
 Threads = list[dict[str, Any]]
 NOT_TAKEN: tuple[Threads, str] = ([], f"KeepStep takes stacks of the first {MAX_CHILDREN} child processes of a rank only")
 TAKES_LOCK = re.compile(r"\.acquire\(|^\s*(async )?with [\w.\[\]'\"]+( as \w+)?:")  # matched against a line of source code

@@ -12,8 +12,8 @@ from types import ModuleType
 
 # By framework: its module, the module with our hooks, and what goes wrong without them.
 _HOOKS = {
-    "jax": ("jax", "keepstep.frameworks.jax_group", "JAX cannot find the other ranks by itself"),
-    "pytorch": ("torch", "keepstep.frameworks.torch_group", "Other users could connect to the process groups of this program"),
+    "jax": ("jax", "keepstep.frameworks.jax.group", "JAX cannot find the other ranks by itself"),
+    "pytorch": ("torch", "keepstep.frameworks.pytorch.group", "Other users could connect to the process groups of this program"),
 }
 _MODULE, _HOOK, _CONSEQUENCE = _HOOKS.get(os.environ.get("KEEPSTEP_FRAMEWORK", ""), _HOOKS["jax"])
 

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from keepstep.frameworks.jax import Jax
-from keepstep.frameworks.jax_cache import FileCache
-from keepstep.frameworks.jax_group import gpus_of
+from keepstep.frameworks.jax.adapter import Jax
+from keepstep.frameworks.jax.cache import FileCache
+from keepstep.frameworks.jax.group import gpus_of
 from keepstep.snapshot.tree import StateError, flatten, unflatten
 
 jax.config.update("jax_num_cpu_devices", 4)

@@ -13,8 +13,8 @@ import tensorflow as tf
 import tf_keras
 
 from keepstep.data import Batches
-from keepstep.frameworks.keras_variables import spread
-from keepstep.frameworks.tensorflow import TensorFlow
+from keepstep.frameworks.tensorflow.adapter import TensorFlow
+from keepstep.frameworks.tensorflow.keras_variables import spread
 from keepstep.keras import KeepStep
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment

@@ -7,7 +7,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.distribute import values
 
-from keepstep.frameworks.tensorflow import TensorFlow, _variables
+from keepstep.frameworks.tensorflow.adapter import TensorFlow, _variables
 
 framework = TensorFlow("mirrored", 2)
 with framework.strategy.scope():

@@ -14,9 +14,9 @@ from typing import Any
 
 import tensorflow as tf
 
-from keepstep.frameworks.multi_worker import refuse_keras_3_fit, wait_for_peer
 from keepstep.frameworks.registry import tf_config
-from keepstep.frameworks.tensorflow import TensorFlow
+from keepstep.frameworks.tensorflow.adapter import TensorFlow
+from keepstep.frameworks.tensorflow.multi_worker import refuse_keras_3_fit, wait_for_peer
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.listening import keep_local
 from keepstep.snapshot.writer import RankPosition

@@ -12,7 +12,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from keepstep.frameworks.jax_arrays import node_of
+from keepstep.frameworks.jax.arrays import node_of
 from keepstep.frameworks.settings import Change, Settings, rescaled, shown
 
 

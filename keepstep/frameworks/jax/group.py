@@ -24,7 +24,7 @@ from jax._src.lib import _jax
 from jax.experimental.multihost_utils import sync_global_devices
 
 import keepstep.run
-from keepstep.frameworks.jax_cache import use_job_cache
+from keepstep.frameworks.jax.cache import use_job_cache
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.strangers import cutting_strangers
 

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from keepstep.frameworks.attribute_kinds import CONTAINERS, FUNCTIONS, fields_of, is_helper, is_module, set_field
+from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, fields_of, is_helper, is_module, set_field
 from keepstep.frameworks.model_files import SUFFIXES, Move
 from keepstep.frameworks.plain import is_generator, load_into, state_of
 from keepstep.snapshot.elastic import copied

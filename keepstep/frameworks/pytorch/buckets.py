@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from keepstep.frameworks.wrapping import ddp_modules
+from keepstep.frameworks.pytorch.wrapping import ddp_modules
 
 
 class BucketOrder:

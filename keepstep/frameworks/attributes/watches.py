@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from keepstep.frameworks.attribute_kinds import CONTAINERS, fields_of, has_state_dict, is_helper, is_module, is_tool
-from keepstep.frameworks.attribute_values import MAX_DEPTH, Known, Loader, Node, Saver, Unsaved, fill
-from keepstep.frameworks.keras_variables import assign, values_of, variables_of
+from keepstep.frameworks.attributes.kinds import CONTAINERS, fields_of, has_state_dict, is_helper, is_module, is_tool
+from keepstep.frameworks.attributes.values import MAX_DEPTH, Known, Loader, Node, Saver, Unsaved, fill
 from keepstep.frameworks.plain import is_generator, load_into, state_of
+from keepstep.frameworks.tensorflow.keras_variables import assign, values_of, variables_of
 from keepstep.snapshot.elastic import copied, same
 from keepstep.snapshot.tree import SCALARS, is_array, is_torch
 

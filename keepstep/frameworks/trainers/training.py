@@ -16,10 +16,10 @@ from typing import Any
 
 import torch
 
-from keepstep.frameworks.attributes import Attributes, by_class
-from keepstep.frameworks.replay import DataPosition, warn_lost
+from keepstep.frameworks.attributes.tracking import Attributes, by_class
+from keepstep.frameworks.pytorch.wrapping import ddp_modules
+from keepstep.frameworks.trainers.replay import DataPosition, warn_lost
 from keepstep.frameworks.versions import TESTED
-from keepstep.frameworks.wrapping import ddp_modules
 from keepstep.protocol.rank_config import read_environment
 from keepstep.run import current_or_start
 from keepstep.snapshot.tree import StateError

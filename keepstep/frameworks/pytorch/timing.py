@@ -16,7 +16,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.frameworks.patching import patched
-from keepstep.frameworks.wrapping import ddp_modules
+from keepstep.frameworks.pytorch.wrapping import ddp_modules
 from keepstep.rank.stopwatch import COMMUNICATION, DATA_WAIT, STOPWATCH
 
 # (module, class, method). ``__iter__`` starts the worker processes, by default in each epoch.

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.nn.parameter import is_lazy
 
-from keepstep.frameworks.wrapping import unwrap
+from keepstep.frameworks.pytorch.wrapping import unwrap
 
 Form = dict[str, dict[str, Any]]  # part -> item -> its size, or None if not known yet
 

@@ -14,9 +14,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
-from keepstep.frameworks.attribute_kinds import KERAS, TRAINERS, assigned_by, has_state_dict, is_module, is_tool, package_of, set_field
-from keepstep.frameworks.attribute_values import Known, Loader, Node, Saver, Unsaved
-from keepstep.frameworks.attribute_watches import Fields, Watch, Watcher
+from keepstep.frameworks.attributes.kinds import KERAS, TRAINERS, assigned_by, has_state_dict, is_module, is_tool, package_of, set_field
+from keepstep.frameworks.attributes.values import Known, Loader, Node, Saver, Unsaved
+from keepstep.frameworks.attributes.watches import Fields, Watch, Watcher
 from keepstep.frameworks.model_files import GONE, SUFFIXES, Move, copy, location
 from keepstep.reasons import EventReason
 from keepstep.snapshot.elastic import same

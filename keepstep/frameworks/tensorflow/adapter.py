@@ -19,12 +19,12 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops as resources
 
-from keepstep.frameworks import legacy_keras
-from keepstep.frameworks.keras_settings import KerasSettings
-from keepstep.frameworks.keras_variables import replicas_of, spread, unwrapped
-from keepstep.frameworks.multi_worker import join_workers
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import derive_generators, derive_random, load_into, random_state, refuse, set_random_state, state_of
+from keepstep.frameworks.tensorflow import legacy_keras
+from keepstep.frameworks.tensorflow.keras_settings import KerasSettings
+from keepstep.frameworks.tensorflow.keras_variables import replicas_of, spread, unwrapped
+from keepstep.frameworks.tensorflow.multi_worker import join_workers
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
 from keepstep.rank.store import open_store

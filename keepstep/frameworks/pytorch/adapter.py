@@ -21,11 +21,6 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
-from keepstep.frameworks import gloo_threads
-from keepstep.frameworks.accumulation import Windows, ranks_may_drift, reopen
-from keepstep.frameworks.buckets import BucketOrder, bucket_orders
-from keepstep.frameworks.changing import Form, Trainable, form_of_module, form_of_optimizer
-from keepstep.frameworks.collectives import BUFFER, BUFFER_SIZE, answer_questions
 from keepstep.frameworks.plain import (
     derive_generators,
     derive_random,
@@ -36,7 +31,14 @@ from keepstep.frameworks.plain import (
     set_random_state,
     state_of,
 )
-from keepstep.frameworks.sharded import (
+from keepstep.frameworks.pytorch import gloo_threads
+from keepstep.frameworks.pytorch.accumulation import Windows, ranks_may_drift, reopen
+from keepstep.frameworks.pytorch.buckets import BucketOrder, bucket_orders
+from keepstep.frameworks.pytorch.changing import Form, Trainable, form_of_module, form_of_optimizer
+from keepstep.frameworks.pytorch.collectives import BUFFER, BUFFER_SIZE, answer_questions
+from keepstep.frameworks.pytorch.profiling import profiled
+from keepstep.frameworks.pytorch.settings import TorchSettings
+from keepstep.frameworks.pytorch.sharded import (
     fit_module,
     fit_optimizer,
     holds_shards,
@@ -48,10 +50,8 @@ from keepstep.frameworks.sharded import (
     refuse_unsharded,
     zero_state,
 )
-from keepstep.frameworks.torch_profiling import profiled
-from keepstep.frameworks.torch_settings import TorchSettings
-from keepstep.frameworks.torch_timing import Timing
-from keepstep.frameworks.wrapping import uncompiled, unwrap
+from keepstep.frameworks.pytorch.timing import Timing
+from keepstep.frameworks.pytorch.wrapping import uncompiled, unwrap
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
 from keepstep.snapshot.tree import StateError

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from keepstep.frameworks.keras_variables import replicas_of
 from keepstep.frameworks.settings import Change, Settings, changes_between, plain, rescaled, shown
+from keepstep.frameworks.tensorflow.keras_variables import replicas_of
 
 RATE = "learning_rate"
 

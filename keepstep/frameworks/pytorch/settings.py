@@ -19,7 +19,7 @@ import torch
 from torch.optim import Optimizer, RMSprop
 from torch.optim.lr_scheduler import LRScheduler
 
-from keepstep.frameworks.overwrites import Overwrites
+from keepstep.frameworks.pytorch.overwrites import Overwrites
 from keepstep.frameworks.settings import Change, Settings, changes_between, is_close, listed, merged, plain, rescaled, shown
 from keepstep.reasons import EventReason
 from keepstep.snapshot.elastic import copied, same

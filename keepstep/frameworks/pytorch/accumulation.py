@@ -15,8 +15,8 @@ from torch.distributed.fsdp import FSDPModule
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from keepstep.frameworks.sharded import fit, node_of, parameters
-from keepstep.frameworks.wrapping import ddp_modules
+from keepstep.frameworks.pytorch.sharded import fit, node_of, parameters
+from keepstep.frameworks.pytorch.wrapping import ddp_modules
 from keepstep.snapshot.tree import StateError
 
 

@@ -19,9 +19,9 @@ from typing import Any
 import jax
 from jax._src import profiler, xla_bridge
 
-from keepstep.frameworks import jax_group
-from keepstep.frameworks.jax_arrays import array_of, fingerprint, is_on_all_ranks, node_of
-from keepstep.frameworks.jax_settings import JaxSettings
+from keepstep.frameworks.jax import group as jax_group
+from keepstep.frameworks.jax.arrays import array_of, fingerprint, is_on_all_ranks, node_of
+from keepstep.frameworks.jax.settings import JaxSettings
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import Plain, is_generator
 from keepstep.protocol.rank_config import RankConfig

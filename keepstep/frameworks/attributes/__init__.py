@@ -1,0 +1,1 @@
+"""The plain attributes of callbacks, trainers and models. Start reading at ``tracking``."""

@@ -1,0 +1,1 @@
+"""PyTorch. Start reading at ``adapter``."""

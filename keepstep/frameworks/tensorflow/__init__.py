@@ -1,0 +1,1 @@
+"""TensorFlow and Keras. Start reading at ``adapter``."""
