@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-ALONE = ("tests/cluster", "tests/api/test_overload.py")  # they need the whole machine
+ALONE = ("tests/cluster", "tests/api/server/test_overload.py")  # they need the whole machine
 
 
 class Failures:

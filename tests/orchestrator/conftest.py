@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.adapters.db.store import SqlStore
-from tests.orchestrator.placed import Place
+from tests.orchestrator.control_plane import Place
 
 
 @pytest.fixture

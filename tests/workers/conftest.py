@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.workers.launched import Launched
+from tests.workers.launcher_process import Launched
 
 
 @pytest.fixture(scope="module")

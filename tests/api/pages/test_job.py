@@ -18,7 +18,7 @@ from orchestrator.core.ledger.prices import Price
 from orchestrator.core.states import JobState
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.histories import incident, rank, trained
-from tests.api.test_costs import set_prices
+from tests.api.server.test_costs import set_prices
 from tests.browser import NARROW, browser
 from workers.contract.messages import FollowUp
 from workers.metrics.history import History

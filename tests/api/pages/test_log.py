@@ -12,7 +12,7 @@ from api.server import threads
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.conftest import Visitor
 from tests.api.pages.test_job_actions import HOSTILE
-from tests.api.test_logs import Logs
+from tests.api.server.test_logs import Logs
 from tests.browser import browser
 
 # A headless browser never hides a tab on its own.

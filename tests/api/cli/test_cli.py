@@ -1,0 +1,312 @@
+"""The command `keepstep` against a real server, as a user starts it."""
+
+from __future__ import annotations
+
+import http.server
+import io
+import json
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import redirect_stderr, redirect_stdout
+from pathlib import Path
+from unittest.mock import patch
+
+import httpx
+import pytest
+
+from keepstep.cli.main import main
+from keepstep.client import BadInput, Client
+from keepstep.client import job_file as reader
+from keepstep.client.transport import CERTIFICATES, PROXIES
+from tests.api.conftest import TOKEN, Running
+from tests.api.server.test_jobs import ARGV
+from tests.api.server.test_logs import Logs
+
+
+def keepstep(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    """Run the command in this process, which saves a second of imports, unless it needs its own interpreter."""
+    command = ["keepstep", *arguments]
+    if any(name.startswith("PYTHON") for name in environment):
+        program = [sys.executable, "-m", "keepstep.cli.main", *arguments]
+        return subprocess.run(program, capture_output=True, text=True, timeout=60, env={**os.environ, **environment})
+    stdout, said = (io.TextIOWrapper(io.BytesIO(), "utf-8") for _ in range(2))
+    code: int | str | None = 0
+    with patch.object(sys, "argv", command), patch.dict(os.environ, environment), redirect_stdout(stdout), redirect_stderr(said):
+        try:
+            main()
+        except SystemExit as end:
+            code = end.code
+    for stream in (stdout, said):
+        stream.seek(0)
+    return subprocess.CompletedProcess(command, int(code or 0), stdout.read(), said.read())
+
+
+def job_file(folder: Path, **fields: object) -> Path:
+    path = folder / "job.yaml"
+    path.write_text(json.dumps({"name": "from a file", "framework": "plain", "command": ["true"], **fields}))
+    return path
+
+
+def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:
+    code = tmp_path / "code"
+    code.mkdir()
+    (code / "show.py").write_text("import sys, json; print(json.dumps(sys.argv))")
+    done = keepstep("submit", "-f", str(job_file(tmp_path, command=ARGV, working_dir="code", name="-rf")), "-d")
+    assert (done.returncode, done.stderr) == (0, "upload: 1 file, 45 B\n")
+    job_id = done.stdout.strip()
+    stored = server.http.get(f"/api/v1/jobs/{job_id}").json()
+    assert stored["spec"]["command"] == ARGV
+    assert (server.state_dir / "storage" / "bundles" / f"{stored['spec']['bundle']}.zip").exists()
+    assert json.loads(keepstep("get", "--json", "--", "-rf").stdout) == stored
+    assert job_id in keepstep("ls").stdout
+    assert json.loads(keepstep("ls", "--json", "--state", "pending").stdout) == {"items": [stored], "next_cursor": None}
+    assert f"no output found; {job_id} is PENDING: " in keepstep("logs", job_id).stderr
+    timed_out = keepstep("wait", job_id, "--timeout", "0.1")
+    assert (timed_out.returncode, "PENDING" in timed_out.stderr) == (4, True)
+    assert "cancel it first" in keepstep("delete", job_id).stderr
+    assert "error: force: use either" in keepstep("cancel", "--force", "--grace", "1", "--", "-rf").stderr
+    assert keepstep("cancel", "--force", "--", "-rf").returncode == 0
+    assert server.control.service.job(job_id).grace_s == 0
+    server.control.reconciler.once()
+    ended = keepstep("wait", job_id)
+    assert (ended.returncode, "CANCELLED" in ended.stdout) == (3, True)
+    assert "Submitted" in keepstep("events", job_id).stdout
+    assert keepstep("delete", job_id).stdout == f"deleted {job_id}\n"
+    assert server.http.get(f"/api/v1/jobs/{job_id}").status_code == 404
+
+
+def test_submit_and_plan_summarize_the_upload(server: Running, tmp_path: Path) -> None:
+    code = tmp_path / "code"
+    code.mkdir()
+    (code / ".gitignore").write_text("*.bin\n")
+    for number in range(7):
+        (code / str(number)).mkdir()
+        (code / str(number) / "x.bin").write_bytes(b"x" * 1024 * number)
+    path = str(job_file(tmp_path, working_dir="code"))
+    done = keepstep("submit", "-d", "-f", path)
+    expected = [
+        "upload: 1 file, 6 B",
+        *(f"left out: {n}/x.bin, {n} KiB: .gitignore line 1 (*.bin)" for n in (6, 5, 4, 3, 2)),
+        "left out: 2 more",
+    ]
+    assert done.stderr.splitlines() == expected
+    server.control.reconciler.once()
+    assert keepstep("retry", done.stdout.strip(), "-d", "--working-dir", str(code)).returncode == 2  # it has not ended
+    twice = keepstep("retry", done.stdout.strip(), "-d", "--working-dir", str(code), "--set", "working_dir=other")
+    assert (twice.returncode, "use one of them" in twice.stderr) == (2, True)
+    as_json = keepstep("submit", "-d", "--json", "-f", path)
+    job = json.loads(as_json.stdout)
+    assert (as_json.stderr, job["upload"]["files"], job["upload"]["bytes"], job["upload"]["left_out_count"]) == ("", 1, 6, 7)
+    assert job["upload"]["left_out"][0] == {"path": "6/x.bin", "bytes": 6144, "at_least": False, "rule": ".gitignore line 1 (*.bin)"}
+    assert job["spec"]["left_out"]["6/x.bin"] == ".gitignore line 1 (*.bin)"
+
+
+def test_plan_and_submit_name_the_limit_of_keras_3(server: Running, tmp_path: Path) -> None:
+    path = str(job_file(tmp_path, framework="tensorflow", strategy="multi_worker_mirrored"))
+    planned, submitted = keepstep("plan", "--json", "-f", path), keepstep("submit", "-d", "-f", path)
+    events = server.http.get(f"/api/v1/jobs/{submitted.stdout.strip()}/events").text
+    for text in (planned.stderr, json.loads(planned.stdout)["caveat"], submitted.stderr, events):
+        assert "import tf_keras as keras" in text
+
+
+def test_a_launcher_in_the_command_gets_a_hint(server: Running, tmp_path: Path) -> None:
+    for command in ("torchrun a.py", "accelerate launch a.py", "python -m torch.distributed.run a.py", "python torchrun.py"):
+        done = keepstep("plan", "-f", str(job_file(tmp_path, command=command.split())))
+        assert ("starts its own ranks" in done.stderr) == command.endswith("a.py")
+
+
+def test_a_job_names_its_folder(server: Running, tmp_path: Path) -> None:
+    job = keepstep("submit", "-d", "-f", str(job_file(tmp_path, checkpoint={"storage": str(tmp_path)}))).stdout.strip()
+    assert str(tmp_path / job) in keepstep("get", job).stdout
+
+
+def test_a_command_in_one_piece_gets_a_hint(server: Running, tmp_path: Path) -> None:
+    for command, hint in ((["python train.py --lr 1"], "[python, train.py, --lr, '1']"), (["python", "a b.py"], None), (["./run"], None)):
+        done = keepstep("submit", "-d", "-f", str(job_file(tmp_path, command=command)))
+        assert done.returncode == 0
+        assert ("with spaces in its name" in done.stderr, hint is None or hint in done.stderr) == (hint is not None, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "says"),
+    [
+        ("HTTP_PROXY", "ftp://x", "error: HTTP_PROXY: Unknown scheme"),
+        ("http_proxy", "http://x:port", "error: http_proxy: Invalid port"),
+        ("ALL_PROXY", "socks5://x:1", "error: ALL_PROXY: Using SOCKS proxy"),
+        ("HTTP_PROXY", "http://127.0.0.1:1", "does not answer through the proxy that HTTP_PROXY names"),
+        ("SSL_CERT_FILE", "/nope", "error: SSL_CERT_FILE: cannot be read as certificates"),
+        ("SSL_CERT_FILE", __file__, "error: SSL_CERT_FILE: cannot be read as certificates"),
+        ("KEEPSTEP_SERVER", "http://x:port", "error: KEEPSTEP_SERVER: 'http://x:port' must be a URL"),
+    ],
+)
+def test_a_bad_setting_of_the_environment_is_one_line(name: str, value: str, says: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for known in (*PROXIES, *CERTIFICATES):
+        monkeypatch.delenv(known, raising=False)
+        monkeypatch.delenv(known.lower(), raising=False)
+    done = keepstep("ls", **{"KEEPSTEP_SERVER": "http://keepstep.invalid", "KEEPSTEP_TOKEN": "x", name: value})
+    assert (done.returncode, len(done.stderr.splitlines()), says in done.stderr) == (2, 1, True), done.stderr
+
+
+def test_suspend_resume(server: Running) -> None:
+    job_id = server.submit()["id"]
+    assert keepstep("suspend", job_id).stdout == f"{job_id}: suspend requested; the job is PENDING\n"
+    server.control.reconciler.once()
+    assert keepstep("suspend", job_id).stdout == f"{job_id} SUSPENDED: suspended while it waited\n"
+    waited = keepstep("wait", job_id, "--timeout", "0.1")
+    assert (waited.returncode, "is suspended; still waiting" in waited.stderr, "is still SUSPENDED" in waited.stderr) == (4, True, True)
+    assert json.loads(keepstep("resume", "--json", job_id).stdout)["state"] == "SUSPENDED"
+    server.control.reconciler.once()
+    assert server.http.get(f"/api/v1/jobs/{job_id}").json()["reason"] == "Resumed"
+    server.http.post(f"/api/v1/jobs/{job_id}/cancel")
+    refused = keepstep("suspend", job_id)
+    assert (refused.returncode, "it is being cancelled, and you cannot undo that" in refused.stderr) == (2, True)
+
+
+def test_retry(server: Running) -> None:
+    job_id = server.submit()["id"]
+    assert "it has not ended; cancel it first" in keepstep("retry", job_id, "-d").stderr
+    server.http.post(f"/api/v1/jobs/{job_id}/cancel")
+    server.control.reconciler.once()
+    done = keepstep("retry", job_id, "-d")
+    child = server.http.get(f"/api/v1/jobs/{done.stdout.strip()}").json()
+    assert (done.returncode, child["parent"]) == (0, job_id)
+    assert json.loads(keepstep("retry", "--json", "-d", job_id).stdout)["id"] == child["id"]
+    assert (keepstep("retry", job_id, "--step", "5").returncode, job_id in keepstep("get", child["id"]).stdout) == (2, True)
+
+
+def test_json_output_is_valid_json(server: Running, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "keepstep.cli.main", "submit", "--json", "--wait", "-f", str(job_file(tmp_path))]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as waits:
+        assert waits.stdout is not None
+        job = json.loads(waits.stdout.readline())
+        server.http.post(f"/api/v1/jobs/{job['id']}/cancel")
+        server.control.reconciler.once()
+        assert json.loads(waits.communicate(timeout=60)[0]) == server.http.get(f"/api/v1/jobs/{job['id']}").json()
+    assert waits.returncode == 3
+
+
+def test_one_line_for_each_bad_field_and_nothing_uploaded(server: Running, tmp_path: Path) -> None:
+    path = job_file(tmp_path, working_dir=".", resources={"nodes": "2"}, timeouts={"grace_s": "soon"}, colour="red")
+    done = keepstep("submit", "-f", str(path))
+    assert (done.returncode, done.stdout) == (2, "")
+    lines = [line for line in done.stderr.splitlines() if not line.startswith("upload: ")]
+    assert [line.split(": ")[1] for line in sorted(lines)] == ["colour", "resources.nodes", "timeouts.grace_s"]
+    assert not (server.state_dir / "storage").exists()
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("- a", "must be a mapping"),
+        ("a: [", "not valid YAML"),
+        ("", "must be a mapping"),
+        ("name: 2026-01-31\nframework: plain\ncommand: [true]", "command.0: must be a string; put it in quotes"),
+        ("name: x\nframework: plain\ncommand: [a]\nworking_dir: 7", "working_dir: must be a path"),
+        ("name: x\nframework: plain\ncommand: [a]\nworking_dir: nowhere", "is not a folder"),
+    ],
+)
+def test_files_that_are_not_specs_are_refused(server: Running, tmp_path: Path, text: str, expected: str) -> None:
+    path = tmp_path / "job.yaml"
+    path.write_text(text)
+    done = keepstep("submit", "-d", "-f", str(path))
+    assert done.returncode == 2
+    assert expected in done.stderr
+    assert len(done.stderr.splitlines()) >= 1
+    assert "Traceback" not in done.stderr
+
+
+REST = "name: a\nframework: plain\ncommand: [a]\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "fields"),
+    [
+        (f"{REST}resources: {{nodes: 4}}\nenv: {{A: '1'}}\nresources: {{memory_gb: 8}}", ["resources"]),
+        (f"{REST}name: b\nresources:\n  nodes: 4\n  nodes: 4", ["name", "resources.nodes"]),
+        ('{"name": "a", "framework": "plain", "command": ["a"], "env": {"A": "1", "A": "1"}}', ["env.A"]),
+        (f"{REST}secrets: {{sk-1: x, sk-1: y}}\nsecrets: {{A: x}}", ["secrets"]),  # the apparent name may be a secret value
+        (f"{REST}env: &some {{A: '1', B: '1'}}\nsecrets: {{C: x}}", []),
+        (f"{REST}labels: {{<<: {{a: '1', b: '1'}}, a: '2'}}", []),  # a merged key may be overridden
+    ],
+)
+def test_names_that_occur_twice_in_a_file(tmp_path: Path, text: str, fields: list[str]) -> None:
+    path = tmp_path / "job.yaml"
+    path.write_text(text)
+    notices: list[str] = []
+    try:
+        reader.read(path)
+    except BadInput as error:
+        notices.extend(error.lines)
+    assert notices == [f"{field}: is given twice; remove one" for field in fields]
+
+
+def test_errors_say_what_to_do(server: Running, tmp_path: Path) -> None:
+    assert "no job has the id or name 'nobody'" in keepstep("get", "nobody").stderr
+    assert "that is not this server's token" in keepstep("ls", KEEPSTEP_TOKEN="wrong-token-of-some-length").stderr
+    for verb, nobody in (("get", ""), ("logs", "."), ("cancel", ".."), ("delete", ""), ("events", ".")):
+        done = keepstep(verb, nobody)
+        assert (done.returncode, done.stderr) == (2, f"error: no job has the id or name {nobody!r}; `keepstep ls` lists them\n")
+    down = keepstep("ls", KEEPSTEP_SERVER="http://127.0.0.1:9")
+    assert (down.returncode, "keepstep up" in down.stderr) == (2, True)
+    assert "cluster" in keepstep("nodes").stderr or "ray" in keepstep("nodes").stderr
+    assert keepstep("logs", "x", "--tail", "many").returncode == 2
+    assert keepstep("submit", "-f", str(tmp_path / "none.yaml")).returncode == 2
+
+
+def test_logs_of_any_bytes_into_any_terminal(server: Running) -> None:
+    logs = Logs(server)
+    logs.write("🚀 \x1b[1mbold[/bold]\n".encode() + b"\xff\xfe\n")
+    shown = keepstep("logs", logs.id, PYTHONIOENCODING="ascii", PYTHONUTF8="0")
+    assert (shown.returncode, shown.stdout) == (0, "\\U0001f680 \x1b[1mbold[/bold]\n\\ufffd\\ufffd\n")
+    logs.end()
+    followed = keepstep("logs", "-f", logs.id)
+    assert followed.returncode == 0
+    assert followed.stdout == "🚀 \x1b[1mbold[/bold]\n\ufffd\ufffd\n"
+    assert "CANCELLED" in followed.stderr
+
+
+@pytest.fixture
+def lossy(server: Running) -> Iterator[str]:
+    """A proxy that forwards every request and drops the first reply to each POST."""
+    dropped: set[str] = set()
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            headers = {name: value for name, value in self.headers.items() if name.lower() != "host"}
+            answer = httpx.post(server.address + self.path, content=body, headers=headers, trust_env=False)
+            key = self.headers["Idempotency-Key"]
+            if key not in dropped:
+                dropped.add(key)
+                self.connection.close()
+                return
+            self.send_response(answer.status_code)
+            self.send_header("Content-Length", str(len(answer.content)))
+            self.end_headers()
+            self.wfile.write(answer.content)
+
+        def log_message(self, *_: object) -> None:
+            pass
+
+    proxy = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    thread = threading.Thread(target=proxy.serve_forever, kwargs={"poll_interval": 0.05})
+    thread.start()
+    yield f"http://127.0.0.1:{proxy.server_port}"
+    proxy.shutdown()
+    thread.join()
+    proxy.server_close()
+
+
+def test_lost_reply_does_not_submit_twice(server: Running, lossy: str) -> None:
+    client = Client(lossy, TOKEN)
+    job = client.submit(server.spec())
+    client.close()
+    assert [found["id"] for found in server.http.get("/api/v1/jobs").json()["items"]] == [job["id"]]
+
+
+def test_a_job_of_any_name(server: Running) -> None:
+    made = server.submit(name="a b?c#d%")
+    assert Client().get("a b?c#d%") == made

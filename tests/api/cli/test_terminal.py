@@ -1,0 +1,180 @@
+"""Text from a job, a file or a server cannot send control sequences to the user's terminal."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+import sys
+import unicodedata
+from contextlib import redirect_stdout
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from keepstep.cli.commands import show
+from keepstep.cli.main import app
+from keepstep.cli.terminal import RESET, Log, visible
+from orchestrator.core.model import Node, NodeState
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_values import STORED
+from orchestrator.core.states import AttemptState, JobState
+from tests.api.cli.test_cli import job_file, keepstep
+from tests.api.conftest import NoCluster, Running
+from tests.api.server.test_logs import Logs
+from tests.orchestrator.store.values import full_step, new_job, submitted
+from workers.contract.messages import Outcome
+
+CLI = [Path(__file__).parents[3] / package / "cli" for package in ("keepstep", "api")]
+TITLE, PASTE, MARK = "\x1b]0;owned\x07", "\x1b]52;c;cm0gLXJm\x1b\\", "\u202e"
+EVIL = f"{TITLE}{PASTE}{MARK}\x1b[2J\x9b31m\x7f\r\u200b\u2028 says a job"
+# These ask no server.
+ON_THIS_MACHINE = {"up", "api", "reconciler", "down", "doctor", "demo", "upgrade", "check", "release", "head", "worker", "record"}
+
+
+class HostileCluster(NoCluster):
+    def nodes(self) -> tuple[Node, ...]:
+        return (Node("ab12", EVIL, "10.0.0.1", NodeState.READY, 1, 0, 1, 1, 0, 1, conditions=(EVIL,)),)
+
+    def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
+        return EVIL
+
+
+@pytest.fixture
+def cluster() -> NoCluster:
+    return HostileCluster()
+
+
+@pytest.fixture
+def jobs(server: Running) -> tuple[str, str]:
+    """One running job and one ended job, with hostile text in every text field."""
+    ids = []
+    for number, state in enumerate((JobState.RUNNING, JobState.FAILED)):
+        old = JobSpec.model_validate(
+            {"name": f"a{MARK}b", "labels": {"team": f"x{MARK}"}, "command": ["./run", EVIL], "framework": "plain"}, context=STORED
+        )
+        new = replace(new_job(number), name=old.name, spec=old)
+        job, _ = server.control.store.add_job(new, submitted(new), None, "")
+        step = full_step(job)
+        assert step.attempt is not None
+        ended = replace(step.attempt, state=AttemptState.ENDED, outcome=Outcome.FAILED, message=EVIL, reason=EVIL)
+        hostile = replace(
+            step,
+            job=replace(step.job, state=state, reason=EVIL, message=EVIL, metrics={EVIL: 1.0}, suspended_at=None),
+            attempt=step.attempt if state is JobState.RUNNING else ended,
+            events=tuple(replace(event, message=EVIL, reason=EVIL) for event in step.events),
+            incidents=tuple(replace(i, evidence=EVIL, hint=EVIL, cause=EVIL, stacks={0: EVIL}) for i in step.incidents),
+            checks=tuple(replace(check, problem=EVIL) for check in step.checks),
+        )
+        server.control.store.save_step(hostile, server.control.leadership.require())
+        ids.append(job.id)
+    return ids[0], ids[1]
+
+
+def commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]:
+    """A call of each command that asks a server."""
+    file = str(job_file(folder))
+    return {
+        "submit": ["-d", "-f", file], "plan": ["-f", file], "ls": [], "get": [runs], "logs": [ended], "events": [runs],
+        "incidents": [runs, "--stacks"], "checkpoints": [runs], "attempts": [ended], "ranks": [runs], "suspend": [runs], "resume": [runs],
+        "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "nodes": [], "cancel": [runs], "delete": [ended],
+        "top": ["--once"], "metrics": [runs], "ledger": [runs], "usage": [], "profile": [runs], "open": [runs, "--no-browser"],
+    }  # fmt: skip
+
+
+def steering(text: str) -> set[str]:
+    return {c for c in text if c not in "\n\t" and unicodedata.category(c) in ("Cc", "Cf", "Zl", "Zp")}
+
+
+def test_no_command_lets_a_job_control_the_terminal(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
+    calls = commands(tmp_path, *jobs)
+    known = {command.name or command.callback.__name__ for command in app.registered_commands if command.callback is not None}
+    assert calls.keys() | ON_THIS_MACHINE >= known, "how does the new command show what a job says?"
+    seen = 0
+    for name, arguments in calls.items():
+        for form in ([], ["--json"]):
+            done = keepstep(name, *form, *arguments)
+            assert steering(done.stdout + done.stderr) == set(), (name, form)
+            assert "Traceback" not in done.stderr
+            seen += "x1b]0;owned" in done.stdout + done.stderr or "u001b]0;owned" in done.stdout
+            if form and done.returncode == 0:
+                json.loads(done.stdout)
+    assert seen >= len(calls)
+
+
+def test_a_name_from_before_it_was_refused_is_shown_as_text(jobs: tuple[str, str]) -> None:
+    assert "a\\u202eb" in keepstep("ls").stdout
+    assert "team=x\\u202e" in keepstep("get", jobs[0]).stdout
+
+
+def test_only_these_print_around_the_guard() -> None:
+    """``own`` is for output whose control characters all come from KeepStep. A download to stdout is raw on purpose."""
+    around = re.compile(r"\bown\(|\.buffer\b|__stdout__|__stderr__|os\.write\(")
+    found = {str(path.relative_to(top)) for top in CLI for path in top.rglob("*.py") if around.search(path.read_text())}
+    assert found == {"terminal.py", "commands/show.py", "commands/follow.py", "commands/checkpoints.py", "demo.py"}
+
+
+def test_json_stays_exact(capsys: pytest.CaptureFixture[str]) -> None:
+    for value in (EVIL, "\x00\x9b\x7f\ud800\U000e0001", "🚀 é\xa0", {EVIL: [EVIL]}):
+        show.as_json(value)
+        output = capsys.readouterr().out
+        assert (json.loads(output), steering(output)) == (value, set())
+    assert "🚀" in visible("🚀 é")
+
+
+@pytest.mark.parametrize(
+    ("written", "shown"),
+    [
+        ("\x1b[1;38;5;9mred\x1b[0m \x1b[38:2::1:2:3mtrue\x1b[m\n", "\x1b[1;38;5;9mred\x1b[0m \x1b[38:2::1:2:3mtrue\x1b[m\n"),
+        ("10%\r20%\r", "10%\r20%\r"),
+        ("👩‍💻 سلام\u200f\tx", "👩‍💻 سلام\u200f\tx"),  # text of many languages needs them
+        ("a\x1b[2J\x1b[1;1H\x1b[?25l\x1b[>4;1m\x1b(Bb", "ab"),
+        (f"a{TITLE}{PASTE}\x1b]8;;http://x\x1b\\link\x1b]8;;\x07\x1bPq#0\x1b\\b", "alinkb"),
+        ("\x1b\x1b[31mx\x1b", "\\x1b\x1b[31mx\\x1b"),
+        ("\x1b]0;no end\n\x07\x00\b\x7f", "\\x1b]0;no end\n\\x07\\x00\\x08\\x7f"),
+        ("\x9b31m\x9d0;t\x9c\x85", "\\x9b31m\\x9d0;t\\x9c\\x85"),
+        ("\x1b\x1b[Ac", "\\x1bc"),  # removing a sequence must not form a new one
+        ("\x1b[\x1b[2Jm", "\\x1b[m"),
+    ],
+)
+def test_logs_keep_colors_and_nothing_else(written: str, shown: str) -> None:
+    for size in (1, 2, 3, 5, len(written)):  # at different chunk boundaries
+        with redirect_stdout(io.StringIO()) as output:
+            log = Log()
+            for start in range(0, len(written), size):
+                log.write(written[start : start + size])
+            log.end()
+        assert output.getvalue() == shown
+
+
+def test_an_escape_sequence_without_end_holds_nothing_back() -> None:
+    with redirect_stdout(io.StringIO()) as output:
+        log = Log()
+        for _ in range(100):
+            log.write("\x1b]0;" + "x" * 100)
+        assert output.getvalue().count("x") > 5000
+
+
+def test_raw_logs_are_as_they_were_written(server: Running) -> None:
+    logs = Logs(server)
+    logs.write(f"{TITLE}a\x1b[2Jb\n".encode())
+    logs.end()
+    for follow in ([], ["-f"]):
+        assert keepstep("logs", *follow, logs.id).stdout == "ab\n"
+        assert keepstep("logs", "--raw", *follow, logs.id).stdout == f"{TITLE}a\x1b[2Jb\n"
+
+
+class Screen(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+def test_a_color_that_a_job_left_on_hides_nothing_of_what_follows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "stdout", Screen())
+    monkeypatch.setattr(sys, "stderr", sys.stdout)
+    log = Log()
+    log.write("\x1b[8mhidden")
+    log.end()
+    show.remark("seen")
+    assert sys.stdout.getvalue() == f"\x1b[8mhidden{RESET}{RESET}seen\n"  # type: ignore[attr-defined]

@@ -1,0 +1,92 @@
+"""No YAML, JSON or TOML input causes a traceback, fills the memory or takes forever."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from pydantic import ValidationError
+
+from keepstep.cli.changes import read
+from keepstep.client import BadInput
+from keepstep.client.errors import SettingsError
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_errors import problems
+from orchestrator.settings import load
+from tests.api.cli.test_cli import keepstep
+from tests.api.conftest import TOKEN, NoCluster, serving
+
+REST = "name: a\nframework: plain\ncommand: [a]\n"
+BOMB = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]\n" for n in range(1, 12))
+MERGED = "a0: &a0 {x: 1}\n" + "".join(f"a{n}: &a{n} {{<<: [{', '.join([f'*a{n - 1}'] * 10)}]}}\n" for n in range(1, 12))
+CHAIN = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [*a{n - 1}]\n" for n in range(1, 500))
+TEXTS = {  # file content -> expected error
+    "[" * 100_000: "line 1, column 51: more than 50 levels",
+    "a: " + "{a: " * 5000: "line 1, column",
+    "- " * 400: "line 1, column 101: more than 50 levels",
+    BOMB: "more than 50 levels or 100000 values, counting all that an alias (*) stands for",
+    MERGED: "counting all that an alias (*) stands for",
+    CHAIN: "counting all that an alias (*) stands for",
+    "a: &a [*a]": "line 1, column 8: more than 50 levels",
+    "a: &a\n  b: {<<: *a}": "line 2, column 11: more than 50 levels",
+    f"{REST}priority: {'9' * 5000}": "line 4, column 11: looks like a number",
+    f"{REST}priority: 0x{'f' * 5000}": "line 4, column 11: looks like a number",
+    f"{REST}priority: 1{':59' * 3000}": "line 4, column 11: looks like a number",
+    f"{REST}priority: 1{':59' * 90}": "priority: is out of range",
+    f"{REST}priority: !!int many": "line 4, column 11: looks like a number",
+    f"{REST}priority: !!bool many": "line 4, column 11: looks like a number or a boolean",
+    f"{REST}priority: !!int ''": "line 4, column 11: looks like a number",
+    f"{REST}priority: 1e999999": "priority: must be a",
+    f"{REST}priority: 1\npriority: 2": "priority: is given twice",
+    f"{REST}env: !!python/object/apply:os.system [true]": "line 4, column 6: unknown alias (*) or tag (!)",
+    f"{REST}env: !!timestamp soon": "line 4, column 6: unknown alias (*) or tag (!)",
+    f"{REST}env: !!set {{a}}": "line 4, column 6: unknown alias (*) or tag (!)",
+    f"{REST}env: {{[a]: b}}": "line 4, column",
+    f'{{"name": {"[" * 100_000}{"]" * 100_000}}}': "line 1, column",
+    f'{{"name": {"9" * 5000}}}': "line 1, column 10: looks like a number",
+    "#" * 1024 * 1024 + "\n": "has more than 1048576 characters",
+    "\0": "characters that YAML does not allow",
+}
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> Iterator[str]:
+    """Of a server, which knows the fields."""
+    with serving(tmp_path_factory.mktemp("server"), upgraded, NoCluster()) as running:
+        yield running.address
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("text", TEXTS, ids=lambda text: text[:30])
+def test_a_job_file(address: str, tmp_path: Path, text: str) -> None:
+    (tmp_path / "job.yaml").write_text(text)
+    done = keepstep("plan", "-f", str(tmp_path / "job.yaml"), KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
+    lines = done.stderr.splitlines()
+    assert (done.returncode, done.stdout) == (2, "")
+    assert all(line.startswith("error: ") and len(line) < 1000 for line in lines), lines
+    assert any(TEXTS[text] in line for line in lines), lines
+
+
+def test_a_value_too_deep_to_show_is_summarized() -> None:
+    nested: list[object] = []
+    for _ in range(5000):
+        nested = [nested]
+    with pytest.raises(ValidationError) as caught:
+        JobSpec.model_validate({"name": nested, "framework": "plain", "command": ["a"]})
+    assert problems(caught.value)[0].message.startswith("must be a string; put it in quotes, got a list that is too large to show")
+
+
+@pytest.mark.parametrize("value", ["[" * 5000, "&a [*a]", "9" * 5000, "!!python/object:x {}", "!!int x"])
+def test_a_changed_setting(value: str) -> None:
+    for field in ("priority", "resources.nodes"):
+        with pytest.raises(BadInput, match=rf"^{field}: is not valid YAML; .* \(line 1, column"):
+            read([f"{field}={value}"])
+    assert read([f"name={value}"]) == {"name": value}
+
+
+@pytest.mark.parametrize("text", ["a = " + "[" * 5000, f"port = {'9' * 5000}", f"port = 0x{'f' * 5000}", "port = 1\nport = 2"])
+def test_settings(tmp_path: Path, text: str) -> None:
+    (tmp_path / "config.toml").write_text(text)
+    with pytest.raises(SettingsError, match=r"config\.toml"):
+        load(tmp_path)

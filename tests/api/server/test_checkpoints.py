@@ -1,0 +1,183 @@
+"""Checkpoints over REST and the command line, with real ones in storage."""
+
+from __future__ import annotations
+
+import io
+import json
+import socket
+import tarfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import httpx
+import numpy as np
+import pytest
+from safetensors.numpy import load
+from typer.testing import CliRunner
+
+from keepstep.cli.commands.checkpoints import _condition as condition
+from keepstep.cli.main import app
+from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from orchestrator.adapters.storage.checkpoints import READERS
+from orchestrator.core.actions import JobStep
+from tests.api.cli.test_cli import keepstep
+from tests.api.conftest import TOKEN, Running
+from workers.checkpoint.catalog import remove
+from workers.checkpoint.damage import corrupt_byte
+from workers.checkpoint.writer import commit, write_share
+from workers.contract.messages import CheckpointRecord
+
+
+@pytest.fixture
+def job(server: Running) -> tuple[str, list[CheckpointRecord]]:
+    """A job with checkpoints of steps 10 and 20."""
+    job_id = server.submit()["id"]
+    return job_id, stored(server, job_id, [10, 20], 70_000)
+
+
+def stored(server: Running, job_id: str, steps: list[int], numbers: int) -> list[CheckpointRecord]:
+    """Checkpoints of ``steps`` with so many numbers of 8 bytes each."""
+    shm, storage = server.state_dir / "shm", str(server.state_dir / "storage" / "jobs" / job_id)
+    shm.mkdir()
+    writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
+    records = []
+    for step in steps:
+        writer.write(step, {"w": np.arange(numbers) + step}, {"parts": {"lr": 0.5}}, pin=False)
+        share = write_share(shm, storage, step, 1, 0, 0, 1, [0])
+        records.append(commit(storage, job_id, 1, 0, step, 1, [share], 1.0, 2.0 + step))
+    known = server.control.store.job(job_id)
+    assert known is not None
+    server.control.store.save_step(
+        JobStep(replace(known, message="trains"), None, checkpoints=tuple(records)), server.control.leadership.require()
+    )
+    return records
+
+
+@pytest.fixture
+def ask(server: Running, job: tuple[str, list[CheckpointRecord]]) -> Callable[..., httpx.Response]:
+    def one(method: str, rest: str = "") -> httpx.Response:
+        return server.http.request(method, f"/api/v1/jobs/{job[0]}/checkpoints{rest}")
+
+    return one
+
+
+Ask = Callable[..., httpx.Response]
+
+
+def listed(ask: Ask) -> list[tuple[int, bool, str | None, bool]]:
+    """(step, was it read, problem, pinned)"""
+    return [(c["step"], c["verified_at"] is not None, c["problem"], c["pinned"]) for c in ask("GET").json()["items"]]
+
+
+def test_verify_reports_and_saves_its_result(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
+    assert listed(ask) == [(20, False, None, False), (10, False, None, False)]
+    assert [c["finite"] for c in ask("GET").json()["items"]] == [True, True]
+    assert ask("POST", "/20/verify").json()["problem"] is None
+    corrupt_byte(job[1][0].url)
+    damaged = ask("POST", "/10/verify")
+    assert damaged.status_code == 200
+    assert damaged.json()["problem"] == "shared-0.safetensors does not match its checksum: its data was changed"
+    assert listed(ask) == [(20, True, None, False), (10, True, damaged.json()["problem"], False)]
+
+
+def test_a_pin_keeps_it_from_retention(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
+    for _ in range(2):
+        assert ask("POST", "/10/pin").json()["pinned"] is True
+    assert listed(ask)[1] == (10, False, None, True)
+    assert not remove(job[1][0].url)
+    assert ask("POST", "/10/unpin").json()["pinned"] is False
+    assert remove(job[1][0].url)
+    gone = ask("POST", "/10/pin")
+    assert (gone.status_code, gone.json()["code"]) == (404, "checkpoint_not_found")
+    assert not Path(job[1][0].url).exists()
+
+
+def test_download_is_a_tar_of_the_whole_checkpoint(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
+    answer = ask("GET", "/20/download")
+    assert (answer.status_code, answer.headers["content-type"]) == (200, "application/x-tar")
+    with tarfile.open(fileobj=io.BytesIO(answer.content)) as tar:
+        names = [Path(name).name for name in tar.getnames()]
+        assert names == ["manifest.json", "shared-0.safetensors"]
+        contents = [file.read() for member in tar.getmembers() if (file := tar.extractfile(member)) is not None]
+    assert json.loads(contents[0])["manifest"]["step"] == 20
+    assert load(contents[1])["shared/w"].tolist() == (np.arange(70_000) + 20).tolist()
+    assert len(answer.content) % tarfile.RECORDSIZE == 0
+
+
+def test_a_download_of_damaged_data_is_aborted(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
+    corrupt_byte(job[1][1].url)
+    with pytest.raises(httpx.RemoteProtocolError):
+        ask("GET", "/20/download")
+    (Path(job[1][1].url) / "manifest.json").write_text("{")
+    refused = ask("GET", "/20/download")
+    assert (refused.status_code, refused.json()["code"]) == (409, "checkpoint_damaged")
+
+
+@pytest.mark.parametrize("leave", [socket.socket.close, lambda client: None], ids=["gone", "reads nothing"])
+def test_stalled_downloads_block_nothing(server: Running, leave: Callable[[socket.socket], None]) -> None:
+    job_id = server.submit()["id"]
+    stored(server, job_id, [10], 8_000_000)  # more than any socket buffer holds
+    path = f"/api/v1/jobs/{job_id}/checkpoints/10"
+    with ExitStack() as stack:
+        for _ in range(3 * READERS):
+            client = stack.enter_context(server.connection())
+            client.sendall(f"GET {path}/download HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {TOKEN}\r\n\r\n".encode())
+            assert client.recv(100).startswith(b"HTTP/1.1 200")
+            leave(client)
+        assert [server.http.post(f"{path}/{verb}").status_code for verb in ("verify", "pin", "unpin")] == [200] * 3
+        assert len(server.http.get(f"{path}/download").content) > 64_000_000
+
+
+@pytest.mark.parametrize(("method", "rest"), [("POST", "/99/verify"), ("POST", "/99/pin"), ("GET", "/99/download")])
+def test_a_step_without_checkpoint(ask: Ask, method: str, rest: str) -> None:
+    answer = ask(method, rest)
+    assert (answer.status_code, answer.json()["code"]) == (404, "checkpoint_not_found")
+
+
+def run(*arguments: str) -> Any:
+    return CliRunner().invoke(app, ["checkpoints", *arguments])
+
+
+def test_the_command(job: tuple[str, list[CheckpointRecord]], tmp_path: Path) -> None:
+    name, records = job
+    assert "not verified yet" in run(name).stdout
+    assert run("verify", name, "20").stdout.startswith("step 20: verified ")
+    corrupt_byte(records[0].url)
+    damaged = run("verify", name, "10")
+    assert (damaged.exit_code, damaged.stdout[:21]) == (1, "step 10: damaged: sha"[:21])
+    assert run("pin", name, "20").stdout.endswith(", pinned\n")
+    assert json.loads(run("unpin", name, "20", "--json").stdout)["pinned"] is False
+    target = tmp_path / "c.tar"
+    assert run("download", name, "20", "-o", str(target)).exit_code == 0
+    assert tarfile.is_tarfile(target)
+    into_folder = run("download", name, "20", "-o", str(tmp_path), "--json")
+    made = tmp_path / f"{name}-step-20.tar"
+    assert tarfile.is_tarfile(made)
+    assert json.loads(into_folder.stdout) == {"file": str(made), "bytes": made.stat().st_size}
+    assert run("download", name, "10", "-o", str(tmp_path / "d.tar")).exit_code != 0
+    assert not list(tmp_path.glob("*d.tar*"))
+    for wrong in (("drop", name, "20"), ("verify", name), ("verify", name, "x")):
+        assert keepstep("checkpoints", *wrong).returncode == 2
+
+
+@pytest.mark.parametrize(("finite", "said"), [(True, "not verified yet"), (False, "not verified yet, with NaN or infinite metrics")])
+def test_the_list_shows_non_finite_metrics(finite: bool, said: str) -> None:
+    assert condition({"problem": None, "verified_at": None, "finite": finite, "ruined": False}) == said
+
+
+def test_a_checkpoint_that_retention_removes_during_a_read_is_gone_not_damaged(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
+    assert remove(job[1][0].url)
+    answer = ask("POST", "/10/verify")
+    assert (answer.status_code, answer.json()["code"]) == (404, "checkpoint_not_found")
+    assert listed(ask) == [(20, False, None, False)]
+
+
+def test_a_missing_folder_means_that_storage_is_unavailable(ask: Ask, server: Running, job: tuple[str, list[CheckpointRecord]]) -> None:
+    folder = server.state_dir / "storage" / "jobs" / job[0]
+    folder.rename(folder.with_name("elsewhere"))
+    answer = ask("POST", "/10/verify")
+    assert (answer.status_code, answer.json()["code"]) == (503, "unavailable")
+    assert len(listed(ask)) == 2

@@ -1,0 +1,176 @@
+"""A job can write anything into its folder. The server must not hang there, or read, keep or delete files outside that folder."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import xxhash
+
+from orchestrator.adapters.storage.logs import LogStore
+from tests.api.conftest import Running
+from tests.api.server.test_checkpoints import job as job  # a fixture
+from tests.api.server.test_logs import Logs
+from workers.checkpoint.catalog import stage
+from workers.checkpoint.storage import Untrusted, open_folder
+from workers.contract.agent_messages import Unfit
+from workers.contract.messages import CheckpointRecord
+
+ARRAYS = "shared-0.safetensors"
+
+
+def moved(path: Path, outside: Path) -> None:
+    """A link to where it is now."""
+    shutil.move(path, outside / path.name)
+    path.symlink_to(outside / path.name)
+
+
+def piped(path: Path) -> None:
+    path.unlink()
+    os.mkfifo(path)
+
+
+def rewritten(**changes: Any) -> Callable[[Path, Path], None]:
+    """Write a manifest with changed content and a valid checksum."""
+
+    def write(step: Path, outside: Path) -> None:
+        path = step / "manifest.json"
+        body = json.loads(path.read_bytes())["manifest"] | changes
+        text = json.dumps(body, sort_keys=True, separators=(",", ":")).replace("OUTSIDE", str(outside))
+        path.write_bytes(b'{"xxh3":"' + xxhash.xxh3_64_hexdigest(text.encode()).encode() + b'","manifest":' + text.encode() + b"}")
+
+    return write
+
+
+def file(name: str, size: Any = 6) -> dict[str, Any]:
+    return {"name": name, "bytes": size, "xxh3": xxhash.xxh3_64_hexdigest(b"secret")}
+
+
+ATTACKS: dict[str, Callable[[Path, Path], Any]] = {
+    "the manifest is a link": lambda step, outside: moved(step / "manifest.json", outside),
+    "the arrays are a link": lambda step, outside: moved(step / ARRAYS, outside),
+    "the arrays are a link to a device": lambda step, _: ((step / ARRAYS).unlink(), (step / ARRAYS).symlink_to("/dev/zero")),
+    "the manifest is a pipe": lambda step, _: piped(step / "manifest.json"),
+    "the arrays are a pipe": lambda step, _: piped(step / ARRAYS),
+    "the checkpoint is a link": moved,
+    "all checkpoints are a link": lambda step, outside: moved(step.parent, outside),
+    "the job's folder is a link": lambda step, outside: moved(step.parent.parent, outside),
+    "the job's folder is a pipe": lambda step, _: (shutil.rmtree(step.parent.parent), os.mkfifo(step.parent.parent)),
+    "a name with ..": rewritten(files=[file("../../../../../outside/secret")]),
+    "an absolute name": rewritten(files=[file("OUTSIDE/secret")]),
+    "files without end": rewritten(files=[file(f"rank-{n}.safetensors") for n in range(200_000)]),
+    "a file without end": lambda step, _: (rewritten(files=[file(ARRAYS, 2**43)])(step, _), os.truncate(step / ARRAYS, 2**43)),
+    "a manifest without end": lambda step, _: os.truncate(step / "manifest.json", 2**43),
+    "a text for a size": rewritten(files=[file(ARRAYS, "6")]),
+    "a negative size": rewritten(files=[file(ARRAYS, -6)]),
+    "more ranks than memory": rewritten(world_size=10**18),
+    "a time without end": rewritten(committed_at=1e300),
+    "no time at all": rewritten(committed_at=float("nan")),
+    "files that are none": rewritten(files={"a": 1}),
+    "nested without end": lambda step, _: (step / "manifest.json").write_text("[" * 1_000_000),
+}
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_a_checkpoint_leads_nowhere_else(server: Running, job: tuple[str, list[CheckpointRecord]], tmp_path: Path, attack: str) -> None:
+    outside = tmp_path / "outside"
+    outside.mkdir()
+    (outside / "secret").write_text("secret")
+    ATTACKS[attack](Path(job[1][1].url), outside)
+    there = sorted(outside.rglob("*"))
+    path = f"/api/v1/jobs/{job[0]}"
+    with suppress(httpx.RemoteProtocolError):  # it breaks off, as for all damaged bytes
+        download = server.http.get(f"{path}/checkpoints/20/download")
+        assert (download.status_code, download.json()["code"]) == (409, "checkpoint_damaged")
+        assert "the checkpoint of step 20 cannot be read: " in download.json()["detail"]
+    for call in ("pin", "unpin"):
+        assert server.http.post(f"{path}/checkpoints/20/{call}").status_code in (200, 409)
+    verified = server.http.post(f"{path}/checkpoints/20/verify")
+    assert verified.status_code in (200, 404, 503)
+    assert verified.status_code != 200 or verified.json()["problem"]
+    assert server.http.get(f"{path}/checkpoints").status_code == 200
+    server.http.post(f"{path}/cancel")
+    server.control.reconciler.once()
+    retried = server.http.post(f"{path}/retry", json={})
+    assert retried.status_code in (201, 503)
+    if retried.status_code == 201:
+        assert retried.json()["origin"]["step"] == 10
+        server.http.post(f"/api/v1/jobs/{retried.json()['id']}/cancel")
+        server.control.reconciler.once()
+    assert server.http.delete(path).status_code == 204
+    assert not os.path.lexists(server.state_dir / "storage" / "jobs" / job[0])
+    assert sorted(outside.rglob("*")) == there
+
+
+LOGS: dict[str, Callable[[Path, Path], Any]] = {  # what becomes of the log
+    "a link": moved,
+    "a link to a device": lambda log, _: (log.unlink(), log.symlink_to("/dev/zero")),
+    "a pipe": lambda log, _: piped(log),
+    "in a linked generation": lambda log, outside: moved(log.parent, outside),
+    "in linked logs": lambda log, outside: moved(log.parents[2], outside),
+}
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("attack", LOGS)
+def test_a_log_is_a_file_in_the_folder_of_its_job(server: Running, tmp_path: Path, attack: str) -> None:
+    logs = Logs(server)
+    (tmp_path / "outside").mkdir()
+    LOGS[attack](logs.write(b"secret\n"), tmp_path / "outside")
+    for parameters in ({}, {"tail": 5}, {"rank": 0, "generation": 0}):
+        answer = server.http.get(f"/api/v1/jobs/{logs.id}/logs", params=parameters)
+        assert (answer.status_code, answer.text) == (200, "") or "is not a plain folder" in answer.json()["detail"]
+
+
+def test_a_log_that_becomes_a_link_after_it_was_listed(tmp_path: Path) -> None:
+    log = tmp_path / "logs" / "a1" / "g0" / "rank-0.log"
+    log.parent.mkdir(parents=True)
+    log.write_text("1234567")
+    (tmp_path / "secret").write_text("secrets")
+    store = LogStore(str(tmp_path))
+    parts = store.ranks(1, 0)[0]
+    log.unlink()
+    log.symlink_to(tmp_path / "secret")
+    with pytest.raises(OSError, match="is not a plain file"):
+        store.read(parts, None, 100)
+
+
+def test_links_above_the_folder_of_a_job_are_the_operators(tmp_path: Path) -> None:
+    (tmp_path / "disk").mkdir()
+    (tmp_path / "jobs").symlink_to("disk")
+    folder = open_folder(f"{tmp_path}/jobs/job-aaaaaaaaaaaa").child("checkpoints")
+    folder.write("a", [b"1"])
+    assert (tmp_path / "disk" / "job-aaaaaaaaaaaa" / "checkpoints" / "a").read_text() == "1"
+    assert b"".join(folder.read("a")) == b"1"
+    for url in ("jobs/job-aaaaaaaaaaaa/..", "jobs/job-aaaaaaaaaaaa/checkpoints/../../.."):
+        with pytest.raises(Untrusted):
+            open_folder(f"{tmp_path}/{url}").folders()
+
+
+def test_no_folder_is_made_through_a_link(tmp_path: Path) -> None:
+    job, outside = tmp_path / "jobs" / "job-aaaaaaaaaaaa", tmp_path / "outside"
+    job.mkdir(parents=True)
+    outside.mkdir()
+    (job / "checkpoints").symlink_to(outside)
+    with pytest.raises(Untrusted):
+        open_folder(str(job)).child("checkpoints").child("step").write("a", [b"1"])
+    assert list(outside.iterdir()) == []
+
+
+def test_staging_writes_no_file_outside_of_shared_memory(job: tuple[str, list[CheckpointRecord]], tmp_path: Path) -> None:
+    """A job that starts from another one reads what that one has left."""
+    url = job[1][1].url
+    (tmp_path / "outside").mkdir()
+    rewritten(files=[file("../../outside/rank-0.safetensors")])(Path(url), tmp_path)
+    (tmp_path / "shm").mkdir(exist_ok=True)
+    problem = stage(url, tmp_path / "shm", "staged", [0], 1)
+    assert problem is not None
+    assert (problem.why, list((tmp_path / "outside").iterdir())) == (Unfit.DAMAGED, [])

@@ -1,0 +1,215 @@
+"""Retention deletes old jobs and unused bundles. It keeps those that are pinned, recent, referenced or in use."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import threading
+import time
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+from fsspec.implementations.local import LocalFileSystem
+from sqlalchemy import func, select, update
+
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.db.tables import EVENTS, JOBS
+from orchestrator.bootstrap import at_work
+from orchestrator.core.actions import JobStep
+from orchestrator.jobs import retention
+from orchestrator.jobs.retention import Retention
+from tests.api.conftest import Running
+from tests.api.server.test_bundles import make
+from workers.contract.messages import CheckpointRecord
+from workers.system.clock import SteadyClock
+
+DAY = 24 * 3600.0
+
+
+@dataclass
+class Yard:
+    """A server whose retention runs only when the test calls it."""
+
+    server: Running
+    leads: bool = True
+
+    def look(self, keep_days: float | None) -> None:
+        control = self.server.control
+        Retention(control.service, control.store, control.bundles, SteadyClock(), lambda: self.leads, keep_days).once()
+
+    def ended_job(self, days_ago: float, **spec: object) -> str:
+        job_id = str(self.server.submit(**spec)["id"])
+        self.server.http.post(f"/api/v1/jobs/{job_id}/cancel").raise_for_status()
+        with self.server.control.store._engine.begin() as connection:
+            then = time.time() - days_ago * DAY
+            connection.execute(update(JOBS).where(JOBS.c.id == job_id).values(state="CANCELLED", ended_at=then))
+            connection.execute(update(EVENTS).where(EVENTS.c.job_id == job_id).values(at=then))
+        folder = self.folder(job_id)
+        folder.mkdir(parents=True)
+        (folder / "some.log").write_text("said")
+        return job_id
+
+    def folder(self, job_id: str) -> Path:
+        return self.server.state_dir / "storage" / "jobs" / job_id
+
+    def bundle(self, content: bytes, days_ago: float = 0.0) -> str:
+        packed = make(("train.py", content))
+        sha = sha256(packed).hexdigest()
+        self.server.http.put(f"/api/v1/bundles/{sha}", content=packed).raise_for_status()
+        self.age(sha, days_ago)
+        return sha
+
+    def age(self, sha: str, days: float) -> None:
+        then = time.time() - days * DAY
+        os.utime(self.path(sha), (then, then))
+
+    def path(self, sha: str) -> Path:
+        return self.server.state_dir / "storage" / "bundles" / f"{sha}.zip"
+
+    def ids(self) -> set[str]:
+        return {job["id"] for job in self.server.http.get("/api/v1/jobs").json()["items"]}
+
+
+@pytest.fixture
+def yard(server: Running) -> Yard:
+    return Yard(server)
+
+
+def test_old_jobs_are_deleted_with_their_data(yard: Yard) -> None:
+    old, young, open_job = yard.ended_job(8), yard.ended_job(6), str(yard.server.submit()["id"])
+    yard.look(None)
+    assert yard.ids() == {old, young, open_job}
+    yard.leads = False
+    yard.look(7)
+    assert yard.ids() == {old, young, open_job}
+    yard.leads = True
+    yard.look(7)
+    assert yard.ids() == {young, open_job}
+    assert (yard.folder(old).exists(), yard.folder(young).exists()) == (False, True)
+
+
+def test_an_end_that_was_reported_late_counts_from_the_report(yard: Yard) -> None:
+    job_id = yard.ended_job(30)
+    with yard.server.control.store._engine.begin() as connection:
+        newest = select(func.max(EVENTS.c.id)).where(EVENTS.c.job_id == job_id).scalar_subquery()
+        connection.execute(update(EVENTS).where(EVENTS.c.id == newest).values(at=time.time() - 6 * DAY))
+    yard.look(7)
+    assert yard.ids() == {job_id}
+
+
+def test_an_unreadable_job_is_kept_and_blocks_no_other_deletion(yard: Yard) -> None:
+    bad, good = yard.ended_job(9), yard.ended_job(8)
+    with yard.server.control.store._engine.begin() as connection:
+        connection.execute(update(JOBS).where(JOBS.c.id == bad).values(spec="{}"))
+    yard.look(7)
+    assert (yard.folder(bad).exists(), yard.folder(good).exists()) == (True, False)
+
+
+def test_a_running_server_applies_retention_on_its_own(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "INTERVAL_S", 0.01)
+    deleted = threading.Event()
+
+    class Watched(SqlStore):
+        def delete_job(self, job_id: str) -> None:
+            super().delete_job(job_id)
+            deleted.set()
+
+    control = yard.server.control
+    old = yard.ended_job(8)
+    monkeypatch.setattr(control.service, "_store", Watched(control.store._engine))
+    with at_work(control, keep_days=7):
+        assert deleted.wait(30)
+    assert (yard.ids(), yard.folder(old).exists()) == (set(), False)
+
+
+def test_a_failed_folder_removal_is_reported_and_retried(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An open file on a network drive, for instance, keeps its folder."""
+    job_id = yard.ended_job(0)
+    with monkeypatch.context() as held:
+        held.setattr(shutil, "rmtree", lambda *_, **__: None)
+        refused = yard.server.http.delete(f"/api/v1/jobs/{job_id}")
+        assert (refused.status_code, refused.json()["code"]) == (503, "unavailable")
+        assert "KeepStep tries again every 10 minutes" in refused.json()["detail"]
+        yard.look(None)
+    assert yard.ids() == {job_id}
+    events = yard.server.http.get(f"/api/v1/jobs/{job_id}/events").json()["items"]
+    messages = [event["message"] for event in events if event["reason"] == "NotRemoved"]
+    assert len(messages) == 1
+    assert str(yard.folder(job_id)) in messages[0]
+    yard.look(None)
+    assert (yard.ids(), yard.folder(job_id).exists()) == (set(), False)
+
+
+def test_a_pinned_checkpoint_keeps_its_job(yard: Yard) -> None:
+    job_id = yard.ended_job(8)
+    record = CheckpointRecord(job_id, 1, 0, 10, str(yard.folder(job_id)), 1, 1, 1, time.time(), 0.1)
+    store = yard.server.control.store
+    store.save_step(JobStep(yard.server.control.service.job(job_id), None, checkpoints=(record,)), yard.server.control.leadership.require())
+    store.save_pin(job_id, record.url, time.time())
+    yard.look(7)
+    assert yard.ids() == {job_id}
+
+
+def test_a_bundle_is_deleted_after_a_day_without_references(yard: Yard) -> None:
+    unused, fresh, named = yard.bundle(b"1", days_ago=2), yard.bundle(b"2"), yard.bundle(b"3", days_ago=2)
+    again = yard.bundle(b"4", days_ago=2)
+    yard.bundle(b"4")  # its submit comes
+    job_id = yard.ended_job(8, bundle=named)
+    yard.age(named, 2)
+    yard.look(None)
+    assert [yard.path(sha).exists() for sha in (unused, fresh, named, again)] == [False, True, True, True]
+    yard.look(7)
+    assert (yard.ids(), yard.path(named).exists()) == (set(), False)
+    assert yard.server.http.post("/api/v1/jobs", json=yard.server.spec(bundle=named)).status_code == 422
+    assert job_id not in yard.ids()
+
+
+def test_partial_bundles_of_a_killed_server_are_deleted_after_a_day(yard: Yard) -> None:
+    whole = yard.path(yard.bundle(b"1"))
+    old, young = (whole.with_name(f"{whole.name}.part-{digit * 32}") for digit in "ab")
+    for part in (old, young):
+        part.write_bytes(b"PK")
+    os.utime(old, (time.time() - 2 * DAY,) * 2)
+    yard.look(None)
+    assert sorted(whole.parent.iterdir()) == [whole, young]
+
+
+def test_a_bundle_stays_for_the_job_that_is_about_to_name_it(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client that finds its bundle on the server does not send it again; another one does not even ask."""
+    asked_for, submitted = yard.bundle(b"1", days_ago=2), yard.bundle(b"2", days_ago=2)
+    store = yard.server.control.store
+    names = store.bundles_in_use
+
+    def named() -> set[str]:
+        before = names()
+        assert yard.server.http.head(f"/api/v1/bundles/{asked_for}").status_code == 200
+        yard.server.submit(bundle=submitted)
+        return before
+
+    monkeypatch.setattr(store, "bundles_in_use", named)
+    yard.look(None)
+    yard.server.submit(bundle=asked_for)
+    assert yard.path(submitted).exists()
+
+
+def test_a_bundle_that_storage_does_not_renew_stays_for_a_job_that_comes_meanwhile(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
+    sha = yard.bundle(b"1", days_ago=2)
+    store = yard.server.control.store
+    names = store.bundles_in_use
+
+    def full(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def named() -> set[str]:
+        before = names()
+        if not before:
+            yard.server.submit(bundle=sha)
+        return before
+
+    monkeypatch.setattr(LocalFileSystem, "cp_file", full)
+    monkeypatch.setattr(store, "bundles_in_use", named)
+    yard.look(None)
+    assert yard.path(sha).exists()

@@ -1,0 +1,58 @@
+"""Warnings about a wrong resume stay visible in every view of a job."""
+
+from __future__ import annotations
+
+import json
+
+from keepstep.client import Client
+from orchestrator.core.job_warnings import MAX_PER_REASON
+from orchestrator.core.model import Job
+from orchestrator.core.states import JobState
+from tests.api.cli.test_cli import keepstep
+from tests.api.conftest import Running
+from tests.api.pages.histories import trained, warn
+from tests.api.pages.test_job import missing, words
+
+TEXT = "A restart loses <ema>. Pass it to `run.restore`"
+
+
+def succeeded(server: Running, *events: tuple[str, str, int]) -> Job:
+    """Save a job with incidents in generations 1 and 2, and with events given as (reason, message, generation)."""
+    now = server.control.clock.now()
+    job = trained(server, ranks=1, state=JobState.SUCCEEDED, reason="Completed", message="done", ended_at=now)
+    return warn(server, job, *events)
+
+
+def test_a_warning_stays_after_the_job_has_succeeded(server: Running) -> None:
+    later = [("CheckpointCommitted", f"step {step}", 2) for step in range(9)]
+    job, other = succeeded(server, ("StateNotSaved", TEXT, 0), ("StateNotSaved", TEXT, 2), *later).id, succeeded(server, *later).id
+    listed = {each["id"]: [warning["message"] for warning in each["warnings"]] for each in Client().list()}
+    assert listed == {job: [TEXT], other: []}
+    assert f"StateNotSaved: {TEXT}" in keepstep("get", job).stdout
+    for command in (("wait",), ("logs", "-f")):
+        done = keepstep(*command, job)
+        assert (done.returncode, done.stderr.splitlines()[-1]) == (0, f"warning: StateNotSaved: {TEXT}")
+        assert "warning" not in keepstep(*command, other).stderr
+    for command in (("get",), ("wait",), ("logs", "-f")):
+        assert json.loads(keepstep(*command, "--json", job).stdout.splitlines()[-1])["warnings"][0]["message"] == TEXT
+    assert not missing(words(server, job), "1 warning about resuming this job", "A restart loses <ema>. Pass it to run.restore.")
+    assert "warning" not in words(server, other)
+
+
+def test_an_incident_in_doubt_does_not_claim_its_lost_steps(server: Running) -> None:
+    job = succeeded(server, ("WorkSkipped", TEXT, 2), ("SnapshotsDegraded", "little memory", 1)).id
+    right, doubtful = Client().incidents(job)
+    assert (right["warnings"], [warning["reason"] for warning in doubtful["warnings"]]) == ([], ["WorkSkipped"])
+    assert doubtful["message"] == f"{right['message']}; the resume may be wrong: see WorkSkipped"
+    assert Client().incident(job, 2, 2)["warnings"] == doubtful["warnings"]
+    _, first, second, last = keepstep("incidents", job).stdout.splitlines()
+    assert (" 3 " in first, " unknown " in second, last) == (True, True, f"WorkSkipped: {TEXT}")
+    assert "lost 3 steps" in words(server, f"{job}/incidents/1/1")
+    assert not missing(words(server, f"{job}/incidents/2/2"), "back after 36 s, but the resume may be wrong.", "A restart loses <ema>")
+    assert words(server, f"{job}/incidents").count("The resume may be wrong: WorkSkipped unknown") == 1
+
+
+def test_many_warnings_of_one_reason_do_not_hide_another(server: Running) -> None:
+    job = succeeded(server, *(("StateChanged", f"step {step}", 9) for step in range(50)), ("LoopStartsOver", TEXT, 9)).id
+    for shown in (Client().get(job), *Client().incidents(job)):
+        assert [warning["reason"] for warning in shown["warnings"]] == ["StateChanged"] * MAX_PER_REASON + ["LoopStartsOver"]

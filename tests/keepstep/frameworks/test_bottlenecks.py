@@ -1,0 +1,82 @@
+"""Real ranks that are built to be bound by one thing get the right verdict."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from keepstep.protocol.report import StepTimes
+from keepstep.protocol.status_page import StatusPage
+from orchestrator.core.bottleneck import Bottleneck
+from tests.keepstep.warm import Warm
+from tests.orchestrator.core.test_bottleneck import judge
+
+pytestmark = pytest.mark.slow
+
+
+def verdict(shm: Path, ranks: int, framework: str = "pytorch") -> Bottleneck:
+    times = [StatusPage.open(shm / f"board-{rank}").read().times for rank in range(ranks)]
+    print(times)
+    return judge(*times, framework=framework)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "ranks", "kind", "rank"),
+    [
+        ("data loader", 2, "data", None),
+        ("data stateful", 1, "data", None),
+        ("data workers", 1, "data", None),
+        ("data arrays", 1, "data", None),
+        ("data timed", 1, "data", None),
+        ("data unseen", 1, "unknown", None),
+        ("communication loader", 2, "communication", None),
+        ("checkpoint loader", 2, "checkpoint", None),
+        ("rank-2 loader", 3, "slow_rank", 2),
+        ("rank-1 loader accumulate", 2, "slow_rank", 1),
+        ("data-0 loader buffers compiled", 2, "slow_rank", 0),
+        ("compute loader", 2, "compute", None),
+    ],
+)
+def test_pytorch(warm: Warm, shm: Path, arguments: str, ranks: int, kind: str, rank: int | None) -> None:
+    warm.run(shm, ranks, f"train_bound.py {arguments}", [0] * ranks, KEEPSTEP_SNAPSHOT_EVERY="1" if kind == "checkpoint" else "1000")
+    found = verdict(shm, ranks)
+    assert (found.kind, found.rank) == (kind, rank), found
+
+
+@pytest.mark.parametrize(("devices", "otherwise"), [("1", "compute"), ("2", "unknown")])
+def test_keras(warm_tensorflow: Warm, shm: Path, devices: str, otherwise: str) -> None:
+    (output,) = warm_tensorflow.run(shm, 1, "fit_bound.py", [0], KEEPSTEP_DEVICES=devices)
+    printed = {key: text for key, text in output.items() if key.startswith("bound=")}
+    times = {bound.removeprefix("bound="): StepTimes(**json.loads(text)) for bound, text in printed.items()}
+    kinds = {bound: judge(found, framework="tensorflow").kind for bound, found in times.items()}
+    assert kinds == {"data": "data", "checkpoint": "checkpoint", "compute": otherwise}, times
+    assert times["compute"].between_steps > 5 * (times["compute"].data_wait or 0), "slow validation data counts as validation"
+    assert any(b"IteratorGetNext" in path.read_bytes() for path in (shm / "first-trace").rglob("*.xplane.pb"))
+
+
+def test_times_of_a_killed_rank_match_its_steps(warm: Warm, shm: Path) -> None:
+    warm.run(shm, 1, "train_bound.py data loader killed", [-9])
+    board = StatusPage.open(shm / "board-0").read()
+    assert board.times is not None
+    assert board.times.steps == board.step - 1 == 21
+    assert board.times.seconds == pytest.approx(board.steps[-1][1] - board.steps[0][1], rel=0.03)
+
+
+@pytest.mark.parametrize(
+    "tool",
+    [
+        "patch",
+        "profiler",
+        "longer-profiler",
+        "scheduled-subclass",
+        "thread-first",
+        "thread-later",
+        "thread-joined",
+        "thread-phase",
+        "thread-trains",
+    ],
+)
+def test_measuring_leaves_the_tools_of_a_script_alone(warm: Warm, shm: Path, tool: str) -> None:
+    warm.run(shm, 1, f"own_tools.py {tool}", [0])

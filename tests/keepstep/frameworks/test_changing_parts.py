@@ -1,0 +1,115 @@
+"""Scripts that change their parts during training: what a restart needs from them, what it restores, and what it warns about."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from keepstep.frameworks.plain import Plain
+from keepstep.frameworks.pytorch.adapter import Torch
+from keepstep.protocol.notes import notes
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
+from keepstep.reasons import EventReason
+from keepstep.run import Run
+from keepstep.snapshot.structure import differences
+from tests.keepstep.frameworks.test_training_parts import broken_and_uninterrupted
+from tests.keepstep.warm import Warm
+
+
+def test_a_script_that_asks_for_the_step_resumes_in_every_stage(warm: Warm, shm: Path) -> None:
+    kills = {3: 3, 4: 4, 5: 5, 7: 7, 9: 9}
+    straight = broken_and_uninterrupted(warm, shm, 2, 10, "train_stages.py STEPS asks", kills)
+    assert "trains=['0.weight', '0.bias', '2.weight', '2.bias']" in next(rest for key, rest in straight[0].items() if "weights=" in key)
+    reasons = {reason for _, reason, _ in notes(shm, ()).values()}
+    assert reasons == {EventReason.STATE_CHANGED}
+
+
+def test_a_script_that_ignores_the_step_is_warned_at_once(warm: Warm, shm: Path) -> None:
+    warm.run(shm, 1, "train_stages.py 8 forgets", [0])
+    messages = [f"{reason}: {text}" for _, reason, text in notes(shm, ()).values()]
+    assert len(messages) == 2, messages
+    changed, lost = sorted(messages)
+    assert "model gained 0.scale; optimizer gained parameter group 1. A restart from step 5 or later will fail unless" in changed
+    assert "StateNotSaved: An optimizer (SGD) trained step 8 but is not saved" in lost
+    warm.run(shm, 1, "train_stages.py 8 forgets", [1], {"step": 8, "source": "memory", "staged": None})
+    assert "create them before run.restore as they were at step `run.steps`" in warm.text(0)
+
+
+def torch_run(shm: Path, restored: int | None = None) -> Run:
+    StatusPage.create(shm / "board-0", 0, 0)
+    variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"}
+    if restored:
+        variables["KEEPSTEP_RESTORE"] = f'{{"step": {restored}, "source": "memory", "staged": null}}'
+    environment = read_environment(variables)
+    return Run(environment, Torch(environment.place, launched=False))
+
+
+def test_what_the_script_freezes_before_restore_counts(shm: Path) -> None:
+    """Another script that starts from this state may freeze other layers."""
+    run, model = torch_run(shm), torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1))
+    run.restore(model=model)
+    run.step()
+    model[0].requires_grad_(False)
+    run.step()
+    for step, trains in ((2, [False, False]), (1, [True, False])):
+        model = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1).requires_grad_(False))
+        torch_run(shm, step).restore(model=model)
+        assert [layer.weight.requires_grad for layer in model] == trains
+
+
+def test_an_unregistered_optimizer_is_reported_once(shm: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run, model = torch_run(shm), torch.nn.Linear(1, 1)
+    optimizer = torch.optim.Adam(model.parameters())
+    run.restore(model=model, scheduler=torch.optim.lr_scheduler.ConstantLR(optimizer))
+    for _ in range(3):
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        run.step()
+    assert capsys.readouterr().err.count("An optimizer (Adam) trained") == 1
+
+
+def test_the_step_is_known_before_restore_and_counts_from_zero_without_it(shm: Path) -> None:
+    def plain_run(restore: str = "null") -> Run:
+        StatusPage.create(shm / "board-0", 0, 0)
+        return Run(read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore}), Plain())
+
+    first, after = plain_run(), '{"step": 2, "source": "memory", "staged": null}'
+    assert first.steps == 0
+    first.restore(state=np.zeros(1))
+    first.step(), first.step()
+    without, again = plain_run(after), plain_run(after)
+    assert without.steps == again.steps == 2
+    without.step()
+    assert without.steps == 1
+    assert again.restore(state=None).step == again.steps == 2
+
+
+def test_differences_are_named_by_part() -> None:
+    before = {"model": {"a": (1,), "b": (2,), "lazy": None}, "optimizer": {"parameter group 0": 2}}
+    now = {"model": {"a": (3,), "c": (2,), "d": (2,), "lazy": (9,)}, "optimizer": {"parameter group 0": 2}}
+    assert differences(before, now) == ["model gained c and 1 more", "model lost b", "model resized a"]
+    assert differences(before, before) == []
+
+
+@pytest.mark.parametrize(
+    ("restored", "loop", "warned"), [(7, "range(1)", True), (7, "range(run.steps, 8)", False), (None, "range(1)", False)]
+)
+def test_a_loop_that_ignores_the_restored_step_is_reported_after_a_restart(
+    shm: Path, tmp_path: Path, restored: int | None, loop: str, warned: bool
+) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(f"for epoch in {loop}:\n    run.step()\n")
+    run, model = torch_run(shm), torch.nn.Linear(1, 1)
+    run.restore(model=model)
+    for _ in range(7):
+        run.step()
+    again = torch_run(shm, restored)
+    again.restore(model=model)
+    exec(compile(script.read_text(), str(script), "exec"), {"run": again})
+    found = [text for _, reason, text in notes(shm, ()).values() if reason is EventReason.LOOP_STARTS_OVER]
+    assert bool(found) is warned
+    assert not warned or found[0].startswith("Training resumed after step 7, but the loop at train.py:1 always runs its full number")

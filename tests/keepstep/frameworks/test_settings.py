@@ -1,0 +1,196 @@
+"""A setting that the user changed wins and keeps its schedule. All others stay, bit for bit."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.optim import lr_scheduler as lr
+
+from keepstep.frameworks.pytorch.adapter import Torch
+from keepstep.protocol.notes import notes
+from keepstep.protocol.rank_config import read_environment
+from keepstep.reasons import EventReason
+from tests.keepstep.frameworks.test_changing_parts import torch_run
+from tests.keepstep.group import alone
+
+Make = Callable[[Any, int], list[Any]]  # takes the optimizer, and a length that the user may change
+SCHEDULES: dict[str, Make] = {
+    "steps": lambda o, n: [lr.MultiStepLR(o, [n // 8, n // 2], 0.5)],
+    "cosine": lambda o, n: [lr.CosineAnnealingLR(o, n, eta_min=1e-3)],
+    "from zero": lambda o, n: [lr.LambdaLR(o, lambda step: step / n)],
+    "one cycle": lambda o, n: [lr.OneCycleLR(o, [group["lr"] for group in o.param_groups], total_steps=n)],
+    "restarts": lambda o, n: [lr.CosineAnnealingWarmRestarts(o, n // 8, 2)],
+    "sequential": lambda o, n: [lr.SequentialLR(o, [lr.LinearLR(o, total_iters=2), lr.CosineAnnealingLR(o, n)], [2])],
+    "chained": lambda o, n: [lr.ChainedScheduler([lr.LinearLR(o, total_iters=n), lr.ExponentialLR(o, 0.9)])],
+    "and plateau": lambda o, n: [lr.PolynomialLR(o, n), lr.ReduceLROnPlateau(o, factor=0.5, patience=2)],
+    "plateau": lambda o, n: [lr.ReduceLROnPlateau(o, factor=0.5, patience=2, cooldown=n)],
+}
+
+
+class Average:
+    def __init__(self, decay: float) -> None:
+        self.decay, self.updates = decay, 0
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(vars(self))
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+
+
+def train(
+    shm: Path,
+    steps: range,
+    make: Make = lambda o, n: [],
+    *,
+    rate: Any = 0.1,
+    length: int = 16,
+    kind: Any = torch.optim.AdamW,
+    decay: float = 0.9,
+    prepare: Callable[[Any, Any], None] = lambda run, optimizer: None,
+    after_restore: Callable[[Any], None] = lambda optimizer: None,
+    by_hand: Callable[[int, float], float] | None = None,
+    **options: Any,
+) -> list[tuple[float, ...]]:
+    """Resume at the first of the steps. Return the settings of each update."""
+    run, model, used = torch_run(shm, steps.start), torch.nn.Linear(1, 1), []
+    optimizer = kind([{"params": [model.weight]}, {"params": [model.bias], "lr": 0.3}], lr=rate, **options)
+    schedulers, average = make(optimizer, length), Average(decay)
+    prepare(run, optimizer)
+    run.restore(model=model, optimizer=optimizer, average=average, **{f"scheduler{i}": each for i, each in enumerate(schedulers)})
+    after_restore(optimizer)
+    for step in steps:
+        first, second = optimizer.param_groups
+        if by_hand:
+            first["lr"] = by_hand(step, first["lr"])
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        used.append((float(first["lr"]), float(second["lr"]), first["betas"][0], first["weight_decay"], average.decay))
+        for scheduler in schedulers:
+            scheduler.step(*[1.0] * isinstance(scheduler, lr.ReduceLROnPlateau))
+        run.step()
+    return used
+
+
+def events(shm: Path) -> list[str]:
+    return [f"{reason}: {text}" for _, reason, text in notes(shm, ()).values()]
+
+
+def approx(used: list[tuple[float, ...]]) -> list[Any]:
+    return [pytest.approx(settings, rel=1e-6) for settings in used]
+
+
+@pytest.mark.parametrize("change", [{}, {"rate": 0.02}, {"length": 24, "weight_decay": 0.5}], ids=str)
+@pytest.mark.parametrize("name", SCHEDULES)
+def test_training_continues_like_a_run_that_had_the_new_settings_from_the_start(shm: Path, name: str, change: dict[str, Any]) -> None:
+    make = SCHEDULES[name]
+    expected = train(shm, range(11), make, **change)
+    train(shm, range(5), make)
+    used = train(shm, range(5, 8), make, **change) + train(shm, range(8, 11), make, **change)
+    assert used == (approx(expected[5:]) if change else expected[5:])
+    assert len(events(shm)) == bool(change)
+    assert "rate" not in change or " from 0.1 to 0.02" in events(shm)[0]
+    assert "length" not in change or "optimizer.weight_decay from 0.01 to 0.5; scheduler0." in events(shm)[0]
+
+
+def test_the_event_names_each_setting_with_both_values(shm: Path) -> None:
+    train(shm, range(3), SCHEDULES["steps"])
+    (used,) = train(shm, range(3, 4), SCHEDULES["steps"], rate=0.04, length=24, decay=0.99, amsgrad=True)
+    assert used == (0.02, 0.15, 0.9, 0.01, 0.99)
+    assert events(shm) == [
+        "SettingsChanged: Settings have changed since the restored state was saved: optimizer.amsgrad from False to True (not applied, "
+        "because the saved optimizer has no state for it); optimizer.lr from 0.1 to 0.04 (its schedule is now at 0.02); "
+        "scheduler0.milestones from [2, 8] to [3, 12]; average.decay from 0.9 to 0.99"
+    ]
+
+
+def halve(step: int, rate: float) -> float:
+    return rate / 2 if step == 2 else rate
+
+
+def has_trained(run: Any, optimizer: Any) -> None:
+    """As if the script had loaded a checkpoint of its own."""
+    optimizer.param_groups[0]["params"][0].grad = torch.ones(1, 1)
+    optimizer.step()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"by_hand": halve},
+        {"make": SCHEDULES["from zero"], "prepare": has_trained},
+        {"make": SCHEDULES["cosine"], "kind": lambda groups, lr: torch.optim.AdamW(groups, torch.tensor(lr), foreach=False)},
+        {"make": SCHEDULES["cosine"], "kind": lambda groups, lr: ZeroRedundancyOptimizer(groups, torch.optim.AdamW, lr=lr)},
+    ],
+    ids=["by hand", "own checkpoint", "tensor", "zero"],
+)
+def test_a_new_rate_in_other_scripts(shm: Path, options: dict[str, Any]) -> None:
+    with closing(Torch.join(read_environment())):
+        expected = train(shm, range(7), rate=0.02, **options)
+        train(shm, range(4), **options)
+        assert [each[0] for each in train(shm, range(4, 7), rate=0.02, **options)] == pytest.approx([each[0] for each in expected[4:]])
+
+
+def test_a_script_that_builds_its_optimizer_for_the_restored_step_changes_nothing(shm: Path) -> None:
+    def prepare(run: Any, optimizer: Any) -> None:
+        optimizer.param_groups[0]["lr"] = 0.01 if run.steps else 0.1
+
+    before = train(shm, range(4), prepare=prepare, by_hand=halve)
+    assert train(shm, range(4, 5), prepare=prepare, by_hand=halve) == before[-1:]
+    assert not events(shm)
+
+
+@pytest.mark.parametrize(
+    ("options", "line", "words"),
+    [
+        ({"make": SCHEDULES["steps"]}, lambda optimizer: optimizer.param_groups[0].update(lr=0.1), "optimizer.lr from 0.05 to 0.1"),
+        ({"by_hand": halve}, lambda optimizer: optimizer.param_groups[1].update(eps=0.5), "optimizer.eps from 1e-08 to 0.5"),
+        ({}, lambda optimizer: lr.LinearLR(optimizer, 0.5), "optimizer.lr from 0.1 to 0.05"),
+    ],
+)
+def test_overwriting_a_restored_setting_is_reported(shm: Path, options: dict[str, Any], line: Callable[[Any], None], words: str) -> None:
+    train(shm, range(4), **options)
+    train(shm, range(4, 6), after_restore=line, **options)
+    (event,) = events(shm)
+    assert event.startswith(f"{EventReason.STATE_CHANGED}: Your script overwrote restored settings before its first update: {words}")
+
+
+def test_a_loop_may_set_its_rate_by_hand(shm: Path) -> None:
+    def warm_up_and_cycle(step: int, _: float) -> float:
+        return 0.1 * min(step / 2, math.cos((step - 2) % 3))
+
+    used = [train(shm, range(step, step + 1), by_hand=warm_up_and_cycle)[0][0] for step in range(7)]
+    assert used == [warm_up_and_cycle(step, 0) for step in range(7)]
+    assert not events(shm)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("library", ["keras", "optax"])
+def test_a_new_rate_in_other_frameworks(request: pytest.FixtureRequest, shm: Path, library: str) -> None:
+    if library == "keras":
+        found = request.getfixturevalue("warm_tensorflow").alone(f"new_rate.py keras {shm}", shm)
+    else:
+        found = alone("new_rate.py", library, str(shm), cwd=shm)
+    assert found["rates="] == "0.25 0.0625 0.0625"
+    assert found["events="].count("learning_rate") == 1
+    assert found["events="].endswith(" from 0.5 to 0.125 (its schedule is now at 0.0625)")
+
+
+def test_a_retry_changes_the_rate_that_a_script_gives_a_used_optimizer(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def second_stage(rate: float, run: Any, optimizer: Any) -> None:
+        has_trained(run, optimizer)
+        optimizer.param_groups[0]["lr"] = rate
+
+    monkeypatch.setenv("KEEPSTEP_CHECKPOINT_DIR", str(shm / "first"))
+    train(shm, range(4), prepare=partial(second_stage, 0.5), by_hand=halve)
+    monkeypatch.setenv("KEEPSTEP_CHECKPOINT_DIR", str(shm / "retry"))
+    assert train(shm, range(4, 5), prepare=partial(second_stage, 0.125))[0][0] == 0.0625

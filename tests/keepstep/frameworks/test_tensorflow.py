@@ -1,0 +1,133 @@
+"""TensorFlow on several workers, tf_keras and loss scaling. A real launcher forks the ranks."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from keepstep.data import Batches
+from keepstep.protocol.notes import notes
+from keepstep.snapshot.reader import read_snapshot
+from tests.keepstep.frameworks.test_exact_resume import complete, result, steps
+from tests.keepstep.group import alone
+from tests.keepstep.warm import Warm
+from workers.checkpoint.catalog import stage
+from workers.checkpoint.writer import commit, write_share
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+Train = Callable[..., list[dict[str, str]]]
+
+
+@pytest.fixture
+def launcher(warm_tensorflow: Warm) -> Warm:
+    return warm_tensorflow
+
+
+@pytest.fixture
+def train(launcher: Warm, shm: Path) -> Train:
+    def run(args: str, ranks: int = 2, code: int = 0, step: int = 0, staged: str | None = None, **env: str) -> list[dict[str, str]]:
+        restore = {"step": step, "source": "storage" if staged else "memory", "staged": staged} if step else None
+        env = {"KEEPSTEP_STRATEGY": "multi_worker_mirrored" if ranks > 1 or staged else "mirrored", "KEEPSTEP_DEVICES": "2"} | env
+        return launcher.run(shm, ranks, f"train_workers.py {args}", [code] * ranks, restore, **env)
+
+    return run
+
+
+def assert_exact(train: Train, args: str, ranks: int) -> list[dict[str, str]]:
+    """Kill the training in its third epoch, and compare all later output with an undisturbed run. Return that run's output."""
+    straight = train(args, ranks)
+    train(f"{args} kill:10", ranks, -9)
+    for resumed, whole in zip(train(args, ranks, step=9), straight, strict=True):
+        assert list(steps(resumed).items()) == list(steps(whole).items())[9:] != []
+        assert result(resumed) == result(whole)
+    return straight
+
+
+def test_the_launcher_has_no_threads_that_a_fork_would_lose(launcher: Warm) -> None:
+    names = [path.read_text().strip() for path in Path(f"/proc/{launcher.process.pid}/task").glob("*/comm")]
+    assert len([name for name in names if name != "jemalloc_bg_thd"]) == 1, names  # pyarrow's allocator handles forks
+
+
+def test_tf_keras_fit_resumes_with_its_metrics_rate_and_loss_scale(train: Train, shm: Path) -> None:
+    first, second = assert_exact(train, "tf_keras fit float16", 2)
+    assert result(first) == result(second)
+    assert notes(shm, ()) == {}
+    state = read_snapshot(shm, 1, range(2), 12)
+    assert "dense/kernel:0" in state.shared["model"]  # so a lost node gets it from any other
+    assert "batch_normalization/moving_mean:0" in state.own["parts"]["model"]
+    ended, _ = train("tf_keras fit float16", step=12)
+    assert (steps(ended), result(ended)) == ({}, result(first))
+
+
+def test_the_loss_of_tf_keras_does_not_grow_with_the_replicas(train: Train) -> None:
+    """The test of stopping workers watches the loss of two ranks."""
+    assert len(steps(train("tf_keras fit watched", 1)[0])) == 12
+
+
+def test_a_custom_loop_resumes_and_the_workers_split_each_batch(train: Train) -> None:
+    outputs, batches = assert_exact(train, "keras loop", 2), Batches(41, 12, seed=2).forever()
+    for step in range(1, 13):
+        assert [sample for output in outputs for sample in json.loads(output[f"step={step}"])] == next(batches).tolist()
+
+
+def test_keras_3_resumes_with_its_loss_scale(train: Train) -> None:
+    (output,) = assert_exact(train, "keras fit float16", 1)
+    assert any(f"updates={count}" in output for count in range(1, 12))  # some steps overflowed
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("args", "ranks"), [("tf_keras fit legacy", 2), ("tf_keras loop", 3), ("tf_keras fit", 1)])
+def test_other_combinations_resume(train: Train, args: str, ranks: int) -> None:
+    assert_exact(train, args, ranks)
+
+
+def test_workers_stop_after_the_same_step_and_fewer_may_continue(train: Train, launcher: Warm, shm: Path, tmp_path: Path) -> None:
+    stopped = train("tf_keras fit elastic watched stop:4", KEEPSTEP_SNAPSHOT_EVERY="100")
+    assert ([len(steps(output)) for output in stopped], complete(shm, 2)) == ([6, 6], 6)
+    share = write_share(shm, str(tmp_path), 6, 1, launcher.generation, 0, 1, [0, 1])
+    record = commit(str(tmp_path), "job", 1, launcher.generation, 6, 2, [share], 0.0, 1.0)
+    assert stage(record.url, shm, "staged", [0], 1) is None
+    train("tf_keras fit", 1, code=1, step=6, staged="staged")
+    assert "2 ranks saved the state of step 6, but this job now has 1" in launcher.text(0)
+    (alone,) = train("tf_keras fit elastic", 1, step=6, staged="staged")
+    assert list(steps(alone)) == [f"step={step}" for step in range(7, 13)]
+
+
+def test_another_number_of_devices_continues_at_the_same_batch_and_says_so(train: Train, launcher: Warm) -> None:
+    train("keras fit kill:10", 1, -9)
+    assert list(steps(train("keras fit", 1, step=9, KEEPSTEP_DEVICES="1")[0])) == ["step=10", "step=11", "step=12"]
+    assert launcher.text(0).count("Resuming the state of 2 devices with 1") == 1
+
+
+@pytest.mark.parametrize(
+    ("args", "ranks", "remedy"),
+    [
+        ("keras fit", 2, "Use `import tf_keras as keras`"),
+        ("tf_keras fit unbuilt", 1, "Build it first, with an Input"),
+        ("keras loop unbuilt", 1, "Call optimizer.build(model.trainable_variables)"),
+    ],
+)
+def test_what_cannot_work_is_explained_before_the_first_step(train: Train, launcher: Warm, args: str, ranks: int, remedy: str) -> None:
+    assert steps(train(args, ranks, code=1)[0]) == {}
+    assert remedy in launcher.text(0)
+
+
+def test_state_in_one_process(launcher: Warm, tmp_path: Path) -> None:
+    launcher.alone("keras_state.py", tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+
+
+def test_what_all_replicas_share_is_read_from_one(launcher: Warm, tmp_path: Path) -> None:
+    """Snapshots of replicated variables must be cheap, because they are taken after every step."""
+    assert {"equal=True", "asked=[]"} <= launcher.alone("read_replicas.py", tmp_path).keys()
+
+
+def test_a_fit_may_begin_with_a_batch_that_replicas_cannot_share_evenly(launcher: Warm, tmp_path: Path) -> None:
+    assert launcher.alone("fit_uneven.py", tmp_path)["batches=[4]"] == "epoch=1"
+
+
+def test_keras_on_another_backend_is_refused(tmp_path: Path) -> None:
+    alone("keras_backend.py", cwd=tmp_path)

@@ -1,0 +1,211 @@
+"""Ordinary scripts for Lightning and the Hugging Face Trainer resume bit for bit, or say why they cannot."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+
+from keepstep.client.resume import judge
+from keepstep.protocol.notes import notes
+from keepstep.protocol.status_page import StatusPage
+from keepstep.snapshot.slots import pinned_steps
+from tests.keepstep.client.test_resume_study import trace_of
+from tests.keepstep.frameworks.test_exact_resume import steps
+from tests.keepstep.snapshot.test_elastic import checkpoint
+from tests.keepstep.warm import Warm
+from workers.checkpoint.catalog import stage
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+both = pytest.mark.parametrize("library", ["lightning", "transformers"])
+
+
+@dataclass
+class Script:
+    launcher: Warm
+    shm: Path
+    out: Path
+    job: str = ""
+
+    def run(self, args: str, ranks: int = 1, after: int = 0, code: int = 0, in_job: bool = True) -> list[dict[str, str]]:
+        """Run from the snapshot of step ``after``, or from scratch."""
+        for folder in () if after else (self.shm,) if "keep_files" in args else (self.shm, self.out):
+            shutil.rmtree(folder)
+            folder.mkdir()
+        restore = {"step": after, "source": "memory", "staged": None} if after else None
+        variables = {"OUT": str(self.out), "TORCHELASTIC_RUN_ID": self.job or "test"}
+        variables |= {"KEEPSTEP_JOB_ID": self.job, "KEEPSTEP_CHECKPOINT_DIR": str(self.out)} if self.job else {}
+        return self.launcher.run(self.shm if in_job else None, ranks, f"train_trainers.py {args}", [code] * ranks, restore, **variables)
+
+    def warnings(self) -> str:
+        return "\n".join(text for _, reason, text in notes(self.shm, ()).values() if reason != "StageStarted")
+
+    def assert_exact(self, args: str, ranks: int, kills: list[int], warning: str = "") -> None:
+        straight = self.run(args, ranks)
+        assert len(steps(straight[0])) == kills[-1]
+        assert {"val_loss" in line for line in steps(straight[0]).values()} == {True, False}
+        losses: list[tuple[str, str]] = []
+        for after, kill in zip([0, *kills], kills, strict=False):
+            losses += steps(self.run(f"{args} kill:{kill}", ranks, after, -9)[0]).items()
+        last = self.run(args, ranks, kills[-1])
+        assert [*losses, *steps(last[0]).items()] == list(steps(straight[0]).items())
+        assert results(last) == results(straight)
+        assert not [line for line in self.warnings().splitlines() if not (warning and warning in line)]
+
+
+def results(outputs: list[dict[str, str]]) -> list[str]:
+    return [output["result="] for output in outputs]
+
+
+@pytest.fixture
+def script(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Script:
+    return Script(warm_trainers, shm, tmp_path)
+
+
+@both
+@pytest.mark.parametrize(
+    ("options", "ranks", "kills"),
+    [
+        ("scaler unfreeze", 1, [1, 4, 6, 7, 9, 12]),
+        ("own_disk weighted backbone", 2, [3, 4, 6, 12]),
+        ("max_steps generator old_name", 1, [3, 4, 7, 10]),
+        ("workers persistent", 1, [4, 7, 12]),
+        ("early", 1, [5, 8]),
+        ("folds early", 1, [8, 9, 16]),
+        pytest.param("workers", 1, [2, 7, 12], marks=pytest.mark.soak),
+        pytest.param("stream max_steps", 1, [2, 4, 7, 10], marks=pytest.mark.soak),
+        pytest.param("own_resume max_steps", 1, [4, 7, 10], marks=pytest.mark.soak),
+        pytest.param("scaler max_steps", 3, [3, 6, 10], marks=pytest.mark.soak),
+    ],
+)
+def test_kills_within_an_epoch_at_its_end_and_after_the_last_step(
+    script: Script, library: str, options: str, ranks: int, kills: list[int]
+) -> None:
+    script.assert_exact(f"{library} {options}", ranks, kills)
+
+
+@pytest.mark.parametrize(("library", "kills"), [("lightning", [14, 16]), ("transformers", [14, 24])])
+def test_one_trainer_trains_twice(script: Script, library: str, kills: list[int]) -> None:
+    script.assert_exact(f"{library} twice", 1, kills, "but it is gone")  # the second training replaces the best model of the first
+
+
+@both
+@pytest.mark.soak
+def test_a_job_that_starts_from_a_checkpoint_of_the_library(script: Script, library: str) -> None:
+    args = f"{library} own_resume max_steps"
+    script.run(f"{args} kill:6", code=-9)
+    straight = script.run(f"{args} keep_files")
+    assert 0 < len(steps(straight[0])) < 10
+    script.run(f"{args} kill:6", code=-9)
+    script.run(f"{args} keep_files kill:1", code=-9)
+    assert results(script.run(args, after=1)) == results(straight)
+    assert not script.warnings()
+
+
+def files(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+@both
+@pytest.mark.parametrize("options", ["worsens", pytest.param("improves", marks=pytest.mark.soak)])
+def test_a_retry_exports_the_best_model_and_leaves_the_earlier_job_alone(
+    script: Script, library: str, options: str, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    args = f"{library} exports {options}"
+    straight = script.run(args)
+    replace(script, job="first").run(f"{args} kill:6", code=-9)
+    before = files(script.out)
+    retry = replace(script, job="second", out=tmp_path_factory.mktemp("retry"))
+    retry.run(f"{args} kill:9", after=6, code=-9)
+    assert files(script.out) == before
+    shutil.rmtree(script.out)
+    assert results(retry.run(args, after=9)) == results(straight)
+    assert not script.warnings()
+
+
+@both
+def test_a_best_model_that_is_gone_is_named_unless_repeated_steps_replace_it(script: Script, library: str) -> None:
+    script.run(f"{library} exports kill:8", code=-9)  # has deleted the best model of step 7
+    script.run(f"{library} exports", after=7)
+    assert not script.warnings()
+    script.run(f"{library} exports worsens kill:10", code=-9)
+    shutil.rmtree(script.out)
+    script.run(f"{library} exports worsens", after=10, code=1)
+    assert "was saved before the restart, but it is gone" in script.warnings()
+
+
+@both
+def test_changed_settings_win(script: Script, library: str) -> None:
+    expected = script.run(f"{library} settings new_settings")[0]["settings="].split()
+    script.run(f"{library} settings kill:3", code=-9)
+    found = script.run(f"{library} settings new_settings", after=3)[0]["settings="].split()
+    assert list(map(float, found)) == pytest.approx(list(map(float, expected)))
+    assert ".lr from 0.01 to 0.002" in script.warnings()
+    assert "patience from 100 to 50" in script.warnings()
+
+
+@both
+def test_nan_is_reported_unfiltered(script: Script, library: str) -> None:
+    script.run(f"{library} nan kill:3", code=-9)
+    assert StatusPage.open(script.shm / "board-0").read().nonfinite_since == 1
+
+
+def test_manual_optimization(script: Script) -> None:
+    script.assert_exact("lightning manual", 2, [8, 21])
+
+
+@both
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_stopped_job_continues_to_the_result_of_the_script_alone(script: Script, library: str, ranks: int) -> None:
+    alone = script.run(library, ranks, in_job=False)
+    stopped = script.run(f"{library} slow term:1", ranks)
+    last = len(steps(stopped[0]))
+    assert 0 < last < 12
+    assert "result=" not in stopped[0]
+    assert pinned_steps(script.shm, range(ranks)) == dict.fromkeys(range(ranks), last)
+    assert results(script.run(library, ranks, last)) == results(alone)
+
+
+@both
+def test_a_restart_skips_used_batches_and_notices_other_data(script: Script, library: str) -> None:
+    script.run(f"{library} unseeded average datamodule kill:11", code=-9)
+    assert script.run(f"{library} unseeded average datamodule", after=11)[0]["loaded="] == "16"  # three batches again, and a new one
+    assert "Batch 6 of epoch 2 differs" in script.warnings()
+    for words in ("average of train_loss", "data module's state"):
+        assert (words in script.warnings()) == (library == "lightning")
+
+
+@both
+@pytest.mark.soak
+def test_another_number_of_ranks_is_refused(script: Script, library: str) -> None:
+    script.run(f"{library} kill:3", 2, code=-9)
+    url = checkpoint(script.shm, script.out / "storage", 3, 2)
+    for ranks in (1, 3):
+        problem = stage(url, script.shm, "staged", list(range(ranks)), ranks)
+        assert f"written by 2 ranks, but this job has {ranks}" in problem.text
+
+
+@both
+@pytest.mark.parametrize(
+    ("option", "ranks", "error"),
+    [
+        ("one_device", 2, "has 2 ranks, but the trainer uses 1"),
+        ("finder", 1, "cannot resume"),
+        ("elastic", 1, "Remove `elastic`"),
+    ],
+)
+def test_refused(script: Script, library: str, option: str, ranks: int, error: str) -> None:
+    script.run(f"{library} {option}", ranks, code=1)
+    assert error in script.launcher.text(0)
+
+
+@both
+def test_a_study_finds_no_difference_in_the_records_of_a_trainer(script: Script, library: str) -> None:
+    traces = []
+    for name, ends in (("undisturbed", [8]), ("disturbed", [3, 5, 8])):
+        variables = {"OUT": str(script.out / name), "KEEPSTEP_JOB_ID": name, "TORCHELASTIC_RUN_ID": "test"}
+        (script.out / name).mkdir()
+        traces.append(trace_of(script.launcher, script.shm, 1, f"train_trainers.py {library} average", ends, **variables))
+    assert (answer := judge(*traces)).verdict == "exact", answer.message

@@ -1,0 +1,182 @@
+"""Loops as tutorials write them: work between epochs, and lists and arrays that change in place."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from keepstep.client.resume import pauses
+from keepstep.data import Batches
+from keepstep.rank.loops import Epochs, find_epochs
+from keepstep.run import Run
+from keepstep.snapshot.slots import holdings, pinned_steps
+from tests.keepstep.position.test_prefetching import delayed, threaded
+from tests.keepstep.stages.test_stages import said
+from tests.keepstep.test_run import again, rank
+
+
+class Died(Exception):
+    pass
+
+
+def epochs(run: Run, dies_after: int = 0, batch_size: int = 2, stops_after: int = 0) -> list[Any]:
+    """Three epochs of six samples. The rate halves after each."""
+    data, seen, rate = Batches(6, batch_size), [], np.ones(1)
+    run.restore(data=data, seen=seen, rate=rate)
+    for _ in range(data.epoch, 3):
+        for batch in data:
+            seen.append((batch * rate).tolist())
+            run._session.stop.requested |= run.steps + 1 == stops_after
+            run.step()
+            if run.steps == dies_after:
+                raise Died
+            if run.should_stop:
+                return seen
+        rate /= 2
+    return seen
+
+
+def newest(shm: Path) -> int:
+    return max(held.step for held in holdings(shm, [0], verify=False))
+
+
+def break_off(train: Callable[[], Any]) -> None:
+    with contextlib.suppress(Died):
+        train()
+
+
+@pytest.mark.parametrize(("dies_after", "resumes_after"), [(2, 2), (3, 2), (4, 4), (6, 5)])
+def test_the_work_between_two_epochs_survives_a_restart(shm: Path, dies_after: int, resumes_after: int) -> None:
+    break_off(lambda: epochs(rank(shm), dies_after))
+    assert newest(shm) == resumes_after
+    assert epochs(again(shm, resumes_after)) == epochs(rank(None))
+    assert not said(shm, "StateChanged") + said(shm, "StateNotSaved")
+
+
+def test_code_without_a_source_file_may_call_the_loop(shm: Path) -> None:
+    break_off(lambda: eval("epochs(run, 3)", {"epochs": epochs, "run": rank(shm)}))
+    assert newest(shm) == 2
+
+
+def test_a_checkpoint_and_a_stop_come_one_step_after_the_end_of_an_epoch(shm: Path) -> None:
+    break_off(lambda: epochs(rank(shm, KEEPSTEP_EVERY_STEPS="3"), 5))
+    assert pinned_steps(shm, [0]) == {0: 4}
+    assert len(epochs(rank(shm), stops_after=6)) == newest(shm) == 7
+
+
+def test_a_script_that_asks_once_per_epoch_stops_after_its_validation(shm: Path) -> None:
+    run, data, held_out = rank(shm), Batches(6, 2), Batches(4, 2)
+    run.restore(data=data, held_out=held_out)
+    while data.epoch < 9 and not run.should_stop:
+        for _ in data:
+            run._session.stop.requested = run.steps >= 7
+            run.step()
+        list(held_out)
+    assert (run.steps, said(shm, "StateChanged")) == (9, "")
+
+
+def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
+    run, data, held_out = rank(shm, KEEPSTEP_SNAPSHOT_EVERY="4"), Batches(6, 2), Batches(4, 2)
+    run.restore(data=data, held_out=held_out)
+    for _ in range(2):
+        for _batch in data:
+            run.step()
+        list(held_out)
+    run._session.finish()
+    assert newest(shm) == 6
+
+
+@pytest.mark.parametrize("wrap", [delayed, threaded])
+def test_the_end_of_an_epoch_is_found_behind_a_prefetcher(shm: Path, wrap: Any) -> None:
+    run, data, saved = rank(shm), StatefulDataLoader(torch.arange(28.0), 4, shuffle=True), []
+    run.restore(data=data)
+    for _ in range(2):
+        for _batch in wrap(data):
+            run.step()
+            saved.append(run.steps > 2 and newest(shm))
+        np.save(shm / "evaluation", 1)
+    assert ({6, 8, 13} <= set(saved), {7, 14} & set(saved)) == (True, set())
+
+
+@pytest.mark.parametrize(("resumes_after", "warns"), [(2, False), (3, True)])
+def test_a_resume_after_the_last_batch_of_a_stream_is_named(shm: Path, resumes_after: int, warns: bool) -> None:
+    class Stream(torch.utils.data.IterableDataset[int]):
+        def __iter__(self) -> Any:
+            yield from range(3)
+
+    def train(run: Run, last: int) -> None:
+        run.restore(data=(data := StatefulDataLoader(Stream())))
+        while True:
+            for _batch in data:
+                run.step()
+                if run.steps == last:
+                    return
+            np.save(shm / "evaluation", 1)
+
+    train(rank(shm), resumes_after)
+    train(again(shm, resumes_after), 5)
+    assert ("ran once for each epoch" in said(shm, "StateChanged")) is warns
+
+
+def test_epochs_of_one_step_get_snapshots_and_a_warning(shm: Path) -> None:
+    break_off(lambda: epochs(rank(shm), 3, batch_size=6))
+    assert newest(shm) == 3
+    assert "Each step is a whole epoch" in said(shm, "StateChanged")
+
+
+@pytest.mark.parametrize(("resumes_after", "warns"), [(2, False), (3, True)])
+def test_without_a_known_source_the_skipped_work_is_named(shm: Path, resumes_after: int, warns: bool) -> None:
+    def train(run: Run, last: int) -> None:
+        run.restore()
+        for _ in range(run.steps // 3, 2):
+            for _index in range(run.steps % 3, 3):
+                run.step()
+                if run.steps == last:
+                    return
+            np.save(shm / "evaluation", 1)
+
+    train(rank(shm), resumes_after)
+    train(again(shm, resumes_after), 6)
+    assert ("was skipped" in said(shm, "StateChanged")) is warns
+
+
+@pytest.mark.parametrize(
+    ("calls", "found"),
+    [
+        (
+            [("def train():\n for i in range(3):\n  step()", 3, []), ("while more:\n train()\n validate()", 2, [])],
+            Epochs(0, range(2, 4), "i", 1, range(3, 4)),
+        ),
+        ([("for e in es:\n for b in bs:\n  step()\n print(e)\n if stop:\n  break", 3, [])], None),
+        ([("for seed in seeds:\n for b in bs:\n  step()\n save()", 3, [1])], None),
+        ([("for b in bs:\n step()\nsave()", 2, [])], None),
+    ],
+)
+def test_which_loops_have_work_between_epochs(calls: list[Any], found: Epochs | None) -> None:
+    assert find_epochs(calls) == found
+
+
+def test_a_study_kills_at_the_end_of_an_epoch_if_it_can() -> None:
+    assert (pauses(30, range(3, 31, 3)), pauses(30, [25])) == ((12, 19), (11, 19))
+
+
+def test_only_what_the_script_changes_in_place_is_restored_in_place(shm: Path) -> None:
+    def parts() -> dict[str, Any]:
+        return {"counts": {"a": 0}, "weights": [np.zeros(1)], "alpha": torch.nn.Parameter(torch.zeros(1)), "initial": [0]}
+
+    (run := rank(shm)).restore(**(first := parts()))
+    first["counts"]["b"], first["alpha"].data[0] = 1, 2
+    first["weights"][0] += 5
+    run.step(initial=[3])
+    (weight,) = (second := parts())["weights"]
+    found = again(shm, 1).restore(**second)
+    assert weight == 5
+    assert (second["counts"], second["alpha"].item(), second["initial"]) == ({"a": 0, "b": 1}, 2, [0])
+    assert (found.counts is second["counts"], found.initial) == (True, [3])

@@ -1,0 +1,290 @@
+"""Several trainings in one job: each resumes from its own state, and a finished one is not trained again."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from keepstep.frameworks.plain import Plain
+from keepstep.frameworks.pytorch.adapter import Torch
+from keepstep.protocol.notes import notes
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
+from keepstep.rank.loops import surroundings
+from keepstep.run import Run
+from keepstep.snapshot.tree import StateError
+from keepstep.stages.keys import StageKey, find_stage, stable_words
+from tests.keepstep.frameworks.test_exact_resume import steps
+from tests.keepstep.snapshot.test_elastic import checkpoint
+from tests.keepstep.warm import Warm
+from workers.checkpoint.catalog import stage
+from workers.metrics.history import History
+from workers.metrics.recorder import MetricRecorder
+
+# -- recognizing a stage
+
+A = StageKey("job-1", command="a", place="p", details="d", program="train", sources="train:1")
+B = replace(A, command="b")
+SHELL = replace(A, shell="bash run.sh")
+FOLD1, FOLD2 = replace(A, loops="1"), replace(A, loops="2")
+
+
+@pytest.mark.parametrize(
+    ("key", "saved", "used", "found"),
+    [
+        pytest.param(A, [A, A], [0], 1, id="order decides between equal keys"),
+        pytest.param(A, [A], [0], None, id="a stage is used once"),
+        pytest.param(B, [A, B], [], 1, id="the script skips a finished stage"),
+        pytest.param(B, [A], [], None, id="the next command has no state yet"),
+        pytest.param(FOLD2, [FOLD1], [], None, id="nor has the next fold"),
+        pytest.param(replace(A, place="q"), [A], [], None, id="nor the next function"),
+        pytest.param(replace(A, details="e"), [A], [], 0, id="a port has changed"),
+        pytest.param(replace(A, details="e"), [A, replace(A, details="e")], [], 1, id="details break a tie"),
+        pytest.param(replace(A, details="f"), [A, replace(A, details="e")], [1], None, id="a skipped stage stays behind"),
+        pytest.param(replace(SHELL, job="job-2", command="b", program="tune"), [SHELL], [], None, id="a retry skips a program"),
+        pytest.param(replace(B, job="job-2", program="tune"), [SHELL], [], 0, id="another job may start from any checkpoint"),
+        pytest.param(replace(B, job="job-2"), [A], [], 0, id="a retry may change the command"),
+        pytest.param(replace(B, job="job-2", place="q"), [A, B], [], 1, id="but prefers an equal one"),
+        pytest.param(replace(FOLD2, job="job-2"), [FOLD1], [], None, id="and never mixes up folds"),
+        pytest.param(replace(A, place="q", sources="train:2"), [A], [], 0, id="the script was edited"),
+        pytest.param(replace(B, sources="tune:2"), [A], [], None, id="another script is not an edit"),
+    ],
+)
+def test_which_saved_stage_is_continued(key: StageKey, saved: list[StageKey], used: list[int], found: int | None) -> None:
+    assert find_stage(key, saved, used) == found
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "same"),
+    [
+        ("t.py --master_port 29500 --node-rank=0 --lr 1", "t.py --master_port 4711 --node-rank=1 --lr 1", True),
+        ("t.py --fp16", "t.py --resume_from_checkpoint out/500 --resume --fp16", True),
+        ("t.py exp-2026-01-02_10:11:12 /tmp/tmp.aB3", "t.py exp-2026-01-03_09:00:00 /tmp/tmp.x9Y", True),
+        ("MASTER_ADDR=a WANDB_RUN_ID=1 t.py", "MASTER_ADDR=b WANDB_RUN_ID=2 t.py", True),
+        ("t.py --fold_id 1", "t.py --fold_id 2", False),
+        ("t.py --out a", "t.py --out b", False),
+        ("FOLD=1 t.py", "FOLD=2 t.py", False),
+        ("t.py --seed 100001", "t.py --seed 100002", False),
+        ("t.py --lr 0.000001", "t.py --lr 0.000002", False),
+        ("t.py --lora_rank 8", "t.py --lora_rank 16", False),
+        ("t.py pretrain", "t.py finetune", False),
+    ],
+)
+def test_what_a_restart_may_change_in_a_command(before: str, after: str, same: bool) -> None:
+    assert (stable_words(before.split()) == stable_words(after.split())) is same
+
+
+def test_both_ways_to_resume_are_one_place_and_loops_over_steps_make_no_stages() -> None:
+    source = "for i, (a, b) in folds:\n for s in range(run.steps, 9):\n  if c:\n   fit(c)\n  else:\n   fit()"
+    assert surroundings(source, 4) == surroundings(source, 6) == (3, {1: ["i", "a", "b"]})
+
+
+# -- in this process
+
+
+@pytest.fixture(autouse=True)
+def in_a_job(monkeypatch: pytest.MonkeyPatch, alone: None) -> None:
+    monkeypatch.setenv("KEEPSTEP_JOB_ID", "job-1")
+
+
+def start(shm: Path, after: int = 0, every: int = 1, restarts: bool = True, with_torch: bool = False) -> Run:
+    """Return the run of a new process. ``restarts``: it is the first one of its rank."""
+    if restarts:
+        StatusPage.create(shm / "board-0", 0, 0)
+    restore = json.dumps({"step": after, "source": "memory"} if after else None)
+    environment = read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": str(every), "KEEPSTEP_RESTORE": restore})
+    return Run(environment, Torch(environment.place, launched=False) if with_torch else Plain())
+
+
+def add_up(run: Run, amounts: list[int], length: int = 3) -> list[int]:
+    """Add each amount in a stage of its own. Return the sums."""
+    sums = []
+    for amount in amounts:
+        total = run.restore(total=np.zeros(1)).total
+        while run.steps < length:
+            total = total + amount
+            run.step(total=total, **{f"sum{amount}": total[0]})
+        sums.append(int(total[0]))
+    return sums
+
+
+def restarted(shm: Path, afters: list[int], script: Callable[[Run], Any], **options: Any) -> Any:
+    """Run the script from each of these steps, always from the same place. Return its last result."""
+    return [script(start(shm, after, **options)) for after in afters][-1]
+
+
+def said(shm: Path, reason: str) -> str:
+    return "\n".join(text for _, kind, text in notes(shm, ()).values() if kind == reason)
+
+
+def test_the_last_step_of_a_stage_is_kept_between_two_regular_snapshots(shm: Path) -> None:
+    assert restarted(shm, [0, 4], lambda run: (add_up(run, [1, 10]), run.job_steps), every=100) == ([3, 30], 6)
+    assert "Stage 2 (" in said(shm, "StageStarted")
+    assert "amount=10) starts after step 3 of the job" in said(shm, "StageStarted")
+    assert not said(shm, "StateChanged") + said(shm, "LoopStartsOver")
+
+
+def test_an_unfinished_stage_that_the_script_leaves_out_is_named(shm: Path) -> None:
+    assert restarted(shm, [0, 2], lambda run: add_up(run, [10 if run.steps else 1])) == [30]
+    assert "Stage 1 had not finished at its step 2" in said(shm, "StateChanged")
+
+
+@pytest.mark.parametrize(("finished", "total"), [(False, 12), (True, 30)])
+def test_another_command_resumes_only_a_broken_off_stage(shm: Path, monkeypatch: pytest.MonkeyPatch, finished: bool, total: int) -> None:
+    def script(run: Run) -> int:
+        amount = 10 if (shm / "snap-0-0").exists() else 1
+        monkeypatch.setattr(sys, "orig_argv", ["python", "train.py", "--amount", str(amount)])
+        found = run.restore(total=0).total
+        while run.steps < 3:
+            run.step(total=(found := found + amount))
+        if finished:
+            run._session.finish()
+        return found
+
+    assert restarted(shm, [0, 2], script) == total
+    assert ("The command of stage 1" in said(shm, "StateChanged")) is not finished
+    assert "had not finished" not in said(shm, "StateChanged")
+
+
+def test_steps_after_another_start_need_another_restore(shm: Path) -> None:
+    add_up(run := start(shm), [1])
+    run._session.end_stage()
+    with pytest.raises(StateError, match=r"call run\.restore next"):
+        run.step()
+
+
+def test_a_name_keeps_a_stage_when_all_else_changes(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KEEPSTEP_STAGE", "main")
+    add_up(start(shm), [1])
+    assert add_up(start(shm, after=2), [10]) == [12]
+
+
+def test_a_finished_stage_that_trains_on_says_so(shm: Path) -> None:
+    assert restarted(shm, [0, 6], lambda run: add_up(run, [1, 10], 4 if run.steps else 3)) == [4, 40]
+    assert "had finished at its step 3, but it trains on" in said(shm, "LoopStartsOver")
+
+
+def test_a_model_that_changes_after_its_stage_does_not_pass_for_its_result(shm: Path) -> None:
+    results = []
+
+    def script(run: Run) -> None:
+        model = torch.nn.Linear(1, 1, bias=False)
+        for _ in range(2):
+            torch.nn.init.zeros_(model.weight)
+            run.restore(model=model)
+            while run.steps < 3:
+                torch.nn.init.constant_(model.weight, model.weight.item() + 1)
+                run.step()
+            results.append(model.weight.item())
+        torch.distributed.destroy_process_group()
+
+    restarted(shm, [0, 6], script, every=2, with_torch=True)
+    assert results == [3, 3, 3, 3]
+
+
+def test_processes_continue_the_steps_and_the_metrics_of_the_job(shm: Path, tmp_path: Path) -> None:
+    for amount in (1, 10):
+        run = start(shm, restarts=amount == 1)
+        add_up(run, [amount])
+        run._session.finish()
+    MetricRecorder(shm, str(tmp_path), 1, str).flush()
+    curves = {name: series[:, 0].tolist() for name, series in History(str(tmp_path)).overview((), 1, 9, 9).items()}
+    assert curves == {"sum1": [1, 2, 3], "sum10": [4, 5, 6], "stage": [4, 5, 6]}
+    assert StatusPage.open(shm / "board-0").read().times.steps == 4
+
+
+def test_no_stage_follows_one_that_was_stopped(shm: Path) -> None:
+    run = start(shm)
+    add_up(run, [1])
+    run._session.stop.requested = True
+    with pytest.raises(SystemExit, match="0"):
+        add_up(run, [10])
+    with pytest.raises(SystemExit, match="0"):
+        start(shm, restarts=False)
+
+
+def test_no_stage_follows_one_that_died(shm: Path) -> None:
+    add_up(start(shm), [1])
+    with pytest.raises(StateError, match="Put `set -e`"):
+        start(shm, restarts=False)
+
+
+# -- real ranks
+
+
+@dataclass
+class Seeds:
+    warm: Warm
+    shm: Path
+    out: Path
+
+    def run(self, args: str, restore: Any = None, ranks: int = 2, **more: str) -> dict[str, str]:
+        """Return the lines of rank 0. ``restore`` may be the step of a snapshot."""
+        for folder in () if restore else (self.shm, self.out):
+            shutil.rmtree(folder)
+            folder.mkdir()
+        restore = {"step": restore, "source": "memory"} if isinstance(restore, int) else restore
+        codes = [-9 * ("kill" in args)] * ranks
+        variables = {"OUT": str(self.out), "KEEPSTEP_JOB_ID": "job-1"}
+        lines = self.warm.run(self.shm, ranks, f"train_seeds.py {args}", codes, restore, **variables | more)[0]
+        return {first: rest for first, rest in lines.items() if first != "keepstep:"}
+
+    def assert_exact(self, args: str, kills: list[int]) -> None:
+        straight, seen = self.run(args.replace("processes", "").replace("own_group", "")), []
+        for after, kill in zip([None, *kills], [*kills, None], strict=True):
+            lines = self.run(f"{args} kill:{kill}" if kill else args, after)
+            assert lines.items() <= straight.items()
+            seen += steps(lines)
+        assert seen == list(steps(straight))
+        assert list(lines)[-1] == list(straight)[-1]
+
+
+@pytest.fixture
+def seeds(warm: Warm, shm: Path, tmp_path: Path) -> Seeds:
+    return Seeds(warm, shm, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("args", "kills"),
+    [
+        ("1,2,3", [2, 5, 6, 13]),
+        pytest.param("1,2,3 skip", [7, 15], marks=pytest.mark.slow),
+        pytest.param("1,2 processes", [7], marks=pytest.mark.slow),
+        pytest.param("1,2,3 processes skip own_group", [2, 5, 6, 13], marks=[pytest.mark.slow, pytest.mark.soak]),
+    ],
+)
+def test_kills_in_each_stage_and_between_them(seeds: Seeds, args: str, kills: list[int]) -> None:
+    seeds.assert_exact(args, kills)
+    assert {kind for _, kind, _ in notes(seeds.shm, ()).values()} == {"StageStarted"}
+
+
+@pytest.mark.slow
+def test_ranks_agree_on_the_last_snapshot_if_only_one_changes_its_model(seeds: Seeds) -> None:
+    straight = seeds.run("1,2 reload", KEEPSTEP_SNAPSHOT_EVERY="2")
+    seeds.run("1,2 reload kill:8", KEEPSTEP_SNAPSHOT_EVERY="2")
+    lines = seeds.run("1,2 reload", 8, KEEPSTEP_SNAPSHOT_EVERY="2")
+    assert [lines[f"weights{seed}="] for seed in (1, 2)] == [straight[f"weights{seed}="] for seed in (1, 2)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [2, 1])
+def test_a_checkpoint_has_the_finished_stages_too(seeds: Seeds, ranks: int, tmp_path_factory: pytest.TempPathFactory) -> None:
+    straight = seeds.run("1,2,3")
+    seeds.run("1,2,3 kill:10")
+    url = checkpoint(seeds.shm, tmp_path_factory.mktemp("storage"), 10, 2)
+    for file in (*seeds.shm.glob("snap-*"), *seeds.out.iterdir()):
+        file.unlink()
+    assert stage(url, seeds.shm, "staged", list(range(ranks)), ranks) is None
+    lines = seeds.run("1,2,3 unstage", {"step": 10, "source": "storage", "staged": "staged"}, ranks)
+    assert not [*seeds.shm.glob("held-*")]
+    assert list(steps(lines)) == list(steps(straight))[10:]
+    assert [lines[f"weights{seed}="] == straight[f"weights{seed}="] for seed in (1, 2, 3)] == [True, True, ranks == 2]

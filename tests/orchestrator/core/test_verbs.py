@@ -1,0 +1,46 @@
+"""The table of verbs is complete, and the guide matches it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from orchestrator.core.states import Desired, JobState
+from orchestrator.core.verbs import REFUSALS, TABLE, Effect, Standing, standing
+from tests.orchestrator.make import job
+
+GUIDE = Path(__file__).parents[3] / "docs" / "user-guide.md"
+
+
+def test_every_verb_is_answered_at_every_standing() -> None:
+    assert all(set(row) == set(Standing) for row in TABLE.values())
+    assert {said for row in TABLE.values() for said in row.values() if not isinstance(said, Effect)} == set(REFUSALS)
+
+
+@pytest.mark.parametrize(
+    ("state", "desired", "at"),
+    [
+        *((state, Desired.RUN, Standing.ACTIVE) for state in (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING)),
+        (JobState.PENDING, Desired.RUN, Standing.PENDING),
+        (JobState.PENDING, Desired.SUSPEND, Standing.SUSPENDING),
+        (JobState.RECOVERING, Desired.SUSPEND, Standing.SUSPENDING),
+        (JobState.SUSPENDED, Desired.SUSPEND, Standing.SUSPENDED),
+        (JobState.SUSPENDED, Desired.RUN, Standing.PENDING),
+        (JobState.SUSPENDED, Desired.CANCEL, Standing.CANCELLING),
+        (JobState.RUNNING, Desired.CANCEL, Standing.CANCELLING),
+        (JobState.SUCCEEDED, Desired.SUSPEND, Standing.ENDED),
+        (JobState.FAILED, Desired.CANCEL, Standing.ENDED),
+        (JobState.CANCELLED, Desired.CANCEL, Standing.CANCELLED),
+    ],
+)
+def test_what_a_user_wants_counts_beside_the_state(state: JobState, desired: Desired, at: Standing) -> None:
+    assert standing(job(state, desired=desired)) is at
+
+
+def test_the_guide_shows_the_table() -> None:
+    rows = ["| | " + " | ".join(TABLE) + " |", "|---|" + "---|" * len(TABLE)]
+    for at in Standing:
+        said = (row[at] if isinstance(row[at], Effect) else f"`{row[at]}`" for row in TABLE.values())
+        rows.append(f"| {at} | {' | '.join(said)} |")
+    assert "\n".join(rows) in GUIDE.read_text()

@@ -1,0 +1,24 @@
+"""A closed agent leaves nothing behind, even if more orders arrive."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from tests.workers.local_agents import NO_SECRETS, Led, led_spec
+
+
+def test_a_late_order_recreates_nothing(tmp_path: Path) -> None:
+    async def run() -> None:
+        led = Led(led_spec(tmp_path), NO_SECRETS)
+        (agent,) = led.agents
+        await agent.close(1)
+        for order in (lambda: agent.stage(1, str(tmp_path / "c")), lambda: agent.fetch(1, 3, [])):
+            with pytest.raises(RuntimeError, match="starts nothing any more"):
+                await order()
+        assert not agent.shm.exists()
+        assert await agent.close(1) == []  # may be asked for again
+
+    asyncio.run(run())

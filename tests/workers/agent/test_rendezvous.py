@@ -1,0 +1,97 @@
+"""The rendezvous store of a generation. If it dies before the ranks meet, they fail without waiting for their timeout."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+from pathlib import Path
+
+import psutil
+import pytest
+
+from keepstep.launcher.process_tree import descendants
+from keepstep.protocol.report import Source
+from tests.workers.local_ranks import Ranked, ranked
+from workers.contract.agent_messages import LaunchOrder, RestoreOrder
+
+
+@pytest.fixture(autouse=True)
+def time_to_import_torch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unlike that of a PyTorch job, the launcher of these tests has not imported it yet."""
+    monkeypatch.setattr("workers.agent.rendezvous.OPEN_TIMEOUT_S", 120.0)
+
+
+def listener(one: Ranked, port: int) -> int:
+    """The process below the launcher that listens there."""
+    assert one.ranks.launcher_pid is not None
+    found = [
+        pid for pid in descendants(one.ranks.launcher_pid) for each in psutil.Process(pid).net_connections() if each.laddr.port == port
+    ]
+    return found[0]
+
+
+async def kill_store(one: Ranked, pid: int) -> None:
+    os.kill(pid, signal.SIGKILL)
+    await one.until(lambda: 1 not in one.ranks.stores)
+
+
+def test_it_listens_on_the_address_of_its_node_only(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with ranked(tmp_path, "import time; time.sleep(600)") as one:
+            port = await one.ranks.stores.open(1, "127.0.0.2")
+            socket.create_connection(("127.0.0.2", port)).close()
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection(("127.0.0.1", port))
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("when", ["before the launch", "after the launch"])
+def test_a_store_that_ends_before_the_ranks_met_ends_them(tmp_path: Path, when: str) -> None:
+    async def run() -> None:
+        async with ranked(tmp_path, "import time; time.sleep(600)") as one:
+            await one.ranks.stop(0)
+            port = await one.ranks.stores.open(1, "127.0.0.1")
+            pid = listener(one, port)
+            if when == "before the launch":
+                await kill_store(one, pid)
+            one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", port, True), None)
+            if when == "after the launch":
+                await one.until(lambda: one.ranks.pids())
+                await kill_store(one, pid)
+            (report,) = await one.all_ended()
+            assert (report.generation, report.signal, report.signaled_by_us) == (1, signal.SIGKILL, False)
+            assert [(rank, reason) for rank, reason, _ in one.ranks.notes] == [(0, "ComponentRestarted")]
+
+    asyncio.run(run())
+
+
+STEPS = """
+import time, keepstep
+run = keepstep.start()
+run.restore(state={"w": 0})
+while True:
+    run.step(state={"w": 0})
+    time.sleep(0.01)
+"""
+
+
+def steps(one: Ranked) -> int:
+    return one.ranks.reports()[0].step or 0
+
+
+def test_ranks_that_have_met_go_on_without_it(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with ranked(tmp_path, STEPS) as one:
+            await one.ranks.stop(0)
+            port = await one.ranks.stores.open(1, "127.0.0.1")
+            pid = listener(one, port)
+            one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", port, True), None)
+            await one.until(lambda: steps(one) >= 2)
+            await kill_store(one, pid)
+            reached = steps(one)
+            await one.until(lambda: steps(one) > reached + 10)
+
+    asyncio.run(run())

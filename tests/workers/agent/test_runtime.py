@@ -1,0 +1,62 @@
+"""Launcher and ranks run in an environment that has only ``keepstep``, NumPy and xxhash."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import venv
+from pathlib import Path
+
+import numpy
+import pytest
+import xxhash
+
+import keepstep
+from tests.workers.local_ranks import ranked
+from workers.agent.runtime import Runtime
+from workers.agent.warm_launchers import WarmLauncher
+from workers.checkpoint.writer import commit, write_share
+
+SCRIPT = """
+import importlib.util, json, os, shutil, sys, time, numpy, keepstep
+run = keepstep.start()
+state = run.restore(state={"w": numpy.arange(9.0)}).state
+run.step(state=state)
+forked = b"\\0warm\\0" in open("/proc/self/cmdline", "rb").read()
+server = [name for name in ("workers", "psutil", "fsspec", "pydantic") if importlib.util.find_spec(name)]
+print(json.dumps([sys.executable, shutil.which("python"), os.environ["OF_RUNTIME"], os.umask(0o037), server, forked]))
+time.sleep(300)
+"""
+
+
+@pytest.fixture
+def runtime(tmp_path: Path) -> Runtime:
+    venv.create(tmp_path / "venv", symlinks=True)
+    (packages,) = tmp_path.glob("venv/lib/python*/site-packages")
+    for folder in (Path(module.__file__).parent for module in (keepstep, numpy, xxhash)):
+        (packages / folder.name).symlink_to(folder)
+    return Runtime(("sh", "-c", 'umask 037; exec "$@"', "sh"), str(tmp_path / "venv/bin/python"), {"OF_RUNTIME": "yes"})
+
+
+@pytest.mark.parametrize("forks", [False, True], ids=["cold", "warm"])
+def test_a_job_trains_and_tests_its_checkpoint_without_the_server(
+    tmp_path: Path, runtime: Runtime, forks: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    warm = WarmLauncher(tmp_path / "warm", "plain", runtime)
+
+    async def job() -> None:
+        async with ranked(tmp_path, SCRIPT, warm=warm if forks else None, runtime=runtime, snapshot_every_steps=1) as node:
+            await node.until(lambda: node.log(0).endswith("]\n") or not node.ranks.living)
+            assert node.ranks.living, node.log(0)
+            assert json.loads(node.log(0).splitlines()[-1]) == [runtime.python, runtime.python, "yes", 0o037, [], forks]
+            storage = str(tmp_path / "saved")
+            saved = commit(storage, "job", 1, 0, 1, 1, [write_share(node.shm, storage, 1, 1, 0, 0, 1, [0])], 1.0, 2.0)
+            result = await node.ranks.restore_tester.run(saved.url, 1, [0], 1)
+            assert (result.problem, result.compared) == (None, True)
+
+    try:
+        asyncio.run(job())
+    finally:
+        if (process := warm.process()) is not None:
+            process.kill()

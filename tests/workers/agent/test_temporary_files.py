@@ -1,0 +1,77 @@
+"""Ranks keep temporary files in their group's folder on each node. The folder is removed with the group, however the ranks ended."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import stat
+from pathlib import Path
+
+import pytest
+
+from tests.users import NOBODY, needs_root
+from tests.workers.local_agents import Led, led, led_spec
+from workers.agent import supervisor
+from workers.system import processes
+
+SHARES = """
+import multiprocessing, time
+shared = multiprocessing.Manager().dict()  # served at a socket in a temporary folder
+print(shared._token.address, flush=True)
+time.sleep(600)
+"""
+MAKES = "import tempfile\nprint(tempfile.mkdtemp(), flush=True)\n"
+
+
+async def printed(group: Led, home: Path) -> Path:
+    """Return the path that the rank printed."""
+    log = home / "logs/a1/g0/rank-0.log"
+    await group.until(lambda: log.exists() and log.read_text().endswith("\n"), look=False)
+    return Path(log.read_text().strip())
+
+
+def test_what_killed_ranks_and_their_helpers_leave_goes_with_the_group(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path), SHARES) as group:
+            (agent,) = group.agents
+            await group.launch()
+            socket = await printed(group, tmp_path)
+            os.kill(agent.ranks.pids()[0], signal.SIGKILL)
+            await group.until(lambda: not agent.ranks.living, look=False)
+            assert stat.S_ISSOCK(os.stat(socket).st_mode)
+            assert socket.parents[1] == agent.tmp
+        assert not agent.tmp.exists()
+
+    asyncio.run(run())
+
+
+def test_a_deleted_folder_is_recreated_for_the_next_ranks(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path), MAKES) as group:
+            (agent,) = group.agents
+            await group.until(lambda: agent.ranks.ready, look=False)
+            agent.tmp.rmdir()
+            await group.launch()
+            assert (await printed(group, tmp_path)).parent == agent.tmp
+
+    asyncio.run(run())
+
+
+@needs_root
+def test_a_node_where_another_user_has_taken_the_folder_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    taken = tmp_path / "keepstep-0"
+    taken.mkdir()
+    os.chown(taken, NOBODY, NOBODY)
+    monkeypatch.setattr(processes, "TMP", taken)
+    monkeypatch.setattr(supervisor, "PREPARE_PAUSES_S", ())
+
+    async def run() -> None:
+        async with led(led_spec(tmp_path / "storage"), MAKES) as group:
+            (agent,) = group.agents
+            await group.until(lambda: agent.problem, look=False)
+            assert f"{taken} belongs to user nobody" in str(agent.status().problem)
+            assert f"`sudo rm -r {taken}`" in str(agent.status().problem)
+
+    asyncio.run(run())
+    assert list(taken.iterdir()) == []

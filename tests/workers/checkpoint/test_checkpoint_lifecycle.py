@@ -1,0 +1,365 @@
+"""Checkpoints of real ranks and agents: commit, restore test and retention, and storage that fails, hangs or is taken over."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from keepstep.protocol.report import Source
+from keepstep.snapshot.format import FOLDER, folder_name
+from keepstep.snapshot.tree import StateError
+from tests.workers.local_agents import SCRIPT, Led, led, led_spec
+from workers.checkpoint import storage as stored
+from workers.checkpoint.catalog import catalog, pin, verify
+from workers.checkpoint.damage import corrupt_byte
+from workers.checkpoint.owner import FolderOwner, claim, read_owner
+from workers.contract.agent_messages import RestoreOrder
+from workers.coordinator import checkpoint_commit
+from workers.coordinator.checkpoint_listing import read_catalog
+from workers.policy import checkpoint_schedule
+from workers.policy.checkpoint_schedule import save_progress
+
+
+def parts(storage: Path) -> list[str]:
+    return [str(p) for p in storage.rglob("*.part")]
+
+
+def test_a_checkpoint_is_committed_tried_and_checked(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path, nodes=2, every_steps=20, keep_last=2)) as group:
+            await group.launch()
+            await group.until(lambda: len(group.group.checkpoints) >= 4 and group.group.pruned)
+            (tried,) = group.heard("RestoreTested")
+            assert tried.startswith("step 20: read back in ")
+            assert "identical to the snapshot" in tried
+            assert group.group.checks
+            assert {c.problem for c in group.group.checks} == {None}
+            assert 2 <= len(catalog(str(tmp_path))) <= 4
+            assert not list(group.agents[0].shm.glob("*trial*/*"))
+            assert not group.group.damaged
+            await group.until(lambda: save_progress(group.seen().agents) is None)
+            assert read_owner(str(tmp_path)) == FolderOwner(group.spec.job_id, 1, 0)
+
+    asyncio.run(run())
+
+
+def test_a_pinned_one_outlives_retention(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
+            await group.launch()
+            await group.until(lambda: group.group.checkpoints)
+            first = group.group.checkpoints[0]
+            assert pin(first.url)
+            await group.until(lambda: len(group.group.checkpoints) >= 6 and group.group.pruned)
+            assert first.url in [c.url for c in catalog(str(tmp_path))]
+            assert first.url not in group.group.pruned
+
+    asyncio.run(run())
+
+
+def test_one_that_cannot_be_removed_keeps_no_other_and_is_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    free = threading.Event()
+    remove = shutil.rmtree
+
+    def held(path: Path, *rest: object, **options: object) -> None:
+        """An open file on a network drive, for instance, keeps its folder."""
+        if free.is_set() or Path(path).name != folder_name(10, 1, 0):
+            remove(path, *rest, **options)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(shutil, "rmtree", held)
+
+    async def run() -> None:
+        async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
+            await group.launch()
+            await group.until(lambda: len(group.group.pruned) >= 2)
+            (told,) = group.heard("RetentionFailed")
+            assert folder_name(10, 1, 0) in told
+            first = tmp_path / FOLDER / folder_name(10, 1, 0)
+            assert first.exists()
+            free.set()
+            await group.until(lambda: not first.exists())
+
+    asyncio.run(run())
+
+
+def test_the_one_that_is_being_restored_outlives_retention(tmp_path: Path) -> None:
+    """A write that was begun before a failure may end while ranks restore."""
+
+    async def run() -> None:
+        async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
+            await group.launch()
+            await group.until(lambda: group.group.checkpoints)
+            first = group.group.checkpoints[0]
+            restoring = RestoreOrder(Source.STORAGE, first.step, first.url)
+            group.group = replace(group.group, restore=restoring, training=False)
+            await group.until(lambda: len(group.group.checkpoints) >= 5 and group.group.pruned)
+            assert first.url in [c.url for c in catalog(str(tmp_path))]
+            group.group = replace(group.group, training=True)
+            await group.until(lambda: first.url in group.group.pruned)
+
+    asyncio.run(run())
+
+
+def test_by_time_at_the_interval_that_cost_and_failures_ask_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checkpoint_schedule, "LEAD_S", 0.1)
+    monkeypatch.setattr("workers.policy.checkpoint_interval.FIRST_S", 0.2)
+    monkeypatch.setattr("workers.policy.checkpoint_interval.LEAST_S", 0.1)
+    monkeypatch.setattr("workers.policy.checkpoint_interval.PRIOR_S", 0.5)
+
+    async def run() -> None:
+        async with led(led_spec(tmp_path, every_seconds="auto")) as group:
+            await group.launch()
+            await group.until(lambda: len(group.group.checkpoints) >= 2)
+
+    asyncio.run(run())
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checkpoint_commit, "STALL_S", 1.0)
+    monkeypatch.setattr(checkpoint_commit, "PROGRESS_CHECK_S", 0.05)
+    monkeypatch.setattr(checkpoint_schedule, "RETRY_S", 0.02)
+    monkeypatch.setattr(stored, "_create", _into_a_pipe_where_there_is_one)
+
+
+def _into_a_pipe_where_there_is_one(part: str, folder: int, create: Callable[[str, int], int] = stored._create) -> int:
+    name = part.split(".")[1]
+    try:
+        return os.open(f"{name}.pipe", os.O_WRONLY, dir_fd=folder)
+    except FileNotFoundError:
+        return create(part, folder)
+
+
+def hang(storage: Path, step: int) -> int:
+    """Redirect rank 0's file into a pipe without a reader. Return the descriptor of the read end."""
+    folder = storage / FOLDER / folder_name(step, 1, 0)
+    folder.mkdir(parents=True)
+    pipe = folder / "rank-0.pipe"
+    os.mkfifo(pipe)
+    return os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
+
+
+async def let_go(group: Led, *pipes: int) -> None:
+    def read() -> bool:
+        for pipe in pipes:
+            with contextlib.suppress(BlockingIOError):
+                os.read(pipe, 1 << 20)
+        return all(write.done for write in group.agents[0].shares.stuck)
+
+    await group.until(read)
+    for pipe in pipes:
+        os.close(pipe)
+
+
+@pytest.mark.usefixtures("impatient")
+def test_storage_that_hangs_holds_up_neither_the_next_nor_the_end(tmp_path: Path) -> None:
+    async def run() -> None:
+        pipe = hang(tmp_path, 20)
+        async with led(led_spec(tmp_path, every_steps=20)) as group:
+            await group.launch()
+            await group.until(lambda: group.heard("CheckpointFailed", "accepted no data"))
+            (told,) = group.heard("CheckpointFailed", "accepted no data")
+            assert told.startswith(f"step 20: {tmp_path} accepted no data for ")
+            assert "(0 of 40" in told
+            assert len(group.agents[0].shares.stuck) == 1
+            await group.until(lambda: len(group.group.checkpoints) >= 2)
+            assert 20 not in [c.step for c in group.group.checkpoints]
+            await let_go(group, pipe)
+            assert [c.step for c in catalog(str(tmp_path)) if c.step == 20 and c.problem is None] == []
+
+    asyncio.run(run())
+
+
+@pytest.mark.usefixtures("impatient")
+def test_no_more_than_two_writes_are_left_hanging(tmp_path: Path) -> None:
+    async def run() -> None:
+        pipes = [hang(tmp_path, step) for step in (200, 400)]
+        async with led(led_spec(tmp_path, every_steps=200)) as group:
+            await group.launch()
+            await group.until(lambda: group.heard("CheckpointFailed", "earlier writes"))
+            assert len(group.heard("CheckpointFailed", "accepted no data")) == 2
+            assert group.heard("CheckpointFailed", "earlier writes")[0].endswith(
+                f"0: 2 earlier writes still wait for {tmp_path}; KeepStep retries when it responds"
+            )
+            await let_go(group, *pipes)
+
+    asyncio.run(run())
+
+
+def ends_at(step: int) -> str:
+    return SCRIPT.replace("while True:", f"for _ in range({step}):")
+
+
+async def ended(group: Led) -> None:
+    """Its ranks have ended by themselves, and nothing was saved yet."""
+    await group.until(lambda: group.steps() and not group.agents[0].ranks.living, look=False)
+    await group.stop()
+
+
+@pytest.mark.usefixtures("impatient")
+def test_the_final_save_times_out_with_a_reason(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path), ends_at(30)) as group:
+            await group.launch()
+            await ended(group)
+            pipe = hang(tmp_path, 30)
+            problem = await group.save_last()
+            assert problem is not None
+            assert "accepted no data" in problem
+            await let_go(group, pipe)
+
+    asyncio.run(run())
+
+
+def test_the_final_save_is_in_storage(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path), ends_at(30)) as group:
+            await group.launch()
+            await ended(group)
+            assert await group.save_last() is None
+            (ref,) = catalog(str(tmp_path))
+            assert (ref.step, verify(ref.url)) == (30, None)
+
+    asyncio.run(run())
+
+
+def test_a_replaced_attempt_commits_nothing(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path, every_steps=20)) as group:
+            await group.launch()
+            await group.until(lambda: group.group.checkpoints)
+            claim(str(tmp_path), FolderOwner(group.spec.job_id, 2, 1))
+            before = len(group.group.checkpoints)
+            await group.until(lambda: group.heard("CheckpointFailed"))
+            assert "attempt 1, generation 0 was replaced by attempt 2, generation 1" in group.heard("CheckpointFailed")[0]
+            assert len([c for c in catalog(str(tmp_path)) if c.problem is None]) <= before
+
+    asyncio.run(run())
+
+
+def test_the_drill_damages_for_real_and_is_found(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path, every_steps=20)) as group:
+            await group.launch()
+            with pytest.raises(ValueError, match="no intact checkpoint to damage"):
+                await group.tasks.corrupt_newest(())
+            await group.until(lambda: len(group.group.checkpoints) >= 3 and not group.tasks.running)
+            assert "was changed" in await group.tasks.corrupt_newest(group.group.damaged)
+            await group.until(lambda: group.group.damaged)
+            (found,) = group.heard("StateUnusable")
+            assert "does not match its checksum" in found
+            assert "is damaged, caused by a drill: " in found
+            for _ in range(2):
+                await group.tasks.corrupt_newest(group.group.damaged)
+            await group.until(lambda: len(group.group.damaged) == 3)
+            assert None not in [verify(url) for url in group.group.damaged]
+
+    asyncio.run(run())
+
+
+def test_damaging_twice_does_not_repair(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path, every_steps=20)) as group:
+            await group.launch()
+            await group.until(lambda: group.group.checkpoints)
+            url = group.group.checkpoints[0].url
+            for _ in range(3):
+                corrupt_byte(url)
+                assert verify(url) is not None
+
+    asyncio.run(run())
+
+
+@pytest.fixture
+def small(tmp_path: Path) -> Iterator[Path]:
+    """A file system of 2 MB."""
+    place = tmp_path / "small"
+    place.mkdir()
+    if subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=2m,nr_inodes=60", "tmpfs", str(place)], capture_output=True, check=False
+    ).returncode:
+        pytest.skip("a file system can be mounted by root only")
+    yield place
+    subprocess.run(["umount", "-l", str(place)], check=False)
+
+
+def fill_up(place: Path) -> str:
+    with contextlib.suppress(OSError):
+        (place / "filler").write_bytes(b"x" * (2 << 20))
+    return "DISK_FULL: "
+
+
+def use_up_inodes(place: Path) -> str:
+    with contextlib.suppress(OSError):
+        for number in range(100):
+            (place / f"filler-{number}").touch()
+    return "has room for 0 more files"
+
+
+def make_read_only(place: Path) -> str:
+    folder = str(place / FOLDER)
+    subprocess.run(["mount", "--bind", folder, folder], check=True)
+    subprocess.run(["mount", "-o", "remount,bind,ro", folder], check=True)
+    return "Read-only file system. Check its permissions"
+
+
+@pytest.mark.parametrize("spoil", [fill_up, use_up_inodes, make_read_only])
+def test_a_disk_that_takes_no_more_costs_the_checkpoint_and_nothing_else(small: Path, spoil: Callable[[Path], str]) -> None:
+    async def run() -> None:
+        async with led(led_spec(small, every_steps=10, keep_last=2)) as group:
+            await group.launch()
+            await group.until(lambda: len(group.group.checkpoints) >= 2)
+            expected = spoil(small)
+            await group.until(lambda: group.heard("CheckpointFailed"))
+            assert expected in group.heard("CheckpointFailed")[-1]
+            before = group.steps()
+            await group.until(lambda: group.steps() > before + 5)
+            sound = [c for c in catalog(str(small)) if c.problem is None]
+            assert sound
+            assert verify(sound[0].url) is None
+            assert not parts(small)
+
+    try:
+        asyncio.run(run())
+    finally:
+        subprocess.run(["umount", "-l", str(small / FOLDER)], check=False, capture_output=True)
+
+
+def test_generation_numbers_continue_from_storage(tmp_path: Path) -> None:
+    """Coordinator, agents and shared memory are all lost at once. The next checkpoint must still sort as the newest."""
+    given = led_spec(tmp_path)
+    (tmp_path / "logs" / "a1" / "g7").mkdir(parents=True)
+    (tmp_path / "logs" / "a2" / "g9").mkdir(parents=True)
+    assert read_catalog(given, -1) == ((), 7)
+    (tmp_path / FOLDER / folder_name(30, 1, 8)).mkdir(parents=True)
+    assert read_catalog(given, -1) == ((), 8)
+    assert read_owner(str(tmp_path)) == FolderOwner(given.job_id, 1, 8)
+
+
+@pytest.mark.usefixtures("impatient")
+def test_a_share_that_another_coordinator_asked_for_is_waited_for_and_written_once(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path), ends_at(30)) as group:
+            await group.launch()
+            await ended(group)
+            shares, pipe = group.agents[0].shares, hang(tmp_path, 30)
+            first, second = (asyncio.create_task(shares.write(30, 0)) for _ in range(2))
+            await group.until(lambda: shares.progress is not None, look=False)
+            assert not any((await asyncio.wait({first, second}, timeout=0.1))[0])
+            shares.abandon(30)
+            for write in (first, second):
+                with pytest.raises(StateError, match="the write was abandoned"):
+                    await write
+            assert len(shares.stuck) == 1
+            await let_go(group, pipe)
+
+    asyncio.run(run())

@@ -1,0 +1,163 @@
+"""Coordinators that replace earlier ones, must end while they look for their agents, or get calls from a former leader."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.workers.local_agents import led_spec
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import GroupPhase, StaleServer
+from workers.contract.secrets import Secrets
+from workers.coordinator.arguments import cut, joined
+from workers.policy.group import Stage
+from workers.system import clock
+
+if TYPE_CHECKING:
+    from tests.workers.local_group import Group
+
+RAY_SENDS = 100 * 1024  # bytes of an argument, its own addition included
+
+
+def coordinated(spec: GroupSpec, patch: pytest.MonkeyPatch) -> AbstractAsyncContextManager[Group]:
+    from tests.workers import local_group as coordinated
+
+    return coordinated.coordinated(spec, patch)
+
+
+async def trains(group: Group) -> None:
+    await group.until(lambda: group.coordinator.group.training)
+
+
+def test_ray_sends_all_that_a_coordinator_is_made_with(tmp_path: Path) -> None:
+    """What it would put into its object store may be gone when it makes the coordinator again."""
+    spec, values = led_spec(tmp_path, command=("x" * 2**17,), env={"LARGE": "x" * 2**17}), {"TOKEN": "\1" * 2**14}
+    pieces = cut(spec, Secrets(values), 7)
+    assert max(len(piece) for piece in pieces) < RAY_SENDS
+    same, secrets, fence = joined(pieces)
+    assert (same, secrets.values, fence) == (spec, values, 7)
+
+
+def test_report_and_event_numbers_keep_rising_after_all_state_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path), monkeypatch) as group:
+            await trains(group)
+            before, unused = await group.coordinator.report(), group.coordinator.group.next_seq
+            group.kill()
+            await group.lose_agents()
+            a_minute_later = SimpleNamespace(**vars(time) | {"time": lambda: time.time() + 60})
+            monkeypatch.setattr(clock, "time", a_minute_later)
+            group.lead()
+            await trains(group)
+            after = await group.coordinator.report()
+            assert after.version > before.version
+            assert min([group.coordinator.group.next_seq, *(e.seq for e in after.events)]) > unused
+
+    asyncio.run(run())
+
+
+def test_a_group_asked_to_end_during_agent_discovery_saves_its_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("workers.coordinator.agents.FOLLOW_S", 0.5)
+
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path), monkeypatch) as group:
+            await trains(group)
+            group.kill()
+            (agent,) = group.actors.values()
+            agent.answers.clear()
+            group.lead()
+            await group.coordinator.end(0.1, save=True, fence=1)
+            asyncio.get_running_loop().call_later(1.0, agent.answers.set)
+            await group.until(lambda: group.coordinator.group.stage is Stage.ENDED)
+            report = await group.coordinator.report()
+            assert (len(report.checkpoints), report.unsaved) == (1, None)
+
+    asyncio.run(run())
+
+
+def test_a_coordinator_that_was_paused_blames_no_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It wakes on a busy machine after 100 s, while an agent is about to answer."""
+    monkeypatch.setattr("workers.coordinator.agents.POLL_S", 1.0)
+
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path), monkeypatch) as group:
+            await trains(group)
+            coordinator, (agent,), elapsed = group.coordinator, group.actors.values(), clock.seconds_since_boot
+            agent.answers.clear()
+            await group.until(lambda: coordinator.agents.seen[0].missing_since)
+            monkeypatch.setattr(clock, "seconds_since_boot", lambda: elapsed() + 100)
+            coordinator._wake.set()
+            await group.until(lambda: not coordinator._wake.is_set())  # it has decided
+            agent.answers.set()
+            await group.until(lambda: coordinator.agents.seen[0].missing_since is None)
+            assert coordinator.group.incidents == ()
+            assert (coordinator.group.stage, coordinator.group.generation) == (Stage.TRAINING, 0)
+            assert coordinator.group.incidents == ()
+
+    asyncio.run(run())
+
+
+def test_a_coordinator_that_another_one_has_replaced_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ray makes the next one, which learns the term that leads."""
+
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path), monkeypatch) as group:
+            await trains(group)
+            (actor,) = group.actors.values()
+            await actor.agent.follow(group.coordinator.agents.term + 1)
+            await group.until(lambda: group.exits)
+            assert group.exits == [1]
+
+    asyncio.run(run())
+
+
+def test_a_group_is_clean_only_when_all_its_agents_have_said_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path, nodes=2), monkeypatch) as group:
+            await trains(group)
+            group.kill()
+            group.placed.clear()  # its agents cannot be reached
+            group.lead()
+            assert not await group.coordinator.close(1)
+            group.kill()
+            group.placed.set()
+            group.lead()
+            await trains(group)
+            assert await group.coordinator.close(1)
+            await group.until(lambda: all(task.done() for task in group.coordinator._tasks))
+            assert all(actor.died for actor in group.actors.values())
+
+    asyncio.run(run())
+
+
+def test_a_server_that_does_not_lead_any_more_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path), monkeypatch) as group:
+            await trains(group)
+            coordinator = group.coordinator
+            await coordinator.report(5)
+            orders: list[Callable[[int], Any]] = [
+                coordinator.report,
+                lambda fence: coordinator.end(0, save=False, fence=fence),
+                coordinator.close,
+            ]
+            for order in orders:
+                with pytest.raises(StaleServer, match="lease 4 of this server has expired; the server with lease 5 leads"):
+                    await order(4)
+            (agent,) = group.actors.values()
+            await group.until(lambda: agent.agent.keeper.newest.group.fence == 5)
+            group.kill()
+            group.lead(fence=1)
+            await trains(group)
+            with pytest.raises(StaleServer):
+                await group.coordinator.end(0, save=False, fence=4)
+            assert (await group.coordinator.report(None)).phase is GroupPhase.RUNNING
+
+    asyncio.run(run())

@@ -1,0 +1,163 @@
+"""When real ranks make no step, do the kernel and their stacks prove a hang?"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from keepstep.frameworks.pytorch.collectives import BUFFER, BUFFER_SIZE, waits_in
+from tests.workers.local_ranks import ranked
+from workers.evidence.stacks import take_stacks
+from workers.policy.hangs import Activity, activity, is_certain
+
+BEGINS = """
+import fcntl, os, select, signal, socket, subprocess, sys, threading, time, multiprocessing
+from concurrent.futures import ThreadPoolExecutor
+
+def server():
+    s = socket.create_server(("127.0.0.1", 0))
+    return s, s.getsockname()[1]
+
+def up():
+    print("up", flush=True)
+"""
+STUCK = {
+    "a lock that nobody releases": "lock = threading.Lock(); lock.acquire(); up(); lock.acquire()",
+    "a lock in a with statement": "lock = threading.Lock(); lock.acquire(); up()\nwith lock: pass",
+    "a file lock that nobody releases": """
+holder = open("lock", "w"); fcntl.flock(holder, fcntl.LOCK_EX)
+up(); fcntl.flock(open("lock"), fcntl.LOCK_EX)""",
+    "a file that never opens, as on a dead file system": "os.mkfifo('never'); up(); open('never').read()",
+    "a file that never gives a byte": "os.mkfifo('empty'); held = os.open('empty', os.O_RDWR); up(); os.read(held, 1)",
+    "a program that reads a dead file": "os.mkfifo('never'); up(); subprocess.run(['cat', 'never'])",
+    "a condition that nobody notifies": "c = threading.Condition(); c.acquire(); up(); c.wait()",
+    "an event that nobody sets": "up(); threading.Event().wait()",
+    "a child that is stuck": "up(); subprocess.run([sys.executable, '-c', 'import threading; threading.Event().wait()'])",
+    "an event beside idle threads": """
+pool = ThreadPoolExecutor(2); list(pool.map(abs, [1, 2]))
+up(); threading.Event().wait()""",
+}
+BUSY = {
+    "sleeps": "up(); time.sleep(600)",
+    "waits in a C extension": "up(); import _queue; _queue.SimpleQueue().get()",
+    "waits for a timer's signal": "signal.alarm(600); up(); signal.pause()",
+    "waits for a timer thread": "e = threading.Event(); threading.Timer(600, e.set).start(); up(); e.wait()",
+    "waits for a child that sets an event later": """
+context = multiprocessing.get_context("fork"); lock = context.Lock(); lock.acquire()
+context.Process(target=lambda: (time.sleep(600), lock.release())).start(); up(); lock.acquire()""",
+    "computes": "up()\nwhile True: sum(range(10_000))",
+    "computes in a child": "up(); subprocess.run([sys.executable, '-c', 'while True: pass'])",
+    "waits for a child that sleeps": "up(); subprocess.run(['sleep', '600'])",
+    "waits for a shell whose child sleeps": "up(); subprocess.run('sleep 600; true', shell=True)",
+    "waits for an answer from the network": """
+s, port = server(); c = socket.create_connection(("127.0.0.1", port)); up(); c.recv(1)""",
+    "waits for a connection": "s, port = server(); up(); s.accept()",
+    "waits for a thread that uploads": """
+s, port = server(); c = socket.create_connection(("127.0.0.1", port))
+pool = ThreadPoolExecutor(1); future = pool.submit(c.recv, 1); up(); future.result()""",
+    "waits for a thread that sleeps": "t = threading.Thread(target=lambda: time.sleep(600)); t.start(); up(); t.join()",
+    "waits for a pool of processes": """
+pool = multiprocessing.get_context("fork").Pool(1); up(); pool.apply(time.sleep, (600,))""",
+    "polls": "up()\nwhile not os.path.exists('done'): time.sleep(0.5)",
+    "writes": """
+up(); f = open("big", "wb", 0)
+while True: f.seek(0); f.write(bytes(1 << 20)); time.sleep(0.01)""",
+}
+
+
+def found(home: Path, script: str) -> Activity:
+    async def run() -> Activity:
+        async with ranked(home, BEGINS + script) as one:
+            await one.until(lambda: "up" in one.log(0))
+            await asyncio.sleep(0.5)
+            (stacks,) = await asyncio.to_thread(take_stacks, one.ranks.pids())
+            one.ranks.read_boards()
+            return activity(one.ranks.reports()[0], stacks, on_gpus=False)
+
+    return asyncio.run(run())
+
+
+@pytest.mark.parametrize("what", STUCK)
+def test_a_rank_that_waits_for_what_cannot_come_is_stuck(tmp_path: Path, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("workers.evidence.activity.MACHINE_KB_PER_S", 1e12)  # whatever else this machine does
+    assert found(tmp_path, STUCK[what]) is Activity.STUCK
+
+
+def test_a_file_may_still_come_while_the_machine_moves_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("workers.evidence.activity.MACHINE_KB_PER_S", -1.0)
+    assert found(tmp_path, STUCK["a file that never opens, as on a dead file system"]) is Activity.BUSY
+
+
+@pytest.mark.parametrize("what", BUSY)
+def test_a_rank_that_may_go_on_is_busy(tmp_path: Path, what: str) -> None:
+    assert found(tmp_path, BUSY[what]) is Activity.BUSY
+
+
+GLOO = """
+import os, time
+from pathlib import Path
+import torch, torch.distributed as dist
+from keepstep.frameworks.pytorch.collectives import answer_questions
+answer_questions(Path(os.environ["KEEPSTEP_SHM"]), int(os.environ["RANK"]))
+dist.init_process_group("gloo", store=dist.FileStore("store", 2), rank=int(os.environ["RANK"]), world_size=2)
+other, *unused = (dist.new_group([0, 1]) for _ in range(24))  # their threads poll, and together cost what one does on a slow CPU
+dist.barrier()
+print("up", flush=True)
+if dist.get_rank() == 0:
+    dist.all_reduce(torch.ones(4))
+elif {deadlock}:
+    dist.all_reduce(torch.ones(4), group=other)
+time.sleep(600)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("deadlock", [True, False])
+def test_a_deadlock_of_two_collectives_differs_from_waiting_for_a_sleeping_rank(tmp_path: Path, deadlock: bool) -> None:
+    async def run() -> bool:
+        async with ranked(tmp_path, GLOO.format(deadlock=deadlock), ranks=2) as one:
+            await one.until(lambda: "up" in one.log(0) and "up" in one.log(1))
+            await asyncio.sleep(0.5)
+            stacks = {s.rank: s for s in await asyncio.to_thread(take_stacks, one.ranks.pids())}
+            one.ranks.read_boards()
+            assert activity(one.ranks.reports()[0], stacks[0], on_gpus=False) is Activity.IN_COLLECTIVE
+            return is_certain(one.ranks.spec, one.ranks.reports(), stacks)
+
+    assert asyncio.run(run()) is deadlock
+
+
+@pytest.mark.parametrize(
+    ("entry", "waits"),
+    [
+        pytest.param({"state": "started"}, True, id="NCCL has started it"),
+        pytest.param({"state": "scheduled"}, False, id="the GPU may still compute before it"),
+        pytest.param({"state": "scheduled", "profiling_name": "gloo:barrier"}, True, id="gloo starts at once"),
+        pytest.param({"state": "started", "is_p2p": True}, False, id="received ahead of time"),
+        pytest.param({"state": "started", "retired": True}, False, id="over"),
+        pytest.param({"state": "completed"}, False, id="complete"),
+    ],
+)
+def test_which_collectives_prove_a_wait(entry: dict[str, object], waits: bool) -> None:
+    assert waits_in({"profiling_name": "nccl:all_reduce", "is_p2p": False, "retired": False} | entry) is waits
+
+
+@pytest.mark.slow
+def test_the_flight_recorder_names_the_collective_that_a_rank_waits_in(tmp_path: Path) -> None:
+    """It records gloo's collectives as it does NCCL's."""
+
+    async def run(deadlock: bool, home: Path) -> list[str | None]:
+        async with ranked(home, GLOO.format(deadlock=deadlock), ranks=2, env={BUFFER: BUFFER_SIZE}) as one:
+            await one.until(lambda: "up" in one.log(0) and "up" in one.log(1))
+            await asyncio.sleep(0.5)
+            return [s.pending for s in await asyncio.to_thread(take_stacks, one.ranks.pids(), one.shm)]
+
+    for name in ("deadlock", "asleep"):
+        (tmp_path / name).mkdir()
+    mine, others = asyncio.run(run(True, tmp_path / "deadlock"))
+    assert mine is not None
+    assert others is not None
+    assert (mine.split()[0], others.split()[0], mine == others) == ("all_reduce", "all_reduce", False)
+    waits, sleeps = asyncio.run(run(False, tmp_path / "asleep"))
+    assert (waits, sleeps) == (mine, None)

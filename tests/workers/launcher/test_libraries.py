@@ -1,0 +1,70 @@
+"""Which libraries a launcher preloads, and that ranks do not notice."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from keepstep.launcher.libraries import libraries_of
+from keepstep.rank.program import Program
+from tests.workers.launcher_process import Launched
+
+
+@pytest.mark.parametrize(
+    ("code", "modules"),
+    [
+        ("import json, lightning_like", []),
+        ("import lightning.pytorch as pl, accelerate", ["lightning", "accelerate"]),
+        ("from transformers import AutoTokenizer", ["transformers"]),
+        ("from transformers import Trainer", ["transformers", "transformers.trainer"]),
+        ("import model", ["accelerate"]),
+        ("import flax", []),
+        ("def later():\n    import lightning", []),
+        ("import accelerate; os.environ['HF_HOME'] = 'x'; import transformers", ["accelerate"]),
+        ("os.environ['HF_TOKEN_PATH'] = find(); import transformers", []),
+        ("os.environ['HF_HOME'] = 'given'; import transformers", ["transformers"]),
+        ("os.environ.setdefault('HF_HOME', 'x'); import transformers", ["transformers"]),
+        ("os.environ['TOKENIZERS_PARALLELISM'] = '0'; import transformers", ["transformers"]),
+        ("os.environ[name] = 'x'; import transformers", []),
+        ("os.environ.update(settings); import transformers", []),
+        ("os.environ |= settings; import transformers", []),
+        ("del os.environ['HF_HOME']; import transformers", []),
+        ("print(os.environ[name], os.environ.get(name)); import transformers", ["transformers"]),
+        ("load_dotenv(); import transformers", []),
+        ("sys.path.insert(0, 'vendored'); import transformers", []),
+    ],
+)
+def test_which(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, modules: list[str]) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "model.py").write_text("import accelerate")
+    assert libraries_of(Program("python", [], "code", [code]), {"torch"}, {"HF_HOME": "given"}) == modules
+
+
+@pytest.mark.parametrize(
+    ("kind", "start"), [("module", "project.train"), ("module", "project"), ("code", "from project.train import main")]
+)
+@pytest.mark.parametrize(("first", "modules"), [("", ["transformers"]), ("load_dotenv()", [])])
+def test_a_package_runs_before_its_modules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, start: str, first: str, modules: list[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "project").mkdir()
+    for name, code in {"__init__": first, "__main__": "from . import train", "train": "import transformers"}.items():
+        (tmp_path / "project" / f"{name}.py").write_text(code)
+    assert libraries_of(Program("python", [], kind, [start]), {"torch"}, {}) == modules
+
+
+@pytest.mark.slow
+def test_lightning_is_preloaded_and_knows_its_rank(launch: Callable[..., Launched]) -> None:
+    code = "import sys; print('lightning' in sys.modules); import lightning as L; print(L.pytorch.utilities.rank_zero_only.rank)"
+    launcher = launch(["python", "-c", code], framework="pytorch")
+    assert [launcher.run(), launcher.run()] == [(0, "True\n0\n"), (0, "True\n1\n")]
+
+
+@pytest.mark.slow
+def test_each_rank_draws_its_own_random_numbers(launch: Callable[..., Launched]) -> None:
+    code = "import random, numpy, torch; print(random.random(), numpy.random.rand(), torch.rand(1, dtype=float).item())"
+    launcher = launch(["python", "-c", code], framework="pytorch")
+    assert len({number for _ in range(2) for number in launcher.run()[1].split()}) == 6

@@ -1,0 +1,74 @@
+"""What one side writes, the other reads. An agent and a launcher of different versions refuse to work together, and say why."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from keepstep.frameworks.trials import Trial
+from keepstep.launcher.launcher import launcher_arguments
+from keepstep.protocol import VERSION, mismatch_text
+from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Order, Ready, Report, StartRank, decode, encode
+from keepstep.protocol.rank_config import RankConfig, RestoreFrom, read_environment
+from keepstep.snapshot.neighbor import InboxAddress
+from keepstep.snapshot.writer import RankPosition
+from tests.workers.local_ranks import Ranked
+from workers.agent.runtime import NODE_RUNTIME
+from workers.system.processes import sweep
+
+
+def test_a_message_survives_the_trip_and_hides_its_secrets() -> None:
+    order = StartRank(1, 2, {"KEY": "hunter2 \udcff"}, ["KEY"])
+    assert decode(encode(order), Order) == order
+    assert "hunter2" not in repr(order)
+
+
+def test_every_field_of_a_rank_config_survives_the_trip() -> None:
+    config = RankConfig(
+        RankPosition(3, 4, 1, 2, 7), "tensorflow", "mirrored", 2, Path("/shm"), 100, 5, RestoreFrom(40, "storage", "staged-40", 8),
+        "secret", Trial(9, 1, fp32=True), InboxAddress("10.0.0.1", 5, "token"), 6, role="ps",
+    )  # fmt: skip
+    read = read_environment(config.variables())
+    assert replace(read, trial=replace(read.trial, pauses=tuple(read.trial.pauses))) == config  # JSON has no tuples
+
+
+def test_a_message_of_another_kind_is_refused() -> None:
+    with pytest.raises(ValueError, match="expected the message Report, but got Kill"):
+        decode(encode(Kill(1)), Report)
+
+
+def test_a_launcher_refuses_the_config_of_another_version(tmp_path: Path) -> None:
+    (tmp_path / "config").write_text(f'[{VERSION + 1}, "NewKindOfConfig", {{}}]')
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        ours.shutdown(socket.SHUT_WR)
+        assert (
+            subprocess.call(NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), tmp_path / "config")), pass_fds=[theirs.fileno()])
+            == 1
+        )
+        assert decode(ours.recv(MESSAGE_BYTES), Ready).problem == mismatch_text(agent=VERSION + 1, job=VERSION)
+
+
+def test_a_launcher_of_another_version_fails_the_start(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import keepstep.protocol\nkeepstep.protocol.VERSION = 999")
+
+    async def start() -> str | None:
+        node = Ranked(tmp_path, "", 1, env={"PYTHONPATH": str(tmp_path)})
+        try:
+            node.ranks.start_launcher(node.work)
+            await node.until(lambda: node.ranks.problem or node.ranks.ready)
+            assert not node.ranks.ready
+            return node.ranks.problem
+        finally:
+            node.ranks.close()
+            sweep(node.ranks.spec.key)
+
+    assert asyncio.run(start()) == (
+        f"KeepStep on the node speaks protocol version {VERSION}, but KeepStep in the job's Python speaks version 999, "
+        "so no rank can start. Install the same version of keepstep in both"
+    )

@@ -1,0 +1,111 @@
+"""Real coordinators, agents, launchers and ranks: a whole group run from this process, with a stand-in for Ray."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from ray.exceptions import ActorDiedError, RayTaskError
+
+from tests.workers.local_agents import NO_SECRETS, SCRIPT
+from workers.agent.actor import Agent
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import NodePlace
+from workers.contract.secrets import Secrets
+from workers.coordinator import agents
+from workers.coordinator.actor import Coordinator
+from workers.coordinator.arguments import cut
+
+
+class Actor:
+    """An agent as others reach it through Ray: ``actor.order.remote(...)`` is awaited, and raises what Ray raises."""
+
+    def __init__(self, agent: Agent) -> None:
+        self.agent, self.died = agent, False
+        self.answers = asyncio.Event()
+        self.answers.set()
+
+    def __getattr__(self, order: str) -> Any:
+        return SimpleNamespace(remote=lambda *args: asyncio.ensure_future(self._answer(order, *args)))
+
+    async def _answer(self, order: str, *args: Any) -> Any:
+        await self.answers.wait()
+        self.died = self.died or order == "leave"
+        try:
+            answer = None if self.died else await getattr(self.agent, order)(*args)
+        except Exception as error:
+            raise RayTaskError(order, "", error) from error
+        if self.died:
+            raise ActorDiedError
+        return answer
+
+
+class Group:
+    """``coordinator``: the newest; ``exits``: how coordinators have ended themselves."""
+
+    def __init__(self, spec: GroupSpec, patch: pytest.MonkeyPatch) -> None:
+        self.spec, self.actors, self.exits = spec, dict[int, Actor](), list[int]()
+        self.placed = asyncio.Event()  # until then no agent can be made
+        self.placed.set()
+        self._loop = asyncio.get_running_loop()
+        patch.setattr(agents, "make_agent", self._make_agent)
+        patch.setattr(agents, "address_of", lambda node_id: "127.0.0.1")
+        patch.setattr(agents, "reserved", lambda key: spec.nodes)
+        patch.setattr(os, "_exit", self._exit)
+        self.lead()
+
+    def lead(self, fence: int = 1) -> None:
+        self.coordinator = Coordinator(*cut(self.spec, NO_SECRETS, fence))
+
+    def _make_agent(self, spec: GroupSpec, place: NodePlace, secrets: Secrets) -> Actor:
+        """Called in a thread; the agent's tasks belong to the loop."""
+        return asyncio.run_coroutine_threadsafe(self._agent(place.index, secrets), self._loop).result()
+
+    async def _agent(self, index: int, secrets: Secrets) -> Actor:
+        await self.placed.wait()
+        if index not in self.actors or self.actors[index].died:
+            self.actors[index] = Actor(Agent(self.spec, self.spec.nodes[index], "127.0.0.1", adopts=False, secrets=secrets, owner="tests"))
+        return self.actors[index]
+
+    def _exit(self, code: int) -> None:
+        self.exits.append(code)
+        self.kill()
+        raise asyncio.CancelledError
+
+    def kill(self) -> None:
+        """Kill the coordinator. Its agents stay alive."""
+        for task in (*self.coordinator._tasks, *self.coordinator._running.values(), *self.coordinator.agents._watchers.values()):
+            task.cancel()
+
+    async def lose_agents(self) -> None:
+        """With all that they kept."""
+        for actor in self.actors.values():
+            await actor.agent._close()
+            actor.died = True
+
+    async def until(self, holds: Callable[[], Any], within: float = 30.0) -> Any:
+        deadline = time.monotonic() + within
+        while not (found := holds()):
+            assert time.monotonic() < deadline, self.coordinator.group
+            await asyncio.sleep(0.01)
+        return found
+
+
+@contextlib.asynccontextmanager
+async def coordinated(spec: GroupSpec, patch: pytest.MonkeyPatch, script: str = SCRIPT) -> AsyncIterator[Group]:
+    work = Path(spec.storage_url) / "work"
+    work.mkdir(parents=True, exist_ok=True)
+    (work / "train.py").write_text(script)
+    group = Group(spec, patch)
+    try:
+        yield group
+    finally:
+        group.kill()
+        await group.lose_agents()

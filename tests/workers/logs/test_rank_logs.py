@@ -1,0 +1,398 @@
+"""Logs of ranks: every byte in its order, the tail for verdicts, two parts at most, and a disk that cannot take them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import resource
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from keepstep.rank.mask import Mask
+from tests.workers.local_agents import led, led_spec
+from workers.logs import capture as logs
+from workers.logs import parts as log_parts
+from workers.logs.capture import TAIL_BYTES, TAIL_LINES, LogPump, log_name
+from workers.logs.retention import GONE, remove_old
+
+Problems = list[tuple[int, str]]
+
+
+@pytest.fixture
+def problems() -> Problems:
+    return []
+
+
+@pytest.fixture
+def pump(problems: Problems) -> Iterator[LogPump]:
+    made = LogPump(lambda rank, text: problems.append((rank, text)), Mask(()))
+    yield made
+    for rank in range(4):
+        made.close(rank)
+
+
+def write(fd: int, data: bytes) -> None:
+    while data:
+        data = data[os.write(fd, data) :]
+
+
+def test_name_below_the_jobs_folder() -> None:
+    assert log_name(2, 7, 13) == "logs/a2/g7/rank-13.log"
+
+
+def test_bytes_are_stored_as_they_came_and_in_their_order(pump: LogPump, tmp_path: Path) -> None:
+    """More data than the pipe holds, including binary bytes."""
+    path = tmp_path / "logs" / "deep" / "rank-0.log"
+    data = b"".join(b"%d \x00\xff\xfe\r\x1b[0m\n" % i for i in range(200_000)) + "ü no newline".encode()
+    fd = pump.open(0, path)
+    write(fd, data)
+    os.close(fd)
+    pump.close(0)
+    assert pump.settle(20)
+    assert path.read_bytes() == data
+
+
+def test_drained_output_is_stored_soon_while_the_pipe_stays_open(pump: LogPump, tmp_path: Path) -> None:
+    path = tmp_path / "rank-0.log"
+    fd = pump.open(0, path)
+    for i in range(100):
+        write(fd, b"line %d\n" % i)
+        pump.drain(0)
+        assert pump.settle(20)
+        assert path.read_bytes().endswith(b"line %d\n" % i)
+    os.close(fd)
+    assert path.read_text().split() == [w for i in range(100) for w in ("line", str(i))]
+
+
+def test_both_streams_of_a_process_keep_their_order(pump: LogPump, tmp_path: Path) -> None:
+    fd = pump.open(0, tmp_path / "rank-0.log")
+    script = "import os\nfor i in range(500): os.write(1 + i % 2, b'%d\\n' % i)"
+    subprocess.run([sys.executable, "-S", "-c", script], stdout=fd, stderr=fd, check=True)
+    os.close(fd)
+    pump.close(0)
+    assert pump.settle(20)
+    assert (tmp_path / "rank-0.log").read_text().split() == [str(i) for i in range(500)]
+
+
+def test_the_tail_is_the_last_lines_as_text(pump: LogPump, tmp_path: Path) -> None:
+    fd = pump.open(0, tmp_path / "rank-0.log")
+    write(fd, b"".join(b"line %d\n" % i for i in range(5_000)) + b"\xff\nlast words")
+    os.close(fd)
+    lines = pump.drain(0).splitlines()
+    assert (len(lines), lines[-1], lines[-2], lines[0]) == (TAIL_LINES, "last words", "\ufffd", f"line {5_000 - TAIL_LINES + 2}")
+
+
+def test_the_tail_is_bounded_by_bytes(pump: LogPump, tmp_path: Path) -> None:
+    fd = pump.open(0, tmp_path / "rank-0.log")
+    write(fd, b"x" * 100_000)
+    os.close(fd)
+    assert pump.drain(0) == "x" * TAIL_BYTES
+
+
+def test_the_tail_of_one_rank_is_not_that_of_another(pump: LogPump, tmp_path: Path) -> None:
+    ends = [pump.open(rank, tmp_path / f"rank-{rank}.log") for rank in (0, 1)]
+    for rank, fd in enumerate(ends):
+        write(fd, b"I am %d" % rank)
+        os.close(fd)
+    assert [pump.drain(0), pump.drain(1), pump.drain(2)] == ["I am 0", "I am 1", ""]
+
+
+def test_a_new_generation_ends_the_stream_that_a_stray_process_holds(pump: LogPump, tmp_path: Path) -> None:
+    old = pump.open(0, tmp_path / "g0.log")
+    write(old, b"before")
+    new = pump.open(0, tmp_path / "g1.log")
+    with pytest.raises(BrokenPipeError):
+        os.write(old, b"after")
+    write(new, b"fresh")
+    os.close(old)
+    os.close(new)
+    pump.close(0)
+    assert pump.settle(20)
+    assert [(tmp_path / f"g{i}.log").read_bytes() for i in (0, 1)] == [b"before", b"fresh"]
+
+
+def test_an_existing_log_is_continued(pump: LogPump, tmp_path: Path) -> None:
+    path = tmp_path / "rank-0.log"
+    for part in (b"one\n", b"two\n"):
+        fd = pump.open(0, path)
+        write(fd, part)
+        os.close(fd)
+        pump.close(0)
+        assert pump.settle(20)
+    assert path.read_bytes() == b"one\ntwo\n"
+
+
+def parts(path: Path) -> tuple[bytes, bytes | None]:
+    older = path.with_name(path.name + ".1")
+    return path.read_bytes(), older.read_bytes() if older.exists() else None
+
+
+def test_a_full_part_becomes_the_older_one(pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_parts, "PART_BYTES", 100)
+    path = tmp_path / "rank-0.log"
+    fd = pump.open(0, path)
+    seen = []
+    for letter in (b"a", b"b", b"c", b"d"):
+        write(fd, letter * 50)
+        pump.drain(0)
+        assert pump.settle(20)
+        seen.append(parts(path))
+    os.close(fd)
+    full, other = b"a" * 50 + b"b" * 50, b"c" * 50
+    assert seen == [(b"a" * 50, None), (full, None), (other, full), (other + b"d" * 50, full)]
+
+
+def test_the_newest_part_starts_with_a_note_about_dropped_output(
+    pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, problems: Problems
+) -> None:
+    monkeypatch.setattr(log_parts, "PART_BYTES", 100)
+    path = tmp_path / "rank-0.log"
+    fd = pump.open(0, path)
+    for letter in (b"a", b"b", b"c"):
+        write(fd, letter * 80)
+        pump.drain(0)
+        assert pump.settle(20)
+    os.close(fd)
+    assert parts(path) == (b"[keepstep: 80 bytes dropped here]\n" + b"c" * 80, b"b" * 80)
+    assert problems == []
+
+
+def test_two_parts_are_the_most(pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_parts, "PART_BYTES", 100)
+    path = tmp_path / "rank-0.log"
+    fd = pump.open(0, path)
+    for i in range(50):
+        write(fd, b"%04d" % i * 10)
+        pump.drain(0)
+        assert pump.settle(20)
+    os.close(fd)
+    assert sorted(file.name for file in tmp_path.iterdir()) == ["rank-0.log", "rank-0.log.1"]
+    newest, older = parts(path)
+    assert older is not None
+    assert (older + newest).endswith(b"0049" * 10)
+    assert len(newest) + len(older) < 300
+
+
+FULL = (log_parts.PART_BYTES, log_parts.PART_BYTES)
+
+
+@pytest.mark.parametrize(
+    ("before", "gone"),
+    [
+        pytest.param([FULL] * 3, 0, id="room for one more"),
+        pytest.param([FULL] * 6, 3, id="three of six"),
+        pytest.param([(10, 0), (500, 0), *[FULL] * 3, (500, 0)], 3, id="the oldest go, but for one that is smaller than the mark"),
+        pytest.param([(500, 0)] * 50, 0, id="many small ones"),
+    ],
+)
+def test_the_oldest_logs_of_a_rank_go_where_all_take_too_much(tmp_path: Path, before: list[tuple[int, int]], gone: int) -> None:
+    """Sizes of (newest, older) part by generation, the oldest first, over two attempts."""
+    made = [tmp_path / log_name(1 + n // 2, n, 3) for n in range(len(before))]
+    for path, sizes in zip(made, before, strict=True):
+        path.parent.mkdir(parents=True)
+        for part, size in zip((path, path.with_name("rank-3.log.1"), path.with_name("rank-4.log")), (*sizes, 7), strict=True):
+            part.touch()
+            os.truncate(part, size)
+    for _ in range(2):  # again nothing more goes
+        remove_old(tmp_path, [3, 4], len(before))
+        left = [(size_of(path), size_of(path.with_name("rank-3.log.1"))) for path in made]
+        expected = [(len(GONE), 0) if n < gone and max(sizes) > len(GONE) else sizes for n, sizes in enumerate(before)]
+        assert left == expected
+    assert {size_of(path.with_name("rank-4.log")) for path in made} == {7}
+
+
+def test_a_launch_makes_room_for_its_logs(tmp_path: Path) -> None:
+    logs = [tmp_path / log_name(1, n, 0) for n in range(8)]
+    for path in logs:
+        path.parent.mkdir(parents=True)
+        path.touch()
+        os.truncate(path, log_parts.PART_BYTES)
+
+    async def run() -> None:
+        async with led(led_spec(tmp_path), "print('new')") as group:
+            group.generation = 7
+            await group.launch()
+            await group.until(lambda: size_of(logs[1]) == len(GONE) and size_of(tmp_path / log_name(1, 8, 0)), look=False)
+
+    asyncio.run(run())
+    assert [size_of(path) for path in logs] == [len(GONE)] * 2 + [log_parts.PART_BYTES] * 6
+    assert (tmp_path / log_name(1, 8, 0)).read_text() == "new\n"
+
+
+def size_of(path: Path) -> int:
+    return path.stat().st_size if path.exists() else 0
+
+
+def test_a_full_disk_is_reported_once_and_training_continues(pump: LogPump, problems: Problems, tmp_path: Path) -> None:
+    fd = pump.open(0, Path("/dev/full"))
+    for _ in range(20):
+        write(fd, b"x" * 50_000)
+        pump.drain(0)
+    write(fd, b"\nlast words")
+    os.close(fd)
+    assert pump.drain(0).endswith("last words")
+    assert pump.settle(20)
+    assert problems == [(0, "cannot write the log of rank 0 to /dev/full: No space left on device; training continues without it")]
+
+
+@pytest.fixture
+def limited() -> Iterator[Callable[[int], None]]:
+    """Sets how large the files of this process may be."""
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    yield lambda size: resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
+    resource.setrlimit(resource.RLIMIT_FSIZE, before)
+
+
+@pytest.mark.parametrize("after", [b"line 50\n", b""], ids=["more follows", "nothing follows"])
+def test_what_storage_refused_for_a_moment_is_marked_in_its_place(
+    pump: LogPump, tmp_path: Path, limited: Callable[[int], None], after: bytes
+) -> None:
+    path, size = tmp_path / "rank-0.log", 1 << 30  # so large that the limit is that of no other file
+    path.touch()
+    os.truncate(path, size)
+    fd = pump.open(0, path)
+    limited(size + 10)
+    for i in range(1, 50):
+        write(fd, b"line %02d\n" % i)
+        pump.drain(0)
+        assert pump.settle(20)
+    limited(resource.getrlimit(resource.RLIMIT_FSIZE)[1])
+    write(fd, after)
+    os.close(fd)
+    pump.close(0)
+    assert pump.settle(20)
+    with path.open("rb") as file:
+        file.seek(size)
+        mark = b"\n[keepstep: storage accepted no data, %d bytes are missing here]\n" % (49 * 8 - 10)
+        assert file.read() == b"line 01\nli" + mark + after
+
+
+class Stuck:
+    """Storage that takes nothing until ``go``."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.go = threading.Event()
+        write = log_parts.LogParts.write
+        monkeypatch.setattr(log_parts.LogParts, "write", lambda *piece: (self.go.wait(), write(*piece))[1])
+
+
+def test_storage_that_hangs_stops_neither_rank_nor_agent_and_the_gap_is_marked(
+    pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logs, "QUEUE_BYTES", 1000)
+    monkeypatch.setattr(logs, "STALL_S", 0.1)
+    stuck = Stuck(monkeypatch)
+    path = tmp_path / "rank-0.log"
+    fd = pump.open(0, path)
+    lines = [b"%06d\n" % i for i in range(1_000_000)]
+    write(fd, b"".join(lines))  # far more than the pipe holds, so this returns only if the pump reads
+    os.close(fd)
+    assert pump.drain(0).endswith("999999")
+    assert not pump.settle(0.1)
+    stuck.go.set()
+    pump.close(0)
+    assert pump.settle(20)
+    stored = path.read_bytes()
+    kept, left_out = re.sub(GAP, b"", stored), sum(int(n) for n in re.findall(GAP, stored))
+    assert len(kept) + left_out == sum(map(len, lines))
+    assert left_out > 0
+    assert kept.startswith(lines[0])
+
+
+GAP = rb"\n\[keepstep: storage accepted no data, (\d+) bytes are missing here\]\n"
+
+
+def test_a_rank_waits_for_storage_that_is_only_slow(pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logs, "QUEUE_BYTES", 1000)
+    stuck = Stuck(monkeypatch)
+    path = tmp_path / "rank-0.log"
+    fd = pump.open(0, path)
+    os.set_blocking(fd, False)
+    sent = 0
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            sent += os.write(fd, b"x" * 4096)
+    os.set_blocking(fd, True)
+    stuck.go.set()
+    write(fd, b"y" * logs.PIPE_BYTES)
+    os.close(fd)
+    pump.close(0)
+    assert pump.settle(20)
+    assert path.read_bytes() == b"x" * sent + b"y" * logs.PIPE_BYTES
+
+
+def test_a_part_that_cannot_be_made_costs_no_other_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_parts, "PART_BYTES", 100)
+    parts = log_parts.LogParts(tmp_path / "rank-0.log")
+    parts.write(b"a" * 80, 0)
+    (tmp_path / "rank-0.log.new").mkdir()
+    with pytest.raises(IsADirectoryError):
+        parts.write(b"b" * 80, 0)
+    (tmp_path / "rank-0.log.new").rmdir()
+    parts.write(b"c" * 80, 0)
+    mark = b"\n[keepstep: storage accepted no data, 80 bytes are missing here]\n"
+    assert [(tmp_path / name).read_bytes() for name in ("rank-0.log.1", "rank-0.log")] == [b"a" * 80, mark + b"c" * 80]
+    parts.close()
+    other = os.open(tmp_path / "other", os.O_WRONLY | os.O_CREAT)
+    parts.close()
+    os.write(other, b"still open")
+    os.close(other)
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[Path]:
+    """12 MiB."""
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=12m", "tmpfs", str(tmp_path)], capture_output=True, check=False).returncode:
+        pytest.skip("only root can make a small disk")
+    yield tmp_path
+    subprocess.run(["umount", str(tmp_path)], check=True)
+
+
+LINES = [b"%09d\n" % n for n in range(4_000_000)]
+
+
+def store(parts: log_parts.LogParts, lines: list[bytes]) -> None:
+    for at in range(0, len(lines), 50_000):
+        parts.write(b"".join(lines[at : at + 50_000]), 0)
+
+
+def test_on_a_small_disk_the_oldest_output_makes_room_for_the_newest(small_disk: Path) -> None:
+    path = small_disk / "rank-0.log"
+    parts = log_parts.LogParts(path)
+    store(parts, LINES)
+    parts.close()
+    kept = path.with_name("rank-0.log.1").read_bytes() + path.read_bytes()
+    assert kept.endswith(LINES[-1])
+    assert len(kept) > 2_000_000
+    dropped = [int(n) for n in re.findall(rb"^\[keepstep: (\d+) bytes dropped here\]$", kept, re.M)]
+    assert 0 < max(dropped) < len(LINES) * 10
+
+
+def test_what_fills_the_disk_costs_the_older_output_and_not_the_newest(small_disk: Path) -> None:
+    path = small_disk / "rank-0.log"
+    parts = log_parts.LogParts(path)
+    store(parts, LINES[:900_000])
+    with (small_disk / "checkpoint").open("wb", buffering=0) as other:
+        while other.write(bytes(1 << 20)) == 1 << 20:  # a short write means that the disk is full
+            pass
+    store(parts, LINES[900_000:950_000])
+    parts.close()
+    assert path.read_bytes().endswith(LINES[949_999])
+
+
+def test_a_progress_bar_covers_nothing_that_a_verdict_needs(pump: LogPump, tmp_path: Path) -> None:
+    fd = pump.open(0, tmp_path / "rank-0.log")
+    write(fd, b"warning: the learning rate is high\n")
+    for step in range(0, 20_000, 500):
+        write(fd, b"".join(b"\r%5d/20000 [####]" % n for n in range(step, step + 500)))
+        pump.drain(0)
+    write(fd, b"\nKilled")
+    assert pump.drain(0) == "warning: the learning rate is high\n19999/20000 [####]\nKilled"
+    os.close(fd)

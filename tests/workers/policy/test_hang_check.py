@@ -1,0 +1,144 @@
+"""From silence to a verdict: when KeepStep inspects ranks, when it ends a group, and what it reports meanwhile."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.workers.make import GENERATION, NOW, STOP, TRAINS, look, rank, ranks_seen, spec, status
+from tests.workers.policy.test_hangs import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
+from workers.contract.agent_messages import RankStacks, WaitsFor
+from workers.policy.actions import TakeStacks
+from workers.policy.group import REPEAT_S, Group, Observation, Stage
+from workers.policy.hang_check import AGAIN_S, LOST_S, STACKS_S
+from workers.policy.restart import decide_group
+
+STUCK = (still(0, REDUCE), still(1, ON_A_LOCK))
+WORKS = (still(0, REDUCE), still(1, SLEEPS, WaitsFor.SOMETHING))
+OTHERS = (still(0, REDUCE), still(1, BARRIER))
+ASKED = replace(TRAINS, stacks_asked_at=NOW - 3)
+
+
+def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12.0) -> Observation:
+    """Two ranks without a step for ``age`` seconds. ``answers``: the stack request that each node has answered."""
+    ranks = (rank(0, step_at=NOW - age, started_at=NOW - 999), rank(1, step=39, step_at=NOW - age, started_at=NOW - 999))
+    return look(*(status(n, ranks[n], stacks_of=asked, stacks=(stacks[n],) if asked else ()) for n, asked in enumerate(answers)))
+
+
+@pytest.mark.parametrize(
+    ("before", "seen", "actions", "reason", "look_again_in"),
+    [
+        pytest.param(TRAINS, hung(STUCK, None, None, age=7), (), "Training", 1.05, id="too early"),
+        pytest.param(TRAINS, hung(STUCK, None, None), (TakeStacks(NOW),), "Examining", STACKS_S, id="asked at once"),
+        pytest.param(ASKED, hung(STUCK, NOW - 3, None), (TakeStacks(NOW - 3),), "Examining", STACKS_S - 3, id="one has not answered"),
+        pytest.param(
+            replace(TRAINS, stacks_asked_at=NOW - 20),
+            hung(STUCK, NOW - 20, None, age=30),
+            (TakeStacks(NOW - 20),),
+            "Examining",
+            REPEAT_S,
+            id="one has not answered for long",
+        ),
+        pytest.param(ASKED, hung(STUCK, NOW - 3, NOW - 99), (TakeStacks(NOW - 3),), "Examining", STACKS_S - 3, id="an old answer"),
+        pytest.param(ASKED, hung(STUCK, NOW - 3, NOW - 3), STOP, "Failure", 1, id="stuck for certain"),
+        pytest.param(ASKED, hung(OTHERS, NOW - 3, NOW - 3), STOP, "Failure", 1, id="a deadlock of two collectives"),
+        pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3), (), "Training", AGAIN_S - 3, id="one may still work"),
+        pytest.param(
+            replace(TRAINS, stacks_asked_at=NOW - AGAIN_S),
+            hung(WORKS, NOW - AGAIN_S, NOW - AGAIN_S),
+            (TakeStacks(NOW),),
+            "Examining",
+            STACKS_S,
+            id="looked at again",
+        ),
+        pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=60), (), "Training", 27, id="a longer pause is looked at less often"),
+        pytest.param(
+            replace(TRAINS, stacks_asked_at=NOW - 99),
+            hung(WORKS, NOW - 99, NOW - 99),
+            (TakeStacks(NOW),),
+            "Examining",
+            STACKS_S,
+            id="of before",
+        ),
+        pytest.param(
+            replace(TRAINS, stacks_asked_at=NOW - LOST_S),
+            hung(STUCK, NOW - LOST_S, None, age=99),
+            (TakeStacks(NOW),),
+            "Examining",
+            STACKS_S,
+            id="a missing answer proves nothing",
+        ),
+        pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=601), STOP, "Failure", 1, id="over its limit, whatever it does"),
+        pytest.param(
+            replace(TRAINS, stacks_asked_at=NOW - STACKS_S),
+            hung(WORKS, None, None, age=601),
+            STOP,
+            "Failure",
+            1,
+            id="over the limit, no node answers",
+        ),
+    ],
+)
+def test_from_silence_to_a_verdict(before: Group, seen: Observation, actions: object, reason: str, look_again_in: float) -> None:
+    decision = decide_group(before, seen, NOW)
+    assert (decision.actions, decision.reason) == (actions, reason)
+    assert decision.look_again_at == pytest.approx(NOW + look_again_in)
+
+
+def test_the_stacks_decide_who_is_blamed_and_stay_in_the_incident() -> None:
+    (incident,) = decide_group(ASKED, hung(STUCK, NOW - 3, NOW - 3), NOW).group.incidents
+    assert (incident.cause, incident.blamed_rank, incident.blamed_node, incident.at) == ("hang", 1, "n1", pytest.approx(NOW - 12))
+    assert incident.stacks == {0: "\n".join(REDUCE), 1: "\n".join(ON_A_LOCK)}
+    assert incident.excerpt == "\n".join(ON_A_LOCK)
+    late = replace(TRAINS, stacks_asked_at=NOW - STACKS_S)
+    (incident,) = decide_group(late, hung(STUCK, None, None, age=601), NOW).group.incidents
+    assert (incident.blamed_rank, incident.stacks) == (1, {})
+
+
+def test_the_user_hears_once_of_each_place_that_takes_long() -> None:
+    first = decide_group(ASKED, hung(WORKS, NOW - 3, NOW - 3), NOW).group
+    (event,) = first.events
+    assert (event.reason, event.rank) == ("LongPause", 1)
+    assert event.message.startswith("rank 1 has been in stuck() (train.py:7) for 12 s; other ranks wait for it")
+    assert decide_group(first, hung(WORKS, NOW - 3, NOW - 3), NOW).group.events == first.events
+
+
+def test_a_group_that_makes_progress_is_not_ended_and_gets_a_new_stack_request_next_time() -> None:
+    after = decide_group(ASKED, ranks_seen(rank(0), rank(1)), NOW)
+    assert (after.group.stage, after.actions, after.reason, after.group.stacks_asked_at) == (Stage.TRAINING, (), "Training", None)
+
+
+def test_the_longest_pause_that_went_well_is_remembered_over_generations() -> None:
+    known = decide_group(TRAINS, ranks_seen(rank(0, longest_pause=250.0), rank(1)), NOW).group
+    again = [rank(n, generation=GENERATION + 1, step_at=NOW - 700, started_at=NOW - 999, longest_pause=None) for n in (0, 1)]
+    seen = look(*(status(r.node_index, r, generation=GENERATION + 1) for r in again))
+    assert decide_group(replace(known, generation=GENERATION + 1), seen, NOW).group.longest_pause == 250.0
+    assert decide_group(replace(known, generation=GENERATION + 1, stacks_asked_at=NOW - STACKS_S), seen, NOW).reason == "Examining"
+
+
+def test_an_explicit_limit_holds_without_proof() -> None:
+    before = replace(ASKED, spec=spec(hang_s=3.0), stacks_asked_at=NOW - 1)
+    assert decide_group(before, hung(WORKS, NOW - 1, NOW - 1, age=4), NOW).reason == "Failure"
+
+
+@pytest.mark.parametrize(
+    ("hang_s", "step", "idle", "stacks", "said"),
+    [
+        pytest.param("auto", 40, (5000, 9), WORKS, None, id="one rank evaluates"),
+        pytest.param("auto", None, (5000, 9), WORKS, None, id="also before the first step after a restart"),
+        pytest.param("auto", 40, (5000, 599), WORKS, None, id="slowly"),
+        pytest.param("auto", 40, (5000, 601), WORKS, "no step for 5000.0 s and no sign of progress for 601.0 s; ", id="then it hangs"),
+        pytest.param("auto", 40, (5000, 5000), WORKS, "no step for 5000.0 s; ", id="no progress"),
+        pytest.param("auto", 40, (5000, 9), STUCK, "no step for 5000.0 s and no sign of progress for 9.0 s; ", id="a proof needs no limit"),
+        pytest.param(600.0, 40, (5000, 9), WORKS, "no step for 5000.0 s; ", id="the user's limit is hard"),
+    ],
+)
+def test_the_automatic_limit_counts_from_the_last_sign_of_progress(
+    hang_s: float | str, step: int | None, idle: tuple[float, float], stacks: tuple[RankStacks, ...], said: str | None
+) -> None:
+    ranks = [rank(n, step=step, step_at=NOW - 5000, started_at=NOW - 9999) for n in range(2)]
+    seen = look(*(status(n, ranks[n], idle={n: idle[n]}, stacks_of=NOW - 3, stacks=(stacks[n],)) for n in range(2)))
+    decision = decide_group(replace(ASKED, spec=spec(hang_s=hang_s)), seen, NOW)
+    assert [incident.evidence[: len(said or "")] for incident in decision.group.incidents] == ([said] if said else [])
+    assert NOW < (decision.look_again_at or 0) <= NOW + max(REPEAT_S, 600.05 - idle[1])
