@@ -14,7 +14,7 @@ from keepstep.reasons import EventReason
 FEWEST_STEPS = 3  # one before, between and after the disturbances
 Verdict = Literal["exact", "close", "differs", "unknown"]
 # Warnings with these words are about inputs of training, so the trials show whether they apply.
-ONLY_A_RISK = ("may not resume bit for bit", "reads the epoch again")
+ONLY_A_RISK = ("may not resume bit for bit", "reads the epoch again", "unless you seed each one")
 NO_STEPS = (
     "The script reported no step, so a restart would begin from the start. Call `run.restore` and `run.step`, or add KeepStep's callback."
 )

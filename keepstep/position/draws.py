@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-DIFFERS = "Each sample is still used once, but after a restart its augmentation differs from that of an undisturbed run"
+DIFFERS = "Each sample is still used once, but unless you seed each one, a restart augments it differently than an undisturbed run"
 AHEAD = (
     f"Batches of {{name}} are prepared with random numbers before training reaches them. {DIFFERS}. For an exact resume, augment in the "
     "training loop, or use Batches.loader with num_workers"
@@ -17,15 +17,21 @@ IN_WORKERS = f"The workers of {{name}} draw random numbers, which are not saved.
 BATCHES_CHECKED = 8  # in each worker
 
 
-def global_generators() -> list[Any]:
-    """Return a value that changes when anything draws from the global generators of Python, NumPy or torch."""
-    states: list[Any] = [random.getstate()]
+def global_generators() -> dict[str, Any]:
+    """Return the states of the global generators of Python, NumPy and torch, as far as these are loaded."""
+    states: dict[str, Any] = {"python": random.getstate()}
     if numpy := sys.modules.get("numpy.random"):
-        states.append([getattr(value, "tobytes", value.__repr__)() for value in numpy.get_state()])
+        states["numpy"] = [getattr(value, "tobytes", value.__repr__)() for value in numpy.get_state()]
     if torch := sys.modules.get("torch"):
-        devices = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
-        states += [state.numpy().tobytes() for state in (torch.get_rng_state(), *devices)]
+        states["torch"] = torch.get_rng_state().numpy().tobytes()
+        if torch.cuda.is_initialized():  # all devices, because each thread has its own current one
+            states["cuda"] = [state.numpy().tobytes() for state in torch.cuda.get_rng_state_all()]
     return states
+
+
+def has_drawn(before: dict[str, Any] | None, now: dict[str, Any]) -> bool:
+    """Compare two results of ``global_generators``."""
+    return before is not None and any(state != now[name] for name, state in before.items())
 
 
 class WatchedCollate:
@@ -34,14 +40,14 @@ class WatchedCollate:
     def __init__(self, collate: Callable[[Any], Any], warn: Callable[[], None]) -> None:
         self.collate, self._warn = collate, warn
         self._parent, self._batches = os.getpid(), 0
-        self._before: list[Any] | None = None
+        self._before: dict[str, Any] | None = None
 
     def __call__(self, samples: Any) -> Any:
         batch = self.collate(samples)
         self._batches += 1
         if self._batches <= BATCHES_CHECKED and os.getpid() != self._parent:
             before, self._before = self._before, global_generators()
-            if before is not None and any(old != new for old, new in zip(before, self._before, strict=False)):
+            if has_drawn(before, self._before):
                 self._warn()
         return batch
 

@@ -2,6 +2,8 @@
 
 A restart from that step would begin with the next epoch, and skip the validation and the step of the scheduler in between. So that
 snapshot is taken one step later. A failure in between repeats the last batch, and everything that follows it.
+
+The same holds for a StatefulDataLoader without such work. It would resume with an empty pass, which a loop over epochs counts as one.
 """
 
 from __future__ import annotations
@@ -22,7 +24,10 @@ _Lines = tuple[CodeType | None, range]
 REMEDY = "Move that work before run.step, under a condition for the last batch"
 EVERY_STEP = f"Each step is a whole epoch, so a restart skips the work after it once, at {{place}}. {REMEDY}"
 SKIPPED = f"Training resumed at the start of an epoch, so the work that ends the epoch before, at {{place}}, was skipped. {REMEDY}"
-AT_END = f"Training resumed after the last batch of an epoch. Check that the work at {{place}} ran once for each epoch. {REMEDY}"
+AT_END = (
+    "Training resumed after the last batch of an epoch, so the loader's first pass was empty. Check that the code at {place} ran once for "
+    "each epoch. If it did not, let run.steps end the loop over epochs"
+)
 
 
 class EpochEnds:
@@ -44,20 +49,22 @@ class EpochEnds:
         """Read the loops around the call of ``run.step``."""
         frames = user_frames() if self._sources or resumed else []
         frames = [frame for frame in frames if os.path.isfile(frame.f_code.co_filename)]  # not `python -c` or a generated wrapper
+        has_loader = any(is_a(source, LOADER) for source in (*self._sources, *self._others))
         with contextlib.suppress(OSError, ValueError, SyntaxError, RecursionError):
             files = [os.path.abspath(frame.f_code.co_filename) for frame in frames]
             calls = [
                 (Path(file).read_text(errors="replace"), frame.f_lineno, [line for name, line in self._stage_loops if name == file])
                 for file, frame in zip(files, frames, strict=True)
             ]
-            if (epochs := find_epochs(calls)) is not None:
+            if (epochs := find_epochs(calls, even_without_work=has_loader)) is not None:
                 self._follow(epochs, frames[epochs.loop_call], frames[epochs.work_call], resumed)
 
     def _follow(self, epochs: Epochs, loop: FrameType, work: FrameType, resumed: bool) -> None:
         place = f"{os.path.basename(work.f_code.co_filename)}:{epochs.work.start}"
         self._place = place if self._sources else None
         self._loop, self._until_done = (loop.f_code, epochs.loop), (work.f_code, range(work.f_lineno, epochs.work.stop))
-        if resumed and type(index := locals_of(loop).get(epochs.counter)) is int and index == 0:  # its epochs are not those of a source
+        index = locals_of(loop).get(epochs.counter) if resumed and epochs.work else None
+        if type(index) is int and index == 0:  # its epochs are not those of a source
             self._warn(place, SKIPPED.format(place=place))
         elif resumed and any(progress_of(loader)[0].began_at_end for loader in self._others):
             self._warn(place, AT_END.format(place=place))

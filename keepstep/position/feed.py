@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Any
 
 from keepstep.position import handover
-from keepstep.position.draws import AHEAD, global_generators
+from keepstep.position.draws import AHEAD, global_generators, has_drawn
 from keepstep.position.lookahead import Lookahead, Step
 from keepstep.position.signs import Prints, ScriptSigns, callers, prints_of
 
@@ -45,9 +45,10 @@ class Feed:
         self._prints: dict[int, Prints] = {}
         self._paths: list[Hashable] = []
         self._fetched_by: list[FrameType] = []
-        self._ended_at, self._was_between_passes = 0, True  # the batch after which an iteration ended last; at the last step
+        self._ended_at = 0  # the batch after which an iteration ended last
+        self.only_whole_passes = True  # between all steps so far, as with validation data
         self.began_at_end = False  # the first iteration had no batch left
-        self._generators: list[Any] | None = None  # before the first batch, until training gets that
+        self._generators: dict[str, Any] | None = None  # before the first batch, until training gets that
         self._drew_inside = self._drew_between = False  # for the first batch: in the source; up to the second batch or the handover
 
     @property
@@ -96,7 +97,7 @@ class Feed:
         if self._generators is None:
             return
         now = global_generators()
-        if self._generators not in (None, now):  # another thread may have reached ``end`` meanwhile
+        if has_drawn(self._generators, now):  # another thread may have reached ``end`` meanwhile
             self._drew_inside |= number == 1
             self._drew_between = True
         if number > 1 or self.threaded:
@@ -140,14 +141,14 @@ class Feed:
 
     def is_inside_step(self) -> bool:
         """Like ``changed_since_step``, but whole passes since the last step do not count: they are a validation."""
-        return self.changed_since_step() and not (self._was_between_passes and self._received[self._trainer] == self._ended_at)
+        return self.changed_since_step() and not (self.only_whole_passes and self._received[self._trainer] == self._ended_at)
 
     def step_finished(self) -> None:
         self._trainer = get_ident()
         received, lookahead = self._received.get(self._trainer, 0), self.lookahead
         count, self._at_step = received - self._at_step, received
         self._generators = None if received else self._generators
-        self._was_between_passes = received == self._ended_at
+        self.only_whole_passes &= received == self._ended_at
         if not self.may_lag:
             lookahead.trained = received
         else:
@@ -165,7 +166,7 @@ class Feed:
 
     def _warn_about_draws(self, signs: ScriptSigns) -> None:
         """Warn if a prefetcher draws. Without one in between, it is the loop that drew after the first batch, for dropout."""
-        is_ahead = (self.threaded or self.lookahead.ahead) and self.lookahead.certain and not self._was_between_passes
+        is_ahead = (self.threaded or self.lookahead.ahead) and self.lookahead.certain and not self.only_whole_passes
         if is_ahead and (self._drew_inside or (self._drew_between and signs.may_buffer())):
             self._drew_inside = self._drew_between = False
             self.warn(AHEAD)

@@ -6,6 +6,7 @@ import sys
 import weakref
 from collections.abc import Callable, Mapping
 from functools import cache, partial
+from numbers import Integral
 from typing import Any, NamedTuple
 
 from keepstep.frameworks.arrays import is_a
@@ -23,6 +24,7 @@ NEW_ORDER = (
     "skipped. Use shuffle=True, a DistributedSampler, or a sampler with state_dict and load_state_dict"
 )
 _FORGETFUL = [f"torch.utils.data.sampler.{kind}Sampler" for kind in ("Random", "WeightedRandom", "SubsetRandom")]
+_EPOCHS = "keepstep_epochs"
 _TORCHDATA = "torchdata.stateful_dataloader.stateful_dataloader"
 BATCHES, LOADER = _SOURCES = "keepstep.data.Batches", f"{_TORCHDATA}.StatefulDataLoader"
 _loaders: weakref.WeakKeyDictionary[Any, _LoaderStates] = weakref.WeakKeyDictionary()
@@ -64,13 +66,17 @@ class Feeds:
         }
 
     def _generator_of(self, name: str) -> Any:
-        return self._loaders[name].generator_state() if name in self._loaders else None
+        """Of the loaders that share a generator, only the one that trains saves it."""
+        if (own := self._loaders.get(name)) is None:
+            return None
+        sharing = (other for other in self._loaders.values() if other.generator is own.generator)
+        return own.generator_state() if own is min(sharing, key=lambda other: other.feed.only_whole_passes) else None
 
     def resume(self, state: Mapping[str, Any]) -> None:
         for name in state.keys() & self.by_name.keys():
             self.by_name[name].lookahead.learned = state[name]["ahead"]
             if name in self._loaders:
-                self._loaders[name].restore_generator(state[name]["generator"])
+                self._loaders[name].restore_generator(state[name].get("generator"))
             if state[name]["guessed"]:
                 self.warn(name, GUESSED)
 
@@ -111,20 +117,35 @@ class _LoaderStates:
         started = loader._iterator is not None and not loader._initial_iter_for_state_dict
         self._early: Callable[[], Any] = weakref.ref(loader._iterator) if started else lambda: None
         _loaders[loader], loader.state_dict = self, self._state_dict
-        if loader.num_workers:
-            loader.collate_fn = WatchedCollate(loader.collate_fn, lambda: feed.warn(IN_WORKERS))
-        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+        self.generator, self._restored_generator = loader.generator, None
+        loader._get_iterator = self._first_iterator
+        sampler = _sampler_of(loader)
         if is_a(sampler, *_FORGETFUL) and not hasattr(sampler, "state_dict"):
             feed.warn(NEW_ORDER)
 
+    def _first_iterator(self) -> Any:
+        """Create the loader's first iterator, with workers that report their draws."""
+        loader: Any = self._loader()
+        del loader._get_iterator
+        collate = loader.collate_fn
+        loader.collate_fn = WatchedCollate(collate, lambda: self.feed.warn(IN_WORKERS)) if loader.num_workers else collate
+        try:
+            iterator = loader._get_iterator()
+        finally:
+            loader.collate_fn = collate
+        if self._restored_generator is not None:
+            self.generator.set_state(self._restored_generator)
+        return iterator
+
     def lagging(self) -> _After | None:
         """Return the loader as training has left it, or None if it has not moved since."""
-        return self._states.get(self.feed.used()) if self.feed.threaded or self.feed.used() < self.feed.handed_out else None
+        may_move = self.feed.threaded and not self.feed.only_whole_passes  # else only the loader itself knows that its pass has ended
+        return self._states.get(self.feed.used()) if may_move or self.feed.used() < self.feed.handed_out else None
 
     def _state_dict(self) -> Any:
         loader: Any = self._loader()
         after = self.lagging()
-        return type(loader).state_dict(loader) if after is None else after.state
+        return type(loader).state_dict(loader) | _epochs(loader) if after is None else after.state
 
     def generator_state(self) -> Any:
         after = self.lagging()
@@ -133,12 +154,16 @@ class _LoaderStates:
     def restore_generator(self, state: Any) -> None:
         """torchdata restores the loader's ``generator`` without the seed that each epoch draws, so later epochs would get another order."""
         loader: Any = self._loader()
-        if state is not None and loader.generator is not None:
-            type(loader).state_dict(loader)  # creates the iterator, which draws
-            loader.generator.set_state(state)
+        if state is None or self.generator is None:
+            return
+        if loader._iterator is None:  # creating it will draw
+            self._restored_generator = state
+        else:
+            self.generator.set_state(state)
 
     def _remember(self, number: int, iterator: Any) -> None:
-        self._states[number] = _After(copied(iterator.state_dict()), iterator._num_yielded, _generator_state(self._loader()))
+        loader = self._loader()
+        self._states[number] = _After(copied(iterator.state_dict()) | _epochs(loader), iterator._num_yielded, _generator_state(loader))
 
     def fetch(self, iterator: Any, fetch: Callable[[Any], Any]) -> Any:
         feed = self.feed
@@ -149,8 +174,6 @@ class _LoaderStates:
         self._early = lambda: None
         if not feed.handed_out:
             self._remember(0, iterator)
-            if isinstance(loader.collate_fn, WatchedCollate):  # the workers of one epoch are enough
-                loader.collate_fn = loader.collate_fn.collate
         feed.begin_fetch()
         try:
             batch = fetch(iterator)
@@ -163,6 +186,30 @@ class _LoaderStates:
             del self._states[number]
         feed.hand_out(batch)
         return batch
+
+
+def _sampler_of(loader: Any) -> Any:
+    return getattr(loader.batch_sampler, "sampler", loader.sampler)
+
+
+def _epoch_holders(loader: Any) -> dict[str, Any]:
+    holders = {"sampler": _sampler_of(loader), "batch_sampler": loader.batch_sampler, "dataset": loader.dataset}
+    return {name: one for name, one in holders.items() if hasattr(type(one), "set_epoch")}
+
+
+def _epochs(loader: Any) -> dict[str, Any]:
+    """Return an addition to the loader's state: what the script has passed to ``set_epoch``, which decides the order."""
+    epochs = {name: getattr(one, "epoch", None) for name, one in _epoch_holders(loader).items()}
+    epochs = {name: int(epoch) for name, epoch in epochs.items() if isinstance(epoch, Integral)}
+    return {_EPOCHS: epochs} if epochs else {}
+
+
+def begin_restored_epoch(loader: Any, state: Mapping[str, Any]) -> None:
+    """Create the iterator of a loader that has loaded ``state``. Call it before restoring the global generators, because that draws."""
+    for name, epoch in state.get(_EPOCHS, {}).items():  # the script calls set_epoch too late for this iterator
+        if name in (holders := _epoch_holders(loader)):
+            holders[name].set_epoch(epoch)
+    loader.state_dict()
 
 
 def _generator_state(loader: Any) -> Any:

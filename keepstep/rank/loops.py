@@ -51,8 +51,10 @@ class Epochs(NamedTuple):
     work: range  # lines
 
 
-def find_epochs(calls: Sequence[tuple[str, int, Collection[int]]]) -> Epochs | None:
-    """``calls`` lead to ``run.step``, innermost first: (source, line, lines of loops over stages). Return None for any other shape."""
+def find_epochs(calls: Sequence[tuple[str, int, Collection[int]]], even_without_work: bool = False) -> Epochs | None:
+    """``calls`` lead to ``run.step``, innermost first: (source, line, lines of loops over stages). Return None for any other shape.
+
+    ``even_without_work``: also return a ``for`` over epochs that has none. Its ``work`` is empty."""
     inner: tuple[int, range, str] | None = None
     work: list[tuple[int, range]] = []
     for number, (source, line, over_stages) in enumerate(calls):
@@ -65,7 +67,10 @@ def find_epochs(calls: Sequence[tuple[str, int, Collection[int]]]) -> Epochs | N
                     return None
                 if inner is not None:
                     lines = [found for call, found in work if call == work[-1][0]]
-                    return Epochs(*inner, work[-1][0], range(lines[0].start, lines[-1].stop)) if work else None
+                    if work:
+                        return Epochs(*inner, work[-1][0], range(lines[0].start, lines[-1].stop))
+                    is_counted = even_without_work and isinstance(parent, ast.For)
+                    return Epochs(*inner, inner[0], range(inner[1].start, inner[1].start)) if is_counted else None
                 counts = isinstance(parent, ast.For) and _name(parent.iter) == "range"
                 inner = number, _lines(parent), getattr(getattr(parent, "target", None), "id", "") if counts else ""
     return None

@@ -52,6 +52,7 @@ from keepstep.frameworks.pytorch.sharded import (
 )
 from keepstep.frameworks.pytorch.timing import Timing
 from keepstep.frameworks.pytorch.wrapping import uncompiled, unwrap
+from keepstep.position.sources import begin_restored_epoch
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
 from keepstep.snapshot.tree import StateError
@@ -329,7 +330,7 @@ def load(part: Any, state: Any) -> Any:
         return part
     loaded = load_into(part, state)
     if isinstance(part, DataLoader):
-        part.state_dict()  # creates the iterator now, before the random generators are restored, because that draws from them
+        begin_restored_epoch(part, state)
     return loaded
 
 

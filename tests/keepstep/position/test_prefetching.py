@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
+from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 from keepstep.data import Batches
 from keepstep.frameworks.plain import Plain
@@ -26,6 +27,7 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
 from keepstep.snapshot.slots import holdings
+from tests.keepstep.frameworks.test_changing_parts import torch_run
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 ROWS = torch.arange(28.0)  # seven batches of four
@@ -302,6 +304,7 @@ def jittered(batches: Any) -> Iterator[Any]:
 def test_random_numbers_that_no_snapshot_sees_are_reported(shm: Path, draw: Any, workers: int, wrap: Wrap, warning: str) -> None:
     run, data = start(shm, 0), StatefulDataLoader(Noisy(draw), 4, shuffle=True, num_workers=workers)
     run.restore(data=data)
+    assert data.collate_fn is torch.utils.data.default_collate
     for _batch in itertools.islice(wrap(data), 4):
         torch.rand(1)  # dropout
         run.step()
@@ -311,3 +314,42 @@ def test_random_numbers_that_no_snapshot_sees_are_reported(shm: Path, draw: Any,
 def test_a_sampler_that_forgets_its_order_is_reported(shm: Path) -> None:
     start(shm, 0).restore(data=StatefulDataLoader(ROWS, 4, sampler=torch.utils.data.WeightedRandomSampler([1.0] * 28, 28)))
     assert "The sampler of data cannot save its order" in warnings(shm)
+
+
+@pytest.mark.parametrize("kind", [torch.utils.data.DistributedSampler, StatefulDistributedSampler])
+@pytest.mark.parametrize("wrap", [iter, threaded])
+def test_a_later_epoch_resumes_in_the_order_that_set_epoch_gave_it(shm: Path, kind: Any, wrap: Wrap) -> None:
+    def samples(restored: int | None, last: int) -> list[Any]:
+        run, sampler, trained = torch_run(shm, restored), kind(ROWS, num_replicas=1, rank=0), []
+        run.restore(data=(loader := StatefulDataLoader(ROWS, 4, sampler=sampler)))
+        for epoch in itertools.count(run.steps // 7):
+            sampler.set_epoch(epoch)
+            for batch in wrap(loader):
+                trained.append(batch.tolist())
+                run.step()
+                if run.steps == last:
+                    return trained
+        raise AssertionError
+
+    undisturbed = samples(None, 17)
+    for slot in shm.glob("snap-*"):
+        slot.unlink()
+    assert samples(None, 10) + samples(10, 14) == undisturbed[:14]
+    assert newest(shm) == 13  # from the end of an epoch, the loop would skip a whole one
+    assert samples(13, 17) == undisturbed[13:]
+
+
+def test_validation_may_share_the_generator_of_training(shm: Path) -> None:
+    def samples(restored: int | None, last: int) -> list[Any]:
+        run, generator, trained = torch_run(shm, restored), torch.Generator().manual_seed(1), []
+        held_out, data = (StatefulDataLoader(ROWS, 4, shuffle=shuffle, generator=generator) for shuffle in (False, True))
+        run.restore(data=data, held_out=held_out)
+        while True:
+            for batch in data:
+                trained.append(batch.tolist())
+                run.step()
+                if run.steps == last:
+                    return trained
+            list(threaded(held_out))
+
+    assert samples(None, 10) + samples(10, 24) == samples(None, 24)
