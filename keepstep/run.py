@@ -177,10 +177,7 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
             raise RuntimeError(f"keepstep.start: this script needs `framework: {framework}` and `strategy: {strategy}` in the job spec")
         environment = replace(environment, strategy=strategy)
     adapter = adapter_of(framework or environment.framework, environment.strategy)
-    for text in untested_libraries() if environment.place.rank == 0 else ():  # before the first call that such a version may break
-        print(f"keepstep: {text}", file=sys.stderr, flush=True)
-        if environment.shm:
-            leave_note(environment.shm, 0, EventReason.UNTESTED_VERSION, text, text)
+    _warn_about_versions(environment)  # before the first call that such a version may break
     if serves(environment.role) and issubclass(adapter, Serves):
         _serve(adapter, environment)
     if environment.trial:
@@ -192,6 +189,14 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
     _started._session.install_handlers()
     os.register_at_fork(after_in_child=_forget_in_child)
     return _started
+
+
+def _warn_about_versions(environment: RankConfig) -> None:
+    for text in sorted(set(untested_libraries()) - _untested) if environment.place.rank == 0 else ():
+        _untested.add(text)
+        print(f"keepstep: {text}", file=sys.stderr, flush=True)
+        if environment.shm:
+            leave_note(environment.shm, 0, EventReason.UNTESTED_VERSION, text, text)
 
 
 def _forget_in_child() -> None:
@@ -211,12 +216,15 @@ def _serve(adapter: type[Serves], environment: RankConfig) -> NoReturn:
 
 
 _started: Run | None = None
+_untested: set[str] = set()  # warnings that were given
 exit_code = 0  # see ``mark_failed``
 
 
 def current_or_start(framework: str) -> Run:
     """Return this process's run, and start it unless the script has. For integrations with training loops."""
-    return _started or _start(framework, None, may_seed=False)  # by now, the script has set its own seeds
+    run = _started or _start(framework, None, may_seed=False)  # by now, the script has set its own seeds
+    _warn_about_versions(run._session.environment)  # it may have imported the trainer after keepstep.start()
+    return run
 
 
 def mark_failed(code: int) -> None:

@@ -17,6 +17,8 @@ TESTED = {
     "jax": "0.10",
 }
 _ALIASES = {"pytorch_lightning": "lightning"}
+# Scripts use these for other things too. Only our callbacks touch their internals.
+_CALLBACKS = {"lightning": "keepstep.lightning", "transformers": "keepstep.transformers", "accelerate": "keepstep.transformers"}
 UNTESTED = (
     "This job uses {module} {version}, but KeepStep is tested only with {tested}.x and relies on its internals. A restart may fail or "
     "differ from an undisturbed run. Install {module}=={tested}.*, or check your script with `keepstep study resume`"
@@ -26,7 +28,10 @@ UNTESTED = (
 def untested_libraries() -> Iterator[str]:
     """Yield a warning for each library that the script has imported in another version. It imports none itself."""
     for module in (*TESTED, *_ALIASES):
-        tested = TESTED[_ALIASES.get(module, module)]
+        library = _ALIASES.get(module, module)
+        if _CALLBACKS.get(library, module) not in sys.modules:
+            continue
+        tested = TESTED[library]
         version = getattr(sys.modules.get(module), "__version__", None)
         if version is not None and not f"{version}.".startswith(f"{tested}."):
             yield UNTESTED.format(module=module, version=version, tested=tested)
