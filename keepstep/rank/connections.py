@@ -9,6 +9,7 @@ import contextlib
 import errno
 import functools
 import os
+import re
 import socket
 import struct
 from collections.abc import Iterator
@@ -107,11 +108,14 @@ def own_sockets() -> Iterator[socket.socket]:
 
 
 def is_own_address(address: Address) -> bool:
-    """Whether the address belongs to this machine: then the route to it starts at the same address, or in loopback."""
+    """Whether the address belongs to this machine."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as one:
-        one.connect((str(address), 9))  # sends nothing
-        return address.is_loopback or end_of(one.getsockname())[0] == address
-    return address.is_loopback
+        one.bind((str(address), 0))  # fails for other machines, unless the operator has set ip_nonlocal_bind
+        if address.version == 4 and not address.is_loopback:
+            with open("/proc/net/fib_trie") as routes:
+                return re.search(rf" {re.escape(str(address))}\n(?: +/.*\n)*? +/32 host LOCAL", routes.read()) is not None
+        return True
+    return False
 
 
 def was_reset(one: socket.socket) -> bool:

@@ -142,3 +142,4 @@ class CheckpointState:
     read_back: str | None = None  # URL of the last checkpoint that was read back, whatever its result
     copies_fail: bool = False  # reported once, until copies work again
     last_problem: str | None = None  # why the final state is not in storage
+    last_tries: int = 0  # failed writes of the final checkpoint

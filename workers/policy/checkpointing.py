@@ -240,8 +240,9 @@ def _take_failure(group: Group, failed: Failed, now: float) -> Group:
             if not failed.unwanted:
                 failures = group.checkpointing.failures + 1
                 group = _note(group, failures=failures, retry_at=now + pause(failures))
-            if last and not (failed.agent_died and group.checkpointing.failures < LAST_TRIES):
-                group = _note(group, last_problem=text)
+            if last:
+                tries = group.checkpointing.last_tries + 1
+                group = _note(group, last_tries=tries, last_problem=None if failed.agent_died and tries < LAST_TRIES else text)
             return group.say(now, EventReason.CHECKPOINT_FAILED, text)
         case TryRestore(url, step):
             text = f"step {step}: the restore test did not finish: {failed.problem}"

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from ipaddress import ip_address
 from pathlib import Path
 
 import psutil
@@ -128,6 +129,12 @@ def test_a_stranger_at_a_port_without_a_gate_is_reported(tmp_path: Path) -> None
             report_strangers_at(tmp_path, {port: 3})
     ((rank, reason, text),) = notes(tmp_path, ()).values()
     assert (rank, reason, text.startswith(f"user {NOBODY} of this machine connected")) == (3, "StrangerConnected", True)
+
+
+def test_every_address_of_this_machine_is_its_own() -> None:
+    mine = [one.address for card in psutil.net_if_addrs().values() for one in card if one.family == socket.AF_INET]
+    assert all(connections.is_own_address(ip_address(address)) for address in (*mine, "127.3.2.1"))
+    assert not connections.is_own_address(ip_address("203.0.113.77"))
 
 
 def test_strangers_cannot_flood_the_events(tmp_path: Path) -> None:
