@@ -174,7 +174,7 @@ def split_keys(text: str) -> tuple[str, ...]:
         try:
             Fernet(key)
         except ValueError:
-            raise ValueError(f"key {number} of {len(keys)} must be 32 random bytes in URL-safe base64, 44 characters") from None
+            raise ValueError(f"key {number} must be 32 random bytes in URL-safe base64, 44 characters") from None
     if not keys:
         raise ValueError("must contain at least one key")
     return keys

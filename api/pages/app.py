@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fastapi import APIRouter, Depends, FastAPI
 
-from api.pages import assets, error_pages, forms, polling, rendering
+from api.pages import assets, error_pages, forms, polling, rendering, time_zone
 from api.pages.routes import job, job_actions, job_list, log, login, nodes, submit
 
 ROUTERS: tuple[APIRouter, ...] = (
@@ -23,6 +23,7 @@ def install(app: FastAPI) -> None:
     rendering.compile_templates()
     error_pages.install(app)
     app.add_middleware(polling.PollCache, clock=app.state.control.clock)
+    app.add_middleware(time_zone.ReaderZone)  # runs before the cache
     for router in (assets.router, login.public):
         app.include_router(router, include_in_schema=False)
     for router in ROUTERS:

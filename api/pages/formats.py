@@ -1,12 +1,14 @@
-"""Formats numbers, times and money for people. PURE.
+"""Formats numbers, times and money for people.
 
-Invariants: an unknown value (None) becomes empty text, never 0; times are UTC.
+Invariants: an unknown value (None) becomes empty text, never 0; times are in the reader's zone.
 """
 
 from __future__ import annotations
 
 import math
 from datetime import UTC, datetime
+
+from api.pages.time_zone import ZONE
 
 MINUTE, HOUR, DAY = 60, 3600, 86400
 LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()  # the estimate of a very slow job can be later than any date
@@ -59,11 +61,22 @@ def duration(seconds: float | None) -> str:
     return f"{hours} h" if hours < 48 else f"{hours // 24:,} d {hours % 24} h".removesuffix(" 0 h")
 
 
+def local(at: float) -> datetime:
+    """Return a Unix time in the reader's zone."""
+    return datetime.fromtimestamp(min(at, LAST_TIME), ZONE.get())
+
+
+def zone(at: float) -> str:
+    """Return the name of the reader's zone at a Unix time: UTC, CET."""
+    return f"{local(at):%Z}"
+
+
 def when(at: float | None, now: float, seconds: bool = False) -> str:
     """Return a Unix time as 02:14 today, Tue 15:35 in the coming days, else Dec 20 17:48. Distant times have a year and no clock."""
     if at is None:
         return ""
-    time, days = datetime.fromtimestamp(min(at, LAST_TIME), UTC), at // DAY - now // DAY
+    time = local(at)
+    days = (time.date() - local(now).date()).days
     clock = f"{time:%H:%M:%S}" if seconds else f"{time:%H:%M}"
     if days == 0:
         return clock

@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from datetime import tzinfo
 
 from fastapi import Request
 from starlette.datastructures import Headers
@@ -17,6 +18,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from api.pages.compression import Compressed
 from api.pages.rendering import is_poll
+from api.pages.time_zone import ZONE
 from api.server import auth
 from orchestrator.ports import Clock
 from orchestrator.principal import Principal
@@ -26,7 +28,7 @@ MIN_AGE_S, MAX_AGE_S = 1.9, 30.0  # the script polls every 2 s, so a single tab 
 CPU_SHARE = 0.02  # of one core, for rendering all watched pages
 WATCHED_S = 5.0  # a page without a poll for this long is no longer open
 MAX_PAGES = 500
-Key = tuple[Principal, str, bytes]  # who asks, path and query
+Key = tuple[Principal, tzinfo, str, bytes]  # who asks, in which time zone, path and query
 
 
 def max_age_s(costs_s: Iterable[float]) -> float:
@@ -57,7 +59,7 @@ class PollCache:
         if scope.get("method") != "GET" or scope["path"] in auth.OPEN or not auth.PAGES.match(scope["path"]):
             await self._app(scope, receive, send)
             return
-        request, key = Request(scope), (auth.principal_of(scope), scope["path"], scope["query_string"])
+        request, key = Request(scope), (auth.principal_of(scope), ZONE.get(), scope["path"], scope["query_string"])
         if not is_poll(request):
             self._pages.pop(key, None)  # this tab's first poll must not get older data
             await self._app(scope, receive, send)

@@ -12,7 +12,10 @@ from api.pages import assets, formats
 from api.server import sessions
 
 POLL = "KeepStep-Poll"  # request header of the script's polls
-FILTERS = (formats.count, formats.plural, formats.number, formats.percent, formats.money, formats.duration, formats.when, formats.ago)
+FILTERS = (
+    formats.count, formats.plural, formats.number, formats.percent, formats.money, formats.duration, formats.when, formats.ago,
+    formats.zone,
+)  # fmt: skip
 TEMPLATES = Environment(
     loader=PackageLoader("api.pages"), autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True, auto_reload=False
 )

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial, wraps
 from inspect import iscoroutinefunction
 from typing import Any, ParamSpec, TypeVar
@@ -45,7 +46,7 @@ class Threads:
         """Like ``ask``, with another time limit in seconds."""
         try:
             async with asyncio.timeout(limit_s):
-                return await asyncio.get_running_loop().run_in_executor(self._pool, self._run, call)
+                return await asyncio.get_running_loop().run_in_executor(self._pool, copy_context().run, self._run, call)
         except (OSError, ImportError) as error:  # ImportError: the storage driver is not installed
             raise Unavailable(f"{self._what}: {str(error) or f'no answer within {limit_s:g} s'}") from error
 
@@ -60,7 +61,7 @@ class Threads:
 
     async def run(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
         """Run ``call`` in a thread without a time limit. Raises Unavailable if it cannot start within ``ANSWER_S``."""
-        future = self._pool.submit(self._run, partial(call, *args, **options))
+        future = self._pool.submit(copy_context().run, self._run, partial(call, *args, **options))
         waiting = asyncio.wrap_future(future)
         try:
             done, _ = await asyncio.wait([waiting], timeout=ANSWER_S)

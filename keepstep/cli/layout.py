@@ -38,6 +38,20 @@ def longest_word(texts: Iterable[str]) -> int:
     return max((cell_len(word) for text in texts for word in re.findall(_WORD, text)), default=0)
 
 
+def fitting(columns: Sequence[str], rows: Sequence[Sequence[str]], width: int | None, optional: Sequence[str]) -> list[int]:
+    """Return the positions of the columns that let each row fit on one line. ``optional`` columns are added in that order, if they have
+    room. Returns all columns if even the others do not fit."""
+    widths = {name: GAP + max(map(cell_len, cells)) for name, *cells in zip(columns, columns, *rows, strict=True)}
+    kept = {name for name in columns if name not in optional}
+    if width is None or (room := width + GAP - sum(widths[name] for name in kept)) < 0:
+        return [*range(len(columns))]
+    for name in optional:
+        if name in widths and widths[name] <= room:
+            kept.add(name)
+            room -= widths[name]
+    return [at for at, name in enumerate(columns) if name in kept]
+
+
 class Table:
     """A table whose rows take several lines if they exceed ``width`` cells (None: no limit). Columns in ``cut`` are shortened first. The
     last column may wrap."""

@@ -129,7 +129,7 @@ def _reachability(d: JobDecision, presence: Presence) -> str | None:
     if d.now - since < UNREACHABLE_S:
         d.look_again(since + UNREACHABLE_S)
         return None
-    return f"unreachable, last seen {datetime.fromtimestamp(since, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    return f"unreachable, last seen {datetime.fromtimestamp(since, UTC):%b %-d at %H:%M:%S} UTC"
 
 
 def _is_over(d: JobDecision, view: GroupView) -> bool:

@@ -37,6 +37,12 @@ class Pace:
     ranks: int = 0
     opened_at: float = 0.0  # of the counted timesheet; a coordinator that finds no saved state opens a new one
 
+    @property
+    def steps_per_second(self) -> float | None:
+        """The speed of recent steps, without pauses and interruptions; None until enough were measured."""
+        recent = self.recent
+        return recent.steps / recent.stepping_s if self.total.steps >= MIN_STEPS and min(recent.steps, recent.stepping_s) > 0 else None
+
     def seconds_for(self, steps: int) -> float | None:
         """Return how long more steps will take; None until enough were measured.
 

@@ -9,6 +9,7 @@ Invariants
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
@@ -47,8 +48,13 @@ class Room:
     def _parts(self) -> tuple[float, float, float]:
         return (self.cpus, self.gpus, self.memory_gb)
 
-    def __str__(self) -> str:
-        return f"({self.cpus:g} CPU, {self.gpus:g} GPU, {self.memory_gb:.4g} GiB)"
+    def in_words(self, need: Room) -> str:
+        """Return "2 CPUs, 1 GPU and 6.2 GiB of memory", with GPUs only if ``need`` has some.
+
+        Memory other than the needed amount is rounded down, so too little never looks like enough."""
+        memory = self.memory_gb if self.memory_gb == need.memory_gb else math.floor(10 * (self.memory_gb + _ROUNDING)) / 10
+        gpus = f", {_count(self.gpus, 'GPU')}" if need.gpus else ""
+        return f"{_count(self.cpus, 'CPU')}{gpus} and {memory:g} GiB of memory"
 
 
 @dataclass(frozen=True)
@@ -225,22 +231,28 @@ def _hold(table: NDArray[np.float64], need: Room) -> NDArray[np.bool_]:
     return np.asarray((table + _ROUNDING >= _column(need)).all(axis=0))
 
 
+def _count(amount: float, noun: str) -> str:
+    return f"{amount:g} {noun}{'' if amount == 1 else 's'}"
+
+
 def _why(pool: Pool, need: Room, count: int, position: int) -> Waiting:
-    text, queue = f"needs {count} node{'s' if count > 1 else ''} x {need}", f"position {position} in the queue"
-    if not len(pool):
-        return Waiting(Reason.WAITING_FOR_NODES, f"{text}; no node is ready; {queue}")
+    reason, obstacle = _obstacle(pool, need, count)
+    wanted = f"{count} nodes, each" if count > 1 else "1 node"
+    return Waiting(reason, f"needs {wanted} with {need.in_words(need)}; {obstacle}; position {position} in the queue")
+
+
+def _obstacle(pool: Pool, need: Room, count: int) -> tuple[Reason, str]:
     able = pool.able(need)
+    if able < count and able == len(pool):
+        return Reason.WAITING_FOR_NODES, f"{_only(able, 'is', 'are')} ready"
     if able < count:
-        return Waiting(
-            Reason.WAITING_FOR_NODES,
-            f"{text}; only {able} of {len(pool)} ready nodes are large enough, even when idle; the largest has {pool.largest(free=False)}; "
-            f"{queue}",
-        )
-    fitting = pool.fitting(need)
-    if fitting >= count:
-        return Waiting(Reason.WAITING_FOR_ROOM, f"{text}; the free nodes are reserved for a job that has waited longer; {queue}")
-    return Waiting(
-        Reason.WAITING_FOR_ROOM,
-        f"{text}; {fitting} of {len(pool)} ready nodes have enough free; the node with the most room has {pool.largest(free=True)} free; "
-        f"{queue}",
-    )
+        largest = "" if able else f"; the largest has {pool.largest(free=False).in_words(need)}"
+        return Reason.WAITING_FOR_NODES, f"{_only(able, 'is', 'are')} large enough, even when idle{largest}"
+    if (fitting := pool.fitting(need)) >= count:
+        return Reason.WAITING_FOR_ROOM, "the free nodes are reserved for a job that has waited longer"
+    best = "" if fitting else f"; the node with the most room has {pool.largest(free=True).in_words(need)} free"
+    return Reason.WAITING_FOR_ROOM, f"{_only(fitting, 'has', 'have')} enough free{best}"
+
+
+def _only(nodes: int, singular: str, plural: str) -> str:
+    return f"only {_count(nodes, 'node')} {singular if nodes == 1 else plural}" if nodes else f"no node {singular}"

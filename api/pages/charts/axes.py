@@ -1,14 +1,14 @@
-"""Scales and round tick marks. PURE."""
+"""Scales and round tick marks."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from statistics import median_low
 
-from api.pages.formats import DAY
+from api.pages.formats import DAY, local
 
 INTERVALS_S = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200)
 TIME_TICKS = 8
@@ -52,12 +52,13 @@ def value_ticks(scale: Scale) -> list[float]:
 
 
 def time_ticks(scale: Scale) -> list[tuple[float, str]]:
-    """Return round Unix times with their labels in UTC. Midnight shows the date."""
+    """Return round Unix times with their labels in the reader's zone. Midnight shows the date."""
     least = (scale.high - scale.low) / TIME_TICKS
     interval = next((seconds for seconds in INTERVALS_S if seconds >= least), math.ceil(least / DAY) * DAY)
     clock = "%H:%M:%S" if interval < 60 else "%H:%M"
-    times = _multiples(scale, interval) or [scale.low]
-    return [(at, datetime.fromtimestamp(at, UTC).strftime(clock if at % DAY else "%b %-d")) for at in times]
+    ahead = (local(scale.high).utcoffset() or timedelta()).total_seconds()
+    times = _multiples(Scale(scale.low + ahead, scale.high + ahead), interval) or [scale.low + ahead]
+    return [(at - ahead, local(at - ahead).strftime(clock) if at % DAY else f"{datetime.fromtimestamp(at, UTC):%b %-d}") for at in times]
 
 
 def _multiples(scale: Scale, interval: float) -> list[float]:

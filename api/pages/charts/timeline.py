@@ -75,7 +75,7 @@ def draw(run: Timeline) -> Markup:
     }
     crosses = [_at(axis, at, SAVES_Y, '<path class="damaged" d="M-4 0l8 8m0-8l-8 8"/>') for at in run.damaged[:MARK_SLOTS]]
     parts = [*_time_grid(axis, height), _stretched(layers, height), *_bar_labels(run), *crosses, *_curve(run, height), *_marks(run)]
-    return Markup(f'<svg class="run" height="{height}" role="group" aria-label="The run over time, UTC">{"".join(parts)}</svg>')
+    return Markup(f'<svg class="run" height="{height}" role="group" aria-label="The run over time">{"".join(parts)}</svg>')
 
 
 def _stretched(layers: dict[str, str], height: int) -> str:

@@ -7,6 +7,16 @@ const away = document.getElementById("away");
 const parse = (html) => new DOMParser().parseFromString(html, "text/html");
 const get = (url, headers) => fetch(url, { headers, cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
 
+// Time zone: the server formats all times, so it needs the reader's zone.
+
+const zone = `keepstep_zone=${Intl.DateTimeFormat().resolvedOptions().timeZone}:${-new Date().getTimezoneOffset()}`;
+const hasZone = () => document.cookie.split("; ").includes(zone);
+if (!hasZone()) {
+  const looksRight = updated?.dataset.zone === "UTC" && zone.endsWith(":0");
+  document.cookie = `${zone}; path=/; max-age=31536000; samesite=lax`;
+  if (updated && !looksRight && hasZone() && !document.querySelector("main form[method=post]")) location.reload();
+}
+
 // Patching: nodes change in place, so they keep focus, scroll position and hover.
 
 function patch(node, wanted) {
@@ -62,7 +72,7 @@ function show(page) {
 
 let etag = "";
 let shownAt = Number(updated?.dataset.at);
-const clock = () => `${new Date(1000 * shownAt).toISOString().slice(11, 19)} UTC`;
+const clock = () => new Date(1000 * shownAt).toLocaleTimeString("en-GB", { timeZoneName: "short" });
 
 // Return what went wrong, or "".
 async function refresh() {

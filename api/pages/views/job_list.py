@@ -8,7 +8,8 @@ from dataclasses import dataclass
 
 from api.pages.charts.strips import rail
 from api.pages.formats import ago, count, plural
-from orchestrator.core.estimates import estimated_end, estimated_start
+from keepstep.client.speed import speed
+from orchestrator.core.estimates import estimated_end, estimated_start, steps_per_second
 from orchestrator.core.ledger.totals import Totals
 from orchestrator.core.model import Job
 from orchestrator.core.spec_sections import Resources
@@ -26,6 +27,7 @@ class Row:
     size: str
     rail: str
     progress: str
+    speed: str
     why: str
     ends_at: float | None
 
@@ -33,7 +35,8 @@ class Row:
 def row(job: Job, totals: Totals, incident_steps: Sequence[int], now: float) -> Row:
     goal = job.spec.success.steps
     picture = rail(job.step, goal, incident_steps) if goal and job.step is not None and not job.state.final else ""
-    return Row(job, totals, size(job.spec.resources), picture, progress(job), why(job, now), estimated_end(job, now))
+    pace = speed(steps_per_second(job))
+    return Row(job, totals, size(job.spec.resources), picture, progress(job), pace, why(job, now), estimated_end(job, now))
 
 
 def size(resources: Resources) -> str:

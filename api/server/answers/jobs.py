@@ -11,7 +11,7 @@ from keepstep.protocol.report import StepTimes
 from keepstep.reasons import Reason
 from orchestrator.core import job_warnings
 from orchestrator.core.bottleneck import mean_step
-from orchestrator.core.estimates import estimated_end, estimated_start
+from orchestrator.core.estimates import estimated_end, estimated_start, steps_per_second
 from orchestrator.core.lost_attempts import budgets
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.scheduling import Placement, Waiting
@@ -30,7 +30,7 @@ def job_answer(job: Job, warnings: Sequence[Event], folder: str, now: float) -> 
         budgets={kind.value: answers.Budget(used=used, limit=limit) for kind, (used, limit) in budgets(job, now).items()},
         world_size=job.spec.resources.world_size, created_at=utc(job.created_at), started_at=utc_or_none(job.started_at),
         ended_at=utc_or_none(job.ended_at), suspended_at=utc_or_none(job.suspended_at), checkpoint_step=job.checkpoint_step,
-        parent=job.parent, origin=_origin(job.origin), folder=folder,
+        parent=job.parent, origin=_origin(job.origin), folder=folder, steps_per_second=steps_per_second(job),
         warnings=[event_answer(warning) for warning in job_warnings.distinct(warnings)],
         unreachable_since=utc_or_none(job.unreachable_since), checkpoint_progress=_progress(job),
         estimated_end_at=utc_or_none(estimated_end(job, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -15,7 +15,7 @@ from keepstep.client.buckets import BUCKETS
 from keepstep.client.errors import BadInput
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Ledger, Totals
+    from keepstep.client.answers import Ledger, Totals, UsageGroup
 
 FAILURES = ("recovery", "repeated_steps")
 ROWS = 50
@@ -63,15 +63,27 @@ def usage(
         show.line("No job held any nodes in this time.")
     else:
         show.facts([("time", f"from {since or 'the first job'} until {until or 'now'}"), *_summary(report["total"])])
-        unit, rows = _unit(report["total"]), []
-        for group in report["items"]:
-            name, waste = " ".join(filter(None, (group["key"], group["name"]))) or "(no label)", group["largest_waste"]
-            rows.append((name, *_cells(group, unit), waste and BUCKETS.get(waste["kind"], waste["kind"])))
         print()
-        show.table([group_by.removeprefix("label:").upper(), *_columns(unit), "LARGEST WASTE"], rows)
+        _groups(report["items"], group_by, _unit(report["total"]))
         if report["next_cursor"] is not None:
             show.remark(f"only the first {limit} rows are shown; raise --limit to see more")
-        _buckets(report["total"], unit)
+        _buckets(report["total"], _unit(report["total"]))
+
+
+def _groups(groups: Sequence[UsageGroup], group_by: str, unit: str) -> None:
+    rows = []
+    for group in groups:
+        names = (group["key"], group["name"]) if group_by == "job" else (group["key"] or "(no label)",)
+        waste = group["largest_waste"]
+        rows.append((*names, *_cells(group, unit), waste and BUCKETS.get(waste["kind"], waste["kind"])))
+    keys = ["JOB ID", "NAME"] if group_by == "job" else [group_by.removeprefix("label:").upper()]
+    show.listing([*keys, *_columns(unit), "LARGEST WASTE"], rows, ("GOODPUT", "LOST TO FAILURES", "LARGEST WASTE", "JOB ID"))
+
+
+def in_short(totals: Totals) -> str:
+    """Return cost and goodput in one line; empty if no nodes were held."""
+    goodput = _percent(totals["goodput"])
+    return dict(_summary(totals))["cost"] + (f"; goodput {goodput}" if goodput else "") if totals["held_seconds"] else ""
 
 
 def _csv_row(group: Mapping[str, Any]) -> list[Any]:

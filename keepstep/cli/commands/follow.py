@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -41,11 +41,21 @@ def follow(
     return state
 
 
+def in_time_order(events: Iterable[Event]) -> list[Event]:
+    """Sort events. The server lists them as they arrive, and those of nodes arrive late."""
+    return sorted(events, key=lambda event: event["at"])
+
+
 def follow_events(client: Client, job: Job, as_json: bool = False) -> None:
     """Print new events until the job ends. Ctrl-C works as in ``follow``."""
     with _detachable("events", job):
+        past = [] if as_json else in_time_order(client.events(job["id"]))
+        for known in past:
+            _print_event(StreamEvent("event", dict(known), ""), as_json)
+        shown = {known["id"] for known in past}
         for event in client.follow_events(job, _remark_outage):
-            _print_event(event, as_json)
+            if event.data.get("id") not in shown:
+                _print_event(event, as_json)
 
 
 def _warnings(client: Client, job: Job) -> list[Event]:

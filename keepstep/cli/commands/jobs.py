@@ -5,7 +5,6 @@ Modules that read and pack job files are imported where they are used, so that t
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, cast
 
@@ -13,11 +12,13 @@ import typer
 
 from keepstep.cli.commands import show
 from keepstep.cli.commands.follow import follow
+from keepstep.cli.commands.job_facts import job_facts
 from keepstep.cli.commands.options import AsJson, JobRef, SpecFile, StateDir, connect
 from keepstep.client.client import Client
 from keepstep.client.drills import FAULTS
 from keepstep.client.errors import BadInput
 from keepstep.client.exposed_secrets import exposed
+from keepstep.client.speed import speed
 from keepstep.frameworks.registry import strategy_of
 
 if TYPE_CHECKING:
@@ -153,16 +154,22 @@ def ls(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """List jobs, newest first."""
+    """List jobs, newest first.
+
+    A narrow terminal leaves out columns. To see all of them, pipe the output: `keepstep ls | cat`.
+    """
     jobs = connect(state_dir).list(cast("JobState | None", state and state.upper()), label or (), limit)
     if as_json:
         show.items_as_json(jobs)
-    else:
-        show.table(
-            ["ID", "NAME", "STATE", "REASON", "STEP", "RESTARTS", "AGE", "ETA"],
-            [[j["id"], j["name"], j["state"], j["reason"], j["step"], j["restarts"], show.age(j["created_at"]), _eta(j)] for j in jobs],
-            cut=("NAME", "REASON"),
-        )
+        return
+    rows = [
+        [j["id"], j["name"], j["state"], j["reason"], j["step"], speed(j["steps_per_second"]), j["restarts"], show.age(j["created_at"]),
+         _eta(j)]
+        for j in jobs
+    ]  # fmt: skip
+    names_repeat = len({job["name"] for job in jobs}) < len(jobs)
+    first = ("ID", "SPEED", "STEP", "ETA") if names_repeat else ("SPEED", "STEP", "ETA", "ID")
+    show.listing(["ID", "NAME", "STATE", "REASON", "STEP", "SPEED", "RESTARTS", "AGE", "ETA"], rows, (*first, "RESTARTS", "AGE", "REASON"))
 
 
 def _eta(job: Job) -> str | None:
@@ -171,33 +178,13 @@ def _eta(job: Job) -> str | None:
 
 
 def get(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Show a job."""
-    found = connect(state_dir).get(job)
+    """Show whether a job moves, when it will end, where it runs, and what it has cost."""
+    client = connect(state_dir)
+    found = client.get(job)
     if as_json:
         show.as_json(found)
     else:
-        _show(cast("dict[str, Any]", found))
-
-
-def _show(job: dict[str, Any]) -> None:
-    spec, need = job["spec"], job["spec"]["resources"]
-    names = ["step", "best_step", "checkpoint_step", "metrics", "restarts", "attempt", "generation", "parent", "origin", "folder"]
-    times = ["created_at", "started_at", "ended_at", "suspended_at", "unreachable_since", "estimated_start_at", "estimated_end_at"]
-    show.facts(
-        [(name, job[name]) for name in ("id", "name", "state", "reason", "message")]
-        + [("warning", f"{warning['reason']}: {warning['message']}") for warning in job["warnings"]]
-        + [(name, job[name]) for name in names]
-        + [("budgets", ", ".join(f"{kind} {b['used']} of {b['limit']}" for kind, b in job["budgets"].items()))]
-        + [("checkpoint_progress", job["checkpoint_progress"])]
-        + [("command", f"`{shlex.join(spec['command'])}`"), ("framework", spec["framework"]), ("strategy", spec["strategy"])]
-        + [
-            ("ranks", f"{job['world_size']} (nodes {need['nodes']} x processes {need['processes_per_node']})"),
-            ("priority", job["priority"]),
-            ("labels", job["labels"]),
-            ("secrets", ", ".join(spec["secrets"])),
-        ]
-        + [(name.removesuffix("_at"), show.when(job[name])) for name in times]
-    )
+        show.facts(job_facts(found, client.ranks(found["id"]), client.ledger(found["id"])))
 
 
 def cancel(

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TextIO
 
-from keepstep.cli.layout import GAP, INDENT, Table, longest_word, wrapped
+from keepstep.cli.layout import GAP, INDENT, Table, fitting, longest_word, wrapped
 from keepstep.cli.terminal import RESET, own, visible
 
 if TYPE_CHECKING:
@@ -78,6 +78,15 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], cut: Iterable[s
     _print([(text, _style(text)) for text in line] for row in texts for line in grid.lines(row))
 
 
+def listing(columns: Sequence[str], rows: Iterable[Sequence[Any]], optional: Sequence[str]) -> list[str]:
+    """Print a table with one line per row, and return the columns that it shows. A narrow terminal leaves out ``optional`` columns, of
+    which the first is the most important."""
+    texts = [[visible(cell(value)) for value in row] for row in rows]
+    kept = fitting(columns, texts, _width(sys.stdout), optional)
+    table(shown := [columns[at] for at in kept], [[row[at] for at in kept] for row in texts])
+    return shown
+
+
 def facts(pairs: Iterable[tuple[str, Any]]) -> None:
     """Print names and values, one pair a line."""
     known = [(name, visible(cell(value))) for name, value in pairs]
@@ -138,8 +147,12 @@ def cell(value: Any) -> str:
 
 
 def when(at: str | None) -> str | None:
-    """Format an API time in the local time zone."""
-    return None if at is None else datetime.fromisoformat(at).astimezone().strftime("%Y-%m-%d %H:%M:%S")
+    """Format an API time in the local time zone, such as `Nov 30 22:01:02`. Other years than this one are named."""
+    if at is None:
+        return None
+    time = datetime.fromisoformat(at).astimezone()
+    year = "" if time.year == datetime.now().year else f", {time.year}"
+    return f"{time:%b} {time.day}{year} {time:%H:%M:%S}"
 
 
 def age(at: str) -> str:

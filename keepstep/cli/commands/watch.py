@@ -8,7 +8,7 @@ import typer
 
 from keepstep.cli.commands import show
 from keepstep.cli.commands.follow import follow as follow_log
-from keepstep.cli.commands.follow import follow_events
+from keepstep.cli.commands.follow import follow_events, in_time_order
 from keepstep.cli.commands.options import AsJson, JobRef, Rank, StateDir, connect
 from keepstep.cli.terminal import Log
 
@@ -67,7 +67,7 @@ def events(
     else:
         show.table(
             ["AT", "REASON", "GEN", "MESSAGE"],
-            [[show.when(e["at"]), e["reason"], e["generation"], e["message"]] for e in items],
+            [[show.when(e["at"]), e["reason"], e["generation"], e["message"]] for e in in_time_order(items)],
         )
 
 
@@ -79,20 +79,26 @@ def incidents(job: JobRef, stacks: Stacks = False, as_json: AsJson = False, stat
     items = connect(state_dir).incidents(job)
     if as_json:
         show.items_as_json(items)
-    else:
-        show.table(
-            ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "SECONDS", "MESSAGE"],
-            [
-                [show.when(i["at"]), i["cause"], i["class"], i["blamed_rank"], i["action"], "unknown" if i["warnings"] else i["lost_steps"],
-                 i["restored_from"], i["recovery_seconds"], i["message"]]
-                for i in items
-            ],
-        )  # fmt: skip
-        for text in dict.fromkeys(f"{warning['reason']}: {warning['message']}" for i in items for warning in i["warnings"]):
-            show.line(text)
-        for incident in items if stacks else []:
-            for rank, text in incident["stacks"].items():
-                print(f"\ngeneration {incident['generation']}, rank {rank}:\n{text}")
+        return
+    shown = show.listing(
+        ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "SECONDS", "MESSAGE"],
+        [
+            [show.when(i["at"]), i["cause"], i["class"], i["blamed_rank"], i["action"], "unknown" if i["warnings"] else i["lost_steps"],
+             i["restored_from"], i["recovery_seconds"], i["message"]]
+            for i in items
+        ],
+        ("RANK", "LOST", "SECONDS", "ACTION", "FROM", "MESSAGE", "CLASS"),
+    )  # fmt: skip
+    if items and "MESSAGE" not in shown:
+        print()
+        show.line(f"Newest: {items[-1]['message']}")
+        if len(items) > 1:
+            show.line("`keepstep events JOB` describes the earlier ones.")
+    for text in dict.fromkeys(f"{warning['reason']}: {warning['message']}" for i in items for warning in i["warnings"]):
+        show.line(text)
+    for incident in items if stacks else []:
+        for rank, text in incident["stacks"].items():
+            print(f"\ngeneration {incident['generation']}, rank {rank}:\n{text}")
 
 
 def attempts(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:

@@ -82,6 +82,8 @@ class Job(TypedDict):
     """The last step that all ranks have finished."""
     best_step: int | None
     """The highest step that any rank has ever finished."""
+    steps_per_second: float | None
+    """Speed of recent steps, without pauses and restarts. null unless the job is training and has made a few steps."""
     metrics: dict[str, float | str]
     """Latest metrics from rank 0. NaN and infinity are strings."""
     restarts: int

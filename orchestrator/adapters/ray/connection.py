@@ -58,7 +58,7 @@ class Outage:
     proved_at: float | None = None
 
     def __str__(self) -> str:
-        return f"ray: disconnected since {time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime(self.since))}: {self.why}"
+        return f"ray: disconnected since {time.strftime('%b %-d at %H:%M:%S', time.gmtime(self.since))} UTC: {self.why}"
 
     @property
     def progress(self) -> str:

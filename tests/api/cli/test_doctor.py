@@ -84,7 +84,7 @@ def test_secrets_that_no_key_opens(settings: Settings) -> None:
     key.chmod(0o600)
     assert "does not have the key that encrypted them" in problems(settings)["secrets"]
     key.write_text("hunter2")
-    assert "key 1 of 1 must be" in problems(settings)["secrets"]
+    assert "key 1 must be" in problems(settings)["secrets"]
 
 
 def test_a_port_that_another_program_holds(settings: Settings, busy: int) -> None:

@@ -96,7 +96,7 @@ def test_a_sick_node_is_explained_in_80_columns(server: Running, cluster: SimClu
     sicken(server, cluster, evidence=PROSE)
     shown = in_terminal(*command.split())
     assert max(map(len, shown.splitlines())) <= 80
-    details = ["drained since 20", "checks it under load", "Reboot the node.", "`keepstep node clear node0 -r REASON`"]
+    details = ["drained since ", "checks it under load", "Reboot the node.", "`keepstep node clear node0 -r REASON`"]
     for text in ["node0", "drained", "GPU 0 fell off the bus.", *(details if "node" in command else ["`keepstep node list`"])]:
         assert text in " ".join(shown.split())
     sicken(server, cluster, message=EVIL, remedy=EVIL, evidence=EVIL, type=EVIL)

@@ -46,7 +46,7 @@ def test_a_key_file_that_cannot_be_used_refuses_secrets_and_nothing_else(server:
     (server.state_dir / "secrets.key").write_text("nonsense")
     status, problem = post(server, secrets={"TOKEN": VALUE})
     assert (status, problem["code"]) == (503, "unavailable")
-    assert "secrets.key: key 1 of 1 must be 32 random bytes" in problem["detail"]
+    assert "secrets.key: key 1 must be 32 random bytes" in problem["detail"]
     server.submit()
     server.control.reconciler.once()
 
@@ -173,7 +173,7 @@ def test_keys_come_from_the_setting_else_the_file(tmp_path: Path, monkeypatch: p
     monkeypatch.setenv("KEEPSTEP_SECRETS_KEY", f"{made[0]},{newer}")
     assert secrets_keys(load(tmp_path), make=True) == (*made, newer)
     monkeypatch.setenv("KEEPSTEP_SECRETS_KEY", f"{made[0]},too-short")
-    with pytest.raises(SettingsError, match=r"secrets_key: .*key 2 of 2 must be 32 random bytes") as error:
+    with pytest.raises(SettingsError, match=r"secrets_key: .*key 2 must be 32 random bytes") as error:
         load(tmp_path)
     assert "too-short" not in str(error.value)
     monkeypatch.delenv("KEEPSTEP_SECRETS_KEY")

@@ -86,7 +86,7 @@ def test_silence_is_reported_once_and_then_cleared() -> None:
     assert (step.job.unreachable_since, step.events) == (NOW, ())
     step = look(step.job, step.attempt, SILENT, now=NOW + 10)
     assert [e.reason for e in step.events] == ["Unreachable"]
-    assert "last seen 2027-01-15T08:00:00Z" in step.job.message
+    assert "last seen Jan 15 at 08:00:00 UTC" in step.job.message
     assert not look(step.job, step.attempt, SILENT, now=NOW + 70).changed
     back = look(step.job, step.attempt, seen(), now=NOW + 71)
     assert (short(back), back.job.unreachable_since) == ((S.RUNNING, "Training", A.ACTIVE), None)

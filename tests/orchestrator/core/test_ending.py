@@ -81,7 +81,7 @@ def test_a_suspended_job_says_why_its_last_state_was_not_saved(unsaved: str | No
 def test_a_silent_group_is_reported_once_while_it_ends() -> None:
     for wanted in (CANCEL, SUSPEND):
         step = look(running(**wanted, unreachable_since=NOW - 60), HALFWAY, SILENT)
-        assert "unreachable, last seen 2027-01-15T07:59:00Z" in step.job.message
+        assert "unreachable, last seen Jan 15 at 07:59:00 UTC" in step.job.message
         assert len(step.events) == 1
         assert not look(step.job, step.attempt, SILENT, now=NOW + 1).changed
 

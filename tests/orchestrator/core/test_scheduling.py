@@ -60,14 +60,17 @@ def test_why_one_waits() -> None:
     jobs = [want("a", cpus=2, created_at=1.0), want("b", nodes=2, cpus=2, memory_gb=2)]
     answers = schedule(jobs, {"a": NOW, "b": NOW}, [room("n1", 2), room("n2", 2)], NOW)
     assert answers["b"] == Waiting(
-        "WaitingForRoom",
-        "needs 2 nodes x (2 CPU, 0 GPU, 2 GiB); 1 of 2 ready nodes have enough free; "
-        "the node with the most room has (2 CPU, 0 GPU, 8 GiB) free; position 2 in the queue",
+        "WaitingForRoom", "needs 2 nodes, each with 2 CPUs and 2 GiB of memory; only 1 node has enough free; position 2 in the queue"
     )
     answers = schedule([want("a", cpus=9)], {"a": NOW}, TWO, NOW)
-    assert answers["a"].message.endswith(
-        "only 0 of 2 ready nodes are large enough, even when idle; the largest has (4 CPU, 0 GPU, 8 GiB); position 1 in the queue"
-    )
+    assert "; no node is large enough, even when idle; the largest has 4 CPUs and 8 GiB of memory; position 1" in answers["a"].message
+    assert "; only 2 nodes are ready; " in schedule([want("a", nodes=3)], {"a": NOW}, TWO, NOW)["a"].message
+
+
+def test_too_little_memory_never_looks_like_enough() -> None:
+    need = Room(1, 2, 6.28)
+    assert need.in_words(need) == "1 CPU, 2 GPUs and 6.28 GiB of memory"
+    assert Room(2, 0, 6.277).in_words(need) == "2 CPUs, 0 GPUs and 6.2 GiB of memory"
 
 
 def test_a_head_without_cores_gets_no_jobs() -> None:
@@ -148,7 +151,7 @@ def test_many_jobs_on_many_nodes_are_placed_as_one_by_one_would_be() -> None:
         answer = answers[each.id]
         if len(fitting) < count:
             assert isinstance(answer, Waiting)
-            assert f"{len(fitting)} of 80 ready nodes" in answer.message
+            assert (f"only {len(fitting)} node" if fitting else "no node") in answer.message
             continue
         assert isinstance(answer, Placement)
         assert [place.node_id for place in answer.nodes] == [name for _, name in fitting[:count]]

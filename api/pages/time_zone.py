@@ -1,0 +1,36 @@
+"""The reader's time zone. The script puts it into a cookie; without that, pages show UTC."""
+
+from __future__ import annotations
+
+import re
+from contextvars import ContextVar
+from datetime import UTC, timedelta, timezone, tzinfo
+from zoneinfo import ZoneInfo
+
+from starlette.requests import HTTPConnection
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+COOKIE = "keepstep_zone"
+_VALUE = re.compile(r"([\w/+-]{1,64}):(-?[0-9]{1,3})", re.ASCII)  # the zone's name, and its minutes ahead of UTC now
+ZONE: ContextVar[tzinfo] = ContextVar("zone", default=UTC)  # of the current request
+
+
+def zone_of(cookie: str) -> tzinfo:
+    if not (found := _VALUE.fullmatch(cookie)):
+        return UTC
+    try:
+        return ZoneInfo(found[1])
+    except (KeyError, ValueError, OSError):  # browsers use old names that many systems no longer know
+        return timezone(timedelta(minutes=int(found[2])))
+
+
+class ReaderZone:
+    """ASGI middleware that sets ``ZONE``."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http":
+            ZONE.set(zone_of(HTTPConnection(scope).cookies.get(COOKIE, "")))
+        await self._app(scope, receive, send)

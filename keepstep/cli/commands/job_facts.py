@@ -1,0 +1,85 @@
+"""What `keepstep get` says about a job."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from keepstep.cli.commands import costs, show
+from keepstep.client.speed import speed
+
+if TYPE_CHECKING:
+    from keepstep.client.answers import Job, Ledger, Rank
+
+MAX_NODES = 8  # to name
+Facts = Iterator[tuple[str, Any]]
+
+
+def job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str, Any]]:
+    """Return names and values, the most urgent first and without empty ones."""
+    spec, origin = job["spec"], job["origin"]
+    facts = [
+        ("job", f"{job['name']} ({job['id']})"),
+        ("state", job["state"]),
+        ("reason", ": ".join(filter(None, (job["reason"], job["message"])))),
+        *(("warning", f"{warning['reason']}: {warning['message']}") for warning in job["warnings"]),
+        *_progress(job, ranks),
+        *_times(job),
+        ("nodes", _nodes(job, ranks)),
+        ("cost", costs.in_short(ledger)),
+        *_recovery(job),
+        ("retry of", job["parent"]),
+        ("starts from", origin and f"step {origin['step']:,} of {origin['job_id']}"),
+        ("command", f"`{shlex.join(spec['command'])}`"),
+        ("framework", ", ".join(filter(None, (spec["framework"], spec["strategy"])))),
+        ("priority", str(job["priority"])),
+        ("labels", job["labels"]),
+        ("secrets", ", ".join(spec["secrets"])),
+        ("folder", job["folder"]),
+    ]
+    return [(name, value) for name, value in facts if value]
+
+
+def _progress(job: Job, ranks: Sequence[Rank]) -> Facts:
+    step, goal = job["step"], job["spec"]["success"]["steps"]
+    if step is not None:
+        share = f" of {goal:,} ({100 * step // goal} %)" if goal and step < goal else ""
+        earlier = f"; it had reached {best:,}" if job["restarts"] and (best := job["best_step"] or 0) > step + 1 else ""
+        yield "step", f"{step:,}{share}{earlier}"
+    # The speed is an average, so only the time of the last step shows that a job has stalled.
+    last = max(filter(None, (rank["step_at"] for rank in ranks)), default=None) if job["state"] == "RUNNING" else None
+    yield "speed", ", ".join(filter(None, (speed(job["steps_per_second"]), last and f"last step {show.age(last)} ago")))
+    yield "metrics", job["metrics"]
+
+
+def _times(job: Job) -> Facts:
+    past = {
+        "last seen": job["unreachable_since"], "submitted": job["created_at"], "started": job["started_at"],
+        "suspended": job["suspended_at"], "ended": job["ended_at"],
+    }  # fmt: skip
+    for name, at in past.items():
+        yield name, at and f"{show.when(at)} ({show.age(at)} ago)"
+    for name, at in (("will start", job["estimated_start_at"]), ("will end", job["estimated_end_at"])):
+        yield name, at and f"in about {show.until(at)} ({show.when(at)})"
+    if job["state"] == "RUNNING" and job["step"] is not None and not job["spec"]["success"]["steps"]:
+        yield "will end", "unknown; set `success.steps` in the job spec to get an estimate"
+
+
+def _nodes(job: Job, ranks: Sequence[Rank]) -> str:
+    """Name the nodes of the newest attempt, unless the job has left them to wait."""
+    names = [*dict.fromkeys(rank["node_name"] for rank in ranks)]
+    if not names or job["state"] in ("PENDING", "SUSPENDED"):
+        return ""
+    more = f" and {len(names) - MAX_NODES} more" if len(names) > MAX_NODES else ""
+    return f"{', '.join(names[:MAX_NODES])}{more} ({len(ranks)} rank{'s' * (len(ranks) > 1)})"
+
+
+def _recovery(job: Job) -> Facts:
+    if job["checkpoint_step"] is not None:
+        yield "checkpoint", f"step {job['checkpoint_step']:,}"
+    if saving := job["checkpoint_progress"]:
+        yield "saving", f"step {saving['step']:,}, {100 * saving['bytes'] // max(1, saving['total_bytes'])} % written"
+    yield "restarts", job["restarts"]
+    left = {kind: max(0, budget["limit"] - budget["used"]) for kind, budget in job["budgets"].items() if budget["used"]}
+    yield "restarts left", ", ".join(f"{count} for {kind}" for kind, count in left.items())

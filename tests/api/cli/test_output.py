@@ -1,0 +1,75 @@
+"""What people read: lists in an 80-column terminal, the facts of one job, and its events."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from keepstep.client import Client
+from keepstep.client.speed import speed
+from orchestrator.core.actions import JobStep
+from orchestrator.core.model import Event
+from orchestrator.core.states import JobState
+from tests.api.cli.test_cli import keepstep
+from tests.api.cli.test_columns import in_terminal
+from tests.api.conftest import Running
+from tests.api.pages.histories import trained
+
+LONG = "llama_70b_continued_pretraining_lr3e4_warmup2000_seed17"
+
+
+def table(header: str, *command: str) -> list[str]:
+    """Return the lines of the table that has ``header`` in its first line."""
+    shown = in_terminal(*command)
+    assert max(map(len, shown.splitlines())) <= 80
+    (found,) = (block for block in shown.split("\n\n") if header in block.partition("\n")[0])
+    return found.splitlines()
+
+
+@pytest.mark.parametrize("name", ["resnet", "resnet50-imagenet-baseline", LONG])
+def test_lists_have_one_line_per_row_and_whole_names(server: Running, name: str) -> None:
+    job = trained(server, text=name)
+    _, row = table("NAME", "ls")
+    assert (name in row.split(), "3.6 s/step" in row) == (True, True)
+    _, row = table("NAME", "usage")
+    assert name in row.split()
+    _, first, second = table("CAUSE", "incidents", job.id)
+    assert all(re.match(r"\w{3} \d+(, \d{4})? \d\d:\d\d:\d\d +hang ", line) for line in (first, second))
+    assert Client().incidents(job.id)[-1]["message"] in " ".join(in_terminal("incidents", job.id).split())
+
+
+def test_ids_tell_jobs_of_one_name_apart(server: Running) -> None:
+    ids = {trained(server, text=LONG[:40]).id for _ in range(2)}
+    assert {line.split()[0] for line in table("NAME", "ls")[1:]} == ids
+
+
+def facts(job: str) -> dict[str, str]:
+    return dict(re.split(r"  +", line, maxsplit=1) for line in keepstep("get", job).stdout.splitlines())
+
+
+def test_get_answers_the_first_questions(server: Running) -> None:
+    shown = facts(trained(server).id)
+    assert (shown["step"], shown["speed"]) == ("2,000 of 4,000 (50 %)", "3.6 s/step")
+    assert re.match(r"in about (119|120) min", shown["will end"])
+    assert shown["nodes"] == "gpu-0, gpu-1, gpu-2, gpu-3 (32 ranks)"
+    assert shown["cost"] == "200.00 GPU hours; goodput 72.0 %"
+
+
+def test_get_leaves_out_empty_fields(server: Running) -> None:
+    assert [*facts(server.submit()["id"])] == ["job", "state", "reason", "submitted", "command", "framework", "priority", "folder"]
+
+
+def test_only_a_job_that_trains_has_a_speed(server: Running) -> None:
+    jobs = trained(server), trained(server, state=JobState.RECOVERING), trained(server, unreachable_since=1.0)
+    assert [Client().get(job.id)["steps_per_second"] for job in jobs] == [pytest.approx(1 / 3.6), None, None]
+    assert [*map(speed, (None, 0.001, 38.31, 1234.5))] == ["", "1,000 s/step", "38.3 steps/s", "1,234 steps/s"]
+
+
+@pytest.mark.parametrize("options", [(), ("-f",)])
+def test_events_are_in_time_order(server: Running, options: tuple[str, ...]) -> None:
+    now = server.control.clock.now()
+    job = trained(server, state=JobState.FAILED, ended_at=now)
+    late = (Event(job.id, now, "Recovering", "the effect"), Event(job.id, now - 1, "Failure", "the cause"))
+    server.control.store.save_step(JobStep(job, None, late), server.control.leadership.require())
+    assert re.findall("the (cause|effect)", keepstep("events", job.id, *options).stdout) == ["cause", "effect"]
