@@ -4,7 +4,7 @@
 SHELL := /bin/bash
 PYTHON ?= $(firstword $(foreach name,python3.11 python3.12 python3.13 python3,$(shell command -v $(name) 2>/dev/null)))
 VENV := .venv
-FOR_TESTS := torch,lightning,transformers,tensorflow,jax,postgres,s3,tensorboard,dev
+FOR_TESTS := torch,lightning,transformers,tensorflow,jax,postgres,s3,tensorboard,dev,docs
 SERVER := ./deploy/server-package
 BIN := $(VENV)/bin
 # Two cores must do for tests; libraries that take all of them only slow each other down.
@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One worker more than cores, because many tests mostly wait.
 PARALLEL := -n 3 --dist worksteal
 
-.PHONY: setup demo test slow gpu test-hosts ci sim check audit bench bench-recovery bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages release clean
+.PHONY: setup demo test slow gpu test-hosts ci sim check audit docs reference bench bench-recovery bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -36,7 +36,7 @@ test-hosts: $(VENV)/.all  ## several machines made of Linux namespaces: systemd,
 	$(BIN)/python -m pytest tests/cluster/test_hosts.py tests/cluster/test_slurm.py $(ARGS)
 
 CI_BEGAN := $(or $(CI_BEGAN),$(shell date +%s))
-ci: $(VENV)/.all  ## what must pass before a change lands: check, audit and all tests but the soaks; lists the tests that needed a second run
+ci: $(VENV)/.all  ## what must pass before a change lands: check, audit, docs and all tests but the soaks; lists the tests that needed a second run
 	PARALLEL="$(PARALLEL)" $(BIN)/python -m tests.ci $(CI_BEGAN) $(ARGS)
 
 sim: $(VENV)/.all  ## the simulation over many seeds: make sim SIM_SEEDS=5000, or one: make sim SIM_SEED=17
@@ -55,6 +55,16 @@ audit: $(VENV)/.all  ## known vulnerabilities of the versions in constraints.txt
 	@if $(BIN)/python -c 'import httpx; httpx.post("$(OSV)", json=$(KNOWN), timeout=20).json()["vulns"]' 2>/dev/null; then \
 	  $(BIN)/pip-audit -r constraints.txt --no-deps --disable-pip --vulnerability-service osv --osv-url $(OSV) --progress-spinner off; \
 	else echo "audit: SKIPPED, no answer from $(OSV). Run 'make audit' where it can be reached."; fi
+
+PAGES = README.md CHANGELOG.md SECURITY.md docs/*.md docs/*/*.md deploy/README.md deploy/*/README.md
+# Pictures, examples and other files that the pages link to. Zensical does not check links to such files, but cp fails if one is missing.
+LINKED = grep -oP '\]\(\K[\w.-]+/[\w./-]+(?<!\.md)(?=\))' $(PAGES) | sed -E 's,[^/]*:,,' | xargs realpath -m --relative-to=. | sort -u
+docs: $(VENV)/.all  ## the documentation site in build/site; fails on a broken link or anchor
+	rm -rf build/pages && mkdir -p build/pages && cp --parents $(PAGES) $$($(LINKED)) build/pages
+	$(BIN)/zensical build --clean --strict
+
+reference: $(VENV)/.all  ## writes what the code says about the job spec, states, commands and REST API into docs/reference
+	$(BIN)/python -m docs.generate
 
 bench: bench-recovery bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
 
@@ -94,7 +104,7 @@ release: $(VENV)/.all  ## both wheels, source archive and notes in dist/, after 
 	@ls -l dist
 
 clean:
-	rm -rf $(VENV) dist .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) dist build .cache .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
 # Says what is installed and how long it takes, then shows in one line what pip does, if there is a terminal.
 # pip would compile on one core, and the tests of all libraries too. A few files are for other Pythons, so they do not compile.

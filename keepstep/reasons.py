@@ -1,6 +1,6 @@
 """Reasons for the state of a job, the end of an attempt, and events. PURE.
 
-Invariant: these values are public API, and the user guide explains each one.
+Invariant: these values are public API, and the reference shows their comments to users.
 """
 
 from __future__ import annotations
@@ -9,32 +9,34 @@ from enum import Enum, StrEnum, auto
 
 
 class Reason(StrEnum):
-    # Waiting
+    # PENDING
     SUBMITTED = "Submitted"  # not scheduled yet
     WAITING_FOR_ROOM = "WaitingForRoom"  # all suitable nodes are busy
     WAITING_FOR_NODES = "WaitingForNodes"  # too few nodes are ready and large enough
-    SECRETS_LOCKED = "SecretsLocked"  # the server cannot decrypt the job's secrets
-    RESUMED = "Resumed"  # resumed by a user
+    SECRETS_LOCKED = "SecretsLocked"  # the server cannot decrypt the job's secrets. The message says what to do
+    RESUMED = "Resumed"  # you resumed it
 
-    # Running
-    PLACED = "Placed"  # creating the actor group
-    WARMING = "Warming"  # launchers are importing the framework
-    LAUNCHED = "Launched"  # starting the ranks
-    TRAINING = "Training"
-    RECOVERING = "Recovering"  # restarting the ranks
-    UNREACHABLE = "Unreachable"  # the group does not respond; for a waiting job, the cluster
-    NOT_REMOVED = "NotRemoved"  # the attempt has ended, but its group still exists
+    # STARTING, RUNNING, RECOVERING
+    PLACED = "Placed"  # KeepStep starts its own processes on the nodes
+    WARMING = "Warming"  # the nodes import the framework
+    LAUNCHED = "Launched"  # the ranks start
+    TRAINING = "Training"  # the ranks run your script
+    RECOVERING = "Recovering"  # the ranks restart, or wait for another node
 
-    # Stopped by a user
-    SUSPEND_REQUESTED = "SuspendRequested"  # for the job, and for the attempt that it ends
-    SUSPENDED = "Suspended"
-    CANCEL_REQUESTED = "CancelRequested"
-    CANCELLED = "Cancelled"
-    STOPPED = "Stopped"  # the attempt of a canceled job
-    TAKEN_DOWN = "TakenDown"  # `keepstep down` or the like stopped the cluster
+    # In several states
+    UNREACHABLE = "Unreachable"  # no answer for 10 s from the cluster, or from ranks that may still train. No restart until they have ended
+    NOT_REMOVED = "NotRemoved"  # part of an old attempt could not be removed. The message says what and where
+
+    # Stopped on request
+    SUSPEND_REQUESTED = "SuspendRequested"  # the job is being suspended. Also the reason of the attempt that this ends
+    SUSPENDED = "Suspended"  # the job waits until you resume it
+    CANCEL_REQUESTED = "CancelRequested"  # the job is being cancelled
+    CANCELLED = "Cancelled"  # the job ended on request
+    STOPPED = "Stopped"  # the attempt of a cancelled job
+    TAKEN_DOWN = "TakenDown"  # `keepstep down` saved the job and ended the cluster. It continues after the next `keepstep up`
 
     # The attempt was lost; another one follows
-    GROUP_LOST = "GroupLost"  # Ray no longer knows the group; for a job, any loss of its attempt
+    GROUP_LOST = "GroupLost"  # Ray no longer knows the attempt's processes. For a job: its last attempt was lost in any way
     NODE_LOST = "NodeLost"  # a node left the cluster, or its agent did not return
     CANNOT_START = "CannotStart"  # a node could not create the working directory or the launcher
     START_TIMEOUT = "StartTimeout"  # nodes did not respond, or were not ready, in time
@@ -42,8 +44,10 @@ class Reason(StrEnum):
     STORAGE_UNAVAILABLE = "StorageUnavailable"  # the checkpoint to start from cannot be read
     NO_ROOM_FOR_CHECKPOINT = "NoRoomForCheckpoint"  # the checkpoint to start from does not fit into a node's shared memory
 
-    # Ended
-    COMPLETED = "Completed"
+    # SUCCEEDED
+    COMPLETED = "Completed"  # all ranks finished
+
+    # FAILED
     USER_ERROR = "UserError"  # the script failed more often than its budget allows
     INCOMPLETE = "Incomplete"  # all ranks exited with code 0 before the job met its `success` condition
     NON_FINITE = "NonFinite"  # metrics stayed NaN or infinite
@@ -61,51 +65,51 @@ class EventReason(StrEnum):
     Add one only if a user, or our own code, must act differently on it. Details belong in the message."""
 
     # User actions
-    RESUME_REQUESTED = "ResumeRequested"
-    DELETED = "Deleted"
-    DRILL_INJECTED = "DrillInjected"
+    RESUME_REQUESTED = "ResumeRequested"  # you asked to resume the job
+    DELETED = "Deleted"  # the job was deleted. Only the server's log shows this
+    DRILL_INJECTED = "DrillInjected"  # `keepstep drill` caused a fault
     PIN_CHANGED = "PinChanged"  # a checkpoint was pinned or unpinned
 
     # Failures and recovery
-    FAILURE = "Failure"  # the verdict: its cause and what happens next
+    FAILURE = "Failure"  # what failed, who is to blame, and what happens next
     RECOVERED = "Recovered"  # training reached a new step after a failure
     RESTORING = "Restoring"  # which state training continues from
-    STATE_UNUSABLE = "StateUnusable"  # a snapshot, a replica or a checkpoint is damaged or cannot be read
-    COMPONENT_RESTARTED = "ComponentRestarted"  # an agent, the coordinator or the rendezvous store
+    STATE_UNUSABLE = "StateUnusable"  # a snapshot, its copy on another node or a checkpoint is damaged or cannot be read
+    COMPONENT_RESTARTED = "ComponentRestarted"  # an agent, the coordinator or the ranks' rendezvous store restarted
 
     # Changing nodes
     NODES_CHANGING = "NodesChanging"  # a node is drained, granted or taken back, or ranks pause to move
     NODES_CHANGED = "NodesChanged"  # the job continues on other, fewer or more nodes
-    RESIZE_REFUSED = "ResizeRefused"  # the script is elastic, but its data position is not
+    RESIZE_REFUSED = "ResizeRefused"  # the data position cannot be divided again, so the job waits for a node instead of shrinking
 
     # Checkpoints
-    CHECKPOINT_COMMITTED = "CheckpointCommitted"
-    CHECKPOINT_FAILED = "CheckpointFailed"  # it was not written to storage, or not copied to other nodes
-    RESTORE_TESTED = "RestoreTested"
+    CHECKPOINT_COMMITTED = "CheckpointCommitted"  # a checkpoint is complete in storage
+    CHECKPOINT_FAILED = "CheckpointFailed"  # a checkpoint was not written to storage, or not copied to other nodes
+    RESTORE_TESTED = "RestoreTested"  # a checkpoint was loaded as a test, and equals its snapshot
     CHECKPOINT_UNVERIFIED = "CheckpointUnverified"  # a restore test or a drill's check failed, or could not run
     RETENTION_FAILED = "RetentionFailed"  # old checkpoints could not be deleted
-    SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # too little memory for snapshots
+    SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # too little memory for snapshots, so a failure may repeat many steps
 
     # The script
-    STATE_NOT_SAVED = "StateNotSaved"  # something that training changes is not in the snapshots
-    STATE_CHANGED = "StateChanged"  # the parts no longer match those that the script created before `run.restore`
+    STATE_NOT_SAVED = "StateNotSaved"  # something that training changes is in no snapshot, or the best model is gone
+    STATE_CHANGED = "StateChanged"  # training changed the parts, so your script must rebuild them. Or it overwrote a restored setting
     SETTINGS_CHANGED = "SettingsChanged"  # the script has other settings than when the restored state was saved
     LOOP_STARTS_OVER = "LoopStartsOver"  # the loop ignores the restored step, so the job trains too long
-    RANKS_NOT_JOINED = "RanksNotJoined"  # each rank seems to train its own model
+    RANKS_NOT_JOINED = "RanksNotJoined"  # each JAX rank seems to train its own model
     WORK_SKIPPED = "WorkSkipped"  # the failure interrupted work after `run.step()`, which is not repeated
     CURVE_JUMPED = "CurveJumped"  # a loss or a learning rate did not continue where it was before a restart
-    LONG_PAUSE = "LongPause"  # no step for a while, but a rank may still be working
+    LONG_PAUSE = "LongPause"  # no step for a while. The message says which rank is busy, and where
     STAGE_STARTED = "StageStarted"  # the script begins another training
     COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one
-    UNTESTED_VERSION = "UntestedVersion"  # of a library whose internals KeepStep uses
-    FP32_NOT_FORCED = "Fp32NotForced"  # the fp32 run of `keepstep study precision` is no reference for the other run
-    FINISHED_WITHOUT_PROGRESS = "FinishedWithoutProgress"
+    UNTESTED_VERSION = "UntestedVersion"  # KeepStep is not tested with this version of the framework, so the effect is unknown
+    FP32_NOT_FORCED = "Fp32NotForced"  # `keepstep study precision` could not switch the script to fp32
+    FINISHED_WITHOUT_PROGRESS = "FinishedWithoutProgress"  # every rank exited with 0, but nothing shows that it trained
 
     # Other
-    ENDING = "Ending"  # how KeepStep ends the ranks, and whether they saved
+    ENDING = "Ending"  # how KeepStep ended the ranks, and which of them did not save
     STRANGER_CONNECTED = "StrangerConnected"  # another user or machine connected to a port of the ranks
     STORE_UNPROTECTED = "StoreUnprotected"  # the kernel cannot keep other users of the node away from the rendezvous store
-    RECORD_INCOMPLETE = "RecordIncomplete"  # logs, metrics or events were dropped
+    RECORD_INCOMPLETE = "RecordIncomplete"  # output, values of curves or events were left out
 
 
 class Affects(Enum):

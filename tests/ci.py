@@ -70,8 +70,8 @@ def main(began: float, options: Sequence[str]) -> bool:
     """Run all parts, even after a failure, and print a summary. Return whether all passed."""
     parts = [("installation", time.time() - began, True)]
     start = time.monotonic()
-    passed = subprocess.call(["make", "check", "audit"]) == 0
-    parts.append(("check and audit", time.monotonic() - start, passed))
+    passed = subprocess.call(["make", "check", "audit", "docs"]) == 0
+    parts.append(("check, audit, docs", time.monotonic() - start, passed))
     twice: list[str] = []
     parallel = [*(f"--ignore={path}" for path in ALONE), *os.environ["PARALLEL"].split()]
     for name, selection in (("tests in parallel", parallel), ("tests one at a time", ALONE)):

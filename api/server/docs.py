@@ -56,7 +56,7 @@ def install(app: FastAPI) -> None:
 
     @cache
     def document() -> bytes:
-        return json.dumps(_described(app)).encode()
+        return json.dumps(described(app)).encode()
 
     @router.get("/openapi.json")
     def openapi() -> Response:
@@ -70,7 +70,7 @@ def install(app: FastAPI) -> None:
     app.mount("/docs", StaticFiles(directory=str(files("fastapi_offline") / "static")))  # Swagger UI
 
 
-def _described(app: FastAPI) -> dict[str, Any]:
+def described(app: FastAPI) -> dict[str, Any]:
     """Return FastAPI's description, plus the token and the models of bodies that routes read themselves."""
     schema = with_names(get_openapi(title=app.title, version=app.version, description=app.description, routes=app.routes))
     components = schema["components"]

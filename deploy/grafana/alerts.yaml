@@ -15,7 +15,7 @@ groups:
           description: >-
             Running jobs keep training, but you cannot submit jobs, and jobs that lose a node wait. Prometheus shows the error under Status,
             Targets. With 401, it has an old token. If the server has stopped, run `keepstep up` on its machine.
-          runbook: docs/operator-guide.md#health
+          runbook: docs/how-to/monitor.md
 
       - alert: KeepStepServerDown
         expr: up{job=~"keepstep.*"} == 0 and on (job) max by (job) (up{job=~"keepstep.*"}) == 1
@@ -25,7 +25,7 @@ groups:
         annotations:
           summary: One of several KeepStep servers, {{ $labels.instance }}, does not answer.
           description: The other servers do its work. Start it again before another one fails.
-          runbook: docs/operator-guide.md#several-servers
+          runbook: docs/how-to/postgresql.md#several-servers
 
       - alert: KeepStepControlLoopStopped
         expr: >-
@@ -39,7 +39,7 @@ groups:
           description: >-
             Running jobs keep training, but new jobs wait, and so do jobs that lose a node. Open /readyz for the reason and read server.log.
             If a server runs but does nothing, restart it. If you run `keepstep reconciler` separately, check that one is running.
-          runbook: docs/operator-guide.md#health
+          runbook: docs/how-to/monitor.md
 
       - alert: KeepStepDatabaseFailing
         expr: sum by (job) (increase(keepstep_database_failures_total[5m])) > 0
@@ -51,7 +51,7 @@ groups:
           description: >-
             Running jobs keep training, but requests get 503, and jobs that lose a node wait. Check that the database runs, and that its disk
             has room. server.log has the error. KeepStep continues by itself when the database answers.
-          runbook: docs/operator-guide.md#when-something-dies
+          runbook: docs/explanation/outages.md
 
       - alert: KeepStepJobsUnreachable
         expr: max by (job) (keepstep_jobs_unreachable) > 0
@@ -63,7 +63,7 @@ groups:
           description: >-
             They may still be training, so KeepStep doesn't start them again. Open /readyz: it says whether Ray answers. If it doesn't, repair
             or restart the Ray cluster. If it does, `keepstep ls` shows these jobs as Unreachable. Give them up with `keepstep cancel`.
-          runbook: docs/operator-guide.md#when-a-job-is-unreachable
+          runbook: docs/explanation/outages.md#when-a-job-is-unreachable
 
       - alert: KeepStepControlLoopErrors
         expr: sum by (job) (increase(keepstep_reconciler_errors_total[10m])) > 0
@@ -74,7 +74,7 @@ groups:
           summary: The control loop of {{ $labels.job }} keeps failing at something.
           description: >-
             KeepStep leaves the affected job alone and manages the others. Lines with the level ERROR in server.log name the job.
-          runbook: docs/operator-guide.md#when-something-dies
+          runbook: docs/explanation/outages.md
 
       - alert: KeepStepInfrastructureFailures
         expr: max by (job) (increase(sum by (job, instance) (keepstep_failures_total{class="infrastructure"})[1h:1m])) >= 3
@@ -86,7 +86,7 @@ groups:
           description: >-
             KeepStep restarts the jobs, but a job fails when its budget is spent. `keepstep ls` shows which jobs restart most, and
             `keepstep incidents JOB --json` names the node (blamed_node). If they share a node, run `keepstep node drain`.
-          runbook: docs/operator-guide.md#when-something-dies
+          runbook: docs/explanation/outages.md
 
       - alert: KeepStepJobsWaiting
         expr: >-
@@ -100,7 +100,7 @@ groups:
           description: >-
             Run `keepstep get JOB` for one of them: it says what the job waits for. `keepstep nodes` shows nodes with problems. If all nodes are
             busy, the cluster is just full.
-          runbook: docs/operator-guide.md#health
+          runbook: docs/how-to/monitor.md
 
       - alert: KeepStepBreakerTripped
         expr: max by (job) (keepstep_breaker_tripped) == 1
@@ -112,7 +112,7 @@ groups:
           description: >-
             It cordoned half of the nodes in a short time, so further sick nodes keep taking jobs.
             Look for a common cause with `keepstep node list`. Then run `keepstep node reset-breaker -r REASON`.
-          runbook: docs/operator-guide.md#alarms
+          runbook: docs/how-to/sick-nodes.md#alarms
 
       - alert: KeepStepNoNodeLeft
         expr: max by (job) (keepstep_nodes{status=~"healthy|warning"}) == 0 and max by (job) (keepstep_jobs{state="PENDING"}) > 0
@@ -124,7 +124,7 @@ groups:
           description: >-
             For 10 minutes, jobs have waited while every node was cordoned or lost.
             `keepstep node list` says what to do about each node.
-          runbook: docs/operator-guide.md#alarms
+          runbook: docs/how-to/sick-nodes.md#alarms
 
       - alert: KeepStepNodeSick
         expr: max by (job, node) (keepstep_node_cordoned{by="keepstep"}) == 1
@@ -136,7 +136,7 @@ groups:
           description: >-
             KeepStep took a node out 30 minutes ago, and it has not returned.
             `keepstep node get NODE` says why and what to do.
-          runbook: docs/operator-guide.md#nodes
+          runbook: docs/how-to/sick-nodes.md
 
       - alert: KeepStepNodeLost
         expr: max by (job, node) (keepstep_node_conditions{type="Unreachable"}) unless max by (job, node) (keepstep_node_cordoned)
@@ -148,7 +148,7 @@ groups:
           description: >-
             A node that was not cordoned has been gone for 15 minutes.
             Check its power, network and Ray worker. If it is gone for good, run `keepstep node clear NODE -r REASON`.
-          runbook: docs/operator-guide.md#nodes
+          runbook: docs/how-to/sick-nodes.md
 
       - alert: KeepStepCheckpointOld
         expr: max by (job, job_id) (keepstep_checkpoint_age_seconds) > 3 * 3600
@@ -160,4 +160,4 @@ groups:
           description: >-
             A job has trained for three hours without a checkpoint. If it loses all its nodes, it repeats that work.
             `keepstep events JOB` shows whether checkpoints fail. Check the storage and the job's checkpoint interval.
-          runbook: docs/operator-guide.md#when-something-dies
+          runbook: docs/explanation/outages.md

@@ -85,5 +85,5 @@ class ApiError(ClientError):
 
     @property
     def code(self) -> str:
-        """Stable token, such as ``job_not_found``; the user guide lists them under "REST"."""
+        """Stable token, such as ``job_not_found``; docs/reference/rest-api.md lists them."""
         return str(self._answer["code"])

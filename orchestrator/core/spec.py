@@ -37,7 +37,7 @@ class JobSpec(Section):
 
     name: Annotated[str, Visible] = Field(
         min_length=1, max_length=200,
-        description="1 to 200 visible characters; no '/', no space at either end, not in the form of a job id.",
+        description="1 to 200 visible characters; no '/', no space at either end, not in the form of a job id. Jobs can share a name.",
     )  # fmt: skip
     framework: Framework = Field(description=f"{one_of(FRAMEWORKS)}.")
     strategy: Strategy | None = Field(
@@ -45,9 +45,14 @@ class JobSpec(Section):
     )
     command: tuple[str, ...] = Field(
         strict=False, min_length=1, max_length=1000,
-        description="Program and arguments: 1 to 1000 strings, the first not empty, no NUL, 128 KiB in all; passed on unchanged.",
+        description="Program and arguments: 1 to 1000 strings, the first not empty, no NUL, 128 KiB in all; passed on unchanged,"
+        " without a shell.",
     )  # fmt: skip
-    working_dir: None = Field(default=None, exclude=True, description="Only in files for the CLI, which uploads the folder as `bundle`.")
+    working_dir: None = Field(
+        default=None, exclude=True,
+        description="Only in files for the CLI, which uploads the folder as `bundle`. Relative to the job file, or with `-f -` to the"
+        " current folder.",
+    )  # fmt: skip
     bundle: str | None = Field(
         default=None,
         pattern=r"^[0-9a-f]{64}$",
@@ -60,7 +65,8 @@ class JobSpec(Section):
     )  # fmt: skip
     env: dict[EnvName, EnvValue] = Field(
         default_factory=dict, max_length=1000,
-        description="Environment of each rank: at most 1000 names of letters, digits and _, string values without NUL, 128 KiB in all.",
+        description="Environment of each rank: at most 1000 names of letters, digits and _, string values without NUL, 128 KiB in all."
+        " Not the names that KeepStep sets, such as `RANK`, `MASTER_*`, `TORCHELASTIC_*`, `KEEPSTEP_*`, `RAY_*` and `TF_CONFIG`.",
     )  # fmt: skip
     secrets: dict[EnvName, Secret] = Field(
         default_factory=dict, max_length=64,
@@ -72,7 +78,8 @@ class JobSpec(Section):
     )
     roles: Roles | None = Field(
         default=None,
-        description="{chief: 1, worker: 1 to 1000, ps: 1 to 1000}, spread evenly over the nodes. Only for strategy parameter_server.",
+        description="{chief: 1, worker: 1 to 1000, ps: 1 to 1000}, spread evenly over the nodes. Only for strategy parameter_server."
+        " It sets `processes_per_node`.",
     )
     resources: Resources = Field(
         default_factory=Resources, validate_default=True, description="Nodes, processes, GPUs, CPU cores and memory."
@@ -82,10 +89,11 @@ class JobSpec(Section):
     timeouts: Timeouts = Field(default_factory=Timeouts, description="Time limits.")
     success: Success = Field(default_factory=Success, description="Conditions for success, besides exit code 0 of every rank.")
     trial: Trial | None = Field(default=None, description="{steps, ...}: run only the first steps, for a study; null: run the whole job.")
-    priority: int = Field(default=50, ge=0, le=100, description="0 to 100; higher starts first.")
+    priority: int = Field(default=50, ge=0, le=100, description="0 to 100; higher starts first. Running jobs are not interrupted.")
     labels: dict[LabelName, LabelValue] = Field(
         default_factory=dict, max_length=64,
-        description="At most 64; names of 1 to 63 letters, digits and . _ / -, values of up to 200 visible characters.",
+        description="At most 64; names of 1 to 63 letters, digits and . _ / -, values of up to 200 visible characters. For"
+        " `keepstep ls --label` and usage reports.",
     )  # fmt: skip
 
     @field_validator("name")

@@ -41,12 +41,15 @@ class Resources(Section):
     processes_per_node: int = Field(
         default=1, ge=1, le=64, description=f"Ranks on each node, 1 to 64; nodes x processes_per_node is at most {MAX_WORLD_SIZE}."
     )
-    gpus_per_node: int = Field(default=0, ge=0, le=64, description="GPUs on each node, 0 to 64.")
+    gpus_per_node: int = Field(default=0, ge=0, le=64, description="GPUs on each node, 0 to 64. Ranks see only these GPUs.")
     cpus_per_node: float = Field(default=1, gt=0, le=1024, description="CPU cores on each node, above 0, up to 1024.")
-    memory_gb: float = Field(default=2, gt=0, le=65536, description="Host memory on each node in GiB (2^30 bytes), above 0, up to 65536.")
-    devices_per_node: int | None = Field(
-        default=None, ge=1, le=64, description="Replicas of `mirrored` in its one process, 1 to 64; null: gpus_per_node, else 1."
+    memory_gb: float = Field(
+        default=2, gt=0, le=65536, description="Host memory on each node in GiB (2^30 bytes), above 0, up to 65536. Reserved, not enforced."
     )
+    devices_per_node: int | None = Field(
+        default=None, ge=1, le=64,
+        description="Replicas of `mirrored` in its one process, 1 to 64; null: gpus_per_node, else 1. Without GPUs, they share the CPU.",
+    )  # fmt: skip
 
     @field_validator("min_nodes")
     @classmethod
@@ -85,7 +88,8 @@ class Roles(Section):
 class Checkpoint(Section):
     storage: str | None = Field(
         default=None, min_length=1, max_length=1000,
-        description="Absolute path or URL (s3://, gs://) that will contain the job's folder, 1 to 1000 characters; null: the server's.",
+        description="Absolute path or URL (s3://, gs://) that will contain the job's folder, 1 to 1000 characters; null: the server's."
+        " Without passwords, keys or signatures.",
     )  # fmt: skip
     every_steps: Annotated[int, Field(ge=1, le=10**9)] | Literal["auto"] | None = Field(
         default=100,
@@ -136,7 +140,8 @@ class Timeouts(Section):
     start_s: float = Field(
         default=600, gt=0, le=86400,
         description="Seconds of silence allowed before the first step and in announced phases, and for nodes to get ready; above 0, up to"
-        " 86400.",
+        " 86400. In the phases `eval`, `compile` and `save`, the longer of this and `hang_s` counts. With `hang_s: auto`, it counts from"
+        " the last sign of progress.",
     )  # fmt: skip
     hang_s: Annotated[AnyNumber, Field(gt=0, le=604800)] | Literal["auto"] = Field(
         default="auto",
@@ -152,12 +157,12 @@ class Timeouts(Section):
     silence_s: float | None = Field(
         default=None, gt=0, le=604800,
         description="For scripts that report no steps: after this many seconds without output or CPU use by any rank, the job counts as"
-        " hanging; above 0, up to 604800; null: never.",
+        " hanging; above 0, up to 604800; null: never. It does not find ranks that wait busily in a GPU collective.",
     )  # fmt: skip
     network_s: Annotated[AnyNumber, Field(ge=1, le=3600)] | Literal["auto"] = Field(
         default="auto",
         description='Seconds that a node may be cut off from a neighbor before it ends its ranks, 1 to 3600, or "auto": 2.5 if the script'
-        " calls `run.restore`, else 20.",
+        " calls `run.restore`, else 20, and 5 for a link that never worked.",
     )
     shrink_s: float = Field(
         default=10, ge=0, le=604800, description="Seconds to wait for a free node before a job with `min_nodes` shrinks, 0 to 604800."
@@ -167,8 +172,14 @@ class Timeouts(Section):
         description="Seconds that the other nodes wait for a lost node's replacement, 1 to 604800. Then the job frees them, waits in the"
         " queue, and continues from its newest checkpoint.",
     )  # fmt: skip
-    grace_s: float = Field(default=30, ge=0, le=3600, description="Seconds between SIGTERM and SIGKILL, 0 to 3600.")
-    run_hours: float | None = Field(default=None, gt=0, le=87600, description="Longest run in hours, above 0, up to 87600; null: no limit.")
+    grace_s: float = Field(
+        default=30, ge=0, le=3600, description="Seconds between SIGTERM and SIGKILL on cancel, suspend and drain, 0 to 3600."
+    )
+    run_hours: float | None = Field(
+        default=None, gt=0, le=87600,
+        description="Longest run in hours, above 0, up to 87600; null: no limit. It counts from the first time RUNNING, without suspended"
+        " time. Then the job fails as `RunTimeout`.",
+    )  # fmt: skip
 
     @property
     def run_s(self) -> float | None:
@@ -178,7 +189,11 @@ class Timeouts(Section):
 class Success(Section):
     """Conditions for success, besides exit code 0 of every rank."""
 
-    steps: int | None = Field(default=None, ge=1, le=10**12, description="Step that every rank must have finished, 1 to 10^12; null: any.")
+    steps: int | None = Field(
+        default=None, ge=1, le=10**12,
+        description="Step that every rank must have finished, 1 to 10^12; null: any. An earlier exit with code 0 is the error"
+        " `Incomplete`.",
+    )  # fmt: skip
     files: tuple[Annotated[str, StringConstraints(pattern=r"^[^\x00]+$", max_length=1000)], ...] = Field(
         default=(), strict=False, max_length=100,
         description="At most 100 paths that must exist on some node at the end; relative ones start at the working directory.",

@@ -1,4 +1,7 @@
-"""Job and attempt states, and their allowed transitions. PURE."""
+"""Job and attempt states, and their allowed transitions. PURE.
+
+The reference shows the comments of ``JobState`` to users.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +10,14 @@ from enum import StrEnum
 
 class JobState(StrEnum):
     PENDING = "PENDING"  # waits for nodes
-    STARTING = "STARTING"  # placed on nodes, not training yet
-    RUNNING = "RUNNING"
-    RECOVERING = "RECOVERING"  # training has not resumed after a failure
-    SUSPENDED = "SUSPENDED"  # stopped until a user resumes it
-    CANCELLING = "CANCELLING"
-    SUCCEEDED = "SUCCEEDED"
-    FAILED = "FAILED"
-    CANCELLED = "CANCELLED"
+    STARTING = "STARTING"  # has nodes, but no rank trains yet
+    RUNNING = "RUNNING"  # trains
+    RECOVERING = "RECOVERING"  # something failed, and training has not resumed yet
+    SUSPENDED = "SUSPENDED"  # saved and without nodes, until you resume it
+    CANCELLING = "CANCELLING"  # its ranks are being ended
+    SUCCEEDED = "SUCCEEDED"  # every rank exited with 0, and the conditions in `success` are met
+    FAILED = "FAILED"  # KeepStep gave up
+    CANCELLED = "CANCELLED"  # ended on request
 
     @property
     def final(self) -> bool:

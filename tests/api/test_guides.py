@@ -1,4 +1,4 @@
-"""The guides list every error code, command and metric, and no others."""
+"""The documentation is up to date. Its hand-written tables list every error code, client method and metric, and no others."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from typer.main import get_command
-
 import keepstep
 from api.server.errors import CODES
-from keepstep.cli.main import app
+from docs import generate
 from orchestrator.core.verbs import REFUSALS
 from tests.api.conftest import Running
 
@@ -34,21 +32,29 @@ def refusals(path: Path) -> Iterator[str]:
 def test_codes() -> None:
     files = [path for folder in ("api", "orchestrator") for path in (ROOT / folder).rglob("*.py")]
     known = {code for path in files for code in refusals(path)} | set(REFUSALS) | set(CODES.values())
-    assert known == set(re.findall(r"`([a-z]+(?:_[a-z]+)*)`", section("user-guide.md", "| status | codes |")))
+    assert known == set(re.findall(r"`([a-z]+(?:_[a-z]+)*)`", section("reference/rest-api.md", "| status | codes |")))
 
 
-def test_commands() -> None:
-    documented = re.findall(r"`([a-z]+(?: [a-z-]+)?)", section("user-guide.md", "## Command line"))
-    for name, command in get_command(app).commands.items():  # type: ignore[attr-defined]
-        for below in getattr(command, "commands", [None]):
-            assert any(f"{text} ".startswith(f"{name} {below or ''}".strip() + " ") for text in documented), (name, below)
+def test_the_generated_reference_is_up_to_date() -> None:
+    stale = [page.name for page, text in generate.pages().items() if text != page.read_text()]
+    assert stale == [], "run `make reference`"
+
+
+def test_every_page_is_in_the_index_and_the_navigation() -> None:
+    pages = {str(page.relative_to(ROOT / "docs")) for page in (ROOT / "docs").glob("*/*.md")}
+    for listing in ("docs/README.md", "zensical.toml"):
+        assert pages <= set(re.findall(r"[\w-]+/[\w-]+\.md", (ROOT / listing).read_text().replace("docs/", ""))), listing
+
+
+def test_the_first_page_stays_short() -> None:
+    assert len((ROOT / "docs" / "tutorial" / "first-job.md").read_text().splitlines()) <= 150
 
 
 def test_methods_of_the_client() -> None:
     known = {name for name in dir(keepstep.Client) if callable(getattr(keepstep.Client, name)) and not name.startswith("_")} - {"close"}
-    assert known == set(re.findall(r"`(\w+)`", section("user-guide.md", "| methods | |")))
+    assert known == set(re.findall(r"`(\w+)`", section("reference/python-client.md", "| methods | |")))
 
 
 def test_metrics(server: Running) -> None:
     known = set(re.findall(r"^# TYPE (keepstep_\w+)", server.http.get("/metrics").text, re.MULTILINE))
-    assert known == set(re.findall(r"`(keepstep_\w+)", section("operator-guide.md", "## Health")))
+    assert known == set(re.findall(r"`(keepstep_\w+)", section("how-to/monitor.md", "## Prometheus metrics")))

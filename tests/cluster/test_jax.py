@@ -122,7 +122,7 @@ def test_shards_survive_a_lost_node_and_a_change_of_size(tmp_path: Path) -> None
 
 @pytest.mark.soak
 def test_the_guide(server: Server, tmp_path: Path) -> None:
-    blocks = dict(re.findall(r"```(python|yaml)\n(.*?)```", (EXAMPLES.parent / "docs" / "jax.md").read_text(), re.S))
+    blocks = dict(re.findall(r"```(python|yaml)\n(.*?)```", (EXAMPLES.parent / "docs" / "tutorial/jax.md").read_text(), re.S))
     (tmp_path / "train.py").write_text(blocks["python"])
     (tmp_path / "job.yaml").write_text(blocks["yaml"])
     with Client(state_dir=server.state_dir) as client:

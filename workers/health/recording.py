@@ -1,4 +1,4 @@
-"""A recorded device: what NVML, the kernel log and the host say over time. Pure. docs/node-health.md describes the file."""
+"""A recorded device: what NVML, the kernel log and the host say over time. Pure. docs/reference/node-health.md describes the file."""
 
 from __future__ import annotations
 

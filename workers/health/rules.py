@@ -29,7 +29,7 @@ class Signal:
 
 @dataclass(frozen=True)
 class Rule:
-    """One row of the table: signal → condition → action. docs/node-health.md explains the fields."""
+    """One row of the table: signal → condition → action. docs/reference/node-health.md explains the fields."""
 
     signal: str
     when: dict[str, Test]

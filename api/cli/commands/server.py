@@ -238,7 +238,7 @@ def doctor(as_json: AsJson = False, state_dir: StateDir = None) -> None:
 
 def demo(
     wait: Annotated[
-        bool | None, typer.Option(help="Serve the run's web page at the end, until you press Enter. Default: in a terminal.")
+        bool | None, typer.Option(help="Serve the run's web page at the end, until Enter or for 30 minutes. Default: in a terminal.")
     ] = None,
 ) -> None:
     """Watch a training job recover from a killed process. The demo takes a few minutes at most and leaves nothing behind."""

@@ -34,11 +34,11 @@ STALE = (
 )
 NOT_JOINED = (
     "No array of the saved state spans the ranks. Unless your script averages them itself, each rank trains its own model. "
-    "Join their batches with jax.make_array_from_process_local_data, as in docs/jax.md"
+    "Join their batches with jax.make_array_from_process_local_data, as in docs/tutorial/jax.md"
 )
 COPIES_DIFFER = (
     "JAX treats {path} as equal on all ranks, but it differs between ranks {rank} and {other}. A checkpoint keeps only one copy. "
-    "Use the same seed on all ranks, and join their batches with jax.make_array_from_process_local_data, as in docs/jax.md"
+    "Use the same seed on all ranks, and join their batches with jax.make_array_from_process_local_data, as in docs/tutorial/jax.md"
 )
 ROUNDING = 1e-3  # relative; two GPUs may compute the same value with different kernels
 

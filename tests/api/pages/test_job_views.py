@@ -27,7 +27,7 @@ def test_everything_has_a_description() -> None:
     tables = {FollowUp: incidents.ACTIONS, Source: incidents.SOURCES, FailureClass: incidents.CLASSES, RankPhase: performance.PHASES}
     assert all({*kind} == {*table} for kind, table in tables.items())
     assert sorted(bucket for *_, buckets in performance.USES.values() for bucket in buckets) == sorted(Bucket)
-    causes = (Path(__file__).parents[3] / "docs" / "user-guide.md").read_text().split("| cause | meaning |\n")[1].split("\n\n")[0]
+    causes = (Path(__file__).parents[3] / "docs" / "reference/incidents.md").read_text().split("| cause | meaning |\n")[1]
     assert {name for row in causes.splitlines() for name in re.findall(r"`(\w+)`", row.split("|")[1])} == {*incidents.TITLES}
 
 

@@ -45,7 +45,7 @@ def test_the_figures_of_a_job(used: Running) -> None:
 
 def test_the_guide_shows_what_the_commands_print(used: Running) -> None:
     set_prices(used, Price(gpu_hour=3))
-    guide = (Path(__file__).parents[3] / "docs" / "costs.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs" / "how-to/costs.md").read_text()
     for example in guide.split("```\n$ keepstep ")[1:]:
         command, *lines = example.split("```")[0].splitlines()
         assert set(lines) - {"..."} <= set(keepstep(*command.split()).stdout.splitlines())

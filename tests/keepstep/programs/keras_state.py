@@ -23,7 +23,7 @@ from keepstep.run import Run
 from keepstep.snapshot.slots import holdings
 from keepstep.snapshot.tree import StateError
 
-GUIDE = Path(__file__).parents[3] / "docs" / "tensorflow.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "tutorial/tensorflow.md"
 X = np.random.default_rng(0).random((8, 2), np.float32)
 both = pytest.mark.parametrize("package", [keras, tf_keras])
 

@@ -35,7 +35,7 @@ def test_rates(case: str) -> None:
 
 
 def test_the_table_of_the_guide(tmp_path: Path) -> None:
-    guide = (Path(__file__).parents[3] / "docs" / "costs.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs" / "how-to/costs.md").read_text()
     (tmp_path / "config.toml").write_text(guide.split("```toml")[1].split("```")[0])
     assert rate(load(tmp_path).prices, [SPOT], NOW).hourly == pytest.approx(2 * 1.2 + 8 * 0.04)
 

@@ -1,16 +1,12 @@
-"""The table of verbs is complete, and the guide matches it."""
+"""The table of verbs is complete."""
 
 from __future__ import annotations
-
-from pathlib import Path
 
 import pytest
 
 from orchestrator.core.states import Desired, JobState
 from orchestrator.core.verbs import REFUSALS, TABLE, Effect, Standing, standing
 from tests.orchestrator.make import job
-
-GUIDE = Path(__file__).parents[3] / "docs" / "user-guide.md"
 
 
 def test_every_verb_is_answered_at_every_standing() -> None:
@@ -36,11 +32,3 @@ def test_every_verb_is_answered_at_every_standing() -> None:
 )
 def test_what_a_user_wants_counts_beside_the_state(state: JobState, desired: Desired, at: Standing) -> None:
     assert standing(job(state, desired=desired)) is at
-
-
-def test_the_guide_shows_the_table() -> None:
-    rows = ["| | " + " | ".join(TABLE) + " |", "|---|" + "---|" * len(TABLE)]
-    for at in Standing:
-        said = (row[at] if isinstance(row[at], Effect) else f"`{row[at]}`" for row in TABLE.values())
-        rows.append(f"| {at} | {' | '.join(said)} |")
-    assert "\n".join(rows) in GUIDE.read_text()

@@ -14,7 +14,7 @@ from workers.health.recording import Frame, difference, moment, patched
 from workers.health.rules import HealthConfig, Rule
 from workers.health.signals import SIGNALS
 
-GUIDE = (Path(__file__).parents[3] / "docs" / "node-health.md").read_text()
+GUIDE = (Path(__file__).parents[3] / "docs" / "reference/node-health.md").read_text()
 BAD_RULES = {
     "poll_seconds = 0": "poll_seconds: must be from 0.05 to 60",
     "poll_seconds = ": "cannot be read",

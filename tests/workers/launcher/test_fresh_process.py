@@ -1,4 +1,4 @@
-"""A rank sees the same as a process started by hand, except for the few differences that the user guide lists."""
+"""A rank sees the same as a process started by hand, except for the few differences that the reference lists."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 from tests.workers.launcher_process import Launched
 
 PORTRAIT = Path(__file__).parents[1] / "scripts" / "portrait.py"
-GUIDE = Path(__file__).parents[3] / "docs" / "user-guide.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "reference/ranks.md"
 # What differs on purpose, in the words of the guide; those of a fork do not differ after a cold start.
 ALWAYS = {"signal when the parent ends", "command line in ps"}
 OF_A_FORK = {"real-time signals", "frozen objects", "loaded modules", "environment in ps"}
@@ -69,5 +69,5 @@ def test_a_rank_sees_what_a_new_process_sees(launch: Callable[[list[str]], Launc
 
 
 def test_the_guide_lists_the_differences() -> None:
-    section = GUIDE.read_text().split("### What a rank sees", 1)[1].split("\n#", 1)[0]
+    section = GUIDE.read_text().split("\n#", 1)[0]
     assert set(re.findall(r"^\| ([^|]+?) \|", section, re.M)) - {"differs"} == ALWAYS | OF_A_FORK

@@ -1,0 +1,169 @@
+"""Fills the generated parts of docs/reference from the job spec, the enums, the commands and OpenAPI. Run it with `make reference`."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from enum import Enum
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, get_args
+
+from typer.main import get_command
+
+from api.server.app import create_app
+from api.server.docs import described
+from keepstep.cli.main import add_server_commands, app
+from keepstep.cli.sections import SECTIONS
+from keepstep.reasons import WARNINGS, Affects, EventReason, Reason
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_sections import Section
+from orchestrator.core.states import JobState
+from orchestrator.core.verbs import TABLE, Effect, Standing
+from workers.system.clock import SteadyClock
+
+MARKED = re.compile(r"<!-- generated: (.+?) -->\n.*?<!-- end -->", re.DOTALL)
+DOUBTS = {Affects.EVERY_RESUME: "every resume is in doubt", Affects.ONE_RESUME: "one resume is in doubt", Affects.NO_RESUME: "yes"}
+Blocks = Iterator[str]
+
+
+def prose(text: str | None) -> str:
+    """Return a paragraph as one line that is safe in a table."""
+    parts = " ".join((text or "").split()).split("`")
+    return "`".join(part if at % 2 else re.sub(r"[|*]", r"\\\g<0>", part).replace("<", "&lt;") for at, part in enumerate(parts))
+
+
+def paragraphs(text: str | None) -> list[str]:
+    return [prose(paragraph) for paragraph in re.split(r"\n\s*\n", text or "")]
+
+
+def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a Markdown table, or nothing if it has no rows."""
+    lines = [f"| {' | '.join(row)} |" for row in rows]
+    return "\n".join([f"| {' | '.join(columns)} |", "|---" * len(columns) + "|", *lines]) if lines else ""
+
+
+def job_spec(model: type[Section] = JobSpec, prefix: str = "") -> Blocks:
+    rows, sections = [], []
+    for name, field in model.model_fields.items():
+        kinds = (field.annotation, *get_args(field.annotation))
+        section = next((kind for kind in kinds if inspect.isclass(kind) and issubclass(kind, Section)), None)
+        default = "required" if field.is_required() else "" if field.default_factory else f"`{json.dumps(field.default)}`"
+        rows.append((f"[`{name}`](#{name})" if section else f"`{prefix}{name}`", default, prose(field.description)))
+        sections += [(name, section)] if section else []
+    yield table(["field", "default", "meaning and limits"], rows)
+    for name, section in sections:
+        yield f"## {name}"
+        yield from job_spec(section, f"{name}.")
+
+
+def members(enum: type[Enum], word: str) -> Blocks:
+    """Yield a table for each group of members, from the comments above the groups and beside the members."""
+    listed = set()
+    for group in inspect.getsource(enum).split("\n\n"):
+        found = re.findall(r'^    \w+ = "(\w+)"  # (.+)', group, re.MULTILINE)
+        listed |= {value for value, _ in found}
+        yield from (f"### {title}" for title in re.findall(r"^    # (.+)", group, re.MULTILINE))
+        warns = any(value in WARNINGS for value, _ in found)
+        rows = [(f"`{value}`", prose(text), *[DOUBTS.get(WARNINGS.get(value), "")] * warns) for value, text in found]
+        yield table([word, "meaning", *["warning"] * warns], rows)
+    if missing := {member.value for member in enum} - listed:
+        raise ValueError(f"{enum.__name__}: explain {', '.join(sorted(missing))} in a comment on the same line")
+
+
+def requests() -> Blocks:
+    cells = {at: [row[at] if isinstance(row[at], Effect) else f"`{row[at]}`" for row in TABLE.values()] for at in Standing}
+    yield table(["state", *TABLE], [(at, *row) for at, row in cells.items()])
+
+
+def commands() -> Blocks:
+    add_server_commands()
+    known = get_command(app).commands
+    for title, names in SECTIONS.items():
+        yield f"## {title}"
+        for name in names:
+            yield from command(f"keepstep {name}", known[name])
+
+
+def command(name: str, found: Any) -> Blocks:
+    yield f"### {name}"
+    yield from paragraphs(found.help)
+    rows = []
+    for param in found.params:
+        if param.name in ("as_json", "state_dir") or getattr(param, "hidden", False):
+            continue
+        is_option = param.param_type_name == "option"
+        names = [*param.opts, *param.secondary_opts] if is_option else [(param.metavar or param.name.upper()).replace("|", "/")]
+        default = "required" if param.required else f"`{param.default}`" if param.default and param.default is not True else ""
+        rows.append((", ".join(f"`{each}`" for each in names), default, prose(param.help)))
+    yield table(["argument", "default", "meaning"], rows)
+    for below, each in getattr(found, "commands", {}).items():
+        yield from command(f"{name} {below}", each)
+
+
+def rest_api() -> Blocks:
+    control: Any = SimpleNamespace(clock=SteadyClock(), store=None)  # describing the routes needs no database
+    document = described(create_app(control, "no token"))
+    yield "## Calls"
+    for path, calls in document["paths"].items():
+        for method, call in calls.items():
+            yield from rest_call(f"{method.upper()} {path}", call)
+    yield "## Objects"
+    for name, schema in sorted(document["components"]["schemas"].items()):
+        yield f"### {name}"
+        yield from paragraphs(schema.get("description"))
+        yield ", ".join(f"`{value}`" for value in schema.get("enum", ()))
+        fields = schema.get("properties", {}).items()
+        yield table(["field", "type", "meaning"], [(f"`{field}`", type_of(of), prose(of.get("description"))) for field, of in fields])
+
+
+def rest_call(route: str, call: dict[str, Any]) -> Blocks:
+    yield from (f"### {call['summary']}", f"`{route}`", *paragraphs(call.get("description")))
+    rows = [(f"`{each['name']}` ({each['in']})", type_of(each["schema"]), each) for each in call.get("parameters", ())]
+    rows += [("body", content_of(body), body)] if (body := call.get("requestBody")) else []
+    rows += [(f"answer {status}", content_of(answer), answer) for status, answer in call["responses"].items() if status < "300"]
+    texts = [(part, kind, prose(of.get("description")).removeprefix("Successful Response")) for part, kind, of in rows]
+    yield table(["part", "type", "meaning"], texts)
+
+
+def content_of(message: dict[str, Any]) -> str:
+    content = message.get("content", {}).items()
+    return " or ".join(type_of(of.get("schema", {})) if media == "application/json" else f"`{media}`" for media, of in content)
+
+
+def type_of(schema: dict[str, Any]) -> str:
+    if "$ref" in schema:
+        name = schema["$ref"].rpartition("/")[2]
+        return f"[`{name}`](#{name.lower()})"
+    if choices := schema.get("anyOf") or schema.get("oneOf"):
+        return " or ".join(map(type_of, choices))
+    if values := schema.get("enum") or ("const" in schema and [schema["const"]]):
+        return " or ".join(f"`{value}`" for value in values)
+    return f"list of {type_of(schema['items'])}" if schema.get("items") else schema.get("type", "any")
+
+
+PARTS = {
+    "job spec": job_spec,
+    "states": lambda: members(JobState, "state"),
+    "reasons": lambda: members(Reason, "reason"),
+    "requests": requests,
+    "events": lambda: members(EventReason, "event"),
+    "commands": commands,
+    "REST API": rest_api,
+}
+
+
+def pages() -> dict[Path, str]:
+    """Return what each page of the reference should hold."""
+
+    def filled(mark: re.Match[str]) -> str:
+        return "\n\n".join([f"<!-- generated: {mark[1]} -->", *filter(None, PARTS[mark[1]]()), "<!-- end -->"])
+
+    return {page: MARKED.sub(filled, page.read_text()) for page in Path(__file__).with_name("reference").glob("*.md")}
+
+
+if __name__ == "__main__":
+    for page, text in pages().items():
+        page.write_text(text)
