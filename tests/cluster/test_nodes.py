@@ -40,6 +40,6 @@ def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_elsewhere(server: Serv
     assert incident["recovery_seconds"] > 0
     assert set(job.noted(0)) == set(range(1, max(job.noted(0)) + 1))
     job.assert_nothing_left()
-    nodes = wait_for("the lost node has a successor", lambda: len(found := server.get("/nodes")["items"]) == 4 and found, 30)
-    assert {(n["name"], n["state"]) for n in nodes} == {(name, "READY") for name in ("head", "local-1", "local-2", "local-3")}
-    assert incident["blamed_node"] not in {n["id"] for n in nodes}
+    ready = [(name, "READY") for name in ("head", "local-1", "local-2", "local-3")]
+    wait_for("the lost node has a successor", lambda: sorted((n["name"], n["state"]) for n in server.get("/nodes")["items"]) == ready, 30)
+    assert incident["blamed_node"] not in {n["id"] for n in server.get("/nodes")["items"]}
