@@ -44,7 +44,7 @@ def _class_files(kind: type) -> tuple[str, ...]:
 
 
 def user_frames() -> list[FrameType]:
-    """Return the frames of the user's code in this thread, innermost first. They end at the script: the launcher is no user code."""
+    """Return the frames of the user's code in this thread, innermost first. The last is the script: those of the launcher are left out."""
     frames, frame = [], sys._getframe(1).f_back
     while frame is not None:
         if user_files(frame):
