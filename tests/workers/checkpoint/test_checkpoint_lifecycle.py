@@ -182,7 +182,7 @@ def test_storage_that_hangs_holds_up_neither_the_next_nor_the_end(tmp_path: Path
 @pytest.mark.usefixtures("impatient")
 def test_no_more_than_two_writes_are_left_hanging(tmp_path: Path) -> None:
     async def run() -> None:
-        pipes = [hang(tmp_path, step) for step in (200, 400)]
+        pipes = [hang(tmp_path, step) for step in range(200, 5000, 200)]  # a step is left out if the write before it still runs
         async with led(led_spec(tmp_path, every_steps=200)) as group:
             await group.launch()
             await group.until(lambda: group.heard("CheckpointFailed", "earlier writes"))
