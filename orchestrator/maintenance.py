@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from keepstep.client.errors import SettingsError
@@ -21,7 +20,7 @@ from orchestrator.settings import Settings, embedded_name
 from workers.system.clock import SteadyClock
 
 if TYPE_CHECKING:
-    from sqlalchemy import Engine
+    from sqlalchemy import URL, Engine
 
     from orchestrator.adapters.db.store import SqlStore
 
@@ -32,7 +31,7 @@ def upgrade_database(settings: Settings) -> str | None:
     """Upgrade the schema. Return the new revision, or None if there was nothing to do. Raises SettingsError, Unavailable."""
     from orchestrator.adapters.db import schema
 
-    with _schema_checks(settings) as engine:
+    with database(settings.database_url) as engine:
         revision = schema.upgrade(engine)
         schema.require_columns(engine)
     return revision
@@ -42,7 +41,7 @@ def require_schema(settings: Settings) -> None:
     """Check the schema. Raises SettingsError with the remedy if it does not match this version, Unavailable."""
     from orchestrator.adapters.db import schema
 
-    with _schema_checks(settings) as engine:
+    with database(settings.database_url) as engine:
         schema.require_current(engine)
         schema.require_columns(engine)
 
@@ -51,21 +50,9 @@ def drift(settings: Settings) -> list[str]:
     """Return a sentence for each difference between the tables and what this version expects. Raises SettingsError, Unavailable."""
     from orchestrator.adapters.db import schema
 
-    with _schema_checks(settings) as engine:
+    with database(settings.database_url) as engine:
         schema.require_current(engine)
         return schema.drift(engine)
-
-
-@contextmanager
-def _schema_checks(settings: Settings) -> Iterator[Engine]:
-    """Open the database, and report a wrong schema as a SettingsError."""
-    from orchestrator.adapters.db.schema import WrongSchema
-
-    with _database(settings) as engine:
-        try:
-            yield engine
-        except WrongSchema as error:
-            raise SettingsError(str(error)) from error
 
 
 def database_shown(settings: Settings) -> str:
@@ -80,9 +67,9 @@ def missing_revisions(settings: Settings) -> tuple[list[str], float] | None:
     """Return the missing schema revisions and the response time in seconds; None: no database yet. Raises SettingsError, Unavailable."""
     from orchestrator.adapters.db.schema import pending
 
-    if not _exists(settings):
+    if not database_exists(settings):
         return None
-    with _database(settings) as engine:
+    with database(settings.database_url) as engine:
         began = time.perf_counter()
         return pending(engine), time.perf_counter() - began
 
@@ -95,9 +82,9 @@ def try_secrets(settings: Settings, keys: Sequence[str]) -> int:
     from orchestrator.adapters.db.tables import SECRETS
     from orchestrator.adapters.vault import FernetVault
 
-    if not _exists(settings):
+    if not database_exists(settings):
         return 0
-    with _database(settings) as engine, reading(engine) as connection:
+    with database(settings.database_url) as engine, reading(engine) as connection:
         if not inspect(connection).has_table(SECRETS.name):  # older schema
             return 0
         rows = connection.execute(select(SECRETS.c.job_id, SECRETS.c.sealed)).all()
@@ -118,7 +105,7 @@ def clock_ahead(settings: Settings) -> float | None:
 
     if settings.database_url.startswith("sqlite"):
         return None
-    with _database(settings) as engine, reading(engine) as connection:
+    with database(settings.database_url) as engine, reading(engine) as connection:
         return float(connection.execute(text("SELECT EXTRACT(EPOCH FROM clock_timestamp())")).scalar_one()) - time.time()
 
 
@@ -127,7 +114,7 @@ def release_lease(settings: Settings) -> Lease:
     from orchestrator.adapters.db.leases import SqlLeases
 
     upgrade_database(settings)
-    with _database(settings) as engine:
+    with database(settings.database_url) as engine:
         leases = SqlLeases(engine)
         lease = leases.lease()
         leases.release(lease.fence, cluster_gone=True)
@@ -146,7 +133,7 @@ def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None
     if not alive and not embedded_cluster.stop(settings.state_dir):
         return False, []
     lease, jobs = None, list[Job]()
-    with _database(settings) as engine:
+    with database(settings.database_url) as engine:
         leases = SqlLeases(engine)
         try:
             known = leases.lease()
@@ -191,24 +178,27 @@ def _stop_jobs(settings: Settings, store: SqlStore, fence: int, save: bool) -> N
         log.warning("%s; after the next `keepstep up`, unfinished jobs continue from their newest checkpoints", why)
 
 
-def _exists(settings: Settings) -> bool:
+def database_exists(settings: Settings) -> bool:
     """Return whether there is a database. Opening a missing SQLite file would create it."""
-    from sqlalchemy import make_url
+    from orchestrator.adapters.db.engine import sqlite_path
 
-    url = make_url(settings.database_url)
-    return url.get_backend_name() != "sqlite" or Path(str(url.database)).exists()
+    path = sqlite_path(settings.database_url)
+    return path is None or path.exists()
 
 
 @contextmanager
-def _database(settings: Settings) -> Iterator[Engine]:
-    """Open the database. Raises SettingsError if the URL is invalid."""
+def database(url: str | URL) -> Iterator[Engine]:
+    """Open a database. Raises SettingsError if the URL is invalid, or if the schema turns out to be wrong."""
     from orchestrator.adapters.db.engine import open_engine
+    from orchestrator.adapters.db.schema import WrongSchema
 
     try:
-        engine = open_engine(settings.database_url)
+        engine = open_engine(url)
     except ValueError as error:
         raise SettingsError(str(error)) from error
     try:
         yield engine
+    except WrongSchema as error:
+        raise SettingsError(str(error)) from error
     finally:
         engine.dispose()

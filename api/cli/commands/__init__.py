@@ -13,16 +13,16 @@ from orchestrator.errors import Unavailable
 
 
 def register(app: typer.Typer) -> None:
-    from api.cli.commands import machine, server
+    from api.cli.commands import database, machine, server
 
     command: Callable[..., None]
     for command in (server.up, server.down, server.api, server.reconciler, machine.head, machine.worker):
         app.command()(_explained(command))
     for command in (server.doctor, machine.record, server.demo):
         app.command()(_explained(command))
-    db = typer.Typer(help="Upgrade or check the database, or release its lease.", no_args_is_help=True)
-    for name, command in {"upgrade": server.db_upgrade, "check": server.db_check, "release": server.db_release}.items():
-        db.command(name)(_explained(command))
+    db = typer.Typer(help="Back up, restore, upgrade or check the database.", no_args_is_help=True)
+    for command in (database.backup, database.restore, database.upgrade, database.check, database.release):
+        db.command()(_explained(command))
     app.add_typer(db, name="db")
 
 

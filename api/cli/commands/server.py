@@ -1,4 +1,4 @@
-"""up, api, reconciler, down, db, doctor, demo.
+"""up, api, reconciler, down, doctor, demo.
 
 Modules that only a server needs are imported where they are used, so that `keepstep --help` is fast.
 """
@@ -12,19 +12,18 @@ import threading
 import time
 from contextlib import nullcontext
 from dataclasses import asdict
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import psutil
 import typer
 
 from api import server_record
+from api.cli.commands.settings import load_settings
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, StateDir
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import record
 from orchestrator.roles import Role
-from orchestrator.state_folder import prepare_state_dir
 
 if TYPE_CHECKING:
     from orchestrator.settings import Settings
@@ -59,7 +58,7 @@ def up(
     Ctrl-C stops only the server. Jobs keep running, and the next `keepstep up` manages them again. `keepstep down` also stops the
     built-in cluster.
     """
-    chosen = _settings(state_dir, port=port, host=host)
+    chosen = load_settings(state_dir, port=port, host=host)
     _serve(chosen, Role.UP, as_json, nodes, gpus_per_node)
 
 
@@ -69,7 +68,7 @@ def api(port: Port = None, host: Host = None, as_json: AsJson = False, state_dir
     You provide PostgreSQL and a Ray cluster. Run `keepstep db upgrade` first. You can run several API servers. Give them all the same
     settings and the same KEEPSTEP_TOKEN.
     """
-    _serve(_settings(state_dir, port=port, host=host), Role.API, as_json)
+    _serve(load_settings(state_dir, port=port, host=host), Role.API, as_json)
 
 
 def reconciler(
@@ -83,13 +82,7 @@ def reconciler(
     You provide PostgreSQL and a Ray cluster. You can run several: one leads, and another takes over within seconds if it fails. It serves
     /healthz, /readyz, /metrics and /version.
     """
-    _serve(_settings(state_dir, port=port, host=host), Role.RECONCILER, as_json)
-
-
-def _settings(state_dir: Path | None, **chosen: Any) -> Settings:
-    from orchestrator.settings import load
-
-    return load(state_dir, **chosen)
+    _serve(load_settings(state_dir, port=port, host=host), Role.RECONCILER, as_json)
 
 
 def _serve(chosen: Settings, role: Role, as_json: bool, nodes: int | None = None, gpus_per_node: int | None = None) -> None:
@@ -142,7 +135,7 @@ def down(
     """
     from orchestrator import maintenance
 
-    chosen = _settings(state_dir)
+    chosen = load_settings(state_dir)
     ended = [name for name in server_record.NAMES if _end(chosen, name)]
     # Hold the lock, so that no server starts on this cluster while it is being stopped.
     with server_record.only_one(chosen.state_dir) if chosen.state_dir.is_dir() else nullcontext():
@@ -178,53 +171,11 @@ def _end(chosen: Settings, name: str) -> bool:
     return True
 
 
-def db_upgrade(as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Upgrade the database schema to this version of KeepStep."""
-    from orchestrator import maintenance
-
-    chosen = _settings(state_dir)
-    prepare_state_dir(chosen.state_dir)
-    revision = maintenance.upgrade_database(chosen)
-    if as_json:
-        show.as_json({"upgraded_to": revision})
-    else:
-        show.line("the database is already up to date" if revision is None else f"upgraded the database to {revision}")
-
-
-def db_check(as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Compare the tables with the schema of this version. This changes nothing. Exit code 1 means that they differ."""
-    from orchestrator import maintenance
-
-    found = maintenance.drift(_settings(state_dir))
-    if as_json:
-        show.as_json({"differences": found})
-    else:
-        show.line("\n".join(found) or "the tables match this version")
-    if found:
-        raise typer.Exit(1)
-
-
-def db_release(as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Let a server on another cluster take over. Use this only if the last server or its cluster is gone for good.
-
-    Jobs that ran there start again.
-    """
-    from orchestrator import maintenance
-
-    lease = maintenance.release_lease(_settings(state_dir))
-    if as_json:
-        show.as_json({"released": lease.holder, "cluster": lease.cluster})
-    else:
-        show.line("no server held the lease" if lease.holder is None else f"released the lease of {lease.holder}")
-        if lease.cluster is not None:
-            show.line(f"KeepStep now treats the cluster {lease.cluster} as gone; jobs that ran there start again")
-
-
 def doctor(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Check this machine for problems. This covers the database, cluster, storage, memory, port and clock. Exit code 1: a problem."""
     from api.cli.doctor import examine
 
-    findings = examine(_settings(state_dir))
+    findings = examine(load_settings(state_dir))
     if as_json:
         show.items_as_json(asdict(finding) for finding in findings)
     else:

@@ -51,6 +51,14 @@ def open_engine(url: str | URL) -> Engine:
     raise ValueError(f"database_url: {backend} is not supported; use sqlite:////path/to/file.db or postgresql://user@host/name")
 
 
+def sqlite_path(url: str | URL) -> Path | None:
+    """Return the file of a SQLite database. None for other databases, and for one in memory."""
+    parsed = make_url(url)
+    if parsed.get_backend_name() != "sqlite" or parsed.database in (None, "", ":memory:"):
+        return None
+    return Path(str(parsed.database)).expanduser().absolute()
+
+
 @contextmanager
 def writing(engine: Engine) -> Iterator[Connection]:
     """Open a transaction that writes. Raises Unavailable when the database does not respond."""
@@ -122,10 +130,9 @@ def _one_line(error: DBAPIError, remedy: str) -> str:
 
 
 def _sqlite(url: URL) -> Engine:
-    if url.database in (None, "", ":memory:"):
+    if (path := sqlite_path(url)) is None:
         engine = create_engine(url, poolclass=StaticPool, connect_args={"check_same_thread": False})
     else:
-        path = Path(str(url.database)).expanduser().absolute()
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         path.touch(mode=0o600)
         existing = url.set(database=f"file:{quote(str(path))}", query={"mode": "rw", "uri": "true"})
@@ -166,8 +173,9 @@ def _connect_postgresql(_dialect: Any, _record: Any, positional: Any, named: Any
 
 
 def disable_timeouts(connection: Connection) -> None:
-    """Let the statements of one PostgreSQL transaction take as long as they need."""
+    """Let the statements of one PostgreSQL transaction take as long as they need, and let us compute between them."""
     connection.execute(text("SET LOCAL statement_timeout = 0"))
+    connection.execute(text("SET LOCAL idle_in_transaction_session_timeout = '5min'"))
     driver: Any = connection.connection.driver_connection
     driver.silence_limit_s = None
     connection.detach()  # closes with this transaction, so no other one runs without a limit

@@ -10,11 +10,10 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from pathlib import Path
 
-from sqlalchemy import URL, Connection, Engine, case, exists, make_url, null, select, update
+from sqlalchemy import URL, Connection, Engine, case, exists, null, select, update
 
-from orchestrator.adapters.db.engine import reading, writing
+from orchestrator.adapters.db.engine import reading, sqlite_path, writing
 from orchestrator.adapters.db.tables import ATTEMPTS, LEASES
 from orchestrator.core.lease import Lease
 from orchestrator.core.states import AttemptState
@@ -54,6 +53,13 @@ class SqlLeases:
         with writing(self._engine) as connection:
             connection.execute(update(LEASES).where(_MINE, LEASES.c.fence == fence).values(released))
 
+    def reset(self, at_least: int) -> int:
+        """Free the lease of a database that no server uses, and raise its fence. Return the fence. The cluster stays."""
+        fence = max(self.lease().fence, at_least)
+        with writing(self._engine) as connection:
+            connection.execute(update(LEASES).where(_MINE).values(fence=fence, holder=None, passed_at=None))
+        return fence
+
     def _replace(self, before: Lease, after: Lease, *, any_beat: bool = False) -> bool:
         unchanged = [_MINE, LEASES.c.fence == before.fence] + ([] if any_beat else [LEASES.c.beats == before.beats])
         values = {"holder": after.holder, "cluster": after.cluster, "beats": after.beats, "passed_at": after.passed_at}
@@ -77,11 +83,9 @@ class OtherServer(Exception):
 @contextmanager
 def only_server(url: str | URL) -> Iterator[bool]:
     """Reserve a SQLite file for this server and yield True; yield False for other databases. Raises OtherServer if it is in use."""
-    parsed = make_url(url)
-    if parsed.get_backend_name() != "sqlite" or parsed.database in (None, "", ":memory:"):
+    if (path := sqlite_path(url)) is None:
         yield False
         return
-    path = Path(str(parsed.database)).expanduser().absolute()
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     # Lock a separate file: closing any descriptor of the database would drop SQLite's own locks.
     descriptor = os.open(path.with_name(f"{path.name}.lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -37,41 +37,53 @@ class SchemaTooOld(WrongSchema):
 
 def pending(engine: Engine) -> list[str]:
     """Return the revisions that ``upgrade`` would run, oldest first. Raises Unavailable."""
-    scripts = ScriptDirectory.from_config(_config())
     with reading(engine) as connection:
         current = MigrationContext.configure(connection).get_current_revision()
-    return [script.revision for script in scripts.iterate_revisions("head", current)][::-1]
+    return [script.revision for script in _scripts().iterate_revisions("head", current)][::-1]
 
 
 def upgrade(engine: Engine) -> str | None:
     """Run the missing revisions. Return the new revision, or None if there was nothing to do. Raises SchemaTooNew, Unavailable."""
-    config = _config()
-    scripts = ScriptDirectory.from_config(config)
-    head = scripts.get_current_head()
+    head = _scripts().get_current_head()
     with writing(engine) as connection:
-        if connection.dialect.name == "postgresql":
-            connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _LOCK})
-            disable_timeouts(connection)
-            # On a busy machine, Alembic computes for seconds between statements.
-            connection.execute(text("SET LOCAL idle_in_transaction_session_timeout = '5min'"))
-        current = MigrationContext.configure(connection).get_current_revision()
-        if current == head:
+        _lock(connection)
+        if _known_revision(connection) == head:
             return None
-        _refuse_newer(scripts, current, connection)
-        config.attributes["connection"] = connection
-        command.upgrade(config, "head")
+        command.upgrade(_config(connection), "head")
         connection.execute(delete(META).where(META.c.key == "upgraded_by"))
         connection.execute(insert(META).values(key="upgraded_by", value=version("keepstep")))
     return head
 
 
+def revision(connection: Connection) -> str:
+    """Return the revision of a database that has tables. Raises SchemaTooNew, SchemaTooOld."""
+    if (current := _known_revision(connection)) is None:
+        raise SchemaTooOld("database: it has no tables of KeepStep; check --state-dir and KEEPSTEP_DATABASE_URL")
+    return current
+
+
+def create(connection: Connection, wanted: str) -> None:
+    """Create the tables of the revision ``wanted``. Raises WrongSchema if the database already has some."""
+    _lock(connection)
+    if {"alembic_version", *METADATA.tables} & set(inspect(connection).get_table_names()):
+        raise WrongSchema(
+            "database: it already has tables of KeepStep, and a restore never overwrites them; "
+            "create an empty database and set KEEPSTEP_DATABASE_URL to it"
+        )
+    command.upgrade(_config(connection), wanted)
+
+
+def _lock(connection: Connection) -> None:
+    if connection.dialect.name == "postgresql":
+        connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _LOCK})
+        disable_timeouts(connection)
+
+
 def require_current(engine: Engine) -> None:
     """Check that this version can use the schema. Raises SchemaTooNew, SchemaTooOld, Unavailable."""
-    scripts = ScriptDirectory.from_config(_config())
-    head = scripts.get_current_head()
+    head = _scripts().get_current_head()
     with reading(engine) as connection:
-        current = MigrationContext.configure(connection).get_current_revision()
-        _refuse_newer(scripts, current, connection)
+        current = _known_revision(connection)
     if current != head:
         found = "it has no tables yet" if current is None else f"its schema is {current}"
         raise SchemaTooOld(f"database: {found}, but this version needs {head}; run `keepstep db upgrade`")
@@ -89,12 +101,15 @@ def require_columns(engine: Engine) -> None:
         )
 
 
-def _refuse_newer(scripts: ScriptDirectory, current: str | None, connection: Connection) -> None:
-    if current is not None and current not in {script.revision for script in scripts.walk_revisions()}:
+def _known_revision(connection: Connection) -> str | None:
+    """Return the database's revision; None if it has no tables. Raises SchemaTooNew."""
+    current = MigrationContext.configure(connection).get_current_revision()
+    if current is not None and current not in {script.revision for script in _scripts().walk_revisions()}:
         raise SchemaTooNew(
             f"database: KeepStep {_written_by(connection)} upgraded it to schema {current}, which this version, {version('keepstep')}, "
             "cannot read; install that version or a newer one"
         )
+    return current
 
 
 def drift(engine: Engine) -> list[str]:
@@ -123,8 +138,12 @@ def _difference(found: Any) -> str:
     return f"{name} is missing" if verb == "add" else f"{name} is unknown to this version"
 
 
-def _config() -> Config:
-    config = Config()
+def _scripts() -> ScriptDirectory:
+    return ScriptDirectory.from_config(_config())
+
+
+def _config(connection: Connection | None = None) -> Config:
+    config = Config(attributes={"connection": connection})
     config.set_main_option("script_location", str(_migrations()).replace("%", "%%"))
     return config
 

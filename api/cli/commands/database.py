@@ -1,0 +1,98 @@
+"""db upgrade, check, backup, restore, release."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from api.cli.commands.settings import load_settings
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson, StateDir
+from orchestrator.errors import Locked
+from orchestrator.state_folder import prepare_state_dir
+
+
+def upgrade(as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Upgrade the database schema to this version of KeepStep."""
+    from orchestrator import maintenance
+
+    chosen = load_settings(state_dir)
+    prepare_state_dir(chosen.state_dir)
+    revision = maintenance.upgrade_database(chosen)
+    if as_json:
+        show.as_json({"upgraded_to": revision})
+    else:
+        show.line("the database is already up to date" if revision is None else f"upgraded the database to {revision}")
+
+
+def check(as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Compare the tables with the schema of this version. This changes nothing. Exit code 1 means that they differ."""
+    from orchestrator import maintenance
+
+    found = maintenance.drift(load_settings(state_dir))
+    if as_json:
+        show.as_json({"differences": found})
+    else:
+        show.line("\n".join(found) or "the tables match this version")
+    if found:
+        raise typer.Exit(1)
+
+
+def backup(file: Annotated[Path, typer.Argument(help="The new file.")], as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Copy the database into one file, while the server runs. The files of jobs and the key for their secrets are not part of it."""
+    from orchestrator import backups
+
+    rows = backups.back_up(load_settings(state_dir), file)
+    if as_json:
+        show.as_json({"file": str(file), "rows": rows})
+    else:
+        show.line(f"wrote {rows:,} rows to {file}")
+
+
+def restore(
+    file: Annotated[Path, typer.Argument(help="A file that `keepstep db backup` wrote, in this or an older version.")],
+    force: Annotated[bool, typer.Option("--force", help="Replace an existing SQLite database. The old file is kept.")] = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Make a backup the database. Stop all servers first. A PostgreSQL database must be empty.
+
+    The backup may come from either kind of database. Jobs that were active in it continue from their newest checkpoints.
+    """
+    from orchestrator import backups, maintenance
+    from orchestrator.settings import secrets_keys
+
+    chosen = load_settings(state_dir)
+    prepare_state_dir(chosen.state_dir)
+    done = backups.restore(chosen, file, force)
+    try:
+        maintenance.try_secrets(chosen, secrets_keys(chosen, False))
+    except Locked as error:
+        show.remark(f"warning: {error}")
+    if as_json:
+        show.as_json(asdict(done))
+        return
+    show.line(f"restored {file}" + (f"; the old database is now in {done.previous}" if done.previous else ""))
+    if done.continuing:
+        show.line(f"These jobs continue when a server starts, even if you stopped them after the backup: {', '.join(done.continuing)}")
+    if done.unknown:
+        show.line(f"These jobs are not in the backup. A server ends them if they run, and their files stay: {', '.join(done.unknown)}")
+
+
+def release(as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Let a server on another cluster take over. Use this only if the last server or its cluster is gone for good.
+
+    Jobs that ran there start again.
+    """
+    from orchestrator import maintenance
+
+    lease = maintenance.release_lease(load_settings(state_dir))
+    if as_json:
+        show.as_json({"released": lease.holder, "cluster": lease.cluster})
+    else:
+        show.line("no server held the lease" if lease.holder is None else f"released the lease of {lease.holder}")
+        if lease.cluster is not None:
+            show.line(f"KeepStep now treats the cluster {lease.cluster} as gone; jobs that ran there start again")

@@ -1,0 +1,15 @@
+"""Loads the server's settings when a command needs them. Importing them takes too long for `keepstep --help`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from orchestrator.settings import Settings
+
+
+def load_settings(state_dir: Path | None, **chosen: Any) -> Settings:
+    from orchestrator.settings import load
+
+    return load(state_dir, **chosen)
