@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One worker more than cores, because many tests mostly wait.
 PARALLEL := -n 3 --dist worksteal
 
-.PHONY: setup demo test slow gpu test-hosts ci sim check audit docs reference bench bench-recovery bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages release clean
+.PHONY: setup demo test coverage constraints slow gpu test-hosts ci sim check audit docs reference bench bench-recovery bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -25,6 +25,9 @@ demo: $(VENV)/.demo  ## a training job, a real kill -9, the recovery, and the sa
 test: $(VENV)/.all  ## all tests but the slow ones; those with a real cluster one at a time
 	$(BIN)/python -m pytest --ignore tests/cluster -m "not slow" $(PARALLEL) $(ARGS)
 	$(BIN)/python -m pytest tests/cluster -m "not slow" $(ARGS)
+
+coverage: $(VENV)/.all  ## which lines the fast tests without a cluster reach; the pages are in build/coverage
+	$(BIN)/python -m pytest --ignore tests/cluster -m "not slow" $(PARALLEL) --cov --cov-report=term:skip-covered --cov-report=html $(ARGS)
 
 slow: $(VENV)/.all  ## the tests that take minutes, random schedules and long soaks included; takes hours
 	$(BIN)/python -m pytest -m slow $(ARGS)
@@ -55,6 +58,14 @@ audit: $(VENV)/.all  ## known vulnerabilities of the versions in constraints.txt
 	@if $(BIN)/python -c 'import httpx; httpx.post("$(OSV)", json=$(KNOWN), timeout=20).json()["vulns"]' 2>/dev/null; then \
 	  $(BIN)/pip-audit -r constraints.txt --no-deps --disable-pip --vulnerability-service osv --osv-url $(OSV) --progress-spinner off; \
 	else echo "audit: SKIPPED, no answer from $(OSV). Run 'make audit' where it can be reached."; fi
+
+# The CUDA libraries are left out: each build of torch names its own.
+constraints: | $(VENV)/.all  ## renews constraints.txt; one package: ARGS="-P ray"; only what pyproject.toml now needs: ARGS=--no-upgrade
+	mkdir -p build && cp constraints.txt build/constraints.txt
+	echo '.[server,$(FOR_TESTS),bench]' | $(BIN)/uv pip compile -q - --python-version 3.11 --no-header --no-annotate \
+	  --no-emit-package keepstep --no-emit-package keepstep-server $(or $(ARGS),--upgrade) -o build/constraints.txt
+	{ grep '^#' constraints.txt; grep -vP '^(nvidia-(?!ml-py)|cuda-|triton=)' build/constraints.txt; } > build/renewed.txt
+	mv build/renewed.txt constraints.txt
 
 PAGES = README.md CHANGELOG.md SECURITY.md docs/*.md docs/*/*.md deploy/README.md deploy/*/README.md
 # Pictures, examples and other files that the pages link to. Zensical does not check links to such files, but cp fails if one is missing.
@@ -104,7 +115,7 @@ release: $(VENV)/.all  ## both wheels, source archive and notes in dist/, after 
 	@ls -l dist
 
 clean:
-	rm -rf $(VENV) dist build .cache .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) .coverage dist build .cache .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
 # Says what is installed and how long it takes, then shows in one line what pip does, if there is a terminal.
 # pip would compile on one core, and the tests of all libraries too. A few files are for other Pythons, so they do not compile.
