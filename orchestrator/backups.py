@@ -10,11 +10,11 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
+from alembic.util import CommandError
 from sqlalchemy import URL, Engine, text
-from sqlalchemy.exc import DatabaseError
+from sqlalchemy.exc import DatabaseError, SQLAlchemyError
 
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
@@ -23,58 +23,60 @@ from orchestrator.adapters.db.copying import backup_file, copy_database
 from orchestrator.adapters.db.engine import sqlite_path
 from orchestrator.adapters.db.leases import OtherServer, SqlLeases, only_server
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.home import require_home
-from orchestrator.core.group_spec import roots, storage_url
-from orchestrator.core.model import Job
-from orchestrator.core.restored import catch_up
-from orchestrator.core.states import Desired
+from orchestrator.adapters.storage.home import require_files
 from orchestrator.errors import Unavailable
+from orchestrator.jobs.since_backup import Findings, update_from_storage
 from orchestrator.settings import Settings
-from workers.checkpoint.owner import read_owner
-from workers.checkpoint.storage import open_folder
-
-
-@dataclass(frozen=True)
-class Restored:
-    """``continuing``: ids of the jobs that the next server runs. ``unknown``: ids of jobs that have a folder in storage, but are not in the
-    backup. ``previous``: the folder with the replaced SQLite database."""
-
-    continuing: list[str]
-    unknown: list[str]
-    previous: str | None
+from workers.checkpoint.storage import sync_folder
 
 
 def back_up(settings: Settings, file: Path) -> int:
     """Write the database to a new ``file`` that only you can read. Return the number of rows. Raises SettingsError, Unavailable."""
+    exists = SettingsError(f"FILE: {file} already exists; choose a new name, so that the older backup stays")
     if os.path.lexists(file):
-        raise SettingsError(f"FILE: {file} already exists; choose a new name, so that the older backup stays")
+        raise exists
     if not maintenance.database_exists(settings):
         raise SettingsError(f"there is no database at {settings.database_url}; check --state-dir and KEEPSTEP_DATABASE_URL")
     with maintenance.database(settings.database_url) as source, _temporary(file) as partial:
-        with backup_file(partial, "rw") as target:
-            rows = copy_database(source, target)
+        try:
+            with backup_file(partial, "rw") as target:
+                rows = copy_database(source, target)
+        except DatabaseError as error:
+            raise SettingsError(f"database: it is damaged ({error.orig}); restore an earlier backup") from error
+        except Unavailable as error:
+            raise Unavailable(f"{file} was not written: {_cause(error)}") from error
+        if os.path.lexists(file):
+            raise exists
         partial.rename(file)
+        sync_folder(file.parent)
     return rows
 
 
-def restore(settings: Settings, file: Path, force: bool) -> Restored:
+def restore(settings: Settings, file: Path, force: bool) -> tuple[Findings, str | None]:
     """Make the backup in ``file`` the database, and upgrade it. Raises SettingsError, Unavailable.
 
-    PostgreSQL must be empty. ``force``: move an existing SQLite database aside."""
+    PostgreSQL must be empty. ``force``: replace a SQLite database. The second result is the folder that then holds the old one."""
     path = sqlite_path(settings.database_url)
     with _no_server(settings), _temporary(path or settings.state_dir / "restored.db") as partial:
         if path is not None and path.exists() and not force:
             raise SettingsError(f"{path} already exists; add --force to replace it with the backup. KeepStep keeps the old file")
         with maintenance.database(URL.create("sqlite", database=str(partial))) as staged:
-            _load(file, staged)
-            continuing, unknown = _catch_up(staged, settings.storage)
-            if path is None:
-                with maintenance.database(settings.database_url) as target:
-                    copy_database(staged, target)
-        return Restored(continuing, unknown, None if path is None else _replace(path, partial))
+            fence = _load(file, staged)
+            require_files(SqlStore(staged), settings.storage)
+            try:
+                found = update_from_storage(SqlStore(staged), settings.storage, fence)
+                if path is None:
+                    with maintenance.database(settings.database_url) as target:
+                        copy_database(staged, target)
+            except SettingsError:
+                raise
+            except Exception as error:  # storage drivers raise anything
+                raise Unavailable(f"nothing was restored: {_cause(error)}") from error
+        return found, None if path is None else _replace(path, partial)
 
 
-def _load(file: Path, staged: Engine) -> None:
+def _load(file: Path, staged: Engine) -> int:
+    """Copy and upgrade the backup. Return the fence of its lease."""
     if not file.is_file():
         raise SettingsError(f"FILE: {file} is not a file; name one that `keepstep db backup` wrote")
     try:
@@ -82,47 +84,35 @@ def _load(file: Path, staged: Engine) -> None:
             if (found := connection.execute(text("PRAGMA integrity_check(1)")).scalar()) != "ok":
                 raise SettingsError(f"FILE: {file} is damaged ({found}); use another backup")
             copy_database(source, staged)
-    except (DatabaseError, schema.SchemaTooOld) as error:
-        why = error.orig if isinstance(error, DatabaseError) else "it has no tables of KeepStep"
-        raise SettingsError(f"FILE: cannot read {file} as a backup ({why}); name a file that `keepstep db backup` wrote") from error
-    schema.upgrade(staged)
+        schema.upgrade(staged)
+        # Coordinators refuse a fence below the newest that they saw. That one is lost, but fences grow more slowly than milliseconds.
+        return SqlLeases(staged).reset(at_least=int(time.time() * 1000))
+    except (SQLAlchemyError, CommandError, Unavailable, schema.SchemaTooOld) as error:
+        raise SettingsError(f"FILE: cannot load {file} as a backup ({_cause(error)}); use one that `keepstep db backup` wrote") from error
 
 
-def _catch_up(staged: Engine, storage: str) -> tuple[list[str], list[str]]:
-    """Account for what happened since the backup. Return the first two fields of ``Restored``."""
-    store, now = SqlStore(staged), time.time()
-    require_home(store, storage)
-    # Coordinators refuse a fence below the newest that they saw. That one is lost, but fences grow more slowly than milliseconds.
-    fence = SqlLeases(staged).reset(at_least=int(now * 1000))
-    jobs, attempts = store.open_jobs()
-    try:
-        folders = open_folder(roots(storage).jobs).folders()
-        owners = {job.id: read_owner(storage_url(job.id, job.spec, roots(storage))) for job in jobs if not job.state.final}
-    except Exception as error:  # storage drivers raise anything
-        raise Unavailable(f"storage: cannot read what the jobs did since the backup, so nothing was restored: {error}") from error
-    for job in jobs:
-        attempt, owner = attempts.get(job.id), owners.get(job.id)
-        while owner and owner.job_id == job.id and (step := catch_up(job, attempt, owner.attempt, owner.generation, now)):
-            job, attempt = store.save_step(step, fence), step.attempt
-    return [job.id for job in jobs if _continues(job)], sorted(name for name in folders if store.job(name) is None)
-
-
-def _continues(job: Job) -> bool:
-    return not job.state.final and job.desired is Desired.RUN
+def _cause(error: Exception) -> str:
+    """Return what went wrong, without advice that is meant for a running server."""
+    return str(getattr(error, "orig", None) or getattr(error.__cause__, "orig", None) or error).partition("; ")[0].strip()
 
 
 def _replace(path: Path, new: Path) -> str | None:
     """Put ``new`` in place of the SQLite database ``path``. Return the folder that now holds the old one, which may be damaged."""
-    old = [file for suffix in ("", "-wal", "-shm") if (file := Path(f"{path}{suffix}")).exists()]  # an old log would corrupt the new file
+    old = [file for suffix in ("", "-wal", "-shm") if (file := Path(f"{path}{suffix}")).exists()]
     aside = tempfile.mkdtemp(prefix=time.strftime("replaced-%Y-%m-%d-"), dir=path.parent) if old else None
-    for file in old:
-        file.rename(f"{aside}/{file.name}")
+    for file in old:  # links, so that there is a whole database at each moment
+        os.link(file, f"{aside}/{file.name}")
+    for file in set(old) - {path}:  # SQLite would apply the old log to the new file
+        file.unlink()
     new.rename(path)
+    sync_folder(path.parent)
     return aside
 
 
 @contextmanager
 def _no_server(settings: Settings) -> Iterator[None]:
+    if settings.database_url.startswith("sqlite") and sqlite_path(settings.database_url) is None:
+        raise SettingsError("database_url: a database in memory would not keep the backup; name a file")
     try:
         with only_server(settings.database_url):
             yield

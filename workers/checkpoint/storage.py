@@ -189,7 +189,7 @@ class LocalFolder:
             self.remove(part_name)
             raise
         if is_new:
-            _sync_folder(self._path.parent)
+            sync_folder(self._path.parent)
         return size, digest.hexdigest()
 
     def read(self, name: str) -> Iterator[bytes]:
@@ -341,7 +341,8 @@ def _write_all(file: BinaryIO | Any, chunk: bytes | memoryview) -> None:
         view = view[file.write(view) :]
 
 
-def _sync_folder(path: Path) -> None:
+def sync_folder(path: Path) -> None:
+    """Make the names in a folder survive a power failure."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+import sys
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
@@ -45,6 +47,7 @@ def backup(file: Annotated[Path, typer.Argument(help="The new file.")], as_json:
     """Copy the database into one file, while the server runs. The files of jobs and the key for their secrets are not part of it."""
     from orchestrator import backups
 
+    _clean_up_on_sigterm()
     rows = backups.back_up(load_settings(state_dir), file)
     if as_json:
         show.as_json({"file": str(file), "rows": rows})
@@ -67,19 +70,26 @@ def restore(
 
     chosen = load_settings(state_dir)
     prepare_state_dir(chosen.state_dir)
-    done = backups.restore(chosen, file, force)
+    _clean_up_on_sigterm()
+    done, previous = backups.restore(chosen, file, force)
     try:
         maintenance.try_secrets(chosen, secrets_keys(chosen, False))
     except Locked as error:
         show.remark(f"warning: {error}")
     if as_json:
-        show.as_json(asdict(done))
+        show.as_json(asdict(done) | {"previous": previous})
         return
-    show.line(f"restored {file}" + (f"; the old database is now in {done.previous}" if done.previous else ""))
+    show.line(f"restored {file}" + (f"; the old database is now in {previous}" if previous else ""))
     if done.continuing:
         show.line(f"These jobs continue when a server starts, even if you stopped them after the backup: {', '.join(done.continuing)}")
+    if done.missing:
+        show.line(f"The folders of these jobs are gone. Active ones get suspended: {', '.join(done.missing)}")
     if done.unknown:
-        show.line(f"These jobs are not in the backup. A server ends them if they run, and their files stay: {', '.join(done.unknown)}")
+        show.line(f"These jobs are not in the backup. A server ends them if they run, and their folders stay: {', '.join(done.unknown)}")
+
+
+def _clean_up_on_sigterm() -> None:
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
 
 
 def release(as_json: AsJson = False, state_dir: StateDir = None) -> None:

@@ -64,7 +64,7 @@ def _set_last_id(connection: Connection, table: Table, last: int) -> None:
 @contextmanager
 def backup_file(path: Path, mode: str) -> Iterator[Engine]:
     """Open a backup as one plain file, without a write-ahead log. ``mode``: "ro" or "rw"."""
-    engine = create_engine(URL.create("sqlite", database=f"file:{quote(str(path))}", query={"mode": mode, "uri": "true"}))
+    engine = create_engine(URL.create("sqlite", database=f"file:{quote(bytes(path))}", query={"mode": mode, "uri": "true"}))
     try:
         yield engine
     finally:

@@ -17,7 +17,7 @@ from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import URL, Connection, Engine, create_engine, event, make_url, text
-from sqlalchemy.exc import DBAPIError, OperationalError, TimeoutError
+from sqlalchemy.exc import ArgumentError, DBAPIError, OperationalError, TimeoutError
 from sqlalchemy.pool import StaticPool
 
 from orchestrator.errors import Unavailable
@@ -52,11 +52,14 @@ def open_engine(url: str | URL) -> Engine:
 
 
 def sqlite_path(url: str | URL) -> Path | None:
-    """Return the file of a SQLite database. None for other databases, and for one in memory."""
-    parsed = make_url(url)
+    """Return the file of a SQLite database. None for other databases, for one in memory, and for what ``open_engine`` refuses."""
+    try:
+        parsed = make_url(url)
+    except (ArgumentError, ValueError):
+        return None
     if parsed.get_backend_name() != "sqlite" or parsed.database in (None, "", ":memory:"):
         return None
-    return Path(str(parsed.database)).expanduser().absolute()
+    return Path(str(parsed.database)).expanduser().resolve()
 
 
 @contextmanager
@@ -135,7 +138,7 @@ def _sqlite(url: URL) -> Engine:
     else:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         path.touch(mode=0o600)
-        existing = url.set(database=f"file:{quote(str(path))}", query={"mode": "rw", "uri": "true"})
+        existing = url.set(database=f"file:{quote(bytes(path))}", query={"mode": "rw", "uri": "true"})
         engine = create_engine(existing, connect_args={"timeout": WAIT_S}, pool_size=8, max_overflow=0, pool_timeout=WAIT_S)
     _write_locks[engine] = threading.Lock()
     event.listen(engine, "connect", _set_up_sqlite)

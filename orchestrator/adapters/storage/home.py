@@ -36,6 +36,17 @@ def require_home(store: Store, url: str) -> None:
         _change(store, known, url)
 
 
+def require_files(store: Store, url: str) -> None:
+    """Like ``require_home``, but also if the URL is the same: an unmounted share would look as if all jobs were deleted."""
+    mark = store.installation()
+    if store.storage() == url and not _still_marked(url, mark):
+        raise SettingsError(
+            f"storage: {url} does not hold the files of this database's jobs; put them back first, "
+            f"or create an empty file {url}/{MARKS}/{mark} to continue without them"
+        )
+    require_home(store, url)
+
+
 def _adopt(store: Store, url: str) -> None:
     """Mark ``url`` as this database's storage. If it is unavailable, the next start tries again."""
     try:

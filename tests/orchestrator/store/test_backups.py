@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sqlite3
 import threading
 from contextlib import closing
@@ -18,6 +19,7 @@ from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.leases import SqlLeases, only_server
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import EVENTS, LEASES, META, METADATA
+from orchestrator.adapters.storage.home import require_home
 from orchestrator.backups import back_up, restore
 from orchestrator.core.model import Job
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -49,6 +51,8 @@ def rows(engine: Engine) -> dict[str, list[Any]]:
 def backup(sqlite_store: SqlStore, tmp_path: Path) -> Path:
     """A backup with one job, which is in its second attempt."""
     sqlite_store.save_step(full_step(add(sqlite_store, 1)), FENCE)
+    require_home(sqlite_store, str(tmp_path / "storage"))
+    (tmp_path / "storage/jobs" / job_id(1)).mkdir(parents=True)
     back_up(settings(tmp_path, f"sqlite:///{tmp_path}/keepstep.db"), tmp_path / "backup.db")
     return tmp_path / "backup.db"
 
@@ -57,7 +61,8 @@ def backup(sqlite_store: SqlStore, tmp_path: Path) -> Path:
 def test_every_row_comes_back_and_no_id_is_used_twice(
     url: str, engine: Engine, store: SqlStore, into: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    store.save_step(full_step(add(store, 1)), FENCE)
+    store.save_step(replace(full_step(add(store, 1)), checkpoints=()), FENCE)
+    (tmp_path / "storage/jobs" / job_id(1)).mkdir(parents=True)
     deleted = add(store, 2)
     last_id = rows(engine)["events"][-1].id
     store.delete_job(deleted.id)
@@ -66,7 +71,7 @@ def test_every_row_comes_back_and_no_id_is_used_twice(
     assert file.stat().st_mode & 0o777 == 0o600
     target = settings(tmp_path, request.getfixturevalue("postgres").new_database() if into == "postgresql" else None)
     before = file.read_bytes()
-    assert restore(target, file, force=False).continuing == [job_id(1)]
+    assert restore(target, file, force=False)[0].continuing == [job_id(1)]
     assert file.read_bytes() == before
     assert maintenance.drift(target) == []
     with maintenance.database(target.database_url) as restored:
@@ -113,13 +118,42 @@ def test_a_job_goes_on_after_the_attempts_that_it_had_since_the_backup(
         copy.execute("UPDATE jobs SET state = ?, desired = ?", (state, desired))
     claim(str(tmp_path / "storage/jobs" / job_id(1)), FolderOwner(job_id(1), 5, 9))
     claim(str(tmp_path / "storage/jobs" / job_id(2)), FolderOwner(job_id(2), 1, 0))
-    done = restore(target := settings(tmp_path), backup, force=False)
+    done, _ = restore(target := settings(tmp_path), backup, force=False)
     assert (done.continuing, done.unknown) == ([job_id(1)] * (desired is Desired.RUN), [job_id(2)])
     with maintenance.database(target.database_url) as engine:
         (job,), attempts = SqlStore(engine).open_jobs()
         assert (job.state, job.attempt, job.generation, len(job.failures)) == (then, 5, 9, 2)
         assert attempts[job.id].number == 5
         assert {attempt.state for attempt in rows(engine)["attempts"]} == {AttemptState.ENDED}
+
+
+def test_a_job_that_was_deleted_since_does_not_train_again(backup: Path, tmp_path: Path) -> None:
+    shutil.rmtree(tmp_path / "storage/jobs" / job_id(1))
+    done, _ = restore(target := settings(tmp_path), backup, force=False)
+    assert (done.continuing, done.missing) == ([], [job_id(1)])
+    with maintenance.database(target.database_url) as engine:
+        assert SqlStore(engine).open_jobs()[0][0].desired is Desired.SUSPEND
+
+
+def test_an_attempt_that_ran_at_the_backup_ends_at_no_cost(backup: Path, tmp_path: Path) -> None:
+    with closing(sqlite3.connect(backup)) as copy, copy:
+        copy.execute("UPDATE attempts SET state = 'ACTIVE'")
+    restore(target := settings(tmp_path), backup, force=False)
+    with maintenance.database(target.database_url) as engine:
+        assert SqlStore(engine).open_jobs()[1][job_id(1)].reason == "TakenDown"
+
+
+def test_a_database_behind_a_link_stays_there(backup: Path, tmp_path: Path) -> None:
+    (target := settings(tmp_path)).state_dir.joinpath("keepstep.db").symlink_to(real := tmp_path / "real.db")
+    real.write_text("old")
+    assert Path(str(restore(target, backup, force=True)[1]), "real.db").read_text() == "old"
+    assert (target.state_dir / "keepstep.db").resolve() == real
+
+
+@pytest.mark.parametrize("wrong", ["nonsense", "postgresql://a@h:xx/x", "sqlite://"])
+def test_a_wrong_url_is_named(backup: Path, tmp_path: Path, wrong: str) -> None:
+    with pytest.raises(SettingsError, match="database_url"):
+        restore(settings(tmp_path, wrong), backup, force=True)
 
 
 def test_the_next_leader_outranks_all_servers_since_the_backup_and_keeps_to_the_cluster(sqlite_store: SqlStore, tmp_path: Path) -> None:
@@ -142,7 +176,7 @@ def test_a_damaged_sqlite_database_is_replaced_only_with_force_and_kept(backup: 
         restore(target, backup, force=False)
     with only_server(target.database_url), pytest.raises(SettingsError, match="stop it with `keepstep down`"):
         restore(target, backup, force=True)
-    kept = Path(str(restore(target, backup, force=True).previous))
+    kept = Path(str(restore(target, backup, force=True)[1]))
     assert sorted(file.read_text() for file in kept.iterdir()) == ["the remains of keepstep.db", "the remains of keepstep.db-wal"]
     assert maintenance.drift(target) == []
 
@@ -159,10 +193,10 @@ def test_tables_in_postgresql_are_never_overwritten(url: str, engine: Engine, st
 @pytest.mark.parametrize(
     ("damage", "said"),
     [
-        (lambda data: data[: len(data) // 2], "cannot read .* as a backup|is damaged"),
-        (lambda data: data[:8192] + b"\xff" * 8192 + data[16384:], "cannot read .* as a backup|is damaged"),
+        (lambda data: data[: len(data) // 2], "cannot load .* as a backup|is damaged"),
+        (lambda data: data[:8192] + b"\xff" * 8192 + data[16384:], "cannot load .* as a backup|is damaged"),
         (lambda data: b"", "no tables of KeepStep"),
-        (lambda data: b"not a database, " * 100, "cannot read .* as a backup"),
+        (lambda data: b"not a database, " * 100, "cannot load .* as a backup"),
     ],
 )
 def test_a_bad_file_changes_nothing(backup: Path, tmp_path: Path, damage: Any, said: str) -> None:
@@ -183,10 +217,13 @@ def test_a_backup_of_a_newer_version_is_refused(backup: Path, tmp_path: Path) ->
 
 
 def test_nothing_is_restored_while_storage_cannot_be_read(backup: Path, tmp_path: Path) -> None:
-    (tmp_path / "storage").mkdir()
+    shutil.rmtree(tmp_path / "storage/jobs")
     (tmp_path / "storage/jobs").write_text("not a folder")
     with pytest.raises(Unavailable, match="nothing was restored"):
         restore(target := settings(tmp_path), backup, force=False)
+    shutil.rmtree(tmp_path / "storage")
+    with pytest.raises(SettingsError, match="does not hold the files of this database's jobs"):
+        restore(target, backup, force=False)
     assert not maintenance.database_exists(target)
 
 
