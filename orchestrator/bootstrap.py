@@ -16,6 +16,10 @@ from orchestrator.adapters.db.engine import FAILURES, open_engine
 from orchestrator.adapters.db.leases import OtherServer, SqlLeases, only_server
 from orchestrator.adapters.db.notifications import listening
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.ray.connection import ClusterProvider, connected
+from orchestrator.adapters.ray.embedded_cluster import EmbeddedCluster, WrongSize
+from orchestrator.adapters.ray.existing import Existing
+from orchestrator.adapters.ray.monitor_client import monitors_of
 from orchestrator.adapters.storage.access import close_storage
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
@@ -143,11 +147,6 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
     UP also upgrades the database, and starts an embedded cluster unless one runs or the settings name another. The embedded cluster keeps
     running afterwards. ``nodes``, ``gpus_per_node``: its size, see ``embedded_cluster.start``. Raises SettingsError, Unavailable.
     """
-    from orchestrator.adapters.ray.connection import ClusterProvider, connected
-    from orchestrator.adapters.ray.embedded_cluster import EmbeddedCluster, WrongSize
-    from orchestrator.adapters.ray.existing import Existing
-    from orchestrator.adapters.ray.monitor_client import monitors_of
-
     if role is not Role.UP:
         _require_shared(settings, role)
     problem = StoredCheckpoints().unusable(settings.storage)

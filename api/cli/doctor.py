@@ -7,6 +7,7 @@ file in the storage, which is removed again.
 from __future__ import annotations
 
 import os
+import resource
 import secrets
 import shutil
 import socket
@@ -24,10 +25,13 @@ from keepstep.client.errors import SettingsError
 from keepstep.client.finding import TOKEN_FILE, record
 from keepstep.frameworks.registry import FRAMEWORKS, one_of
 from orchestrator import maintenance, state_folder
+from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray.existing import check_reachable
 from orchestrator.adapters.storage import access
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.settings import Settings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
+from workers.checkpoint.storage import local_path, open_folder
 from workers.system.private_files import OTHERS, is_open, ownership_problem, unsafe_above
 from workers.system.processes import SHM, TMP
 
@@ -146,16 +150,12 @@ def _database(settings: Settings) -> str:
 def _cluster(settings: Settings) -> str:
     address = settings.ray_address
     if address is None:
-        from orchestrator.adapters.ray import embedded_cluster
-
         cluster = embedded_cluster.find(settings.state_dir)
         if cluster is None:
             return "no embedded cluster is running; `keepstep up` starts one"
         if opened := [str(folder) for folder in embedded_cluster.folders(cluster) if folder.exists() and is_open(folder)]:
             raise Problem(f"other users can open {', '.join(opened)}", f"run `chmod 700 {' '.join(opened)}`")
         return f"embedded, {cluster.nodes} nodes at {cluster.address}"
-    from orchestrator.adapters.ray.existing import check_reachable
-
     try:
         check_reachable(address)
     except Unavailable as error:
@@ -164,8 +164,6 @@ def _cluster(settings: Settings) -> str:
 
 
 def _storage(settings: Settings) -> str:
-    from workers.checkpoint.storage import local_path, open_folder
-
     if "://" not in settings.storage and not Path(settings.storage).exists():
         return f"{settings.storage} does not exist yet; `keepstep up` creates it"
     if (problem := access.access_problem(settings.storage)) is not None:
@@ -243,8 +241,6 @@ def _clock(settings: Settings) -> str:
 
 
 def _open_files(_: Settings) -> str:
-    import resource
-
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if limit < MIN_OPEN_FILES:
         raise Problem(f"a process may open {limit} files", f"raise the limit to at least {MIN_OPEN_FILES}: `ulimit -n 65536`")

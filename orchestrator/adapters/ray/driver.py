@@ -19,11 +19,10 @@ from typing import Any
 from orchestrator import errors
 from orchestrator.adapters.ray import session
 from orchestrator.adapters.ray.driver_client import LIMITS_S, MONITOR_LIMITS_S, ClusterAddress
-from orchestrator.adapters.ray.groups import RayGroups
 from orchestrator.adapters.ray.idle_workers import IdleWorkers
 from orchestrator.adapters.ray.monitors import RayMonitors
-from orchestrator.adapters.ray.nodes import RayNodes
 from orchestrator.core.model import Node, NodeState
+from orchestrator.ports import Nodes
 from workers.system.clock import SteadyClock
 
 _log = logging.getLogger(__name__)
@@ -58,6 +57,10 @@ def main() -> None:
         except Exception as error:
             responses.send(0, False, str(error))
             os._exit(1)
+        # These import Ray, which needs the settings that ``connect`` has made.
+        from orchestrator.adapters.ray.groups import RayGroups
+        from orchestrator.adapters.ray.nodes import RayNodes
+
         groups = RayGroups(responses.wake, cluster.namespace, here=bool(cluster.here), warm=cluster.warm)
         calls = {name: getattr(groups, name) for name in LIMITS_S if name != "nodes"} | {"nodes": partial(_nodes, RayNodes(SteadyClock()))}
         monitors = RayMonitors(here=bool(cluster.here), warm=cluster.warm)
@@ -73,7 +76,7 @@ def main() -> None:
         os._exit(0)  # a normal exit would wait for the cluster, which may be gone
 
 
-def _nodes(nodes: RayNodes) -> tuple[Node, ...]:
+def _nodes(nodes: Nodes) -> tuple[Node, ...]:
     """Return the nodes. Ends this process if the node through which it connected has left: Ray would silently ignore its tasks."""
     import ray
 

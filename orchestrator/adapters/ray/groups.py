@@ -3,6 +3,8 @@
 - Every call can be repeated.
 - Groups are found only by name, in the Ray namespace of one installation. Several installations can share a cluster.
 - A group counts as absent only if Ray confirms that neither its coordinator nor any of its placement groups exists.
+
+Import this module only after ``session.connect``, because Ray reads its settings when it is imported.
 """
 
 from __future__ import annotations
@@ -16,16 +18,22 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
 
+import ray
+from ray._private.state import actors
+
 from orchestrator.adapters.ray.orphans import Orphans
 from orchestrator.adapters.ray.session import answer
 from orchestrator.adapters.ray.sweeps import Sweeps
 from orchestrator.core.model import GroupView, Presence
 from orchestrator.errors import LeaseLost, Unavailable
+from workers.agent.address import NodeGone
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import Grant, NodePlace, StaleServer
-from workers.contract.names import JOB, group_key
+from workers.contract.messages import Grant, StaleServer
+from workers.contract.names import JOB, coordinator_name, group_key
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
+from workers.coordinator.actor import Coordinator
+from workers.coordinator.agent_actors import make_agent, release, reserve, reserved
 from workers.coordinator.arguments import cut
 from workers.system.node_tasks import living_machines, start_on_node
 from workers.system.processes import clean_up_groups
@@ -59,8 +67,6 @@ class RayGroups:
         return answer(lambda: self._observe(keys, fence), REPORT_S + 3.0)
 
     def _observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
-        import ray
-
         # Coordinators that responded last time are called directly, which works even while Ray's control service hangs. All others are
         # looked up with two queries in total, because a busy Ray is too slow for queries per group.
         answered, self._answered = self._answered, {}
@@ -69,12 +75,12 @@ class RayGroups:
         asked: dict[Any, tuple[str, int]] = {}
         coordinators: dict[tuple[str, int], Any] = {}
         for key in keys:
-            coordinator = answered.get(key) or (self._coordinator(group_key(*key)) if key in exists else None)
+            coordinator = answered.get(key) or (_coordinator(group_key(*key)) if key in exists else None)
             if coordinator is not None:
                 asked[coordinator.report.remote(fence)] = key
                 coordinators[key] = coordinator
             else:
-                placed = key in exists and _reserved(group_key(*key))
+                placed = key in exists and reserved(group_key(*key))
                 views[key] = GroupView(Presence.SILENT if placed else Presence.ABSENT)
         done, _ = ray.wait(list(asked), num_returns=len(asked), timeout=REPORT_S) if asked else ([], [])
         for ref, key in asked.items():
@@ -87,8 +93,6 @@ class RayGroups:
         return views
 
     def _await_news(self, coordinators: dict[tuple[str, int], Any]) -> None:
-        import ray
-
         awaited: dict[tuple[str, int], tuple[Any, int]] = {}
         for key, coordinator in coordinators.items():
             ref, seen = self._awaited.get(key, (None, -1))
@@ -106,31 +110,18 @@ class RayGroups:
 
     def existing(self) -> set[tuple[str, int]]:
         """Return (job id, attempt) of every group that still has anything in Ray or on a node."""
-        return answer(self._existing)
-
-    def _existing(self) -> set[tuple[str, int]]:
-        found = self._existing_in_ray()
-        return found | _keys(f"{key}." for key in self._orphans.groups())
+        return answer(lambda: self._existing_in_ray() | _keys(f"{key}." for key in self._orphans.groups()))
 
     def _existing_in_ray(self) -> set[tuple[str, int]]:
-        from ray.util.placement_group import placement_group_table
-
-        found = _keys(_actor_names())
-        names = [group["name"] for group in placement_group_table().values() if group["state"] != "REMOVED"]
+        found = _keys(ray.util.list_named_actors())
+        names = [group["name"] for group in ray.util.placement_group_table().values() if group["state"] != "REMOVED"]
         return found | _keys(name for name in names if _keys([name]) - found and _is_ours(name))
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         answer(lambda: self._create(replace(spec, warm=spec.framework in self._warm), secrets, fence), 10.0)
 
     def _create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        import ray
-
-        from workers.agent.address import NodeGone
-        from workers.contract.names import coordinator_name
-        from workers.coordinator.actor import Coordinator
-        from workers.coordinator.agent_actors import make_agent, reserve
-
-        if self._coordinator(spec.key) is not None:  # it may have released some of these nodes by now
+        if _coordinator(spec.key) is not None:  # it may have released some of these nodes by now
             return
         for place in spec.nodes:
             reserve(spec, place)
@@ -150,11 +141,7 @@ class RayGroups:
 
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
         def ask() -> None:
-            import ray
-
-            from workers.coordinator.agent_actors import reserve
-
-            coordinator = self._coordinator(spec.key)
+            coordinator = _coordinator(spec.key)
             if coordinator is not None:
                 for place in grant.nodes:
                     reserve(spec, place)
@@ -165,9 +152,7 @@ class RayGroups:
 
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int) -> None:
         def ask() -> None:
-            import ray
-
-            coordinator = self._coordinator(group_key(job_id, attempt))
+            coordinator = _coordinator(group_key(job_id, attempt))
             if coordinator is not None:
                 with contextlib.suppress(ray.exceptions.RayError), _fenced():
                     ray.get(coordinator.end.remote(grace_s, save, fence), timeout=REPORT_S)
@@ -184,9 +169,7 @@ class RayGroups:
         """Pass a user's request to the coordinator. Raises ValueError with its refusal."""
 
         def ask() -> str:
-            import ray
-
-            coordinator = self._coordinator(group_key(job_id, attempt))
+            coordinator = _coordinator(group_key(job_id, attempt))
             if coordinator is None:
                 raise ValueError("the job has no running processes at the moment; try again when it trains")
             try:
@@ -202,20 +185,16 @@ class RayGroups:
         return answer(lambda: self._remove(group_key(job_id, attempt), fence), CLOSE_S + 25.0)
 
     def _remove(self, key: str, fence: int) -> bool:
-        import ray
-
-        from workers.coordinator.agent_actors import release
-
-        coordinator = self._coordinator(key)
+        coordinator = _coordinator(key)
         clean = False
         if coordinator is not None and _has_started(coordinator):
             with contextlib.suppress(ray.exceptions.RayError), _fenced():
                 clean = ray.get(coordinator.close.remote(fence), timeout=CLOSE_S)
-        places = _reserved(key)
+        places = reserved(key)
         self._placed.setdefault(key, set()).update(place.node_id for place in places)
         if coordinator is not None:
             ray.kill(coordinator)
-        for actor in self._agents(key):
+        for actor in _agents(key):
             ray.kill(actor)
         for place in places:
             release(key, place)
@@ -223,7 +202,7 @@ class RayGroups:
             self._sweep(key, self._placed.get(key, set()))
         deadline = time.monotonic() + 5.0
         while time.monotonic() < deadline:
-            if self._coordinator(key) is None and not self._agents(key) and not _reserved(key):
+            if _coordinator(key) is None and not _agents(key) and not reserved(key):
                 self._orphans.removed(key)
                 self._killed.pop(key, None)
                 self._placed.pop(key, None)
@@ -237,8 +216,6 @@ class RayGroups:
         A process that survives SIGKILL hangs in the kernel, in a driver or file system. It executes no more code, so the job can continue.
         A later search for orphans removes what it leaves behind.
         """
-        import ray
-
         living = {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
         left, late = self._sweeps.sweep(key, {living[node] for node in nodes & living.keys() or living}, SWEEP_S)
         killed = [f"processes {pids} on node {address} hang in the kernel after SIGKILL" for address, pids in left.items()]
@@ -249,27 +226,19 @@ class RayGroups:
         if killed:
             _log.warning("group %s counts as ended, although %s", key, "; ".join(killed))
 
-    def _coordinator(self, key: str) -> Any | None:
-        from workers.contract.names import coordinator_name
 
-        return _actor(coordinator_name(key))
-
-    def _agents(self, key: str) -> list[Any]:
-        """Return the living agents of the group."""
-        found = [_actor(name) for name in _actor_names() if name.startswith(f"{key}.agent.")]
-        return [actor for actor in found if actor is not None]
+def _coordinator(key: str) -> Any | None:
+    return _actor(coordinator_name(key))
 
 
-def _reserved(key: str) -> list[NodePlace]:
-    from workers.coordinator.agent_actors import reserved
-
-    return reserved(key)
+def _agents(key: str) -> list[Any]:
+    """Return the living agents of the group."""
+    found = [_actor(name) for name in ray.util.list_named_actors() if name.startswith(f"{key}.agent.")]
+    return [actor for actor in found if actor is not None]
 
 
 def _is_ours(placement_group: str) -> bool:
     """Return whether a placement group belongs to this installation. Ray lists those of all namespaces."""
-    import ray
-
     with contextlib.suppress(ValueError):
         return ray.util.get_placement_group(placement_group) is not None
     return False
@@ -291,19 +260,15 @@ def _begin_sweep(address: str, keys: list[str]) -> Any:
 
 
 def _swept(task: Any) -> dict[str, list[int]] | None:
-    import ray
-
     return ray.get(task) if ray.wait([task], timeout=0)[0] else None
 
 
 @contextlib.contextmanager
 def _fenced() -> Iterator[None]:
     """Raise LeaseLost if a coordinator refuses this server because another one leads."""
-    from ray.exceptions import RayTaskError
-
     try:
         yield
-    except RayTaskError as error:
+    except ray.exceptions.RayTaskError as error:
         if isinstance(error.cause, StaleServer):
             raise LeaseLost(str(error.cause)) from None
         raise
@@ -313,23 +278,12 @@ def _keys(names: Iterable[str]) -> set[tuple[str, int]]:
     return {(match[1], int(match[2])) for name in names if (match := _GROUP.match(name))}
 
 
-def _actor_names() -> list[str]:
-    """Return the names of all actors of this installation."""
-    import ray
-
-    return list(ray.util.list_named_actors())
-
-
 def _has_started(actor: Any) -> bool:
     """Return whether the actor's process accepts calls. Waiting for one that still starts would delay its removal."""
-    from ray._private.state import actors
-
     return bool(actors(actor._actor_id.hex()).get("State") == "ALIVE")
 
 
 def _actor(name: str) -> Any | None:
-    import ray
-
     with contextlib.suppress(ValueError):
         return ray.get_actor(name)
     return None

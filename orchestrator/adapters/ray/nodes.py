@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+import ray
+from ray._private.state import available_resources_per_node
+
 from orchestrator.adapters.ray.session import answer
 from orchestrator.core.model import Node, NodeState
 from orchestrator.ports import Clock
@@ -21,7 +24,7 @@ class RayNodes:
 
     def nodes(self) -> tuple[Node, ...]:
         """Return living and recently lost nodes, the head first, then by name. Raises Unavailable."""
-        seen, free = answer(_read)
+        seen, free = answer(lambda: (ray.nodes(), available_resources_per_node()))
         now = self._clock.now()
         names = {node["NodeName"] for node in seen if node["Alive"]}
         nodes = []
@@ -32,13 +35,6 @@ class RayNodes:
                 continue  # lost for too long, or back under the same name
             nodes.append(_node(raw, free.get(raw["NodeID"], {})))
         return tuple(sorted(nodes, key=lambda node: (not node.head, node.name, node.id)))
-
-
-def _read() -> tuple[list[dict[str, Any]], dict[str, dict[str, float]]]:
-    import ray
-    from ray._private.state import available_resources_per_node
-
-    return ray.nodes(), available_resources_per_node()
 
 
 def _node(raw: dict[str, Any], free: dict[str, float]) -> Node:

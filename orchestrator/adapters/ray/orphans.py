@@ -9,6 +9,8 @@ import contextlib
 import time
 from typing import Any
 
+import ray
+
 from workers.system.node_tasks import living_machines, start_on_node
 from workers.system.processes import leftover_groups
 
@@ -29,8 +31,6 @@ class Orphans:
 
     def groups(self) -> set[str]:
         """Return the groups (``<job>.<attempt>``) with known orphans. Starts searches that are due, without waiting for them."""
-        import ray
-
         if self._searches:
             done, self._searches = ray.wait(self._searches, num_returns=len(self._searches), timeout=0)
             for ref in done:
