@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, get_args
 
 from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
@@ -64,74 +64,57 @@ def documented(*statuses: int) -> dict[int | str, dict[str, object]]:
     }
 
 
-def _descriptions(request: Request) -> dict[str, str | None]:
-    """Return the descriptions of the route's parameters by name."""
+# One case of ``_expected`` answers each of these. Every other exception is a bug.
+Expected = (
+    ApiProblem | HTTPException | RequestValidationError | ClientDisconnect | InvalidSpec | BadCursor | BadBundle
+    | NotFound | Refused | KeyReused | Conflict | Unavailable | Unreadable
+)  # fmt: skip
+
+
+async def _expected(request: Request, error: Expected) -> JSONResponse:
+    match error:
+        case ApiProblem():
+            return answer(error.status, error.code, error.detail, error.errors)
+        case HTTPException():
+            return answer(error.status_code, CODES.get(error.status_code, "refused"), str(error.detail), headers=error.headers)
+        case RequestValidationError():
+            return await _expected(request, invalid(_bad_parameters(request, error)))
+        case ClientDisconnect():  # the client is gone, and the server did not fail
+            return answer(400, "refused", "the client disconnected before it had sent the whole body")
+        case InvalidSpec():
+            return await _expected(request, invalid([FieldProblem(field=each.field, message=each.message) for each in error.problems]))
+        case BadCursor():
+            return await _expected(request, invalid([FieldProblem(field="cursor", message=str(error))]))
+        case BundleTooLarge():
+            return answer(413, "bundle_too_large", str(error))
+        case BadBundle():
+            return answer(422, "bad_bundle", str(error), [FieldProblem(field="bundle", message=str(error))])
+        case NotFound():
+            return answer(404, error.code, str(error))
+        case Refused(field=str(field)):
+            return answer(422, error.code, str(error), [FieldProblem(field=field, message=error.message)])
+        case Refused():
+            return answer(409, error.code, str(error))
+        case KeyReused():
+            return answer(409, "idempotency_key_reused", str(error))
+        case Conflict():
+            return answer(409, "changed_meanwhile", "the job changed while this was being saved; send the request again")
+        case Unavailable():
+            return answer(503, "unavailable", f"{error}; try again", headers={"Retry-After": str(RETRY_AFTER_S)})
+        case Unreadable():
+            log.error("%s", error, exc_info=error, extra={"job": error.job_id})
+            return answer(500, "record_unreadable", f"{error}; see the server's log for the reason. Other jobs are not affected")
+
+
+def _bad_parameters(request: Request, error: RequestValidationError) -> list[FieldProblem]:
+    """Return the first problem of each parameter. Its description in the route says what is allowed."""
     taken = request.scope["route"].dependant
-    return {field.alias: field.field_info.description for field in (*taken.path_params, *taken.query_params, *taken.header_params)}
-
-
-async def _api(_: Request, error: ApiProblem) -> JSONResponse:
-    return answer(error.status, error.code, error.detail, error.errors)
-
-
-async def _not_found(_: Request, error: NotFound) -> JSONResponse:
-    return answer(404, error.code, str(error))
-
-
-async def _refused(_: Request, error: Refused) -> JSONResponse:
-    if error.field is None:
-        return answer(409, error.code, str(error))
-    return answer(422, error.code, str(error), [FieldProblem(field=error.field, message=error.message)])
-
-
-async def _spec(_: Request, error: InvalidSpec) -> JSONResponse:
-    return await _api(_, invalid([FieldProblem(field=problem.field, message=problem.message) for problem in error.problems]))
-
-
-async def _reused(_: Request, error: KeyReused) -> JSONResponse:
-    return answer(409, "idempotency_key_reused", str(error))
-
-
-async def _conflict(_: Request, __: Conflict) -> JSONResponse:
-    return answer(409, "changed_meanwhile", "the job changed while this was being saved; send the request again")
-
-
-async def _cursor(_: Request, error: BadCursor) -> JSONResponse:
-    return await _api(_, invalid([FieldProblem(field="cursor", message=str(error))]))
-
-
-async def _unavailable(_: Request, error: Unavailable) -> JSONResponse:
-    return answer(503, "unavailable", f"{error}; try again", headers={"Retry-After": str(RETRY_AFTER_S)})
-
-
-async def _unreadable(_: Request, error: Unreadable) -> JSONResponse:
-    log.error("%s", error, exc_info=error, extra={"job": error.job_id})
-    return answer(500, "record_unreadable", f"{error}; see the server's log for the reason. Other jobs are not affected")
-
-
-async def _bundle(_: Request, error: BadBundle) -> JSONResponse:
-    if isinstance(error, BundleTooLarge):
-        return answer(413, "bundle_too_large", str(error))
-    return answer(422, "bad_bundle", str(error), [FieldProblem(field="bundle", message=str(error))])
-
-
-async def _parameters(request: Request, error: RequestValidationError) -> JSONResponse:
-    allowed = _descriptions(request)
+    allowed = {field.alias: field.field_info.description for field in (*taken.path_params, *taken.query_params, *taken.header_params)}
     found: dict[str, str] = {}
     for item in error.errors():
         field = str(item["loc"][1])
         found.setdefault(field, sentence(item, allowed.get(field)))
-    return await _api(request, invalid([FieldProblem(field=field, message=message) for field, message in found.items()]))
-
-
-async def _http(_: Request, error: HTTPException) -> JSONResponse:
-    return answer(error.status_code, CODES.get(error.status_code, "refused"), str(error.detail), headers=error.headers)
-
-
-async def _broken_off(_: Request, __: ClientDisconnect) -> JSONResponse:
-    return answer(
-        400, "refused", "the client disconnected before it had sent the whole body"
-    )  # the client is gone, and the server did not fail
+    return [FieldProblem(field=field, message=message) for field, message in found.items()]
 
 
 async def _unexpected(request: Request, error: Exception) -> JSONResponse:
@@ -139,22 +122,7 @@ async def _unexpected(request: Request, error: Exception) -> JSONResponse:
     return answer(500, "internal_error", "the server could not answer because of an internal error; its log has the cause")
 
 
-HANDLERS: dict[type[Exception], Any] = {
-    ApiProblem: _api,
-    NotFound: _not_found,
-    Refused: _refused,
-    InvalidSpec: _spec,
-    KeyReused: _reused,
-    Conflict: _conflict,
-    BadCursor: _cursor,
-    Unavailable: _unavailable,
-    Unreadable: _unreadable,
-    BadBundle: _bundle,
-    RequestValidationError: _parameters,
-    HTTPException: _http,
-    ClientDisconnect: _broken_off,
-    Exception: _unexpected,
-}
+HANDLERS: dict[type[Exception], Any] = {**dict.fromkeys(get_args(Expected), _expected), Exception: _unexpected}
 
 
 def install(app: FastAPI) -> None:
