@@ -1,14 +1,13 @@
-"""Turns query results into lists and pages of dataclasses."""
+"""Turns query results into lists of dataclasses."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, TypeVar
 
 from sqlalchemy import Select, Table, literal, select
 
-from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.rows import value
 from orchestrator.errors import Unreadable
 
@@ -23,14 +22,6 @@ def select_without(table: Table, **empty: str) -> Select[Any]:
 
 def named(table: Table, columns: Sequence[Any]) -> dict[str, Any]:
     return dict(zip(table.columns.keys(), columns, strict=True))
-
-
-def page(
-    kind: str, cls: type[T], table: Table, found: Sequence[Sequence[Any]], limit: int, key: Callable[[Mapping[str, Any]], cursors.Key]
-) -> tuple[list[T], str | None]:
-    """Return a page and the cursor of the next one, or None at the end. ``found`` has one row more than ``limit`` if there is a next."""
-    following = cursors.encode(kind, key(named(table, found[limit - 1]))) if len(found) > limit else None
-    return readable(cls, table, found[:limit]), following
 
 
 def readable(cls: type[T], table: Table, found: Sequence[Sequence[Any]]) -> list[T]:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import TypeVar
+from collections.abc import Collection, Sequence
+from typing import Any, TypeVar
 
-from sqlalchemy import Engine, Table, Text, bindparam, case, func, select
+from sqlalchemy import Engine, Executable, Table, Text, bindparam, case, func, select
 
 from keepstep.reasons import WARNINGS
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import reading
 from orchestrator.adapters.db.job_lists import matching, page_of_jobs
 from orchestrator.adapters.db.metrics import figures
-from orchestrator.adapters.db.pages import named, page, readable, select_without
+from orchestrator.adapters.db.pages import named, readable, select_without
 from orchestrator.adapters.db.rows import clean, value
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOBS
 from orchestrator.core.metrics import JobMetrics
@@ -55,9 +55,7 @@ class JobQueries:
             return []
         query = select(JOBS).where(JOBS.c.name == name, JOBS.c.state.in_(OPEN_STATES))
         query = query.order_by(JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(20)
-        with reading(self._engine) as connection:
-            found = connection.execute(query).all()
-        return [value(Job, JOBS, named(JOBS, columns)) for columns in found]
+        return [value(Job, JOBS, named(JOBS, columns)) for columns in self._rows(query)]
 
     def jobs(
         self, state: str | None, labels: dict[str, str], limit: int, after: str | None, text: str = "", active_first: bool = False
@@ -71,52 +69,41 @@ class JobQueries:
     def job_counts(self, labels: dict[str, str], text: str) -> dict[JobState, int]:
         """Return how many jobs match in each state that has any."""
         query = select(JOBS.c.state, func.count()).where(*matching(None, labels, text)).group_by(JOBS.c.state)
-        with reading(self._engine) as connection:
-            counts = {state: int(count) for state, count in connection.execute(query)}
+        counts = {state: int(count) for state, count in self._rows(query)}
         return {state: counts[state] for state in JobState if state in counts}
 
     def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
         """Return the names of these jobs by id."""
-        with reading(self._engine) as connection:
-            return {job.id: job.name for job in connection.execute(select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids))).all()}
+        return {job.id: job.name for job in self._rows(select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids)))}
 
     def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
         """Return the steps at which each job had incidents."""
         steps = func.aggregate_strings(INCIDENTS.c.last_step.cast(Text), " ")  # much faster than a row for each
         query = select(INCIDENTS.c.job_id, steps).where(INCIDENTS.c.job_id.in_(job_ids)).group_by(INCIDENTS.c.job_id)
-        with reading(self._engine) as connection:
-            return {job_id: [*map(int, found.split())] for job_id, found in connection.execute(query) if found}
+        return {job_id: [*map(int, found.split())] for job_id, found in self._rows(query) if found}
 
     def attempts(self, job_id: str, *, brief: bool = False) -> list[Attempt]:
         """Return all attempts, oldest first. ``brief``: without nodes, ranks and meter, which can take megabytes."""
         query = _BRIEF_ATTEMPTS if brief else select(ATTEMPTS)
-        with reading(self._engine) as connection:
-            found = connection.execute(query.where(ATTEMPTS.c.job_id == clean(job_id)).order_by(ATTEMPTS.c.number)).all()
-        return readable(Attempt, ATTEMPTS, found)
+        return readable(Attempt, ATTEMPTS, self._rows(query.where(ATTEMPTS.c.job_id == clean(job_id)).order_by(ATTEMPTS.c.number)))
 
     def attempt(self, job_id: str, number: int) -> Attempt | None:
-        with reading(self._engine) as connection:
-            found = connection.execute(select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.number == number)).first()
-        return None if found is None else value(Attempt, ATTEMPTS, named(ATTEMPTS, found))
+        return self._one(Attempt, ATTEMPTS, select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.number == number))
 
     def last_timed_attempt(self, job_id: str) -> Attempt | None:
         """Return the newest attempt in which a rank measured its steps."""
         query = select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.ranks.contains('"recent_times":{'))
-        with reading(self._engine) as connection:
-            found = connection.execute(query.order_by(ATTEMPTS.c.number.desc()).limit(1)).all()
+        found = self._rows(query.order_by(ATTEMPTS.c.number.desc()).limit(1))
         return next(iter(readable(Attempt, ATTEMPTS, found)), None)
 
     def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident | None:
         query = select(INCIDENTS).filter_by(job_id=clean(job_id), attempt=attempt, generation=generation, number=number)
-        with reading(self._engine) as connection:
-            found = connection.execute(query).first()
-        return None if found is None else value(Incident, INCIDENTS, named(INCIDENTS, found))
+        return self._one(Incident, INCIDENTS, query)
 
     def brief_incidents(self, job_id: str) -> list[Incident]:
         """Return all incidents, oldest first, without excerpts and stacks."""
-        with reading(self._engine) as connection:
-            found = connection.execute(_BRIEF_INCIDENTS.where(INCIDENTS.c.job_id == clean(job_id)).order_by(INCIDENTS.c.id)).all()
-        return readable(Incident, INCIDENTS, found)
+        query = _BRIEF_INCIDENTS.where(INCIDENTS.c.job_id == clean(job_id)).order_by(INCIDENTS.c.id)
+        return readable(Incident, INCIDENTS, self._rows(query))
 
     def incidents(self, job_id: str, limit: int, after: str | None) -> tuple[list[Incident], str | None]:
         """Return a page of incidents, oldest first, and the next cursor. Raises BadCursor."""
@@ -129,15 +116,12 @@ class JobQueries:
     def events_after(self, job_id: str, event_id: int, limit: int) -> list[Event]:
         """Return up to ``limit`` events with an id above ``event_id``, oldest first."""
         newer = select(EVENTS).where(EVENTS.c.job_id == clean(job_id), EVENTS.c.id > event_id)
-        with reading(self._engine) as connection:
-            found = connection.execute(newer.order_by(EVENTS.c.id).limit(limit)).all()
-        return readable(Event, EVENTS, found)
+        return readable(Event, EVENTS, self._rows(newer.order_by(EVENTS.c.id).limit(limit)))
 
     def warnings(self, job_ids: Collection[str]) -> dict[str, list[Event]]:
         """Return by job id the events that say that a resume is or will be wrong, oldest first."""
         by_job: dict[str, list[Event]] = {job_id: [] for job_id in job_ids}
-        with reading(self._engine) as connection:
-            found = connection.execute(_WARNINGS, {"ids": [*by_job]}).all()
+        found = self._rows(_WARNINGS, ids=[*by_job])
         # With ORDER BY, the database may prefer the index that reads all events of a job.
         for event in sorted(readable(Event, EVENTS, found), key=lambda event: event.id or 0):
             by_job[event.job_id].append(event)
@@ -151,15 +135,12 @@ class JobQueries:
         """Return the newest checkpoint of a step."""
         query = select(CHECKPOINTS).where(CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.step == step)
         query = query.order_by(CHECKPOINTS.c.attempt.desc(), CHECKPOINTS.c.generation.desc()).limit(1)
-        with reading(self._engine) as connection:
-            found = connection.execute(query).first()
-        return None if found is None else value(Checkpoint, CHECKPOINTS, named(CHECKPOINTS, found))
+        return self._one(Checkpoint, CHECKPOINTS, query)
 
     def pinned(self, job_id: str) -> list[int]:
         """Return the steps of the job's pinned checkpoints."""
         mine = (CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.pinned_at.is_not(None))
-        with reading(self._engine) as connection:
-            return list(connection.execute(select(CHECKPOINTS.c.step).where(*mine).order_by(CHECKPOINTS.c.step)).scalars())
+        return [step for (step,) in self._rows(select(CHECKPOINTS.c.step).where(*mine).order_by(CHECKPOINTS.c.step))]
 
     def figures(self) -> JobMetrics:
         """Return figures over all jobs for ``/metrics``."""
@@ -172,7 +153,14 @@ class JobQueries:
         if after is not None:
             (last,) = cursors.decode(kind, after, (int,))
             query = query.where(table.c.id < last if newest_first else table.c.id > last)
-        query = query.order_by(table.c.id.desc() if newest_first else table.c.id).limit(limit + 1)
+        found = self._rows(query.order_by(table.c.id.desc() if newest_first else table.c.id).limit(limit + 1))
+        following = cursors.encode(kind, (found[limit - 1].id,)) if len(found) > limit else None
+        return readable(cls, table, found[:limit]), following
+
+    def _one(self, cls: type[T], table: Table, query: Executable) -> T | None:
+        found = self._rows(query)
+        return value(cls, table, named(table, found[0])) if found else None
+
+    def _rows(self, query: Executable, **parameters: Any) -> Sequence[Any]:
         with reading(self._engine) as connection:
-            found = connection.execute(query).all()
-        return page(kind, cls, table, found, limit, lambda columns: (columns["id"],))
+            return connection.execute(query, parameters).all()

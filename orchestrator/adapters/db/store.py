@@ -161,9 +161,7 @@ class SqlStore(JobQueries):
         jobs: list[Job] = []
         attempts: dict[str, Attempt] = {}
         width = len(JOBS.columns)
-        with reading(self._engine) as connection:
-            found = connection.execute(_UNFINISHED).all()
-        for columns in found:
+        for columns in self._rows(_UNFINISHED):
             try:
                 job = value(Job, JOBS, named(JOBS, columns[:width]))
                 attempt = value(Attempt, ATTEMPTS, named(ATTEMPTS, columns[width:])) if columns[width] is not None else None
@@ -188,14 +186,12 @@ class SqlStore(JobQueries):
         pinned = select(CHECKPOINTS.c.job_id).where(CHECKPOINTS.c.pinned_at.is_not(None))
         recorded = exists().where(EVENTS.c.job_id == JOBS.c.id, EVENTS.c.at >= moment)
         query = select(JOBS.c.id).where(JOBS.c.state.in_(FINAL_STATES), JOBS.c.ended_at < moment, JOBS.c.id.not_in(pinned), ~recorded)
-        with reading(self._engine) as connection:
-            return list(connection.execute(query.order_by(JOBS.c.ended_at).limit(limit)).scalars())
+        return [job.id for job in self._rows(query.order_by(JOBS.c.ended_at).limit(limit))]
 
     def being_deleted(self) -> list[str]:
         """Return ids of jobs whose deletion has begun but not finished, oldest first."""
         query = select(JOBS.c.id).where(JOBS.c.deleting_at.is_not(None)).order_by(JOBS.c.deleting_at)
-        with reading(self._engine) as connection:
-            return list(connection.execute(query).scalars())
+        return [job.id for job in self._rows(query)]
 
     def bundles_in_use(self) -> set[str]:
         """Return the sha256 of every bundle that a job uses."""
@@ -205,8 +201,7 @@ class SqlStore(JobQueries):
 
     def checkpoint_urls(self, job_id: str) -> set[str]:
         """Return the URLs of all listed checkpoints of a job."""
-        with reading(self._engine) as connection:
-            return set(connection.execute(select(CHECKPOINTS.c.url).where(CHECKPOINTS.c.job_id == clean(job_id))).scalars())
+        return {url for (url,) in self._rows(select(CHECKPOINTS.c.url).where(CHECKPOINTS.c.job_id == clean(job_id)))}
 
     def relist(self, job_id: str, new: Sequence[CheckpointRecord], gone: Collection[str]) -> None:
         """Add ``new`` checkpoints (oldest first) to the job's list, and remove those whose URLs are in ``gone``."""
