@@ -11,24 +11,11 @@ from orchestrator.core.lease import Lease
 from orchestrator.core.model import Attempt, GroupView, Job, Node
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord
-from orchestrator.core.notices import Notice
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
 from workers.contract.messages import CheckpointRecord, Grant, Incident
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
-
-
-class Vault(Protocol):
-    """Encrypts job secrets."""
-
-    def seal(self, values: Mapping[str, str]) -> str:
-        """Encrypt ``values``. Raises Locked if there is no key and none can be created."""
-        ...
-
-    def open(self, sealed: str) -> dict[str, str]:
-        """Decrypt what ``seal`` returned. Raises Locked."""
-        ...
 
 
 class Clock(Protocol):
@@ -82,39 +69,6 @@ class Archive:
 
     size: int
     chunks: Generator[bytes]
-
-
-class Checkpoints(Protocol):
-    """Checkpoints in storage, by URL. Raises Unavailable if storage does not respond or is busy."""
-
-    def unusable(self, url: str) -> str | None:
-        """Return why ``url`` cannot be used as storage, with the remedy; None: no problem found."""
-        ...
-
-    def verify(self, url: str) -> str | None:
-        """Read every byte of a checkpoint. Return the problem as a sentence; None: the checkpoint is intact."""
-        ...
-
-    def listed(self, url: str, *, expected: bool) -> dict[str, CheckpointRecord | None]:
-        """Return the committed checkpoints in a job's folder by URL; None instead of a record: the manifest is unreadable. ``expected``:
-        raise Unavailable if the folder does not exist."""
-        ...
-
-    def pin(self, url: str) -> bool:
-        """Protect a checkpoint from retention. Return False if it no longer exists. Raises ValueError if a link has replaced it."""
-        ...
-
-    def unpin(self, url: str) -> None:
-        """Undo ``pin``. Raises the same errors."""
-        ...
-
-    def archive(self, url: str) -> Archive:
-        """Return a checkpoint as a tar. Raises ValueError if its manifest is unreadable."""
-        ...
-
-    def remove_folder(self, url: str) -> None:
-        """Remove a job's folder with its checkpoints, logs and working directory, if it exists."""
-        ...
 
 
 class Nodes(Protocol):
@@ -176,18 +130,6 @@ class NodeStore(Protocol):
 
     def save(self, plan: NodePlan, fence: int | None) -> None:
         """Save all of a plan or nothing. ``fence``: None for a person's request. Raises Conflict if a record has changed, LeaseLost."""
-        ...
-
-
-class Outbox(Protocol):
-    """Notices that the webhook has not received yet. Raises Unavailable."""
-
-    def notices(self, limit: int) -> list[Notice]:
-        """Return the oldest notices."""
-        ...
-
-    def remove(self, notices: Sequence[Notice], fence: int) -> None:
-        """Raises LeaseLost."""
         ...
 
 

@@ -16,7 +16,7 @@ from orchestrator.errors import Locked
 
 
 class FernetVault:
-    """Implements orchestrator.ports.Vault. ``keys`` returns all keys, newest first; ``keys(True)`` creates one if there is none."""
+    """``keys`` returns all keys, newest first; ``keys(True)`` creates one if there is none."""
 
     def __init__(self, keys: Callable[[bool], Sequence[str]]) -> None:
         self._keys = keys

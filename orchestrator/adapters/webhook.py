@@ -16,9 +16,10 @@ from datetime import UTC, datetime
 
 import httpx
 
+from orchestrator.adapters.db.nodes import SqlOutbox
 from orchestrator.core.notices import Notice
 from orchestrator.errors import LeaseLost, Unavailable
-from orchestrator.ports import Clock, Outbox
+from orchestrator.ports import Clock
 
 _log = logging.getLogger(__name__)
 POLL_S, LONGEST_PAUSE_S = 2.0, 60.0
@@ -31,7 +32,7 @@ BAD_NOTICE = frozenset({400, 413, 422})  # repeating it would only hold up the o
 class Webhook:
     """``url``: None drops all notices. ``fence`` returns this server's fence, or None if it does not lead."""
 
-    def __init__(self, outbox: Outbox, url: str | None, clock: Clock, fence: Callable[[], int | None]) -> None:
+    def __init__(self, outbox: SqlOutbox, url: str | None, clock: Clock, fence: Callable[[], int | None]) -> None:
         self._outbox, self._url, self._clock, self._fence = outbox, url, clock, fence
         logging.getLogger("httpx").setLevel(logging.WARNING)  # it logs the URL of every request
 

@@ -8,15 +8,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core.model import Job
 from orchestrator.errors import Unavailable
-from orchestrator.ports import Checkpoints, Store
+from orchestrator.ports import Store
 
 _log = logging.getLogger(__name__)
 
 
 class Inventory:
-    def __init__(self, store: Store, stored: Checkpoints, folder_of: Callable[[Job], str]) -> None:
+    def __init__(self, store: Store, stored: StoredCheckpoints, folder_of: Callable[[Job], str]) -> None:
         self._store, self._stored, self._folder_of = store, stored, folder_of
 
     def refresh(self, job: Job) -> None:

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.model import Job
 from orchestrator.errors import Locked, Unavailable
-from orchestrator.ports import Store, Vault
+from orchestrator.ports import Store
 from workers.contract.secrets import Secrets
 
 REMEDY = "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), or cancel the job and submit it again"
 
 
 class JobSecrets:
-    def __init__(self, store: Store, vault: Vault) -> None:
+    def __init__(self, store: Store, vault: FernetVault) -> None:
         self._store, self._vault = store, vault
         self._problems: dict[str, str | None] = {}  # waiting job: why its secrets cannot be decrypted; a server's keys never change
 

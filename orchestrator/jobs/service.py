@@ -18,6 +18,7 @@ from keepstep.client.drills import Fault
 from keepstep.reasons import EventReason, Reason
 from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core.model import Checkpoint, Event, Job
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import place_or_explain, waits
@@ -32,7 +33,7 @@ from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.start_from import Origins, no_checkpoint
 from orchestrator.loop.observer import Observer
-from orchestrator.ports import Archive, Checkpoints, Clock, Groups, Nodes
+from orchestrator.ports import Archive, Clock, Groups, Nodes
 from orchestrator.principal import OnBehalf
 from workers.contract.messages import CheckpointCheck, Incident, Origin
 
@@ -54,7 +55,7 @@ class Service(OnBehalf):
         *,
         secrets: JobSecrets,
         bundle_exists: Callable[[str], bool],
-        stored: Checkpoints,
+        stored: StoredCheckpoints,
         inventory: Inventory,
         folder_of: Callable[[Job], str],
         new_id: Callable[[], str] | None = None,

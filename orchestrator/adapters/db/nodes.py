@@ -1,4 +1,4 @@
-"""The ports NodeStore and Outbox in SQL. Every public method is one transaction."""
+"""Nodes and notices in SQL. Every public method is one transaction."""
 
 from __future__ import annotations
 
@@ -123,16 +123,18 @@ class SqlNodes:
 
 
 class SqlOutbox:
-    """Implements orchestrator.ports.Outbox."""
+    """Notices that the webhook has not received yet. Raises Unavailable."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
     def notices(self, limit: int) -> list[Notice]:
+        """Return the oldest notices."""
         with reading(self._engine) as connection:
             return [Notice(**columns._asdict()) for columns in connection.execute(select(NOTICES).order_by(NOTICES.c.id).limit(limit))]
 
     def remove(self, notices: Sequence[Notice], fence: int) -> None:
+        """Raises LeaseLost."""
         with writing(self._engine) as connection:
             guard(connection, fence)
             connection.execute(delete(NOTICES).where(NOTICES.c.id.in_([notice.id for notice in notices])))

@@ -1,4 +1,4 @@
-"""The Checkpoints port over storage. At most READERS calls of a kind run at once, so slow storage cannot occupy all threads."""
+"""Checkpoints in storage, by URL. At most READERS calls of a kind run at once, so slow storage cannot occupy all threads."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class StoredCheckpoints:
-    """Implements orchestrator.ports.Checkpoints."""
+    """Every method raises Unavailable if storage does not respond or is busy."""
 
     def __init__(self) -> None:
         self._changes = Calls(READERS)
@@ -30,15 +30,20 @@ class StoredCheckpoints:
         self._listings = Calls(READERS)  # separate, because the control loop needs them when jobs end
 
     def unusable(self, url: str) -> str | None:
+        """Return why ``url`` cannot be used as storage, with the remedy; None: no problem found."""
         return self._answer(lambda: unusable(url), self._trials)
 
     def verify(self, url: str) -> str | None:
+        """Read every byte of a checkpoint. Return the problem as a sentence; None: the checkpoint is intact."""
         problem = self._answer(lambda: catalog.verify(url), self._verifications)
         if problem is not None and problem.why is not Unfit.DAMAGED:  # its bytes could not be read, so they may be sound
             raise Unavailable(f"{url}: {problem}")
         return problem.text if problem is not None else None
 
     def listed(self, url: str, *, expected: bool) -> dict[str, CheckpointRecord | None]:
+        """Return the committed checkpoints in a job's folder by URL; None instead of a record: the manifest is unreadable. ``expected``:
+        raise Unavailable if the folder does not exist."""
+
         def look() -> dict[str, CheckpointRecord | None]:
             if expected and not open_folder(url).exists():
                 raise FileNotFoundError(f"{url} is missing, although the job has checkpoints there")
@@ -47,16 +52,21 @@ class StoredCheckpoints:
         return self._answer(look, self._listings, limit_s=LISTING_S)
 
     def pin(self, url: str) -> bool:
+        """Protect a checkpoint from retention. Return False if it no longer exists. Raises ValueError if a link has replaced it."""
         return self._answer(lambda: catalog.pin(url), damage=ValueError)
 
     def unpin(self, url: str) -> None:
+        """Undo ``pin``. Raises the same errors."""
         self._answer(lambda: catalog.unpin(url), damage=ValueError)
 
     def archive(self, url: str) -> Archive:
+        """Return a checkpoint as a tar. Raises ValueError if its manifest is unreadable."""
         size, chunks = self._answer(lambda: archives.archive(url), damage=ValueError)
         return Archive(size, _checked(chunks))
 
     def remove_folder(self, url: str) -> None:
+        """Remove a job's folder with its checkpoints, logs and working directory, if it exists."""
+
         def left() -> bool:
             folder = open_folder(url)
             folder.remove_all()

@@ -6,28 +6,16 @@ The first server writes a marker file to its storage. When you move the files, t
 from __future__ import annotations
 
 import logging
-from typing import Any, Protocol
 
 from keepstep.client.errors import SettingsError
+from orchestrator.adapters.db.store import SqlStore
 from workers.checkpoint.storage import open_folder
 
 _log = logging.getLogger(__name__)
 MARKS = "installations"
 
 
-class Store(Protocol):
-    def installation(self) -> str: ...
-
-    def open_jobs(self) -> tuple[list[Any], Any]: ...
-
-    def storage(self) -> str | None:
-        """Return the URL of the storage that the jobs use. None if no server has started yet."""
-        ...
-
-    def set_storage(self, url: str, before: str | None) -> None: ...
-
-
-def require_home(store: Store, url: str) -> None:
+def require_home(store: SqlStore, url: str) -> None:
     """Raises SettingsError if active jobs have their files in other storage than ``url``."""
     known = store.storage()
     if known is None:
@@ -36,7 +24,7 @@ def require_home(store: Store, url: str) -> None:
         _change(store, known, url)
 
 
-def require_files(store: Store, url: str) -> None:
+def require_files(store: SqlStore, url: str) -> None:
     """Like ``require_home``, but also if the URL is the same: an unmounted share would look as if all jobs were deleted."""
     mark = store.installation()
     if store.storage() == url and not _still_marked(url, mark):
@@ -47,7 +35,7 @@ def require_files(store: Store, url: str) -> None:
     require_home(store, url)
 
 
-def _adopt(store: Store, url: str) -> None:
+def _adopt(store: SqlStore, url: str) -> None:
     """Mark ``url`` as this database's storage. If it is unavailable, the next start tries again."""
     try:
         open_folder(url).child(MARKS).write(store.installation(), [])
@@ -57,7 +45,7 @@ def _adopt(store: Store, url: str) -> None:
         store.set_storage(url, None)
 
 
-def _change(store: Store, known: str, url: str) -> None:
+def _change(store: SqlStore, known: str, url: str) -> None:
     mark = store.installation()
     try:
         marked = _marked(url, mark)
