@@ -6,7 +6,6 @@ its own name. Invariant: a process is stopped only if its pid and start time mat
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ import psutil
 
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import ServerRecord, record, started_at
+from workers.system.private_files import lock_file
 
 SERVER, RECONCILER = NAMES = ("server", "reconciler")  # one process of each may use a state folder
 
@@ -25,34 +25,23 @@ SERVER, RECONCILER = NAMES = ("server", "reconciler")  # one process of each may
 @contextmanager
 def only_one(folder: Path, name: str = SERVER) -> Iterator[None]:
     """Hold the lock of a state folder. Raises SettingsError if another process of that name holds it."""
-    descriptor = os.open(folder / f"{name}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+    with lock_file(folder / f"{name}.lock") as locked:
+        if not locked:
             found = record(folder, name)
             if found is None:
-                raise SettingsError(f"a {name} is starting or stopping on {folder}; try again, or choose another --state-dir") from None
+                raise SettingsError(f"a {name} is starting or stopping on {folder}; try again, or choose another --state-dir")
             where = f"at {found.address} (process {found.pid})"
-            raise SettingsError(f"a {name} {where} already uses the state folder {folder}; choose another with --state-dir") from None
+            raise SettingsError(f"a {name} {where} already uses the state folder {folder}; choose another with --state-dir")
         yield
-    finally:
-        os.close(descriptor)
 
 
 def is_held(folder: Path, name: str = SERVER) -> bool:
     """Return whether a process of that name is running on this state folder."""
-    try:
-        descriptor = os.open(folder / f"{name}.lock", os.O_RDWR | os.O_CLOEXEC)
-    except FileNotFoundError:
+    path = folder / f"{name}.lock"
+    if not path.exists():
         return False
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    finally:
-        os.close(descriptor)
-    return False
+    with lock_file(path) as locked:
+        return not locked
 
 
 @contextmanager

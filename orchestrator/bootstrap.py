@@ -13,11 +13,11 @@ from functools import partial
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.db.engine import FAILURES, open_engine
-from orchestrator.adapters.db.leases import OtherServer, SqlLeases, only_server
+from orchestrator.adapters.db.leases import SqlLeases, only_server
 from orchestrator.adapters.db.notifications import listening
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.ray.connection import ClusterProvider, connected
-from orchestrator.adapters.ray.embedded_cluster import EmbeddedCluster, WrongSize
+from orchestrator.adapters.ray.embedded_cluster import EmbeddedCluster
 from orchestrator.adapters.ray.existing import Existing
 from orchestrator.adapters.ray.monitor_client import monitors_of
 from orchestrator.adapters.storage.access import close_storage
@@ -155,7 +155,7 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
     close_storage(settings.storage)
     clock, place = SteadyClock(), cluster_name(settings)
     with ExitStack() as stack:
-        sole = stack.enter_context(_only_server(settings))
+        sole = stack.enter_context(only_server(settings.database_url))
         if role is Role.UP:
             upgrade_database(settings)
         else:
@@ -170,12 +170,9 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
             Existing(settings.ray_address) if settings.ray_address else EmbeddedCluster(settings.state_dir, nodes, gpus_per_node)
         )
         log_file = settings.state_dir / f"driver-{role}.log"
-        try:
-            cluster = stack.enter_context(
-                connected(home, f"ks-{store.installation()}", log_file, wake, required=role is not Role.API, warm=settings.warm)
-            )
-        except WrongSize as error:
-            raise SettingsError(str(error)) from error
+        cluster = stack.enter_context(
+            connected(home, f"ks-{store.installation()}", log_file, wake, required=role is not Role.API, warm=settings.warm)
+        )
         keys = partial(secrets_keys, settings)
         control = assemble(
             store, cluster, cluster, clock, settings.storage, wake, leases, place, keys,
@@ -223,16 +220,6 @@ def _require_shared(settings: Settings, role: Role) -> None:
         raise SettingsError(
             f"ray_address: `keepstep {role}` needs an existing Ray cluster; set KEEPSTEP_RAY_ADDRESS=host:port, or run `keepstep up`"
         )
-
-
-@contextmanager
-def _only_server(settings: Settings) -> Iterator[bool]:
-    """Yield whether no other server can use the database. Raises SettingsError if another one uses the SQLite file."""
-    try:
-        with only_server(settings.database_url) as sole:
-            yield sole
-    except OtherServer as error:
-        raise SettingsError(str(error)) from error
 
 
 def _refuse_foreign(lease: Lease, cluster: str) -> None:

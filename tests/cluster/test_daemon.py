@@ -17,6 +17,7 @@ from typing import Any
 import psutil
 import pytest
 
+from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray import embedded_cluster, session
 from orchestrator.adapters.ray.connection import RayCluster
 from orchestrator.core.model import NodeState
@@ -120,7 +121,7 @@ def test_it_is_found_again_and_not_started_twice(state_dir: Path, cluster: embed
     assert embedded_cluster.start(state_dir, nodes=1) == cluster
     assert before <= {process.pid for process in _marked(cluster)}
     for asked, name in (({"nodes": 3}, "nodes"), ({"gpus_per_node": 1}, "gpus-per-node")):
-        with pytest.raises(embedded_cluster.WrongSize, match=f"{name}: the running cluster has"):
+        with pytest.raises(SettingsError, match=f"{name}: the running cluster has"):
             embedded_cluster.EmbeddedCluster(state_dir, **asked).open()
 
 

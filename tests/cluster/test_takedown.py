@@ -8,6 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.adapters.ray.session import ray_environment
 from tests.cluster.conftest import Server, running, wait_for
@@ -65,7 +66,7 @@ def test_after_down_and_a_bare_up_jobs_go_on_on_the_same_gpus_unless_they_had_en
             seen.append((before[0].split()[-1], after[0].split()[-1]))
         assert [set(gpus) for gpus in zip(*seen, strict=True)] == [{"6,7", "3,GPU-a"}] * 2
         server.down()
-        with pytest.raises(embedded_cluster.WrongSize, match=r"need 3 x 2 GPUs, but KeepStep may use only 5"):
+        with pytest.raises(SettingsError, match=r"need 3 x 2 GPUs, but KeepStep may use only 5"):
             embedded_cluster.start(server.state_dir, nodes=3)
         assert embedded_cluster._last_size(server.state_dir).nodes == 2
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import pwd
 import shutil
 import stat
+from collections.abc import Iterator
 from pathlib import Path
 
 OTHERS, STRANGERS = 0o077, 0o007  # all but the owner; all but the owner and the group
@@ -15,6 +17,19 @@ OTHERS, STRANGERS = 0o077, 0o007  # all but the owner; all but the owner and the
 def private_file(path: str, flags: int) -> int:
     """An ``opener`` for ``open`` that makes new files readable only by their owner."""
     return os.open(path, flags, 0o600)
+
+
+@contextlib.contextmanager
+def lock_file(path: Path) -> Iterator[bool]:
+    """Lock ``path`` until the context ends, and create it if needed. Yield False at once if another process holds the lock."""
+    with open(path, "a+b", opener=private_file) as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            locked = False
+        else:
+            locked = True
+        yield locked
 
 
 def make_private(folder: Path) -> None:

@@ -5,19 +5,19 @@
 
 from __future__ import annotations
 
-import fcntl
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
 from sqlalchemy import URL, Connection, Engine, case, exists, null, select, update
 
+from keepstep.client.errors import SettingsError
 from orchestrator.adapters.db.engine import reading, sqlite_path, writing
 from orchestrator.adapters.db.tables import ATTEMPTS, LEASES
 from orchestrator.core.lease import Lease
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import LeaseLost
+from workers.system.private_files import lock_file
 
 RECONCILER = "reconciler"
 _MINE = LEASES.c.name == RECONCILER
@@ -76,7 +76,7 @@ def guard(connection: Connection, fence: int) -> None:
         raise LeaseLost(f"another server took over: its lease is {newest}, this server's was {fence}")
 
 
-class OtherServer(Exception):
+class OtherServer(SettingsError):
     """Another server uses this SQLite file."""
 
 
@@ -88,15 +88,10 @@ def only_server(url: str | URL) -> Iterator[bool]:
         return
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     # Lock a separate file: closing any descriptor of the database would drop SQLite's own locks.
-    descriptor = os.open(path.with_name(f"{path.name}.lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+    with lock_file(path.with_name(f"{path.name}.lock")) as locked:
+        if not locked:
             raise OtherServer(
                 f"database_url: another server already uses {path}, and SQLite supports only one; "
                 "to run several servers, set KEEPSTEP_DATABASE_URL to a PostgreSQL database"
-            ) from None
+            )
         yield True
-    finally:
-        os.close(descriptor)

@@ -24,6 +24,7 @@ from pathlib import Path
 
 import psutil
 
+from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.session import START_S, ray_environment
 from orchestrator.busy import busy
 from orchestrator.errors import Unavailable
@@ -59,12 +60,8 @@ class StartFailed(Exception):
     """Ray did not start. None of its processes are left."""
 
 
-class WrongSize(Exception):
-    """The running cluster has a different number of nodes or GPUs than requested, or the machine has too few GPUs."""
-
-
 def start(state_dir: Path, nodes: int | None = None, gpus_per_node: int | None = None, cpus_per_node: int | None = None) -> Cluster:
-    """Return the cluster of this state folder, and start it if it does not run. Raises StartFailed, WrongSize.
+    """Return the cluster of this state folder, and start it if it does not run. Raises StartFailed, SettingsError.
 
     None means the size of the last cluster that started here, else 1 node without GPUs and all cores. Each node can offer all cores of the
     machine, but gets GPUs of its own.
@@ -152,7 +149,9 @@ class EmbeddedCluster:
             raise Unavailable(f"ray: {error}") from error
         for name, wanted, has in (("nodes", self._nodes, cluster.nodes), ("gpus-per-node", self._gpus, cluster.gpus_per_node)):
             if wanted not in (None, has):
-                raise WrongSize(f"{name}: the running cluster has {has}, not {wanted}; leave out `--{name}`, or first run `keepstep down`")
+                raise SettingsError(
+                    f"{name}: the running cluster has {has}, not {wanted}; leave out `--{name}`, or first run `keepstep down`"
+                )
         self._nodes, self._gpus, self._head, self._raylets = cluster.nodes, cluster.gpus_per_node, head(cluster), _raylets(cluster)
         self.here = _variables(cluster)
         return cluster.address, cluster.token
@@ -214,7 +213,7 @@ def temporary_files(cluster_id: str) -> Path:
 
 
 def _launch(state_dir: Path, cluster: Cluster, numbers: Iterable[int], limit_s: float) -> str:
-    """Start the head and the nodes ``numbers``, which count from 1. Return the head's address. Raises StartFailed, WrongSize."""
+    """Start the head and the nodes ``numbers``, which count from 1. Return the head's address. Raises StartFailed, SettingsError."""
     log_path = state_dir / "cluster.log"
     log_path.unlink(missing_ok=True)
     with _begin(state_dir, cluster, numbers) as starter:
@@ -231,7 +230,7 @@ def _launch(state_dir: Path, cluster: Cluster, numbers: Iterable[int], limit_s: 
         raise StartFailed(f"Ray did not start: {lines[-1]} (see {log_path})")
     answer = json.loads(output)
     if "refusal" in answer:
-        raise WrongSize(answer["refusal"])
+        raise SettingsError(answer["refusal"])
     return str(answer["address"])
 
 
