@@ -202,8 +202,7 @@ def at_work(control: Control, keep_days: float | None) -> Iterator[None]:
         stack.callback(control.leadership.stop)
         control.leadership.start()
         retention = Retention(control.service, control.store, control.bundles, control.clock, leads, keep_days)
-        stack.callback(retention.stop, STOP_S)
-        retention.start()
+        stack.enter_context(retention.running(STOP_S))
         stack.callback(control.reconciler.stop, STOP_S)
         control.reconciler.start()
         yield

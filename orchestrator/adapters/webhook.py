@@ -9,8 +9,8 @@ from __future__ import annotations
 import html
 import logging
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import asdict
 from datetime import UTC, datetime
 
@@ -20,6 +20,7 @@ from orchestrator.adapters.db.nodes import SqlOutbox
 from orchestrator.core.notices import Notice
 from orchestrator.errors import LeaseLost, Unavailable
 from orchestrator.ports import Clock
+from workers.system.background import looping
 
 _log = logging.getLogger(__name__)
 POLL_S, LONGEST_PAUSE_S = 2.0, 60.0
@@ -51,15 +52,10 @@ class Webhook:
                 _send(self._url, notice)
             self._outbox.remove([notice], fence)
 
-    @contextmanager
-    def sending(self) -> Iterator[None]:
+    def sending(self) -> AbstractContextManager[None]:
         """Send in a thread until the context ends."""
         stopping = threading.Event()
-        threading.Thread(target=self._run, args=(stopping,), name="keepstep-webhook", daemon=True).start()
-        try:
-            yield
-        finally:
-            stopping.set()
+        return looping("webhook", lambda: self._run(stopping), stopping.set, wait_s=0.0)
 
     def _run(self, stopping: threading.Event) -> None:
         pause = usual = POLL_S if self._url else LONGEST_PAUSE_S

@@ -11,12 +11,14 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.errors import NotFound, Refused, Unavailable, Unreadable
 from orchestrator.jobs.service import Service
 from orchestrator.ports import Clock
+from workers.system.background import looping
 
 _log = logging.getLogger(__name__)
 INTERVAL_S = 600.0
@@ -34,7 +36,6 @@ class Retention:
         self._service, self._store, self._bundles, self._clock = service, store, bundles, clock
         self._leads, self._keep_days = leads, keep_days
         self._stopping = threading.Event()
-        self._thread: threading.Thread | None = None
 
     def once(self) -> None:
         """Delete everything that is due. Raises Unavailable, OSError."""
@@ -65,14 +66,9 @@ class Retention:
             except Unavailable as error:
                 _log.warning("%s", error, extra={"job": job_id})
 
-    def start(self) -> None:
-        self._thread = threading.Thread(target=self._run, name="keepstep-retention", daemon=True)
-        self._thread.start()
-
-    def stop(self, timeout_s: float) -> None:
-        self._stopping.set()
-        if self._thread is not None:
-            self._thread.join(timeout_s)
+    def running(self, wait_s: float) -> AbstractContextManager[None]:
+        """Clean up in a thread until the context ends. Then wait up to ``wait_s`` for it."""
+        return looping("retention", self._run, self._stopping.set, wait_s)
 
     def _run(self) -> None:
         while not self._stopping.wait(INTERVAL_S):

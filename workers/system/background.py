@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent import futures
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -32,6 +33,18 @@ def start_thread(function: Callable[..., T], *args: Any) -> futures.Future[T]:
 
     threading.Thread(target=run, name="keepstep-call", daemon=True).start()
     return call
+
+
+@contextmanager
+def looping(name: str, loop: Callable[[], None], stop: Callable[[], None], wait_s: float) -> Iterator[None]:
+    """Run ``loop`` in a thread. When the context ends, call ``stop`` and wait up to ``wait_s`` for the loop to return."""
+    thread = threading.Thread(target=loop, name=f"keepstep-{name}", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop()
+        thread.join(wait_s)
 
 
 async def in_thread(function: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:

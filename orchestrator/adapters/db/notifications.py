@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, nullcontext
 
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import DBAPIError
+
+from workers.system.background import looping
 
 _log = logging.getLogger(__name__)
 CHANNEL = "keepstep"
@@ -22,20 +23,12 @@ def notify(connection: Connection) -> None:
         connection.execute(text("SELECT pg_notify(:channel, '')"), {"channel": CHANNEL})
 
 
-@contextmanager
-def listening(engine: Engine, wake: threading.Event) -> Iterator[None]:
+def listening(engine: Engine, wake: threading.Event) -> AbstractContextManager[None]:
     """Set ``wake`` at every notification until the context ends."""
     if engine.dialect.name != "postgresql":
-        yield
-        return
+        return nullcontext()
     stopping = threading.Event()
-    thread = threading.Thread(target=_listen, args=(engine, wake, stopping), name="keepstep-notices", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        stopping.set()
-        thread.join(2 * STOP_CHECK_S)
+    return looping("notices", lambda: _listen(engine, wake, stopping), stopping.set, 2 * STOP_CHECK_S)
 
 
 def _listen(engine: Engine, wake: threading.Event, stopping: threading.Event) -> None:

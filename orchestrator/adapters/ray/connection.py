@@ -22,6 +22,7 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
+from workers.system.background import looping
 
 _log = logging.getLogger(__name__)
 CHECK_INTERVAL_S = 1.0
@@ -202,10 +203,5 @@ def connected(
         if required:
             raise
         _log.warning("starting without Ray: %s", error)
-    thread = threading.Thread(target=cluster.watch, name="keepstep-cluster", daemon=True)
-    thread.start()
-    try:
+    with looping("cluster", cluster.watch, cluster.stop, CHECK_INTERVAL_S):
         yield cluster
-    finally:
-        cluster.stop()
-        thread.join(CHECK_INTERVAL_S)
