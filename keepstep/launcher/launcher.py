@@ -24,7 +24,7 @@ from pathlib import Path
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.launcher.libraries import preload_libraries
-from keepstep.launcher.process_tree import adopt_orphans, children, os_state
+from keepstep.launcher.process_tree import adopt_orphans, children, os_state, send_signal
 from keepstep.launcher.rank_process import reset_signals, run_rank  # imported here because it would cost each rank 15 ms
 from keepstep.launcher.standby import prefault, wait_for_order
 from keepstep.launcher.termination import Termination
@@ -280,8 +280,7 @@ class Launcher:
                     self.terminate()
                 return remaining
             for pid in remaining:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+                send_signal(pid, signal.SIGKILL)
             self.reap()
             time.sleep(0.001)
 

@@ -37,34 +37,34 @@ def end_orphans(own: Collection[int], wait_s: float = 5.0) -> None:
     deadline = time.monotonic() + wait_s
     while (orphans := set(children()) - set(own)) and time.monotonic() < deadline:
         for pid in [*orphans, *(p for orphan in orphans for p in descendants(orphan))]:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+            send_signal(pid, signal.SIGKILL)
         for pid in orphans:
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(pid, os.WNOHANG)
         time.sleep(0.005)
 
 
-def children() -> list[int]:
-    """Return the pids of this process's children, from all of its threads."""
+def send_signal(pid: int, number: int) -> None:
+    """Send a signal to a process, unless it is gone."""
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, number)
+
+
+def children(pid: int | str = "self") -> list[int]:
+    """Return the pids of a process's children, from all of its threads. Raises OSError if it is gone."""
     found: list[int] = []
-    for task in os.listdir("/proc/self/task"):
-        with contextlib.suppress(OSError), open(f"/proc/self/task/{task}/children", "rb") as file:
+    for task in os.listdir(f"/proc/{pid}/task"):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{task}/children", "rb") as file:
             found += map(int, file.read().split())
     return found
 
 
 def descendants(pid: int) -> list[int]:
     """Return the pids of all descendants of a process, parents before their children."""
-    found: list[int] = []
-    left = [pid]
-    while left:
-        one = left.pop(0)
+    found = [pid]
+    for one in found:  # the list grows while we walk it
         with contextlib.suppress(OSError):
-            for task in os.listdir(f"/proc/{one}/task"):
-                with contextlib.suppress(OSError), open(f"/proc/{one}/task/{task}/children", "rb") as file:
-                    left += map(int, file.read().split())
-        found.append(one)
+            found += children(one)
     return found[1:]
 
 

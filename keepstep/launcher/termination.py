@@ -14,7 +14,7 @@ import signal
 from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from keepstep.launcher.process_tree import descendants, os_state
+from keepstep.launcher.process_tree import descendants, os_state, send_signal
 
 SHELLS = ("sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "fish", "busybox")
 READER_POLLS = 20  # a process that reads from a pipe gets a second to end by itself after the last writer has ended
@@ -85,13 +85,13 @@ class Termination:
         others = [pid for pid in roots if pid not in helpers]
         if all(pid in tree and tree[pid].reads for pid in others):  # no program is left that the helpers could work for
             for pid in helpers:
-                _send(pid, signal.SIGKILL)
+                send_signal(pid, signal.SIGKILL)
         for pid in pids_to_signal(others, tree, self.signaled):
             if tree[pid].reads is not None and self.polls.setdefault(pid, 0) < READER_POLLS:
                 self.polls[pid] += 1
                 continue
             self.signaled.add(pid)
-            _send(pid, signal.SIGTERM)
+            send_signal(pid, signal.SIGTERM)
         return self.code is None or bool(orphans)
 
     def child_ended(self, pid: int, code: int) -> None:
@@ -130,8 +130,3 @@ def _pipe(pid: int, fd: int) -> str | None:
         target = os.readlink(f"/proc/{pid}/fd/{fd}")
         return target if target.startswith("pipe:") else None
     return None
-
-
-def _send(pid: int, number: int) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(pid, number)

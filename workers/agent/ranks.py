@@ -18,7 +18,7 @@ from typing import Any
 
 from keepstep.client.exposed_secrets import exposed
 from keepstep.launcher.drills import inject, remove_cgroup
-from keepstep.launcher.process_tree import end_orphans
+from keepstep.launcher.process_tree import end_orphans, send_signal
 from keepstep.protocol import messages
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import notes
@@ -200,8 +200,7 @@ class Ranks:
                         f"the rendezvous store of generation {self.generation} exited; its ranks restart",
                     )
                 )
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+                send_signal(pid, signal.SIGKILL)
                 return
 
     def _on_exited(self, rank: int, pid: int, at: float, code: int) -> None:
@@ -233,8 +232,7 @@ class Ranks:
         if rank.report.ended_at is not None:
             self._start(number, rank.order, None, restarts=restarts + 1)
         elif rank.report.pid is not None:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(rank.report.pid, signal.SIGKILL)
+            send_signal(rank.report.pid, signal.SIGKILL)
 
     def _start(self, number: int, order: LaunchOrder, staged: str | None, **known: Any) -> None:
         """``known``: fields of the rank's first report."""

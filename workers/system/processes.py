@@ -14,10 +14,11 @@ import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from pathlib import Path
 
+from keepstep.launcher.process_tree import send_signal
 from workers.contract.names import JOB
 from workers.system.private_files import is_own_folder, make_private, remove_own
 
@@ -58,15 +59,16 @@ def make_folders(mark: str) -> None:
 
 def group_processes(key: str) -> list[int]:
     """Return the pids of all living processes of a group ``<job>.<attempt>``, or of one of its nodes, except this process."""
-    mark = f"{MARK}={key}".encode()
-    found = []
-    for name in os.listdir("/proc"):
-        if not name.isdigit() or int(name) == os.getpid():
-            continue
-        with contextlib.suppress(OSError), open(f"/proc/{name}/environ", "rb") as file:
-            if any(item == mark or item.startswith((mark + b".", mark + b"@")) for item in file.read().split(b"\0")):
-                found.append(int(name))
-    return found
+    return [pid for pid, mark in _marks() if pid != os.getpid() and (mark == key or mark.startswith((f"{key}.", f"{key}@")))]
+
+
+def _marks() -> Iterator[tuple[int, str]]:
+    """Yield the pid and the mark of each process that has one."""
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
+            for item in file.read().split(b"\0"):
+                if item.startswith(_MARKED):
+                    yield int(pid), item.removeprefix(_MARKED).decode(errors="replace")
 
 
 def end_group(key: str, wait_s: float = 5.0) -> list[int]:
@@ -76,8 +78,7 @@ def end_group(key: str, wait_s: float = 5.0) -> list[int]:
         if time.monotonic() > deadline:
             return left
         for pid in left:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+            send_signal(pid, signal.SIGKILL)
         time.sleep(0.005)
     return []
 
@@ -116,10 +117,7 @@ def _roots() -> list[Path]:
 
 def leftover_groups(owner: str) -> set[str]:
     """Return the groups (``<job>.<attempt>``) of an owner that still have processes, shared memory or temporary files on this machine."""
-    names = [folder.name for root in _roots() for folder in root.iterdir()]
-    for pid in filter(str.isdigit, os.listdir("/proc")):
-        with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
-            names += [item.decode(errors="replace").partition("=")[2] for item in file.read().split(b"\0") if item.startswith(_MARKED)]
+    names = [folder.name for root in _roots() for folder in root.iterdir()] + [mark for _, mark in _marks()]
     return {match[1] for name in names if (match := _NODE_MARK.fullmatch(name)) and match[2] == owner}
 
 
