@@ -85,3 +85,10 @@ class NodeFiles:
     def held(self, staged: str) -> Path:
         """A folder with links to a staged checkpoint that a later stage needs."""
         return self.shm / f"held-{staged}"
+
+
+def write_whole(file: Path, data: bytes) -> None:
+    """Replace a file so that readers see the old or the new content. The file must have only one writer. Raises OSError."""
+    fresh = file.with_suffix(".new")
+    fresh.write_bytes(data)
+    fresh.replace(file)

@@ -14,7 +14,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.mask import Mask
@@ -24,9 +24,7 @@ TRACEBACK_BYTES = 16_384
 
 def write_error(path: Path, report_error: ErrorReport) -> None:
     """Write the report atomically. Raises OSError."""
-    fresh = path.with_suffix(".new")
-    fresh.write_text(json.dumps(asdict(report_error)))
-    os.replace(fresh, path)
+    write_whole(path, json.dumps(asdict(report_error)).encode())
 
 
 def report_error(error: BaseException, facts: str, environment: Mapping[str, str]) -> None:

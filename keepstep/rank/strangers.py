@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.notes import leave_note
 from keepstep.rank.connections import ESTABLISHED, Address, End, end_of, find_socket, is_listening, is_own_address, own_sockets, tcp_sockets
 from keepstep.reasons import EventReason
@@ -24,10 +24,7 @@ MAX_NOTES = 8  # per node, so that a stranger with many addresses cannot flood t
 
 def trust(shm: Path, hosts: Iterable[str], networks: str) -> None:
     """Set who else may connect. ``hosts``: addresses of the job's other machines. ``networks``: separated by commas. Raises OSError."""
-    file = NodeFiles(shm).trusted()
-    fresh = file.with_name(f".{file.name}")
-    fresh.write_text(f" {' '.join(hosts)} \n{networks.replace(',', ' ')}")
-    fresh.replace(file)
+    write_whole(NodeFiles(shm).trusted(), f" {' '.join(hosts)} \n{networks.replace(',', ' ')}".encode())
 
 
 def stranger(shm: Path, local: End, remote: End) -> str | None:

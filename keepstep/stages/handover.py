@@ -12,7 +12,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.snapshot.format import MANIFEST
 from keepstep.snapshot.writer import RankPosition
 from keepstep.stages.keys import StageKey
@@ -46,10 +46,7 @@ class Handover:
 
     def write(self, shm: Path, rank: int) -> None:
         """Raises OSError."""
-        file = NodeFiles(shm).stages(rank)
-        fresh = file.with_name(f".{file.stem}.new")
-        fresh.write_text(json.dumps(asdict(self)))
-        os.replace(fresh, file)
+        write_whole(NodeFiles(shm).stages(rank), json.dumps(asdict(self)).encode())
 
     def agree_on_snapshot(self, store: Any, world_size: int) -> None:
         """Take the fallback unless all ranks have the same snapshot. A script may change the model on one rank after its last step."""

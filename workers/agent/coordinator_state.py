@@ -5,12 +5,11 @@ The newest state wins, in whatever order calls arrive. The file is written atomi
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, write_whole
 from workers.policy.group import SavedGroup
 
 _KEPT = TypeAdapter(SavedGroup)
@@ -35,9 +34,7 @@ class StateKeeper:
         state = self._written = self.newest
         if state is None:
             return
-        new = self._file.with_name(f"{self._file.name}.new")
-        new.write_bytes(_KEPT.dump_json(state))
-        os.replace(new, self._file)
+        write_whole(self._file, _KEPT.dump_json(state))
 
     def _read(self) -> SavedGroup | None:
         try:

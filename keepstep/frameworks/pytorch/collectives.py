@@ -18,7 +18,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, write_whole
 
 ANSWER_S = 0.5
 BUFFER = "TORCH_FR_BUFFER_SIZE"  # number of collectives that the recorder keeps; 0 disables it
@@ -37,9 +37,7 @@ def _answer_all(question: Path, answer: Path) -> None:
     with contextlib.suppress(Exception):  # a failure here must not stop training
         while True:
             asked = question.read_text()  # blocks until the agent writes
-            fresh = answer.with_suffix(".new")
-            fresh.write_text(json.dumps([asked, _pending()]))
-            os.replace(fresh, answer)
+            write_whole(answer, json.dumps([asked, _pending()]).encode())
 
 
 def _pending() -> str | None:
