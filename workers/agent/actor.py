@@ -11,11 +11,12 @@ import contextlib
 import os
 import signal
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Any
 
 from keepstep.protocol.report import Source
 from keepstep.rank.strangers import TRUSTED_NETWORKS, trust
+from keepstep.snapshot.format import NodeShare
 from keepstep.snapshot.slots import discard_newer, unpin
 from workers.agent.supervisor import Supervisor
 from workers.checkpoint.catalog import staged_name
@@ -189,11 +190,11 @@ class Agent(Supervisor):
         self.leader.accept(term)
         await asyncio.to_thread(self.peer_transfer.drop, {keep})
 
-    async def write_share(self, term: int, step: int, generation: int) -> dict[str, Any] | None:
+    async def write_share(self, term: int, step: int, generation: int) -> NodeShare | None:
         """Write this node's share of the checkpoint of ``step`` from its pinned snapshots. Returns None if its ranks only serve."""
         self.leader.accept(term)
         self.recorder.flush_soon()  # so that a restart from this checkpoint leaves no gap in the curves
-        return asdict(await self.shares.write(step, generation)) if self.ranks.numbers else None
+        return await self.shares.write(step, generation) if self.ranks.numbers else None
 
     async def abandon_share(self, term: int, step: int) -> None:
         """Release the caller of ``write_share`` because storage hangs. The write ends when it can."""

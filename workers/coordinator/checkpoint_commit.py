@@ -15,7 +15,7 @@ from typing import Any
 
 from ray.exceptions import RayActorError
 
-from keepstep.snapshot.format import FileEntry, NodeShare, SavedTree
+from keepstep.snapshot.format import NodeShare
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.catalog import committed, discard
 from workers.checkpoint.owner import FolderOwner, claim
@@ -111,7 +111,7 @@ class Committer:
                 await self._abandon(step, work)
                 written = f" ({last.bytes} of {last.total_bytes} bytes were written)" if last is not None else ""
                 raise TimeoutError(self._hung() + written)
-        return [_share(answer) for answer in work.result().values() if answer is not None]
+        return [share for share in work.result().values() if share is not None]
 
     async def _abandon(self, step: int, work: asyncio.Future[Any]) -> None:
         work.cancel()
@@ -123,14 +123,6 @@ class Committer:
             f"{self.spec.storage_url} accepted no data for {STALL_S:.0f} s, so this checkpoint was abandoned. The previous checkpoint is "
             "intact. Check the storage; KeepStep retries when it responds"
         )
-
-
-def _share(answer: Mapping[str, Any]) -> NodeShare:
-    fields = dict(answer)
-    fields["files"] = [FileEntry(**f) for f in answer["files"]]
-    fields["shared"] = SavedTree(**answer["shared"])
-    fields["own"] = {rank: SavedTree(**tree) for rank, tree in answer["own"].items()}
-    return NodeShare(**fields)
 
 
 def _failure_text(error: BaseException, storage_url: str) -> str:

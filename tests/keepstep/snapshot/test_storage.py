@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,7 @@ import numpy as np
 import pytest
 
 from keepstep.snapshot import room
-from keepstep.snapshot.format import FOLDER, FileEntry, NodeShare, SavedTree
+from keepstep.snapshot.format import FOLDER
 from keepstep.snapshot.reader import read_staged
 from keepstep.snapshot.slots import holdings
 from keepstep.snapshot.tree import StateError
@@ -48,17 +47,8 @@ def save(shm: Path, url: str, step: int, attempt: int = 1, generation: int = 0) 
             SnapshotWriter(folder, RankPosition(rank, WORLD, local, PER_NODE, generation), restored=0).write(
                 step, shared(step), own(step, rank), pin=True
             )
-        shares.append(over_the_wire(write_share(folder, url, step, attempt, generation, index, NODES, ranks)))
+        shares.append(write_share(folder, url, step, attempt, generation, index, NODES, ranks))
     return commit(url, "job", attempt, generation, step, WORLD, shares, started_at=10.0, now=12.5).url
-
-
-def over_the_wire(share: NodeShare) -> NodeShare:
-    data = json.loads(json.dumps(asdict(share)))
-    data["files"] = [FileEntry(**entry) for entry in data["files"]]
-    data["shared"] = SavedTree(**data["shared"])
-    data["own"] = {rank: SavedTree(**tree) for rank, tree in data["own"].items()}
-    assert NodeShare(**data) == share
-    return NodeShare(**data)
 
 
 def check_staged(shm: Path, url: str, step: int) -> None:

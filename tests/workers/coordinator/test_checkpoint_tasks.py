@@ -6,7 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +42,7 @@ class Site:
     def __init__(self, storage: Path) -> None:
         self.storage = storage
         self.orders: list[tuple[Any, ...]] = []
-        self.answers: dict[str, Callable[[], Any]] = {"write_share": lambda: asdict(SHARE)}
+        self.answers: dict[str, Callable[[], Any]] = {"write_share": lambda: SHARE}
         self.tasks = CheckpointTasks(spec(nodes=1, storage_url=str(storage)), self.call, lambda: None, time.time, lambda: None)
         self.tasks.committer.leading = GENERATION
 
