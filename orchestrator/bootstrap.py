@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
 import threading
@@ -48,7 +47,6 @@ from orchestrator.settings import Settings, cluster_name, secrets_keys
 from orchestrator.use_cases import UseCases
 from workers.system.clock import SteadyClock
 
-log = logging.getLogger(__name__)
 STOP_S = 5.0  # for the current reconciler pass, which may be waiting for Ray
 
 

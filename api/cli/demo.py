@@ -152,11 +152,8 @@ def _server(folder: Path, console: Console) -> Iterator[Client]:
             raise DemoFailed(f"the server did not start: {log.read()[-2000:]}")
         address = json.loads(line)["address"]
         console.print(f"   listens at {address} after {time.monotonic() - started:.1f} s")
-        client = Client(address, token)
-        try:
+        with Client(address, token) as client:
             yield client
-        finally:
-            client.close()
     finally:
         signal.alarm(0)
         before = [signal.signal(number, signal.SIG_IGN) for number in STOP_SIGNALS]  # finish the shutdown

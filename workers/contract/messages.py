@@ -5,9 +5,8 @@ Increase ``SCHEMA`` when a field changes its meaning. Readers refuse newer schem
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any
 
 from keepstep.protocol.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
 from keepstep.rank.roles import serves
@@ -335,8 +334,3 @@ class GroupReport:
     timesheet: Timesheet | None = None  # likewise; it grows without a new ``version``
     run_ended: RunEnded | None = None  # the outcome that an earlier attempt left in storage
     schema: int = SCHEMA
-
-
-def to_json(message: Any) -> dict[str, Any]:
-    """Convert a message to JSON values."""
-    return asdict(message)
