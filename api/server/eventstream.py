@@ -6,18 +6,16 @@ Every event is sent once and in order. Its id lets the client continue after a d
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from collections.abc import AsyncGenerator
 
 from api.server import threads
 from api.server.answers.jobs import event_answer
+from api.server.streaming import ALIVE_S, WAITING, event
 from orchestrator.core.model import Job
 from orchestrator.use_cases import UseCases
 
 POLL_S = 0.5
-ALIVE_S = 15.0  # after this much silence, send a comment so that proxies and clients keep the connection
-WAITING = b": waiting\n\n"
 PAGE = 200
 
 
@@ -30,20 +28,18 @@ async def as_events(here: UseCases, job_id: str, since: int) -> AsyncGenerator[b
             sent_at = time.monotonic()
             yield news
         elif job.state.final:
-            end = {"id": job.id, "state": job.state, "reason": job.reason, "message": job.message}
-            yield f"event: end\ndata: {json.dumps(end)}\n\n".encode()
+            yield event("end", {"id": job.id, "state": job.state, "reason": job.reason, "message": job.message}).encode()
             return
         else:
             if time.monotonic() - sent_at >= ALIVE_S:
                 sent_at = time.monotonic()
-                yield WAITING
+                yield WAITING.encode()
             await asyncio.sleep(POLL_S)
 
 
 def _news(here: UseCases, job_id: str, since: int) -> tuple[Job, int, bytes]:
     """Return the job, the id of the last new event, and the new events as they are sent."""
     job = here.service.job(job_id)  # before its events: if it is final now, the list below is complete
-    events = [event_answer(event) for event in here.queries.events_after(job_id, since, PAGE)]
-    # json.dumps escapes characters that clients may take for line ends, such as U+2028.
-    text = "".join(f"event: event\nid: {event['id']}\ndata: {json.dumps(event)}\n\n" for event in events)
-    return job, max((event["id"] or since for event in events), default=since), text.encode()
+    answers = [event_answer(each) for each in here.queries.events_after(job_id, since, PAGE)]
+    text = "".join(event("event", each, each["id"]) for each in answers)
+    return job, max((each["id"] or since for each in answers), default=since), text.encode()

@@ -1,30 +1,34 @@
 """Streams a job's logs as text or server-sent events, once or until the job has ended.
 
 - Each rank's output is sent once and in order, as a terminal would show it. Invalid UTF-8 becomes U+FFFD.
-- Memory per stream is limited. Threads read the logs, so a long log does not delay other responses.
+- Within a generation, the lines of the ranks are merged by time. Lines that are stored later follow as they come.
+- Memory per stream does not grow with the logs. Threads read the logs, so a long log does not delay other responses.
 - An event's id is a cursor, with which the client can continue after a disconnect.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
+import heapq
 import re
 import time
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from itertools import accumulate
+from operator import itemgetter
 
 from api.server import threads
-from api.server.eventstream import ALIVE_S, WAITING
-from keepstep.client.rank_lines import labelled
-from orchestrator.adapters.storage.logs import LONGEST_LINE, LogStore, Part, Position, cut, overwritten
+from api.server.answers.times import log_time
+from api.server.streaming import ALIVE_S, WAITING, event
+from keepstep.client.rank_lines import NO_TIME, labelled
+from orchestrator.adapters.storage.logs import LONGEST_LINE, Chunk, LogStore, Part, Position, cut, overwritten, read, tail, times
 from orchestrator.core.model import Job
 from workers.logs.progress_bars import folded
 
 POLL_S = 0.2
 JOB_INTERVAL_S = 1.0  # between database queries about the job
-READ_BYTES = 256 * 1024  # per rank and round
+ROUND_BYTES = 1024**2  # what all ranks together read ahead, within the next limits per rank
+SMALLEST_BLOCK, LARGEST_BLOCK = 16 * 1024, 4 * LONGEST_LINE  # a block must be able to hold a whole line
 SEND_BYTES = 256 * 1024  # lines are joined to about this size, because every send is expensive
 TAIL_BYTES = 4 * 1024**2  # per rank
 TAIL_GENERATIONS = 100  # how many generations a tail may span
@@ -61,111 +65,58 @@ def parse_cursor(text: str) -> Cursor:
     match = CURSOR.fullmatch(text)
     if match is None:
         raise ValueError("is not a valid event id of this log; leave out Last-Event-ID to start from the beginning")
-    cursor = Cursor(int(match[1]), int(match[2]))
-    for place in filter(None, match[3].split(",")):
-        rank, _, rest = place.partition("=")
-        ident, _, offset = rest.partition(".")
-        cursor.positions[int(rank)] = Position(ident, int(offset))
-    return cursor
-
-
-class Form(Protocol):
-    """The format of a stream. ``has_ids``: it needs a cursor for every line, which is expensive."""
-
-    has_ids: bool
-
-    def line(self, rank: int, text: str, cursor: Cursor) -> str:
-        """Format a line or a part of a very long one. ``cursor``: the position after it.
-
-        A progress bar's state ends with a carriage return, and the next text of that rank replaces it."""
-        ...
-
-    def job(self, job: Job) -> str:
-        """Format the job, at the start and whenever its state, reason, attempt or generation changes."""
-        ...
-
-    def waiting(self) -> str:
-        """Return what to send after ``ALIVE_S`` without output."""
-        ...
-
-    def end(self) -> str: ...
+    places = (re.split("[=.]", place) for place in match[3].split(",") if place)
+    return Cursor(int(match[1]), int(match[2]), {int(rank): Position(ident, int(offset)) for rank, ident, offset in places})
 
 
 class Text:
-    """Plain text. ``prefixed``: each line begins with its rank, and parts of long lines become lines. ``marked``: a line marks restarts."""
+    """Plain text. Each line may begin with its time (``timed``) and its rank (``prefixed``); then parts of long lines become lines.
+    ``marked``: a line marks restarts."""
 
-    has_ids = False
-
-    def __init__(self, prefixed: bool, marked: bool) -> None:
-        self._prefixed, self._marked = prefixed, marked
+    def __init__(self, timed: bool, prefixed: bool, marked: bool) -> None:
+        self._timed, self._prefixed, self._marked = timed, prefixed, marked
         self._generation: int | None = None
         self._line_ended = True
 
-    def line(self, rank: int, text: str, cursor: Cursor) -> str:
+    def line(self, rank: int, at: int, text: str, cursor: Cursor) -> str:
         mark = ""
         if self._marked and self._generation not in (None, cursor.generation):
             mark = f"{'' if self._line_ended else chr(10)}[keepstep] ranks were restarted: generation {cursor.generation}\n"
-        self._generation, self._line_ended = cursor.generation, self._prefixed or text.endswith("\n")
-        return mark + (labelled(rank, text) if self._prefixed else text)
-
-    def job(self, job: Job) -> str:
-        return ""
-
-    def waiting(self) -> str:
-        return ""
-
-    def end(self) -> str:
-        return ""
+        text = labelled(text, rank if self._prefixed else None, (log_time(at) or NO_TIME) if self._timed else None)
+        self._generation, self._line_ended = cursor.generation, text.endswith("\n")
+        return mark + text
 
 
-class Events:
-    """Server-sent events: ``log`` for each line, ``job`` for changes of the job, and finally ``end`` with its state."""
-
-    has_ids = True
-
-    def __init__(self) -> None:
-        self._job = ""
-
-    def line(self, rank: int, text: str, cursor: Cursor) -> str:
-        line = {"attempt": cursor.attempt, "generation": cursor.generation, "rank": rank, "text": text}
-        return f"event: log\nid: {cursor}\ndata: {json.dumps(line)}\n\n"
-
-    def job(self, job: Job) -> str:
-        data: dict[str, Any] = {
-            "id": job.id,
-            "state": job.state,
-            "reason": job.reason,
-            "message": job.message,
-            "generation": job.generation,
-        }
-        self._job = json.dumps(data)
-        return f"event: job\ndata: {self._job}\n\n"
-
-    def waiting(self) -> str:
-        return WAITING.decode()
-
-    def end(self) -> str:
-        return f"event: end\ndata: {self._job}\n\n"
+def _log_event(rank: int, at: int, text: str, cursor: Cursor) -> str:
+    return event(
+        "log", {"attempt": cursor.attempt, "generation": cursor.generation, "rank": rank, "at": log_time(at), "text": text}, cursor
+    )
 
 
 async def stream(
-    logs: LogStore, wanted: Wanted, job: Job, ask: Callable[[], Job], since: Cursor | None, form: Form
+    logs: LogStore, wanted: Wanted, job: Job, ask: Callable[[], Job], since: Cursor | None, plain: Text | None
 ) -> AsyncGenerator[bytes]:
     """Yield the output that is ``wanted``, from the newest attempt or from the requested generation.
 
     With ``follow``, this ends when the job is final or the requested generation is over. ``ask`` returns the current job.
+    Without ``plain``, it yields events: ``log`` for each line, ``job`` at the start and for changes of the job, and finally ``end``.
     """
+
+    def about(kind: str) -> bytes:
+        data = {"id": job.id, "state": job.state, "reason": job.reason, "message": job.message, "generation": job.generation}
+        return b"" if plain else event(kind, data).encode()
+
     attempt, asked_at, settled = job.attempt, time.monotonic(), False
     sent_at = time.monotonic()
     pool = threads.logs(job.spec.checkpoint.storage)
     starts = {} if since else await pool.ask(_starts, logs, wanted, attempt, wanted.tail, job.spec.resources.world_size)
     cursor = since or next(iter(starts.values()), None)
-    yield form.job(job).encode()
+    yield about("job")
     while True:
         if wanted.follow and not job.state.final and time.monotonic() - asked_at >= JOB_INTERVAL_S:
             before, job, asked_at = job, await threads.STREAMS.run(ask), time.monotonic()
             if _shown(job) != _shown(before):
-                yield form.job(job).encode()
+                yield about("job")
         final = job.state.final or not wanted.follow
         cursor = cursor or next(iter((await pool.ask(_starts, logs, wanted, attempt, None, 0)).values()), None)
         ahead = await pool.ask(_ahead, logs, cursor)
@@ -173,7 +124,7 @@ async def stream(
         flush = final or settled or len(ahead) > 1
         sent = False
         if cursor is not None:
-            async for data in pool.each(_news(logs, wanted.rank, cursor, flush, form)):
+            async for data in pool.each(_news(logs, wanted.rank, cursor, flush, plain)):
                 sent = True
                 yield data
         if sent:
@@ -182,14 +133,14 @@ async def stream(
         if flush and ahead and wanted.generation is None:
             cursor, settled = starts.get(ahead[0]) or Cursor(*ahead[0]), False
         elif final or (flush and ahead):
-            yield form.end().encode()
+            yield about("end")
             return
         else:
             await asyncio.sleep(POLL_S)
             settled = bool(ahead)
             if time.monotonic() - sent_at >= ALIVE_S:
                 sent_at = time.monotonic()
-                yield form.waiting().encode()
+                yield b"" if plain else WAITING.encode()
 
 
 def _shown(job: Job) -> tuple[object, ...]:
@@ -208,23 +159,23 @@ async def begun(source: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
     return all_of_it()
 
 
-def _starts(logs: LogStore, wanted: Wanted, attempt: int, tail: int | None, world_size: int) -> dict[tuple[int, int], Cursor]:
+def _starts(logs: LogStore, wanted: Wanted, attempt: int, last: int | None, world_size: int) -> dict[tuple[int, int], Cursor]:
     """Return where to start in each (attempt, generation), oldest first. Empty if there are no logs yet.
 
-    A tail includes as many earlier generations as it needs for its lines."""
+    For the ``last`` lines of each rank, it includes as many earlier generations as it needs."""
     found = logs.generations()
     if wanted.generation is not None:
         found = [pair for pair in found if pair[1] == wanted.generation]
-    elif tail is None:
+    elif last is None:
         found = [pair for pair in found if pair[0] >= attempt] or [pair for pair in found if pair[0] == found[-1][0]]
-    if tail is None or not found:
+    if last is None or not found:
         return {pair: Cursor(*pair) for pair in found[:1]}
     starts: dict[tuple[int, int], Cursor] = {}
-    missing = dict.fromkeys(range(world_size) if wanted.rank is None else [wanted.rank], tail)
+    missing = dict.fromkeys(range(world_size) if wanted.rank is None else [wanted.rank], last)
     for pair in reversed(found[-TAIL_GENERATIONS:]):
         cursor = starts[pair] = Cursor(*pair)
-        for rank, parts in _ranks(logs, wanted.rank, cursor).items():
-            position, lines = logs.tail(parts, missing.get(rank, 0), TAIL_BYTES)
+        for rank, parts in logs.ranks(*pair, wanted.rank).items():
+            position, lines = tail(parts, missing.get(rank, 0), TAIL_BYTES)
             if position is not None:
                 cursor.positions[rank] = position
             missing[rank] = missing.get(rank, 0) - lines
@@ -237,43 +188,17 @@ def _ahead(logs: LogStore, cursor: Cursor | None) -> list[tuple[int, int]]:
     return [] if cursor is None else [pair for pair in logs.generations() if pair > (cursor.attempt, cursor.generation)]
 
 
-def _ranks(logs: LogStore, rank: int | None, cursor: Cursor) -> dict[int, list[Part]]:
-    ranks = logs.ranks(cursor.attempt, cursor.generation)
-    return ranks if rank is None else {found: parts for found, parts in ranks.items() if found == rank}
-
-
-def _news(logs: LogStore, rank: int | None, cursor: Cursor, flush: bool, form: Form) -> Generator[bytes]:
-    """Yield up to READ_BYTES of new output per rank, and move the cursor. Yields something whenever the cursor moves."""
-    for number, parts in _ranks(logs, rank, cursor).items():
-        yield from _joined(_lines(logs, number, parts, cursor, flush, form))
-
-
-def _lines(logs: LogStore, rank: int, parts: list[Part], cursor: Cursor, flush: bool, form: Form) -> Iterator[str]:
-    chunk = logs.read(parts, cursor.positions.get(rank), READ_BYTES)
-    data = chunk.data
-    lines = [(len(line), folded(line.decode("utf-8", "replace"))) for line in cut(data, flush and chunk.at_end)]
-    rest = data[sum(length for length, _ in lines) :]
-    if covered := overwritten(rest):  # an unfinished progress bar: show only its latest state
-        lines.append((covered, "" if flush else folded(rest[:covered].decode("utf-8", "replace")) + "\r"))
-    if chunk.skipped and lines:
-        yield form.line(rank, SKIPPED, cursor)
-    consumed = 0
-    for length, text in lines:
-        consumed += length
-        if form.has_ids:
-            cursor.positions[rank] = chunk.position(consumed)
-        yield form.line(rank, text, cursor) if text else ""
-    if lines:
-        cursor.positions[rank] = chunk.position(consumed)
-
-
-def _joined(texts: Iterable[str]) -> Iterator[bytes]:
-    """Join texts to chunks of about SEND_BYTES."""
-    waiting: list[str] = []
-    size = 0
-    for text in texts:
-        waiting.append(text)
-        size += len(text)
+def _news(logs: LogStore, only: int | None, cursor: Cursor, flush: bool, plain: Text | None) -> Generator[bytes]:
+    """Yield the output that is stored now, merged by time, and move the cursor. Yields something whenever the cursor moves."""
+    ranks = logs.ranks(cursor.attempt, cursor.generation, only)
+    block = min(max(SMALLEST_BLOCK, ROUND_BYTES // max(1, len(ranks))), LARGEST_BLOCK)
+    sources = [_lines(logs, rank, parts, cursor, flush, block) for rank, parts in ranks.items()]
+    form, waiting, size = plain.line if plain else _log_event, [], 0
+    for at, rank, text, chunk, end in heapq.merge(*sources, key=itemgetter(0)):
+        if not plain:  # only events need a position for every line, which is expensive
+            cursor.positions[rank] = chunk.position(end)
+        waiting.append(form(rank, at, text, cursor) if text else "")
+        size += len(waiting[-1]) or block  # skipping a long progress bar takes time too
         if size >= SEND_BYTES:
             yield "".join(waiting).encode()
             waiting, size = [], 0
@@ -281,4 +206,36 @@ def _joined(texts: Iterable[str]) -> Iterator[bytes]:
         yield "".join(waiting).encode()
 
 
-assert LONGEST_LINE < READ_BYTES  # a round must fit a whole line
+def _lines(
+    logs: LogStore, rank: int, parts: list[Part], cursor: Cursor, flush: bool, block: int
+) -> Iterator[tuple[int, int, str, Chunk, int]]:
+    """Yield a rank's new lines as (time, rank, text, chunk, the line's end in the chunk). Moves the cursor after each chunk."""
+    limit = block
+    while parts:
+        chunk = read(parts, cursor.positions.get(rank), limit)
+        ends, texts = _shown_lines(chunk, flush)
+        if ends:
+            finished = times(parts, [chunk.start + end for end in ends])
+            if chunk.skipped:
+                yield finished[0], rank, SKIPPED, chunk, 0
+            for at, text, end in zip(finished, texts, ends, strict=True):
+                yield at, rank, text, chunk, end
+            cursor.positions[rank] = chunk.position(ends[-1])
+        if chunk.at_end:
+            return
+        if len(chunk.data) < limit:  # rotation has renamed the parts
+            listed, parts = parts, logs.ranks(cursor.attempt, cursor.generation, rank).get(rank, [])
+            if [part.file for part in parts] == [part.file for part in listed]:
+                return
+        limit = block if ends else min(2 * limit, LARGEST_BLOCK)  # the line is longer than the block
+
+
+def _shown_lines(chunk: Chunk, flush: bool) -> tuple[list[int], list[str]]:
+    """Return where each line of a chunk ends, and its text. A progress bar's state ends with a carriage return."""
+    lines = cut(chunk.data, flush and chunk.at_end)
+    ends, texts = [*accumulate(map(len, lines))], [folded(line.decode("utf-8", "replace")) for line in lines]
+    start = ends[-1] if ends else 0
+    if (chunk.at_end or not ends) and (covered := overwritten(chunk.data[start:])):  # an unfinished bar: show only its latest state
+        ends.append(start + covered)
+        texts.append(folded(chunk.data[start : start + covered].decode("utf-8", "replace")) + "\r" if chunk.at_end else "")
+    return ends, texts

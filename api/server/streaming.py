@@ -6,6 +6,7 @@ responses break off.
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
@@ -17,6 +18,8 @@ from orchestrator.errors import Unavailable
 
 _log = logging.getLogger(__name__)
 EVENTS = "text/event-stream"
+ALIVE_S = 15.0  # after this much silence, send a comment so that proxies and clients keep the connection
+WAITING = ": waiting\n\n"
 
 
 class Stream(StreamingResponse):
@@ -33,6 +36,11 @@ class Stream(StreamingResponse):
                 await send({"type": "http.response.body", "body": b"", "more_body": False})
             else:
                 _log.warning("a download or log was cut off: %s", error)
+
+
+def event(kind: str, data: object, ident: object = None) -> str:
+    """Format a server-sent event. json.dumps escapes characters that clients may take for line ends, such as U+2028."""
+    return f"event: {kind}\n" + ("" if ident is None else f"id: {ident}\n") + f"data: {json.dumps(data)}\n\n"
 
 
 def events(source: AsyncGenerator[bytes]) -> Stream:

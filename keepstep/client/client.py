@@ -170,18 +170,22 @@ class Client(NodeClient):
 
     # Logs
 
-    def logs(self, job: str, rank: int | None = None, generation: int | None = None, tail: int | None = None) -> str:
-        """Return what the ranks of a job wrote.
+    def logs(
+        self, job: str, rank: int | None = None, generation: int | None = None, tail: int | None = None, timestamps: bool = False
+    ) -> str:
+        """Return what the ranks of a job wrote, in time order.
 
         ``rank``: only this one; without it each line begins with its rank. ``generation``: only this one, else all of the newest attempt.
-        ``tail``: only so many of the newest lines of each rank, at most 10,000, also from before a restart.
+        ``tail``: only so many of the newest lines of each rank, at most 10,000, also from before a restart. ``timestamps``: each line
+        begins with its time in UTC, or with "-" if it has none.
         """
-        return "".join(self.stream_logs(job, rank, generation, tail))
+        return "".join(self.stream_logs(job, rank, generation, tail, timestamps))
 
-    def stream_logs(self, job: str, rank: int | None = None, generation: int | None = None, tail: int | None = None) -> Iterator[str]:
+    def stream_logs(
+        self, job: str, rank: int | None = None, generation: int | None = None, tail: int | None = None, timestamps: bool = False
+    ) -> Iterator[str]:
         """Yield the text of ``logs`` piece by piece, for logs that do not fit into memory."""
-        with self._server.stream_text(_path(job, "logs"), rank=rank, generation=generation, tail=tail) as chunks:
-            yield from chunks
+        yield from self._server.stream_text(_path(job, "logs"), rank=rank, generation=generation, tail=tail, timestamps=timestamps)
 
     def search_logs(self, job: str, text: str, rank: int | None = None, generation: int | None = None, limit: int = 100) -> LogSearch:
         """Return the newest log lines that contain ``text``, ignoring case. ``limit``: at most 1,000."""
@@ -197,9 +201,9 @@ class Client(NodeClient):
     ) -> Iterator[StreamEvent]:
         """Yield output while it is written, until the job has ended. Arguments as for ``logs``.
 
-        Events of kind ``log`` have ``attempt``, ``generation``, ``rank`` and ``text`` in ``data``; a text that ends with a carriage return
-        is a progress bar that the next one replaces. Kind ``job`` has the job's ``state`` and ``reason`` when they change, kind ``end`` the
-        last ones. Waits for a server that is away; ``on_outage`` is called once each time.
+        Events of kind ``log`` have ``attempt``, ``generation``, ``rank``, ``at`` (UTC, or None) and ``text`` in ``data``; a text that ends
+        with a carriage return is a progress bar that the next one replaces. Kind ``job`` has the job's ``state`` and ``reason`` when they
+        change, kind ``end`` the last ones. Waits for a server that is away; ``on_outage`` is called once each time.
         """
         return self._follow(job, "logs", on_outage, follow=True, rank=rank, generation=generation, tail=tail)
 

@@ -1,9 +1,11 @@
-"""Labels log lines with their rank."""
+"""Labels log lines with their time and rank."""
 
 from __future__ import annotations
 
+NO_TIME = "-"
 
-def labelled(rank: int, text: str) -> str:
-    """Prefix a line with its rank and complete its newline. A progress bar keeps its final carriage return."""
-    end = "\r" if text.endswith("\r") else "\n"
-    return f"[rank {rank}] {text.removesuffix(end)}{end}"
+
+def labelled(text: str, rank: int | None, time: str | None) -> str:
+    """Prefix a line with the labels that are not None, and then complete its newline. A progress bar keeps its final carriage return."""
+    label = ("" if time is None else f"{time} ") + ("" if rank is None else f"[rank {rank}] ")
+    return label + text + ("\n" if label and not text.endswith(("\r", "\n")) else "")

@@ -24,6 +24,7 @@ from keepstep.client.finding import LOOPBACK
 TRIES = 4
 PREFIX = "/api/v1"
 CHUNK = 256 * 1024
+PATIENT = httpx.Timeout(5.0, read=None)
 PROXIES, CERTIFICATES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"), ("SSL_CERT_FILE", "SSL_CERT_DIR")  # as httpx reads them
 
 
@@ -64,8 +65,7 @@ class Transport:
         self._http.close()
 
     def get(self, path: str, **params: Any) -> Any:
-        given = {name: value for name, value in params.items() if value is not None}
-        return _json(self._send("GET", path, params=given))
+        return _json(self._send("GET", path, params=_given(params)))
 
     def post(self, path: str, body: dict[str, Any] | None = None, key: str | None = None, idempotent: bool = False, **options: Any) -> Any:
         """``key``: the Idempotency-Key; without one the call is repeated only where it is ``idempotent`` by itself."""
@@ -108,32 +108,28 @@ class Transport:
                     raise
                 time.sleep(0.5 * 2**attempt)
 
-    @contextmanager
-    def stream_text(self, path: str, **params: Any) -> Iterator[Iterator[str]]:
+    def stream_text(self, path: str, **params: Any) -> Iterator[str]:
         """The body as text, as it comes."""
-        given = {name: value for name, value in params.items() if value is not None}
-        with self._connected(), self._http.stream("GET", PREFIX + path, params=given) as response:
-            self._refused(response)
-            yield response.iter_text()
+        with self._stream(path, params=_given(params)) as response:
+            yield from response.iter_text()
 
     def download(self, path: str, into: IO[bytes]) -> None:
         """Write the body as it comes. Raises ServerDown where it breaks off."""
-        with self._connected(), self._http.stream("GET", PREFIX + path, timeout=httpx.Timeout(5.0, read=None)) as response:
-            self._refused(response)
+        with self._stream(path, timeout=PATIENT) as response:
             for chunk in response.iter_bytes():
                 into.write(chunk)
 
     def follow(self, path: str, since: str | None, **params: Any) -> Iterator[StreamEvent]:
         """Events of a log or of a history from behind ``since`` on. Raises ServerDown when the stream breaks before its end."""
-        given = {name: value for name, value in params.items() if value is not None}
         headers = {"Accept": "text/event-stream", **({"Last-Event-ID": since} if since else {})}
-        timeout = httpx.Timeout(5.0, read=None)
-        with (
-            self._connected(),
-            self._http.stream("GET", PREFIX + path, params=given, headers=headers, timeout=timeout) as response,
-        ):
-            self._refused(response)
+        with self._stream(path, params=_given(params), headers=headers, timeout=PATIENT) as response:
             yield from _events(response.iter_lines())
+
+    @contextmanager
+    def _stream(self, path: str, **request: Any) -> Iterator[httpx.Response]:
+        with self._connected(), self._http.stream("GET", PREFIX + path, **request) as response:
+            self._refused(response)
+            yield response
 
     def _send(self, method: str, path: str, tries: int = TRIES, **request: Any) -> httpx.Response:
         arrived = False  # a request whose answer was lost may have been carried out
@@ -186,6 +182,10 @@ class Transport:
         raise ServerDown(str(refused), nothing_listens=False, after_s=float(after) if after.isdecimal() else 1.0)
 
 
+def _given(params: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in params.items() if value is not None}
+
+
 def _set(names: Iterable[str]) -> list[str]:
     """Those variables of the environment that have a value, as they are written there."""
     return [spelled for name in names for spelled in (name, name.lower()) if os.environ.get(spelled)]
@@ -208,15 +208,8 @@ def _first_sentence(error: Exception) -> str:
 
 
 def _events(lines: Iterator[str]) -> Iterator[StreamEvent]:
-    kind, data, ident = "", "", ""
+    fields: dict[str, str] = {}
     for line in lines:
-        name, _, value = line.partition(": ")
-        if name == "event":
-            kind = value
-        elif name == "data":
-            data = value
-        elif name == "id":
-            ident = value
-        elif not line and data:
-            yield StreamEvent(kind, json.loads(data), ident)
-            kind, data = "", ""
+        name, _, fields[name] = line.partition(": ")
+        if not line and "data" in fields:
+            yield StreamEvent(fields.pop("event", ""), json.loads(fields.pop("data")), fields.get("id", ""))

@@ -1,6 +1,6 @@
 """Capture the output of ranks: one thread reads their pipes, another writes one raw log file per rank and generation.
 
-- Secrets are masked first. Otherwise, bytes are stored unchanged and in order.
+- Secrets are masked first. Otherwise, bytes are stored unchanged and in order, with the time at which we read them.
 - Only the second thread touches storage, so neither a flood of output nor hanging storage delays a heartbeat.
 - If QUEUE_BYTES of a rank's output wait for slow storage, the rank waits too. If storage accepts nothing for STALL_S seconds, we skip
   output instead and mark the gap.
@@ -49,7 +49,7 @@ class _RankStream:
     masked: Stream
     lock: threading.Lock = field(default_factory=threading.Lock)
     tail: bytearray = field(default_factory=bytearray)
-    queue: deque[tuple[int, bytes]] = field(default_factory=deque)  # (skipped bytes before the data, data)
+    queue: deque[tuple[bytes, int, int]] = field(default_factory=deque)  # the arguments of ``LogParts.write``
     held: int = 0  # bytes queued or being written
     skipped: int = 0  # bytes skipped since the newest entry of the queue
     read: int = 0  # bytes in total
@@ -163,7 +163,7 @@ class LogPump:
         return since is not None and time.monotonic() - since > STALL_S
 
     def _enqueue(self, stream: _RankStream, data: bytes) -> None:
-        stream.queue.append((stream.skipped, data))
+        stream.queue.append((data, stream.skipped, time.time_ns()))
         stream.skipped = 0
         stream.held += len(data)
 
@@ -197,10 +197,10 @@ class LogPump:
                             stream.parts.close()
 
     def _store(self, stream: _RankStream) -> None:
-        skipped, data = stream.queue.popleft()
+        data, skipped, at = stream.queue.popleft()
         self._writing_since = time.monotonic()
         try:
-            stream.parts.write(data, skipped)
+            stream.parts.write(data, skipped, at)
         except OSError as error:
             if not stream.problem_reported:
                 stream.problem_reported = True

@@ -1,4 +1,4 @@
-"""The log file of one rank: raw bytes in at most two parts.
+"""The log file of one rank: raw bytes in at most two parts, each with a file of times beside it.
 
 - A full part replaces the older one, ``<name>.1``, and a new one begins. Its first line says how many bytes were dropped before.
 - A part is also full if the disk has less free space than the part takes. So dropping the older part makes room.
@@ -13,9 +13,10 @@ import errno
 import os
 from pathlib import Path
 
+from workers.logs.times import RECORD, SUFFIX
 from workers.system.private_files import make_storage_folder
 
-PART_BYTES = 64 << 20
+PART_BYTES = 64 << 20  # with its times
 MIN_PART_BYTES = 1 << 20  # per part, however small the disk is
 _FLAGS = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
 
@@ -24,15 +25,16 @@ class LogParts:
     """Opens its file at the first write. Storage may hang, so use it only from a thread that may block."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
-        self._file = -1
-        self._stored = 0  # bytes in the newest part
+        self._path, self._older = path, Path(f"{path}.1")
+        self._file = self._times = -1
+        self._stored = 0  # bytes in the newest part and its times
         self._dropped = 0  # bytes in parts that were replaced
         self._skipped = 0  # bytes that are missing at the end of the newest part
         self._mark_bytes = [0, 0]  # sizes of our marks at the start of the older and the newest part
 
-    def write(self, data: bytes, skipped: int) -> None:
-        """Append ``data``. ``skipped``: how many bytes before it were lost. If this raises OSError, unwritten bytes count as skipped."""
+    def write(self, data: bytes, skipped: int, at: int) -> None:
+        """Append ``data``, printed ``at`` these Unix nanoseconds. ``skipped``: how many bytes before it were lost. If this raises OSError,
+        unwritten bytes count as skipped."""
         self._skipped += skipped
         rest = memoryview(data)
         try:
@@ -40,10 +42,10 @@ class LogParts:
             if self._skipped:
                 mark = memoryview(f"\n[keepstep: storage accepted no data, {self._skipped} bytes are missing here]\n".encode())
                 while mark:
-                    mark = mark[self._write(mark) :]
+                    mark = mark[self._write(mark, at) :]
                 self._skipped = 0
             while rest:
-                rest = rest[self._write(rest) :]
+                rest = rest[self._write(rest, at) :]
         finally:
             self._skipped += len(rest)
 
@@ -51,7 +53,7 @@ class LogParts:
         if self._file < 0:
             make_storage_folder(self._path.parent)
             self._file = os.open(self._path, _FLAGS, 0o644)
-        full = self._stored + size > PART_BYTES
+        full = size > 0 and self._stored + size + RECORD.size > PART_BYTES
         low_space = self._stored > max(MIN_PART_BYTES, self._free())
         if self._stored and (full or (low_space and not self._drop_older())):
             self._rotate()
@@ -61,38 +63,42 @@ class LogParts:
         room = os.fstatvfs(self._file)
         return room.f_bavail * room.f_frsize if room.f_blocks else PART_BYTES
 
-    def _write(self, data: memoryview) -> int:
+    def _write(self, data: memoryview, at: int) -> int:
         try:
-            return self._append(data)
+            return self._append(data, at)
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not self._drop_older():
                 raise
-            return self._append(data)
+            return self._append(data, at)
 
     def _drop_older(self) -> bool:
         """Delete the older part to make room. Returns False if that would free too little."""
-        older = self._path.with_name(self._path.name + ".1")
-        size = older.stat().st_size if older.exists() else 0
+        size = self._older.stat().st_size if self._older.exists() else 0
         if size < MIN_PART_BYTES:
             return False
-        older.unlink()
+        self._older.unlink()
         self._dropped, self._mark_bytes[0] = self._dropped + size - self._mark_bytes[0], 0
         self._rotate()
         return True
 
-    def _append(self, data: memoryview) -> int:
+    def _append(self, data: memoryview, at: int) -> int:
+        with contextlib.suppress(OSError):  # output without a time is better than none
+            if self._times < 0:
+                self._times = os.open(f"{self._path}{SUFFIX}", _FLAGS, 0o644)
+            # The time goes first, so a reader that sees the bytes also finds it.
+            self._stored += os.write(self._times, RECORD.pack(os.lseek(self._file, 0, os.SEEK_END), len(data), at))
         written = os.write(self._file, data)
         self._stored += written
         return written
 
     def close(self) -> None:
-        if self._file >= 0:
+        for file in {self._file, self._times} - {-1}:
             with contextlib.suppress(OSError):  # reports an earlier write error; no further bytes are lost
-                os.close(self._file)
-            self._file = -1
+                os.close(file)
+        self._file = self._times = -1
 
     def _rotate(self) -> None:
-        older, new = (self._path.with_name(self._path.name + end) for end in (".1", ".new"))
+        older, new = self._older, f"{self._path}.new"
         file = os.open(new, _FLAGS | os.O_TRUNC, 0o644)
         try:
             dropped = self._dropped
@@ -100,11 +106,14 @@ class LogParts:
                 dropped += older.stat().st_size - self._mark_bytes[0]
             mark = f"[keepstep: {dropped} bytes dropped here]\n".encode() if dropped else b""
             head = os.write(file, mark)
+            Path(f"{older}{SUFFIX}").unlink(missing_ok=True)  # in this order, a part never lies beside the times of another
             os.replace(self._path, older)
+            with contextlib.suppress(FileNotFoundError):
+                os.replace(f"{self._path}{SUFFIX}", f"{older}{SUFFIX}")
             os.replace(new, self._path)
         except OSError:
             os.close(file)
             raise
-        os.close(self._file)
+        self.close()
         self._file, self._stored, self._dropped = file, 0, dropped
         self._mark_bytes = [self._mark_bytes[1], head]

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from workers.logs.parts import PART_BYTES
+from workers.logs.times import SUFFIX
 
 RANK_BYTES = 8 * PART_BYTES  # four generations with both parts full
 GONE = f"[keepstep: this log was removed, because the logs of a rank may take {RANK_BYTES >> 20} MiB in total]\n".encode()
@@ -22,11 +23,12 @@ def remove_old(home: Path, ranks: Sequence[int], generation: int) -> None:
     for rank in ranks:
         remaining = RANK_BYTES - 2 * PART_BYTES
         for log in (folder / f"rank-{rank}.log" for folder in folders):
-            older = log.with_name(log.name + ".1")
-            size = sum(part.stat().st_size for part in (log, older) if part.exists())
+            others = [Path(f"{log}{end}") for end in (SUFFIX, f".1{SUFFIX}", ".1")]
+            size = sum(part.stat().st_size for part in (log, *others) if part.exists())
             remaining -= size
             if remaining < 0 and size > len(GONE):
-                new = log.with_name(log.name + ".new")
+                new = Path(f"{log}.new")
                 new.write_bytes(GONE)
+                for other in others:
+                    other.unlink(missing_ok=True)
                 os.replace(new, log)  # a new inode tells readers that the old log is gone
-                older.unlink(missing_ok=True)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import heapq
 import re
 from dataclasses import dataclass
+from itertools import groupby
 
 from markupsafe import escape
 
@@ -20,15 +22,16 @@ class Row:
 
     generation: int
     rank: int
+    at: int
     before: str
     match: str
     after: str
 
 
 def rows(found: Found, search: str) -> list[Row]:
-    """Return the newest lines that fit on a page, oldest first.
+    """Return the newest lines that fit on a page, in time order.
 
-    Logs have no common clock, so each rank's lines stay together. Rank 0 comes last, because most scripts print their progress there."""
+    Without times, each rank's lines stay together. Rank 0 then comes last, because most scripts print their progress there."""
     pattern, kept, size = re.compile(re.escape(search), re.IGNORECASE), list[Row](), 0
     for line in found.lines:
         text = UNPRINTABLE.sub("", line.text)
@@ -37,6 +40,7 @@ def rows(found: Found, search: str) -> list[Row]:
         if size > MAX_BYTES:
             break
         start, end = match.span() if (match := pattern.search(text)) else (0, 0)
-        kept.append(Row(line.generation, line.rank, text[:start], text[start:end], text[end:]))
+        kept.append(Row(line.generation, line.rank, line.at, text[:start], text[start:end], text[end:]))
     kept.reverse()
-    return sorted(kept, key=lambda row: (row.generation, -row.rank))
+    by_rank = groupby(sorted(kept, key=lambda row: -row.rank), lambda row: row.rank)
+    return [*heapq.merge(*([*own] for _, own in by_rank), key=lambda row: (row.generation, row.at))]  # a clock may jump back, so no sort

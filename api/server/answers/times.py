@@ -10,5 +10,9 @@ def utc(at: float) -> str:
     return datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
+def log_time(nanoseconds: int) -> str | None:
+    return utc(nanoseconds / 1e9) if nanoseconds else None
+
+
 def utc_or_none(at: float | None) -> str | None:
     return None if at is None else utc(at)

@@ -7,6 +7,7 @@ from typing import Annotated
 from fastapi import APIRouter, Header, Query
 
 from api.server import logstream, streaming, threads
+from api.server.answers.times import log_time
 from api.server.context import Ref, ServerContext
 from api.server.errors import ApiProblem, documented, invalid
 from api.server.streaming import EVENTS, Stream
@@ -37,6 +38,9 @@ async def logs(
     ] = None,
     tail: Annotated[int | None, Query(ge=0, le=10_000, description="Only the last lines of each rank, 0 to 10000, at most 4 MiB.")] = None,
     follow: Annotated[bool, Query(description="true or false: keep sending new output until the job has ended.")] = False,
+    timestamps: Annotated[
+        bool, Query(description="true or false: begin each line of plain text with its time in UTC, or with `-` if it has none.")
+    ] = False,
     accept: Annotated[str, Header(include_in_schema=False)] = "",
     last_event_id: Annotated[
         str | None,
@@ -45,7 +49,9 @@ async def logs(
 ) -> Stream:
     """Returns the output as a terminal would show it, so progress bars appear only in their latest state. Invalid UTF-8 becomes U+FFFD.
     If the newest generation has fewer lines than `tail`, lines from earlier generations come first, and a line marks each restart. With
-    `follow`, text that ends with a carriage return is the current state of a progress bar. The next text from that rank replaces it."""
+    `follow`, text that ends with a carriage return is the current state of a progress bar. The next text from that rank replaces it.
+    Within a generation, the lines of all ranks come in time order; with `follow`, new ones come as they are stored. A `log` event has
+    `attempt`, `generation`, `rank`, `text` and `at`: when the line was finished, or null if that is unknown."""
     job = await threads.STREAMS.run(here.service.job, ref)
     _check_exists(job, rank, generation)
 
@@ -54,8 +60,8 @@ async def logs(
 
     wanted = logstream.Wanted(rank, generation, tail, follow)
     store = await threads.logs(job.spec.checkpoint.storage).ask(here.logs_of, job)
-    form = logstream.Events() if EVENTS in accept else logstream.Text(prefixed=rank is None, marked=tail is not None)
-    source = await logstream.begun(logstream.stream(store, wanted, job, ask, _since(last_event_id), form))
+    plain = None if EVENTS in accept else logstream.Text(timestamps, prefixed=rank is None, marked=tail is not None)
+    source = await logstream.begun(logstream.stream(store, wanted, job, ask, _since(last_event_id), plain))
     return streaming.events(source) if EVENTS in accept else Stream(source, media_type="text/plain; charset=utf-8")
 
 
@@ -74,7 +80,10 @@ async def search_logs(
 ) -> answers.LogSearch:
     job = await threads.STREAMS.run(here.service.job, ref)
     found = await find_lines(here, job, text, rank, generation, limit, threads.ANSWER_S)
-    lines = [answers.LogLine(attempt=line.attempt, generation=line.generation, rank=line.rank, text=line.text) for line in found.lines]
+    lines = [
+        answers.LogLine(attempt=line.attempt, generation=line.generation, rank=line.rank, at=log_time(line.at), text=line.text)
+        for line in found.lines
+    ]
     return answers.LogSearch(lines=lines, complete=found.complete)
 
 

@@ -13,7 +13,7 @@ from keepstep.cli.commands import show
 from keepstep.cli.terminal import Log, own
 from keepstep.client.client import Client
 from keepstep.client.errors import ClientError, ServerDown
-from keepstep.client.rank_lines import labelled
+from keepstep.client.rank_lines import NO_TIME, labelled
 from keepstep.client.transport import StreamEvent
 
 if TYPE_CHECKING:
@@ -30,15 +30,21 @@ def follow(
     tail: int | None = None,
     as_json: bool = False,
     raw: bool = False,
+    timestamps: bool = False,
 ) -> str:
     """Print new log lines until the job ends, and return its final state. Ctrl-C exits with code 130; the job keeps running."""
-    screen = _Screen(prefixed=rank is None and job["world_size"] > 1, log=Log(raw))
+    screen = _Screen(prefixed=rank is None and job["world_size"] > 1, timed=timestamps, log=Log(raw))
     state = ""
     with _detachable("logs", job):
         for event in client.follow_logs(job, rank, generation, tail, _remark_outage):
             _print(event, screen, as_json, _warnings(client, job) if event.kind == "end" else [])
             state = event.data.get("state", state)
     return state
+
+
+def local_time(at: str) -> str:
+    """Format the API's time of a log line in the local time zone, with milliseconds."""
+    return f"{show.when(at)}{at[-5:-1]}"
 
 
 def in_time_order(events: Iterable[Event]) -> list[Event]:
@@ -82,24 +88,21 @@ def _detachable(what: str, job: Job) -> Iterator[None]:
 class _Screen:
     """Prints log lines. A progress bar is redrawn in place."""
 
-    def __init__(self, prefixed: bool, log: Log) -> None:
-        self._prefixed, self._log = prefixed, log
+    def __init__(self, prefixed: bool, timed: bool, log: Log) -> None:
+        self._prefixed, self._timed, self.log = prefixed, timed, log
         self._bar_shown = False  # the next line overwrites it
         self._generation: int | None = None
 
-    def show(self, rank: int, generation: int, text: str) -> None:
+    def show(self, rank: int, generation: int, at: str | None, text: str) -> None:
         if self._generation not in (None, generation):
             show.remark(f"--- ranks restarted: generation {generation}")
         self._generation = generation
         if self._bar_shown:
             own(sys.stdout).write(ERASE)
-        line = labelled(rank, text) if self._prefixed else text
-        self._log.write(line)
+        line = labelled(text, rank if self._prefixed else None, (local_time(at) if at else NO_TIME) if self._timed else None)
+        self.log.write(line)
         sys.stdout.flush()
         self._bar_shown = line.endswith("\r") and sys.stdout.isatty()
-
-    def end(self) -> None:
-        self._log.end()
 
 
 def _print(event: StreamEvent, screen: _Screen, as_json: bool, warnings: list[Event]) -> None:
@@ -107,11 +110,11 @@ def _print(event: StreamEvent, screen: _Screen, as_json: bool, warnings: list[Ev
         show.as_json({"event": event.kind, **event.data, **({"warnings": warnings} if warnings else {})})
         sys.stdout.flush()
     elif event.kind == "log":
-        screen.show(event.data["rank"], event.data["generation"], event.data["text"])
+        screen.show(event.data["rank"], event.data["generation"], event.data.get("at"), event.data["text"])
     elif event.kind == "job":
         show.remark(f"--- {event.data['id']} {event.data['state']}: {event.data['message'] or event.data['reason']}")
     elif event.kind == "end":
-        screen.end()
+        screen.log.end()
         show.warnings(warnings)
 
 

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
 from typing import Annotated
 
 import typer
 
 from keepstep.cli.commands import show
 from keepstep.cli.commands.follow import follow as follow_log
-from keepstep.cli.commands.follow import follow_events, in_time_order
+from keepstep.cli.commands.follow import follow_events, in_time_order, local_time
 from keepstep.cli.commands.options import AsJson, JobRef, Rank, StateDir, connect
 from keepstep.cli.terminal import Log
+
+LINE_TIME = re.compile(r"^\d\S+Z", re.MULTILINE)
 
 
 def logs(
@@ -22,25 +26,29 @@ def logs(
         int | None,
         typer.Option(min=0, max=10000, help="Show only the last N lines of each rank, including lines from before a restart.", metavar="N"),
     ] = None,
+    timestamps: Annotated[
+        bool, typer.Option("-t", "--timestamps", help="Begin each line with its local time, or with UTC in JSON.")
+    ] = False,
     raw: Annotated[
         bool, typer.Option("--raw", help="Print all escape sequences, not only colors. They can manipulate your terminal.")
     ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Print the output of a job's ranks."""
+    """Print the output of a job's ranks, in time order."""
     client = connect(state_dir)
     found = client.get(job)
     if follow:
-        follow_log(client, found, rank, generation, tail, as_json, raw)
+        follow_log(client, found, rank, generation, tail, as_json, raw, timestamps)
         return
     if rank is None and found["world_size"] == 1:
         rank = 0  # a single rank needs no labels
+    chunks = client.stream_logs(found["id"], rank, generation, tail, timestamps)
     if as_json:
-        show.as_json({"text": client.logs(found["id"], rank, generation, tail)})
+        show.as_json({"text": "".join(chunks)})
         return
     empty, log = True, Log(raw)
-    for chunk in client.stream_logs(found["id"], rank, generation, tail):
+    for chunk in _in_local_time(chunks) if timestamps else chunks:
         log.write(chunk)
         empty = empty and not chunk
     log.end()
@@ -48,6 +56,14 @@ def logs(
         show.remark(f"no output found; {found['id']} is {found['state']}: {found['message'] or found['reason']}")
     elif found["restarts"] and generation is None and found["state"] != "SUCCEEDED":
         show.remark(f"this job has restarted, so errors above may be old; see `keepstep incidents {found['id']}`")
+
+
+def _in_local_time(chunks: Iterator[str]) -> Iterator[str]:
+    """Convert the time at the start of each line. A chunk may end within a line, but the last one does not."""
+    rest = ""
+    for chunk in chunks:
+        lines, newline, rest = (rest + chunk).rpartition("\n")
+        yield LINE_TIME.sub(lambda found: local_time(found[0]), lines + newline)
 
 
 def events(

@@ -126,6 +126,8 @@ class LogLine(TypedDict):
     attempt: int
     generation: int
     rank: int
+    at: Time | None
+    """When the line was finished; null if that is unknown."""
     text: str
     """Without the newline. A long line is cut to 1000 characters around the match."""
 

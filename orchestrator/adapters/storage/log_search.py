@@ -6,12 +6,14 @@
 
 from __future__ import annotations
 
+import io
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 
-from orchestrator.adapters.storage.logs import LONGEST_LINE, LogStore, Part
+from orchestrator.adapters.storage.logs import LONGEST_LINE, LogStore, Part, backward, size, times
 from workers.logs.progress_bars import folded
 
 MAX_LINES = 1000
@@ -28,6 +30,7 @@ class Line:
     generation: int
     rank: int
     text: str
+    at: int  # Unix nanoseconds; 0: unknown
 
 
 @dataclass(frozen=True)
@@ -57,32 +60,35 @@ def _scan(logs: LogStore, text: str, rank: int | None, generation: int | None) -
     for pair in reversed(logs.generations()):
         if generation not in (None, pair[1]):
             continue
-        ranks = {number: parts for number, parts in logs.ranks(*pair).items() if rank in (None, number)}
+        ranks = logs.ranks(*pair, rank)
         yield 0
         share = (ROUND_BYTES if text else LARGEST_BLOCK) // max(1, len(ranks))  # without a text, the first few bytes fill the answer
         block = min(max(SMALLEST_BLOCK, share), LARGEST_BLOCK)
-        turns = deque((number, _matches(logs, parts, text, block)) for number, parts in ranks.items())
+        turns = deque((number, _matches(parts, text, block)) for number, parts in ranks.items())
         while turns:
             number, matches = turns.popleft()
             if (item := next(matches, None)) is not None:
                 turns.append((number, matches))
-                yield Line(*pair, number, item) if isinstance(item, str) else item
+                yield item if isinstance(item, int) else Line(*pair, number, *item)
 
 
-def _matches(logs: LogStore, parts: Sequence[Part], text: str, block: int) -> Iterator[str | int]:
-    for data in _whole_lines(logs.backward(parts, block)):
-        decoded = data.decode("utf-8", "replace")
-        if decoded and text in decoded.lower():
-            for raw in reversed(decoded.removesuffix("\n").split("\n")):
-                if text in raw.lower() and (at := (line := folded(raw + "\n").rstrip("\r\n")).lower().find(text)) >= 0:
-                    yield _excerpt(line, at)
+def _matches(parts: Sequence[Part], text: str, block: int) -> Iterator[tuple[str, int] | int]:
+    start = size(parts)
+    for data in _whole_lines(parts, block):
+        start -= len(data)
+        if data and text in data.decode("utf-8", "replace").lower():
+            lines = io.BytesIO(data).readlines()
+            for raw, at in reversed([*zip(lines, times(parts, [start + end for end in accumulate(map(len, lines))]), strict=True)]):
+                line = raw.decode("utf-8", "replace")
+                if text in line.lower() and (index := (line := folded(line).rstrip("\r\n")).lower().find(text)) >= 0:
+                    yield _excerpt(line, index), at
         yield len(data)
 
 
-def _whole_lines(blocks: Iterator[bytes]) -> Iterator[bytes]:
-    """Move the borders between ``blocks``, which come last first, to the starts of lines. Splits lines above LONGEST_LINE."""
+def _whole_lines(parts: Sequence[Part], length: int) -> Iterator[bytes]:
+    """Yield a log in blocks of about ``length`` bytes that start with a line, the last one first. Splits lines above LONGEST_LINE."""
     rest = b""
-    for block in blocks:
+    for _, _, block in backward(parts, length):
         data = block + rest
         border = data.find(b"\n") + 1 or len(data)
         rest = data[:border] if border <= LONGEST_LINE else b""

@@ -1,6 +1,7 @@
 """Reads rank logs: ``<job folder>/logs/a<attempt>/g<generation>/rank-<rank>.log``, raw bytes.
 
 ``rank-<r>.log`` is the newest part. Rotation renames older parts to ``rank-<r>.log.1``, ``.2`` and so on.
+A part may have a file of times beside it.
 
 - A position stays valid when rotation renames its part.
 - File names contain only integers and links are not followed, so nothing outside the job's folder can be read.
@@ -11,12 +12,15 @@ from __future__ import annotations
 import os
 import re
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from typing import IO, TypeVar
 
 from workers.checkpoint.storage import File, LocalFolder, RemoteFolder, open_folder
 from workers.logs.progress_bars import without_overwritten
+from workers.logs.times import SUFFIX, read_times
 
 ATTEMPT = re.compile(r"a(\d{1,9})")
 GENERATION = re.compile(r"g(\d{1,9})")
@@ -24,6 +28,7 @@ PART = re.compile(r"rank-(\d{1,6})\.log(?:\.(\d{1,6}))?")
 TAIL_BLOCK = 64 * 1024
 LONGEST_LINE = 64 * 1024  # bytes; longer lines are split
 HEAD = 64  # first bytes of a part; they identify it together with its inode, because file systems reuse inodes
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -33,10 +38,31 @@ class Part:
     folder: LocalFolder | RemoteFolder
     file: File
     ident: str
+    times: File | None
 
     @property
     def size(self) -> int:
         return self.file.size
+
+    def slice(self, offset: int, length: int) -> bytes:
+        """Return some bytes. Empty if rotation has moved the part since it was listed; the next listing has its new name."""
+
+        def read(file: IO[bytes]) -> bytes:
+            file.seek(offset)
+            return file.read(length)
+
+        return self._read(self.file, read, b"") if length > 0 else b""
+
+    def times_at(self, offsets: Sequence[int]) -> list[int]:
+        """Return when the bytes at the ascending ``offsets`` were printed, in Unix nanoseconds; 0: unknown."""
+        unknown = [0] * len(offsets)
+        return self._read(self.times, partial(read_times, offsets=offsets), unknown) if offsets and self.times else unknown
+
+    def _read(self, listed: File, read: Callable[[IO[bytes]], T], if_moved: T) -> T:
+        with suppress(FileNotFoundError), self.folder.open(listed.name) as file:
+            if listed.inode is None or listed.inode == os.fstat(file.fileno()).st_ino:
+                return read(file)
+        return if_moved
 
 
 @dataclass(frozen=True)
@@ -47,38 +73,34 @@ class Position:
     offset: int
 
 
-def _position(part: Part, offset: int, head: bytes) -> Position:
-    return Position(f"{part.ident}x{zlib.crc32(head[:HEAD]):x}", offset)
-
-
-@dataclass(frozen=True)
-class Span:
-    """Bytes of one part, starting at ``offset``. ``head``: the first bytes of the part before ``offset``, at most HEAD."""
-
-    part: Part
-    offset: int
-    head: bytes
-    data: bytes
+def _position(part: Part, offset: int, head: bytes | None = None) -> Position:
+    """``head``: the first bytes of the part, if we have them already."""
+    head = part.slice(0, min(HEAD, offset)) if head is None else head[: min(HEAD, offset)]
+    return Position(f"{part.ident}x{zlib.crc32(head):x}", offset)
 
 
 @dataclass(frozen=True)
 class Chunk:
-    """The bytes after a position, from one or more parts. ``skipped``: rotation removed some bytes before them."""
+    """The bytes of a log from ``start`` on, counted over all its ``parts``. ``heads``: the first bytes of each part that it touches, by
+    index. ``skipped``: rotation removed some bytes before them."""
 
-    spans: tuple[Span, ...]
-    at_end: bool
+    parts: Sequence[Part]
+    start: int
+    data: bytes
+    heads: dict[int, bytes | None]
     skipped: bool
 
     @property
-    def data(self) -> bytes:
-        return b"".join(span.data for span in self.spans)
+    def at_end(self) -> bool:
+        return self.start + len(self.data) >= size(self.parts)
 
     def position(self, consumed: int) -> Position:
         """Return the position after the first ``consumed`` bytes."""
-        for span in self.spans:
-            if consumed <= len(span.data):
-                return _position(span.part, span.offset + consumed, span.head + span.data[: min(consumed, HEAD)])
-            consumed -= len(span.data)
+        offset = self.start + consumed
+        for index, part in enumerate(self.parts):
+            if offset <= part.size and index in self.heads:
+                return _position(part, offset, self.heads[index])
+            offset -= part.size
         raise ValueError("consumed more than was read")
 
 
@@ -95,88 +117,85 @@ class LogStore:
             found += [(attempt, generation) for generation in _numbers(self._root.child(f"a{attempt}"), GENERATION)]
         return sorted(found)
 
-    def ranks(self, attempt: int, generation: int) -> dict[int, list[Part]]:
-        """Return the parts of each rank's log, oldest first."""
-        numbered: dict[int, list[tuple[int, Part]]] = {}
+    def ranks(self, attempt: int, generation: int, only: int | None = None) -> dict[int, list[Part]]:
+        """Return the parts of each rank's log, oldest first. ``only``: the one rank that is wanted."""
         folder = self._root.child(f"a{attempt:d}").child(f"g{generation:d}")
-        for file in folder.files():
-            match = PART.fullmatch(file.name)
-            if match:
-                part = Part(folder, file, str(file.inode or f"n{match[2] or 0}"))
-                numbered.setdefault(int(match[1]), []).append((int(match[2] or 0), part))
-        return {rank: [part for _, part in sorted(parts, key=lambda p: -p[0])] for rank, parts in sorted(numbered.items())}
+        files = {file.name: file for file in folder.files()}
+        ranks: dict[int, list[Part]] = {}
+        for match in sorted(filter(None, map(PART.fullmatch, files)), key=lambda match: (int(match[1]), -int(match[2] or 0))):
+            if only in (None, rank := int(match[1])):
+                file = files[match[0]]
+                ranks.setdefault(rank, []).append(Part(folder, file, str(file.inode or f"n{match[2] or 0}"), files.get(file.name + SUFFIX)))
+        return ranks
 
-    def read(self, parts: Sequence[Part], after: Position | None, limit: int) -> Chunk:
-        """Return up to ``limit`` bytes after the position ``after``; None: from the beginning."""
-        found = (0, b"") if after is None else self._found(parts, after)
-        index, head = found or (0, b"")
-        offset = 0 if after is None or found is None else after.offset
-        spans: list[Span] = []
-        for part in parts[index:]:
-            data = self._slice(part, offset, min(limit, part.size - offset))
-            spans.append(Span(part, offset, head, data))
-            limit -= len(data)
-            if limit <= 0 and not (part is parts[-1] and offset + len(data) >= part.size):
-                return Chunk(tuple(spans), at_end=False, skipped=found is None)
-            offset, head = 0, b""
-        return Chunk(tuple(spans), at_end=True, skipped=found is None)
 
-    def _found(self, parts: Sequence[Part], after: Position) -> tuple[int, bytes] | None:
-        """Return the index and the head of the part that contains ``after``; None if rotation removed it."""
-        for index, part in enumerate(parts):
-            if after.ident.startswith(f"{part.ident}x") and after.offset <= part.size:
-                if part is parts[-1] and after.offset == part.size:
-                    return index, b""  # at the end, the usual case when a log is followed
-                wanted = min(HEAD, after.offset)
-                head = self._slice(part, 0, wanted)
-                if len(head) < wanted or _position(part, after.offset, head) == after:  # shorter: rotated after it was listed
-                    return index, head
-        return None
+def size(parts: Sequence[Part]) -> int:
+    return sum(part.size for part in parts)
 
-    def tail(self, parts: Sequence[Part], lines: int, limit: int) -> tuple[Position | None, int]:
-        """Return where the last ``lines`` lines begin (None: the log is empty), and how many there are. They have at most ``limit`` bytes,
-        not counting overwritten states of progress bars."""
-        if lines == 0:
-            return (self._behind(parts[-1], parts[-1].size) if parts else None), 0
-        found, oldest = 0, None
-        for part in reversed(parts):
-            end = part.size
-            while end > 0:
-                start = max(0, end - min(TAIL_BLOCK, limit))
-                block = self._slice(part, start, end - start)
-                at = len(block)
-                # A newline at the very end does not start another line.
-                if oldest is None and block.endswith(b"\n"):
-                    at -= 1
-                oldest = part, start
-                while (at := block.rfind(b"\n", 0, at)) >= 0:
-                    found += 1
-                    if found >= lines:
-                        return self._behind(part, start + at + 1), found
-                limit -= len(without_overwritten(block))
-                if limit <= 0 or not block:
-                    return self._behind(*oldest), found + 1
-                end = start
-        return (None, 0) if oldest is None else (self._behind(*oldest), found + 1)
 
-    def backward(self, parts: Sequence[Part], block: int) -> Iterator[bytes]:
-        """Yield a rank's log in blocks of up to ``block`` bytes, the last one first."""
-        for part in reversed(parts):
-            for end in range(part.size, 0, -block):
-                yield self._slice(part, max(0, end - block), min(end, block))
+def read(parts: Sequence[Part], after: Position | None, limit: int) -> Chunk:
+    """Return up to ``limit`` bytes after the position ``after``; None: from the beginning. Stops at a part that rotation has moved."""
+    found = (0, 0) if after is None else _found(parts, after)
+    first, offset = found or (0, 0)
+    start, data, heads = size(parts[:first]) + offset, b"", {}
+    for index, part in enumerate(parts[first:], first):
+        # The head first: if the part moves after this, we read nothing from it.
+        heads[index] = part.slice(0, HEAD) if offset < part.size else None
+        piece = part.slice(offset, min(limit - len(data), part.size - offset))
+        data += piece
+        if offset + len(piece) < part.size:
+            break
+        offset = 0
+    return Chunk(parts, start, data, heads, skipped=found is None)
 
-    def _behind(self, part: Part, offset: int) -> Position:
-        return _position(part, offset, self._slice(part, 0, min(HEAD, offset)))
 
-    def _slice(self, part: Part, offset: int, length: int) -> bytes:
-        """Return a slice of a part. Empty if rotation has moved the part since it was listed; the next listing has its new name."""
-        if length <= 0:
-            return b""
-        with suppress(FileNotFoundError), part.folder.open(part.file.name) as file:
-            if part.file.inode is None or part.file.inode == os.fstat(file.fileno()).st_ino:
-                file.seek(offset)
-                return file.read(length)
-        return b""
+def _found(parts: Sequence[Part], after: Position) -> tuple[int, int] | None:
+    """Return the index of the part that contains ``after``, and the offset there; None if rotation removed it."""
+    for index, part in enumerate(parts):
+        if after.ident.startswith(f"{part.ident}x") and after.offset <= part.size:
+            if part is parts[-1] and after.offset == part.size:
+                return index, after.offset  # at the end, the usual case when a log is followed
+            wanted = min(HEAD, after.offset)
+            head = part.slice(0, wanted)
+            if len(head) < wanted or _position(part, after.offset, head) == after:  # shorter: rotated after it was listed
+                return index, after.offset
+    return None
+
+
+def times(parts: Sequence[Part], ends: Sequence[int]) -> list[int]:
+    """Return when lines were finished, in Unix nanoseconds; 0: unknown. ``ends``: where they end, ascending, counted over all parts."""
+    found, start = [], 0
+    for part in parts:
+        found += part.times_at([end - 1 - start for end in ends if start < end <= start + part.size])
+        start += part.size
+    return found
+
+
+def tail(parts: Sequence[Part], lines: int, limit: int) -> tuple[Position | None, int]:
+    """Return where the last ``lines`` lines begin (None: the log is empty), and how many there are. They have at most ``limit`` bytes,
+    not counting overwritten states of progress bars."""
+    if lines == 0:
+        return _position(parts[-1], parts[-1].size), 0
+    found, oldest = 0, None
+    for part, start, block in backward(parts, TAIL_BLOCK):
+        at = len(block) - (oldest is None and block.endswith(b"\n"))  # a newline at the very end does not start another line
+        oldest = part, start
+        while (at := block.rfind(b"\n", 0, at)) >= 0:
+            found += 1
+            if found >= lines:
+                return _position(part, start + at + 1), found
+        limit -= len(without_overwritten(block))
+        if limit <= 0 or not block:
+            break
+    return (None, 0) if oldest is None else (_position(*oldest), found + 1)
+
+
+def backward(parts: Sequence[Part], block: int) -> Iterator[tuple[Part, int, bytes]]:
+    """Yield a rank's log in blocks of up to ``block`` bytes, the last one first, each with its part and its offset there."""
+    for part in reversed(parts):
+        for end in range(part.size, 0, -block):
+            start = max(0, end - block)
+            yield part, start, part.slice(start, end - start)
 
 
 def _numbers(folder: LocalFolder | RemoteFolder, pattern: re.Pattern[str]) -> list[int]:

@@ -268,6 +268,19 @@ def test_logs_of_any_bytes_into_any_terminal(server: Running) -> None:
     assert "CANCELLED" in followed.stderr
 
 
+def test_timestamps_are_local_for_people_and_utc_in_json(server: Running) -> None:
+    logs = Logs(server, ranks=2)
+    logs.write(b"no time\n", rank=1)
+    logs.write(b"1970-01-01T00:00:00.000Z is text\n" * 10_000, rank=1, at=1.25)
+    logs.write(b"last", at=2)
+    logs.end()
+    text = "Jan 1, 1970 09:00:01.250 [rank 1] 1970-01-01T00:00:00.000Z is text\n"
+    for follow in ([], ["-f"]):
+        shown = keepstep("logs", "--timestamps", *follow, logs.id, TZ="JST-9", PYTHONUTF8="1").stdout
+        assert shown == f"- [rank 1] no time\n{text * 10_000}Jan 1, 1970 09:00:02.000 [rank 0] last\n"
+    assert json.loads(keepstep("logs", "-t", "--json", "--rank", "0", logs.id).stdout) == {"text": "1970-01-01T00:00:02.000Z last\n"}
+
+
 @pytest.fixture
 def lossy(server: Running) -> Iterator[str]:
     """A proxy that forwards every request and drops the first reply to each POST."""

@@ -41,6 +41,13 @@ def test_the_last_lines_by_rank_and_by_text(server: Running, visitor: Visitor) -
     assert "has ranks 0 to 1" in missing
 
 
+def test_ranks_are_mixed_in_time_order(server: Running, visitor: Visitor) -> None:
+    logs = Logs(server, ranks=2)
+    for step, (rank, generation, at) in enumerate([(0, 0, 2), (1, 0, 3), (0, 0, 4), (0, 0, 1), (1, 0, 5), (1, 1, 1)]):
+        logs.write(b"step=%d\n" % step, rank, generation, at=at)
+    assert re.findall(r"step=(\d+)", visitor.get(f"/jobs/{logs.id}/logs").text) == list("012345")
+
+
 def test_long_lines_keep_the_page_small(server: Running, visitor: Visitor) -> None:
     logs = Logs(server)
     logs.write((b"<" * 2000 + b"\n") * 100)

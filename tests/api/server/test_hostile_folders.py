@@ -14,7 +14,7 @@ import httpx
 import pytest
 import xxhash
 
-from orchestrator.adapters.storage.logs import LogStore
+from orchestrator.adapters.storage.logs import LogStore, read
 from tests.api.conftest import Running
 from tests.api.server.test_checkpoints import job as job  # a fixture
 from tests.api.server.test_logs import Logs
@@ -140,7 +140,7 @@ def test_a_log_that_becomes_a_link_after_it_was_listed(tmp_path: Path) -> None:
     log.unlink()
     log.symlink_to(tmp_path / "secret")
     with pytest.raises(OSError, match="is not a plain file"):
-        store.read(parts, None, 100)
+        read(parts, None, 100)
 
 
 def test_links_above_the_folder_of_a_job_are_the_operators(tmp_path: Path) -> None:

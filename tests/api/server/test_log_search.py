@@ -37,6 +37,17 @@ def test_lines_stay_whole_across_blocks_and_rotated_parts(server: Running) -> No
     assert search(logs, "", limit=1000) == (lines[::-1], True)
 
 
+def test_found_lines_have_their_times(server: Running) -> None:
+    logs = Logs(server)
+    logs.write(b"needle without\n")
+    logs.write(b"\xff needle\n", at=1)
+    logs.write(b"hay\n" * 100_000, at=2)
+    logs.write(b"needle\n", at=3)
+    with keepstep.Client() as client:
+        found = client.search_logs(logs.id, "needle")["lines"]
+    assert [line["at"] for line in found] == ["1970-01-01T00:00:03.000Z", "1970-01-01T00:00:01.000Z", None]
+
+
 def test_a_flood_ends_the_search_but_hides_no_other_rank(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_search, "MAX_BYTES", 1024**2)
     logs = Logs(server, ranks=2)

@@ -19,12 +19,13 @@ from fsspec.implementations.memory import MemoryFileSystem
 from api.server import logstream, threads
 from api.server.logstream import SKIPPED, Cursor, parse_cursor
 from keepstep.client.transport import StreamEvent, Transport
-from orchestrator.adapters.storage.logs import LONGEST_LINE, LogStore, Position, cut
+from orchestrator.adapters.storage.logs import LONGEST_LINE, LogStore, Position, cut, read
 from orchestrator.core.actions import JobStep
 from orchestrator.core.states import JobState
 from tests.api.conftest import TOKEN, Running
 from workers.logs.parts import PART_BYTES
 from workers.logs.retention import GONE, remove_old
+from workers.logs.times import RECORD
 
 EMOJI = "🚀"
 
@@ -38,10 +39,14 @@ class Logs:
         self.folder = Path(server.control.roots.jobs) / self.id / "logs"
         self._save(attempt=1, generation=9)
 
-    def write(self, data: bytes, rank: int = 0, generation: int = 0, attempt: int = 1) -> Path:
+    def write(self, data: bytes, rank: int = 0, generation: int = 0, attempt: int = 1, at: float | None = None) -> Path:
+        """``at``: Unix seconds; None: the bytes get no time."""
         path = self.folder / f"a{attempt}" / f"g{generation}" / f"rank-{rank}.log"
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("ab") as file:
+            if at is not None:
+                with open(f"{path}.times", "ab") as times:
+                    times.write(RECORD.pack(file.tell(), len(data), round(at * 1e9)))
             file.write(data)
         return path
 
@@ -291,12 +296,12 @@ def test_a_part_that_is_rotated_between_listing_and_reading_is_read_at_the_next_
     path.write_bytes(b"1\n2\n3\n")
     store = LogStore(str(tmp_path))
     listed = store.ranks(1, 0)[0]
-    after = store.read(listed, None, 4).position(4)
+    after = read(listed, None, 4).position(4)
     path.rename(path.with_suffix(".log.1"))
     path.write_bytes(b"4\n5\n6\n7\n")
-    chunk = store.read(listed, after, 100)
+    chunk = read(listed, after, 100)
     assert (chunk.data, chunk.skipped) == (b"", False)
-    chunk = store.read(store.ranks(1, 0)[0], after, 100)
+    chunk = read(store.ranks(1, 0)[0], after, 100)
     assert (chunk.data, chunk.skipped) == (b"3\n4\n5\n6\n7\n", False)
 
 

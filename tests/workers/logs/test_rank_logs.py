@@ -10,6 +10,7 @@ import resource
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from workers.logs import capture as logs
 from workers.logs import parts as log_parts
 from workers.logs.capture import TAIL_BYTES, TAIL_LINES, LogPump, log_name
 from workers.logs.retention import GONE, remove_old
+from workers.logs.times import RECORD, read_times
 
 Problems = list[tuple[int, str]]
 
@@ -69,6 +71,44 @@ def test_drained_output_is_stored_soon_while_the_pipe_stays_open(pump: LogPump, 
         assert path.read_bytes().endswith(b"line %d\n" % i)
     os.close(fd)
     assert path.read_text().split() == [w for i in range(100) for w in ("line", str(i))]
+
+
+def times_of(part: Path, *offsets: int) -> list[int]:
+    with open(f"{part}.times", "rb") as file:
+        return read_times(file, offsets)
+
+
+def test_output_has_the_time_at_which_it_was_read_not_stored(pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    stuck, path = Stuck(monkeypatch), tmp_path / "rank-0.log"
+    fd, clock = pump.open(0, path), [time.time_ns()]
+    for data in (b"one\n", b"two\n"):
+        write(fd, data)
+        pump.drain(0)
+        clock.append(time.time_ns())
+    os.close(fd)
+    stuck.go.set()
+    assert pump.settle(20)
+    one, two = times_of(path, 3, 4)
+    assert clock[0] <= one <= clock[1] <= two <= clock[2]
+
+
+def test_times_move_with_their_part_and_continue_with_their_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_parts, "PART_BYTES", 100)
+    path = tmp_path / "rank-0.log"
+    for writes in ([(b"a" * 70, 1), (b"b" * 70, 2), (b"c" * 70, 3)], [(b"d", 4)]):
+        with contextlib.closing(log_parts.LogParts(path)) as log:
+            for data, at in writes:
+                log.write(data, 0, at)
+    assert times_of(tmp_path / "rank-0.log.1", 0, 69, 70) == [2, 2, 0]
+    assert times_of(path, 0, *(path.read_bytes().rindex(letter) for letter in b"cd")) == [0, 3, 4]
+    assert (tmp_path / "rank-0.log.1.times").read_bytes() == bytes([0] * 8 + [70] + [0] * 7 + [2] + [0] * 7), "released logs look like this"
+
+
+def test_output_is_stored_even_if_its_times_are_not(tmp_path: Path) -> None:
+    (tmp_path / "rank-0.log.times").mkdir()
+    with contextlib.closing(log_parts.LogParts(tmp_path / "rank-0.log")) as log:
+        log.write(b"kept", 0, 1)
+    assert (tmp_path / "rank-0.log").read_bytes() == b"kept"
 
 
 def test_both_streams_of_a_process_keep_their_order(pump: LogPump, tmp_path: Path) -> None:
@@ -135,7 +175,7 @@ def parts(path: Path) -> tuple[bytes, bytes | None]:
 
 
 def test_a_full_part_becomes_the_older_one(pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_parts, "PART_BYTES", 100)
+    monkeypatch.setattr(log_parts, "PART_BYTES", 100 + 2 * RECORD.size)
     path = tmp_path / "rank-0.log"
     fd = pump.open(0, path)
     seen = []
@@ -173,7 +213,7 @@ def test_two_parts_are_the_most(pump: LogPump, tmp_path: Path, monkeypatch: pyte
         pump.drain(0)
         assert pump.settle(20)
     os.close(fd)
-    assert sorted(file.name for file in tmp_path.iterdir()) == ["rank-0.log", "rank-0.log.1"]
+    assert sorted(file.name for file in tmp_path.iterdir()) == ["rank-0.log", "rank-0.log.1", "rank-0.log.1.times", "rank-0.log.times"]
     newest, older = parts(path)
     assert older is not None
     assert (older + newest).endswith(b"0049" * 10)
@@ -208,6 +248,16 @@ def test_the_oldest_logs_of_a_rank_go_where_all_take_too_much(tmp_path: Path, be
     assert {size_of(path.with_name("rank-4.log")) for path in made} == {7}
 
 
+def test_times_count_toward_the_size_and_go_with_their_log(tmp_path: Path) -> None:
+    log = tmp_path / log_name(1, 0, 0)
+    log.parent.mkdir(parents=True)
+    for end in ("", ".1", ".times", ".1.times"):
+        Path(f"{log}{end}").touch()
+        os.truncate(f"{log}{end}", 2 * log_parts.PART_BYTES)
+    remove_old(tmp_path, [0], 1)
+    assert [file.read_bytes() for file in log.parent.iterdir()] == [GONE]
+
+
 def test_a_launch_makes_room_for_its_logs(tmp_path: Path) -> None:
     logs = [tmp_path / log_name(1, n, 0) for n in range(8)]
     for path in logs:
@@ -231,7 +281,9 @@ def size_of(path: Path) -> int:
 
 
 def test_a_full_disk_is_reported_once_and_training_continues(pump: LogPump, problems: Problems, tmp_path: Path) -> None:
-    fd = pump.open(0, Path("/dev/full"))
+    path = tmp_path / "rank-0.log"
+    path.symlink_to("/dev/full")
+    fd = pump.open(0, path)
     for _ in range(20):
         write(fd, b"x" * 50_000)
         pump.drain(0)
@@ -239,7 +291,7 @@ def test_a_full_disk_is_reported_once_and_training_continues(pump: LogPump, prob
     os.close(fd)
     assert pump.drain(0).endswith("last words")
     assert pump.settle(20)
-    assert problems == [(0, "cannot write the log of rank 0 to /dev/full: No space left on device; training continues without it")]
+    assert problems == [(0, f"cannot write the log of rank 0 to {path}: No space left on device; training continues without it")]
 
 
 @pytest.fixture
@@ -331,12 +383,12 @@ def test_a_rank_waits_for_storage_that_is_only_slow(pump: LogPump, tmp_path: Pat
 def test_a_part_that_cannot_be_made_costs_no_other_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_parts, "PART_BYTES", 100)
     parts = log_parts.LogParts(tmp_path / "rank-0.log")
-    parts.write(b"a" * 80, 0)
+    parts.write(b"a" * 80, 0, 1)
     (tmp_path / "rank-0.log.new").mkdir()
     with pytest.raises(IsADirectoryError):
-        parts.write(b"b" * 80, 0)
+        parts.write(b"b" * 80, 0, 1)
     (tmp_path / "rank-0.log.new").rmdir()
-    parts.write(b"c" * 80, 0)
+    parts.write(b"c" * 80, 0, 1)
     mark = b"\n[keepstep: storage accepted no data, 80 bytes are missing here]\n"
     assert [(tmp_path / name).read_bytes() for name in ("rank-0.log.1", "rank-0.log")] == [b"a" * 80, mark + b"c" * 80]
     parts.close()
@@ -360,7 +412,7 @@ LINES = [b"%09d\n" % n for n in range(4_000_000)]
 
 def store(parts: log_parts.LogParts, lines: list[bytes]) -> None:
     for at in range(0, len(lines), 50_000):
-        parts.write(b"".join(lines[at : at + 50_000]), 0)
+        parts.write(b"".join(lines[at : at + 50_000]), 0, 1)
 
 
 def test_on_a_small_disk_the_oldest_output_makes_room_for_the_newest(small_disk: Path) -> None:
