@@ -26,7 +26,7 @@ def build(output: Path) -> None:
 
 
 def _left_out(_: str, names: list[str]) -> list[str]:
-    return [name for name in names if name in ("dist", "__pycache__") or (name.startswith(".") and name != ".gitignore")]
+    return [name for name in names if name in ("build", "dist", "__pycache__") or (name.startswith(".") and name != ".gitignore")]
 
 
 if __name__ == "__main__":

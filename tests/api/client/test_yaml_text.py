@@ -70,7 +70,7 @@ def test_a_job_file(address: str, tmp_path: Path, text: str) -> None:
 
 def test_a_value_too_deep_to_show_is_summarized() -> None:
     nested: list[object] = []
-    for _ in range(5000):
+    for _ in range(100_000):  # newer Pythons can show thousands of levels
         nested = [nested]
     with pytest.raises(ValidationError) as caught:
         JobSpec.model_validate({"name": nested, "framework": "plain", "command": ["a"]})
