@@ -1,0 +1,61 @@
+"""A job of the oldest release continues in this version, and survives the restore of a backup that is older than its attempt."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cluster.conftest import KEEPSTEP, Job, Server, running, wait_for
+from tests.releases.record import KEY, RELEASES
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+def db(state: Path, *arguments: Any) -> Any:
+    done = subprocess.run([KEEPSTEP, "db", *arguments, "--json", "--state-dir", state], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return json.loads(done.stdout)
+
+
+def named(server: Server, name: str) -> Job:
+    return Job(server, server.get(f"/jobs/{name}")["id"])
+
+
+def resume(job: Job) -> None:
+    step = job.get()["step"]
+    job.server.post(f"/jobs/{job.id}/resume").raise_for_status()
+    job.wait_step(step + 2, 120)
+
+
+def test_a_suspended_job_of_a_release_ends_like_its_twin_despite_a_restore(tmp_path: Path) -> None:
+    (state := tmp_path / "state").mkdir(mode=0o700)
+    shutil.copytree(RELEASES[0] / "storage", state / "storage")
+    db(state, "restore", RELEASES[0] / "backup.db")
+    with running(state, nodes=1, KEEPSTEP_SECRETS_KEY=KEY) as server:
+        resume(job := named(server, "suspended"))
+        db(state, "backup", tmp_path / "backup.db")
+        for _ in range(2):  # so that the backup's next attempt is older than the one that owns the folder
+            server.post(f"/jobs/{job.id}/suspend").raise_for_status()
+            job.wait_state("SUSPENDED")
+            resume(job)
+        newer = server.counting(resources={"processes_per_node": 1})
+        newer.wait_state("RUNNING")
+        server.kill()
+        server.up()  # the groups get to know a fence that the backup does not
+        job.wait_step(job.get()["step"] + 1)
+        server.kill()
+        done = db(state, "restore", tmp_path / "backup.db", "--force")
+        assert (done["continuing"], done["unknown"]) == ([job.id], [newer.id])
+        server.up()
+        wait_for("the next attempt", lambda: job.get()["attempt"] == 5)
+        (job.home / "work" / "hurry").touch()
+        assert (job.wait()["state"], job.items("incidents"), job.get()["warnings"]) == ("SUCCEEDED", [], [])
+        assert job.get()["metrics"]["loss"] == pytest.approx(named(server, "finished").get()["metrics"]["loss"], rel=1e-3)
+        assert server.http.get(f"/jobs/{job.id}").status_code == 200
+        assert server.get(f"/jobs/{job.id}/ledger")
+        newer.assert_nothing_left()

@@ -1,0 +1,86 @@
+"""This version opens what each release left on disk, and gives the same answers. tests/cluster/test_restore.py resumes a job."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from orchestrator import backups, maintenance
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.storage.home import require_home
+from orchestrator.settings import Settings
+from tests.api.conftest import NoCluster, Running, serving
+from tests.orchestrator.store.conftest import PostgresServer, postgres  # noqa: F401, a fixture for here too
+from tests.releases.record import KEY, MIGRATIONS, RELEASES, STATE, checksum
+from workers.checkpoint import catalog
+
+pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
+CLOCK_FIELDS = {"suspended_seconds"}  # of answers; they change while a job waits
+
+
+def lost(old: Any, new: Any, path: str = "") -> Iterator[str]:
+    """Yield the values of an old answer that the new one lacks or has changed. It may have more fields."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        for key in old.keys() - CLOCK_FIELDS:
+            yield from lost(old[key], new.get(key, "<missing>"), f"{path}.{key}")
+    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        for index, pair in enumerate(zip(old, new, strict=True)):
+            yield from lost(*pair, f"{path}[{index}]")
+    elif old != new:
+        yield f"{path}: {old!r} is now {new!r}"
+
+
+@pytest.fixture
+def server(release: Path, tmp_path: Path) -> Iterator[Running]:
+    """A server that starts on the release's database and storage."""
+    shutil.copytree(release / "storage", tmp_path / "storage")
+    (old := tmp_path / "old").mkdir()
+    shutil.copy(release / "backup.db", old / "keepstep.db")
+    maintenance.upgrade_database(Settings(state_dir=old))
+    with serving(tmp_path, old / "keepstep.db", NoCluster()) as running:
+        require_home(running.control.store, str(tmp_path / "storage"))
+        yield running
+
+
+def test_its_migrations_are_unchanged(release: Path) -> None:
+    frozen = json.loads((release / "migrations.json").read_text())
+    assert {name: checksum(MIGRATIONS / name) for name in frozen} == frozen, "databases have run these; add a new migration instead"
+
+
+def test_its_answers_stay(release: Path, server: Running) -> None:
+    answers = json.loads((release / "answers.json").read_text().replace(str(STATE), str(server.state_dir)))
+    assert [text for path, old in answers.items() for text in lost(old, server.http.get(f"/api/v1{path}").json(), path)] == []
+
+
+def test_its_logs_checkpoints_and_pages_open(release: Path, server: Running) -> None:
+    for name in ("finished", "suspended"):
+        assert "from step 0\n" in server.http.get(f"/api/v1/jobs/{name}/logs", params={"rank": 0, "generation": 0}).text
+        job = server.http.get(f"/api/v1/jobs/{name}").json()
+        assert server.http.get(f"/jobs/{job['id']}").status_code == 200
+        newest = catalog.catalog(job["folder"])[0]
+        assert (newest.step, newest.problem, catalog.verify(newest.url)) == (job["step"], None, None)
+
+
+def test_its_backup_restores_into_postgresql(release: Path, postgres: PostgresServer, tmp_path: Path) -> None:  # noqa: F811
+    shutil.copytree(release / "storage", tmp_path / "storage")
+    settings = Settings(state_dir=tmp_path, database_url=postgres.new_database())
+    backups.restore(settings, release / "backup.db", force=False)
+    assert (maintenance.drift(settings), maintenance.try_secrets(settings, [KEY])) == ([], 2)
+    with maintenance.database(settings.database_url) as engine:
+        assert [job.name for job in SqlStore(engine).open_jobs()[0]] == ["suspended"]
+
+
+def test_a_restore_takes_checkpoints_and_pins_from_storage(release: Path, tmp_path: Path) -> None:
+    shutil.copytree(release / "storage", tmp_path / "storage")
+    kept, gone = (catalog.catalog(str(folder)) for folder in (tmp_path / "storage/jobs").iterdir())
+    catalog.pin(kept[0].url)
+    for checkpoint in (*kept[1:], *gone):
+        catalog.remove(checkpoint.url)
+    backups.restore(settings := Settings(state_dir=tmp_path), release / "backup.db", force=False)
+    with maintenance.database(settings.database_url) as engine, engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT url, pinned_at > 0 FROM checkpoints").all() == [(kept[0].url, 1)]
