@@ -60,7 +60,7 @@ class TrialRun(Run):
         if stage.restored:
             shared, own = self._session.framework.capture(stage.parts)
             attached = {name: state() for name, state in stage.attached.items() if name != PREFETCHING}
-            trees = [*shared.items(), *own["parts"].items(), ("random", own["random"]), ("attached", attached)]
+            trees = [*shared.items(), *own.parts.items(), ("random", own.random), ("attached", attached)]
         numbers = {name: float(value.item() if hasattr(value, "item") else value) for name, value in metrics.items()}
         folders = [os.environ[name] for name in ("KEEPSTEP_JOB_ID", "TMPDIR") if os.environ.get(name)]
         for line in to_lines(step, fingerprints(trees, numbers, [*folders, os.getcwd()])):

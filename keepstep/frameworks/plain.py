@@ -16,6 +16,7 @@ from typing import Any
 
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
+from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.tree import StateError, is_torch
 
 
@@ -34,14 +35,14 @@ class Plain:
         for name, part in parts.items():
             refuse(name, part)
 
-    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
         """Return (state that is equal on all ranks, state of this rank)."""
-        return {}, {"parts": {name: state_of(part) for name, part in parts.items()}, "random": random_state()}
+        return {}, OwnState({name: state_of(part) for name, part in parts.items()}, random_state())
 
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
         """Restore the state and return the parts. A plain tree is replaced by the saved one."""
-        loaded = {name: load_into(part, own["parts"][name]) for name, part in parts.items()}
-        set_random_state(own["random"])
+        loaded = {name: load_into(part, own.parts[name]) for name, part in parts.items()}
+        set_random_state(own.random)
         return loaded
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:

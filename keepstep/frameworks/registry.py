@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from keepstep.frameworks.settings import Settings
     from keepstep.protocol.rank_config import RankConfig
     from keepstep.rank.agreement import Store
+    from keepstep.snapshot.own_state import OwnState
 
 
 @dataclass(frozen=True)
@@ -194,12 +195,12 @@ class Adapter(Protocol):
         """Called by ``restore`` before anything is put into the parts, and by ``step`` after the script has replaced one. Raises StateError
         for a part that cannot be saved."""
 
-    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Called between two steps when a snapshot is due. Return the state that all ranks have in common and the state of this rank, as
-        trees. Live arrays are fine: they are copied before training goes on. The second tree has the keys "parts" and "random"."""
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
+        """Called between two steps when a snapshot is due. Return the state that all ranks have in common and the state of this rank.
+        Live arrays are fine: they are copied before training goes on. Of the rank's state, fill at least ``parts`` and ``random``."""
 
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
-        """Called by ``restore`` with the two trees that ``capture`` returned, if there is a saved state. Put it into the parts and return
+    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
+        """Called by ``restore`` with the two states that ``capture`` returned, if there is a saved state. Put it into the parts and return
         them; what cannot be changed in place is returned as a new object. Raises StateError naming a part that the state does not fit."""
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:

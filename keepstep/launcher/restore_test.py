@@ -19,6 +19,7 @@ from typing import Any
 from keepstep.protocol.messages import CheckRestore, RestoreChecked, encode
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.format import IncompatibleCheckpoint
+from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.reader import Restored, read_snapshot, read_staged
 from keepstep.snapshot.tree import StateError, flatten, is_torch
 
@@ -86,7 +87,7 @@ def _bytes(leaf: Any) -> tuple[str, tuple[int, ...], bytes]:
 
 def _set_random(restored: Restored) -> None:
     """Load the random states into this process, which ends with the test."""
-    state = restored.own.get("random") if isinstance(restored.own, dict) else None
+    state = OwnState.from_tree(restored.own).random if isinstance(restored.own, dict) else None
     if not isinstance(state, dict) or "python" not in state:
         return
     from keepstep.frameworks.plain import set_random_state

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.protocol.rank_config import RankConfig, RestoreFrom
-from keepstep.snapshot.elastic import CONSENT, adapt
+from keepstep.snapshot.elastic import adapt
 from keepstep.snapshot.reader import Restored, read_gathered, read_snapshot, read_staged
 from keepstep.snapshot.tree import StateError, StateUnavailable
 from keepstep.stages.saved import SavedStage, unpack
@@ -71,5 +71,5 @@ def stages_of(environment: RankConfig, state: Restored, elastic: bool) -> tuple[
 
 def _adapted(by_rank: tuple[SavedStage, ...], rank: int) -> SavedStage:
     stage = by_rank[rank % len(by_rank)]
-    adapted = adapt([each.own for each in by_rank], rank, stage.generators)
-    return replace(stage, own=adapted.own | {CONSENT: True}, reseed=adapted.reseed)
+    own, reseed = adapt([each.own for each in by_rank], rank, stage.generators)
+    return replace(stage, own=replace(own, elastic=True), reseed=reseed)

@@ -109,7 +109,7 @@ class Session:
             return
         if writer is not None:
             # Gradients of an open accumulation window cannot be divided among another number of ranks.
-            if "window" in self.framework.capture(stage.parts)[1] and stage.job_steps < requested_step + LONGEST_WINDOW:
+            if self.framework.capture(stage.parts)[1].window and stage.job_steps < requested_step + LONGEST_WINDOW:
                 return
             if writer.newest < stage.job_steps:
                 self.snapshots.take(pin=True)

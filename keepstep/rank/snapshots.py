@@ -78,8 +78,7 @@ class Snapshots:
         begun = time.perf_counter()
         try:
             shared, own = stage.capture()
-            if metrics and metrics.nonfinite_since:
-                own["nonfinite_since"] = metrics.nonfinite_since
+            own.nonfinite_since = metrics.nonfinite_since if metrics else 0
             written = writer.write(stage.job_steps, *self._stages.pack(shared, own, stage.steps), pin)
         except OSError as error:
             self.writer, self._slots = None, 0

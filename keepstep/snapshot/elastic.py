@@ -7,62 +7,47 @@ Anything else raises an error with its path, so that nothing is lost silently.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from typing import Any
 
-from keepstep.snapshot.format import SavedTree
+from keepstep.snapshot.format import SavedTree, without_arrays
+from keepstep.snapshot.own_state import ON_RESIZE, OwnState
 from keepstep.snapshot.shards import SCATTERED, is_sharded, join_shards
-from keepstep.snapshot.tree import StateError, is_torch, unflatten
-
-CONSENT = "elastic"  # key in a rank's own state: the script passed elastic=True
-
-
-@dataclass(frozen=True)
-class Adapted:
-    """``own`` is the state for one rank. ``reseed`` names its random generators, global ones or parts, that need a new seed."""
-
-    own: dict[str, Any]
-    reseed: tuple[str, ...]
+from keepstep.snapshot.tree import StateError, is_torch
 
 
 def allows_elastic(trees: Collection[SavedTree]) -> bool:
     """Whether the scripts of all ranks passed elastic=True."""
-    owns = [unflatten(tree.skeleton, [None] * len(tree.leaves)) for tree in trees]
-    return all(isinstance(own, dict) and own.get(CONSENT) is True for own in owns)
+    return all(without_arrays(tree).elastic is True for tree in trees)
 
 
-def adapt(owns: Sequence[dict[str, Any]], rank: int, generators: Collection[str]) -> Adapted:
-    """Build the own state of ``rank`` from those of all saved ranks, in order. ``generators`` names parts that are random generators.
+def adapt(owns: Sequence[OwnState], rank: int, generators: Collection[str]) -> tuple[OwnState, tuple[str, ...]]:
+    """Return (the own state of ``rank``, its random generators that need a new seed), given the states of all saved ranks in order.
 
-    Raises StateError naming what cannot be adapted."""
-    if any("window" in own for own in owns):
+    ``generators`` names parts that are random generators. Raises StateError naming what cannot be adapted."""
+    if any(own.window for own in owns):
         raise StateError(
             f"it was saved in the middle of an accumulation window, whose gradients belong to {len(owns)} ranks. "
             "Use a checkpoint from the end of a window, or the same number of ranks"
         )
-    known = {"parts", "random", "buckets", "lead", "attached", "requires_grad", "nonfinite_since", CONSENT}
-    unknown = sorted({key for own in owns for key in own} - known)
-    if unknown:
-        raise StateError(f"state at {unknown[0]} cannot be used with another number of ranks")
+    if refused := [key for own in owns for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]:
+        raise StateError(f"state at {min(refused)} cannot be used with another number of ranks")
     base, reseed = owns[rank % len(owns)], []
-    parts: dict[str, Any] = {}
-    for name in owns[0]["parts"]:
-        states = [own["parts"].get(name) for own in owns]
-        if name in owns[0].get("lead", ()):  # the next forward pass copies rank 0's buffers to all ranks
-            parts[name] = _merged(name, states[:1])
+    adapted = OwnState(**{name: copied(getattr(base, name)) for name, rule in ON_RESIZE.items() if rule == "copy"})
+    for name in owns[0].parts:
+        states = [own.parts.get(name) for own in owns]
+        if name in owns[0].lead:  # the next forward pass copies rank 0's buffers to all ranks
+            adapted.parts[name] = _merged(name, states[:1])
         elif name in generators and not all(same(states[0], state) for state in states[1:]):
-            parts[name] = copied(base["parts"][name])
+            adapted.parts[name] = copied(base.parts[name])
             reseed += [name] if rank >= len(owns) else []
         else:
-            parts[name] = _merged(name, states)
-    streams: dict[str, Any] = {}
-    for name in owns[0]["random"]:
-        states = [own["random"].get(name) for own in owns]
-        streams[name] = copied(base["random"].get(name))
+            adapted.parts[name] = _merged(name, states)
+    for name in owns[0].random:
+        states = [own.random.get(name) for own in owns]
+        adapted.random[name] = copied(base.random.get(name))
         equal = len(owns) > 1 and all(same(states[0], state) for state in states[1:])
         reseed += [name] if rank >= len(owns) and not equal else []
-    kept = {key: copied(base[key]) for key in ("attached", "requires_grad") if key in base}
-    return Adapted({"parts": parts, "random": streams} | kept, tuple(reseed))
+    return adapted, tuple(reseed)
 
 
 def _merged(path: str, nodes: Sequence[Any]) -> Any:

@@ -17,6 +17,7 @@ from typing import Any
 
 import xxhash
 
+from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.tree import StateError, unflatten
 
 FORMAT = 1
@@ -132,8 +133,13 @@ def merge(shares: Sequence[NodeShare], world_size: int) -> tuple[SavedTree, dict
 
 def is_finite(own: dict[str, SavedTree]) -> bool:
     """Whether no rank recorded lasting NaN or infinite metrics in its own state."""
-    noted = [unflatten(tree.skeleton, [None] * len(tree.leaves)) for tree in own.values()]
-    return not any(isinstance(part, dict) and part.get("nonfinite_since") for part in noted)
+    return not any(without_arrays(tree).nonfinite_since for tree in own.values())
+
+
+def without_arrays(own: SavedTree) -> OwnState:
+    """Return a rank's own state, with None for each array."""
+    tree = unflatten(own.skeleton, [None] * len(own.leaves))
+    return OwnState.from_tree(tree if isinstance(tree, dict) else {})
 
 
 def manifest_bytes(manifest: Manifest) -> bytes:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from keepstep.snapshot.own_state import OwnState
 from keepstep.stages.keys import StageKey
 
 STAGES = "keepstep:stages"
@@ -22,18 +23,18 @@ class SavedStage:
     steps: int
     generators: list[str]
     shared: Any
-    own: Any
+    own: OwnState
     finished: bool = False  # the script went on to another stage after this step
     reseed: tuple[str, ...] = ()  # random generators that need a new seed, because this rank is new; not saved
 
 
 def pack(stages: Sequence[SavedStage], current: int) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the two trees of a snapshot: (state that is equal on all ranks, state of this rank)."""
-    shared, own = stages[current].shared, stages[current].own
+    shared, own = stages[current].shared, stages[current].own.tree()
     if len(stages) > 1:
         shared = shared | {STAGES: [None if i == current else stage.shared for i, stage in enumerate(stages)]}
     rows = [
-        ([*vars(stage.key).values()], stage.steps, stage.generators, stage.finished, None if i == current else stage.own)
+        ([*vars(stage.key).values()], stage.steps, stage.generators, stage.finished, None if i == current else stage.own.tree())
         for i, stage in enumerate(stages)
     ]
     return shared, own | {STAGES: rows}
@@ -45,7 +46,7 @@ def unpack(step: int, shared: dict[str, Any], own: dict[str, Any]) -> tuple[list
     rows = own.pop(STAGES, None) or [([""], step, [], False, None)]  # written before jobs had stages
     others = shared.pop(STAGES, [None])
     stages = [
-        SavedStage(StageKey(*key), steps, generators, shared if its_own is None else its_shared, its_own or own, finished)
+        SavedStage(StageKey(*key), steps, generators, its_shared if its_own else shared, OwnState.from_tree(its_own or own), finished)
         for (key, steps, generators, finished, its_own), its_shared in zip(rows, others, strict=True)
     ]
     return stages, others.index(None)

@@ -12,7 +12,7 @@ from keepstep.protocol.rank_config import RankConfig, RestoreFrom
 from keepstep.protocol.report import Source
 from keepstep.rank.restoring import read_state, stages_of
 from keepstep.reasons import EventReason
-from keepstep.snapshot.elastic import CONSENT
+from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.reader import Restored
 from keepstep.snapshot.tree import StateError
 from keepstep.stages.caller import NAME_VARIABLE, Caller, find_caller
@@ -79,7 +79,7 @@ class Stages:
 
     @property
     def others_are_elastic(self) -> bool:
-        return all(stage.own is None or stage.own.get(CONSENT) for stage in self._all)
+        return all(stage.own.elastic for index, stage in enumerate(self._all) if index != self._current)
 
     def expected_steps(self) -> int:
         """Return the steps that the next stage has finished before the restart. It waits for no other rank."""
@@ -110,11 +110,11 @@ class Stages:
         saved = None if index is None else stages[index]
         self._current, self._saved_last = len(stages) if index is None else index, index in (None, last)
         generators = [name for name, part in parts.items() if is_generator(part)]
-        mine = SavedStage(self.caller.key, saved.steps if saved else 0, generators, None, None, bool(saved and saved.finished))
+        mine = SavedStage(self.caller.key, saved.steps if saved else 0, generators, {}, OwnState(), bool(saved and saved.finished))
         self._all = [*stages[: self._current], mine, *stages[self._current + 1 :]]
         handover.used.append(self._current)
         self._write(Outcome.OPEN)
-        if saved is not None and (names := set(saved.shared) | set(saved.own["parts"])) != set(parts):
+        if saved is not None and (names := set(saved.shared) | set(saved.own.parts)) != set(parts):
             raise StateError(
                 f"restore: step {saved.steps} has the parts {sorted(names)}, but the script passes {sorted(parts)}. Pass the same parts"
             )
@@ -131,7 +131,7 @@ class Stages:
         if self._all and self._all[self._current].finished:
             self._say(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
 
-    def pack(self, shared: Any, own: Any, steps: int) -> tuple[dict[str, Any], dict[str, Any]]:
+    def pack(self, shared: dict[str, Any], own: OwnState, steps: int) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the trees of a snapshot, from those of the current stage after its step ``steps``."""
         stages, mine = self._all.copy(), self._all[self._current]
         stages[self._current] = SavedStage(mine.key, steps, mine.generators, shared, own)

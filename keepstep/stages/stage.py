@@ -15,7 +15,7 @@ from keepstep.position.epoch_ends import EpochEnds
 from keepstep.position.sources import PREFETCHING, Feeds
 from keepstep.rank.reporter import Reporter
 from keepstep.reasons import EventReason
-from keepstep.snapshot.elastic import CONSENT
+from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.structure import CHANGED, differences
 from keepstep.stages.saved import SavedStage
 from keepstep.stages.sequence import Stages
@@ -78,7 +78,7 @@ class Stage:
         if saved is not None:
             parts = self._framework.apply(parts, saved.shared, saved.own)
             self._framework.reseed(saved.reseed, parts, rank)
-            self._restored_attached = saved.own.get("attached", {})
+            self._restored_attached = saved.own.attached
         self.job_steps = self._stages.job_steps
         self.steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
         parts = self._refill(given, self._adapt_to_script(parts))
@@ -158,14 +158,11 @@ class Stage:
 
     # -- saving
 
-    def capture(self) -> tuple[Any, Any]:
+    def capture(self) -> tuple[dict[str, Any], OwnState]:
         """Return the state that all ranks share, and this rank's own."""
         assert self._parts is not None
         shared, own = self._framework.capture(self._parts)
-        if self.elastic:
-            own[CONSENT] = True
-        if self.attached:
-            own["attached"] = {name: state() for name, state in self.attached.items()}
+        own.elastic, own.attached = self.elastic, {name: state() for name, state in self.attached.items()}
         return shared, own
 
     def warn_if_structure_changed(self) -> None:

@@ -20,6 +20,7 @@ from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.plain import state_of
 from keepstep.rank.user_code import user_files
 from keepstep.snapshot.elastic import copied, same
+from keepstep.snapshot.own_state import OwnState
 from keepstep.unsaved import advice
 from keepstep.unsaved.saved import Saved
 from keepstep.unsaved.script import Script
@@ -27,7 +28,7 @@ from keepstep.unsaved.walk import Found, Kind, Walk, fields_of, is_cursor, is_so
 
 SAMPLES = 128  # unsaved arrays that we read for each part or variable
 _NOT_STATE = ("settings", "prefetching")  # attached notes whose numbers could equal a counter by chance
-Trees = tuple[dict[str, Any], dict[str, Any]]  # from Adapter.capture
+Trees = tuple[dict[str, Any], OwnState]  # from Adapter.capture
 
 
 @dataclass(frozen=True)
@@ -46,7 +47,7 @@ class Look:
     ) -> None:
         self._dropped = script.dropped - {*in_place}
         self._script, self._walk, self._parts, self._listed = script, walk, parts, listed
-        self._shared, self._own = trees or ({}, {"parts": {}})
+        self._shared, self._own = trees or ({}, OwnState())
         self._part_ids = {id(part) for part in parts.values()}
         weights = (found.value for found in walk.found if found.kind is Kind.WEIGHT and not found.place.variable)
         self._shapes = {tuple(weight.shape) for weight in weights if not _is_lazy(weight)}
@@ -67,8 +68,8 @@ class Look:
     def _index(self, names: Iterable[str]) -> Saved:
         # A restart does not change every plain tree in place, so the script must take the restored one.
         names = [name for name in names if not (name in self._dropped and advice.is_tree(self._parts[name]))]
-        rest = [tree for key, tree in self._own.get("attached", {}).items() if key not in _NOT_STATE]
-        return Saved([*rest, *(states.get(name) for name in names for states in (self._shared, self._own["parts"]))])
+        rest = [tree for key, tree in self._own.attached.items() if key not in _NOT_STATE]
+        return Saved([*rest, *(states.get(name) for name in names for states in (self._shared, self._own.parts))])
 
     def candidates(self) -> Iterator[Found]:
         """Yield what may be state and is not obviously saved."""

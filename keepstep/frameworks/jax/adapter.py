@@ -26,6 +26,7 @@ from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import Plain, is_generator
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.reasons import EventReason
+from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.tree import MAPPINGS, StateError, are_scalars
 
 STALE = (
@@ -107,26 +108,26 @@ class Jax(Plain):
     def settings(self, parts: dict[str, Any]) -> JaxSettings:
         return JaxSettings(parts, lambda part: _leaves(part) if _is_pytree(part) else {}, _with_nodes)
 
-    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
         trees = {name: _leaves(part) for name, part in parts.items() if _is_pytree(part)}
         shared, own = super().capture({name: part for name, part in parts.items() if name not in trees})
         for name, leaves in trees.items():
-            shared[name], own["parts"][name] = {}, {}
+            shared[name], own.parts[name] = {}, {}
             for path, leaf in leaves.items():
                 if not isinstance(leaf, jax.Array):
-                    own["parts"][name][path] = leaf
+                    own.parts[name][path] = leaf
                     continue
                 try:
-                    (shared if is_on_all_ranks(leaf.sharding) else own["parts"])[name][path] = node_of(leaf)
+                    (shared if is_on_all_ranks(leaf.sharding) else own.parts)[name][path] = node_of(leaf)
                 except StateError as error:
                     raise StateError(f"state at {name}{path}: {error}") from None
         return shared, own
 
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
         """Return the restored parts. NNX objects are changed in place. Raises StateError naming the leaf."""
         self._resumed = True
         meshes = _meshes([parts[name] for name in shared])
-        trees = {name: _restored(name, parts[name], shared[name] | own["parts"][name], meshes) for name in shared}
+        trees = {name: _restored(name, parts[name], shared[name] | own.parts[name], meshes) for name in shared}
         return parts | trees | super().apply({name: part for name, part in parts.items() if name not in trees}, {}, own)
 
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:

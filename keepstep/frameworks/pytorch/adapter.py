@@ -55,6 +55,7 @@ from keepstep.frameworks.pytorch.wrapping import uncompiled, unwrap
 from keepstep.position.sources import begin_restored_epoch
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
+from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
 
@@ -123,7 +124,7 @@ class Torch:
     def settings(self, parts: dict[str, Any]) -> TorchSettings:
         return TorchSettings(parts)
 
-    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
         """Return (state that is equal on all ranks, state of this rank). Tensors are not copied."""
         if self._equal is None:
             self._equal = {name: self._equal_names(part) for name, part in parts.items() if isinstance(part, torch.nn.Module)}
@@ -150,47 +151,40 @@ class Torch:
                 (shared if equal_params else own)[name] = state
             else:
                 own[name] = state_of(part)
-        rest: dict[str, Any] = {"parts": own, "random": self._random_state()}
-        if window := self._windows.state(parts):
-            rest["window"] = window
-        if orders := {name: order.known for name, order in self._orders.items() if order.known is not None}:
-            rest["buckets"] = orders
-        if self._lead:
-            rest["lead"] = self._lead
-        if trainable := self._trainable.state():
-            rest["requires_grad"] = trainable
-        return shared, rest
+        orders = {name: order.known for name, order in self._orders.items() if order.known is not None}
+        random, window = self._random_state(), self._windows.state(parts)
+        return shared, OwnState(own, random, window=window, buckets=orders, lead=self._lead, requires_grad=self._trainable.state())
 
     def structure(self, parts: dict[str, Any]) -> Form:
         """Return what each part must contain before its saved state fits."""
         modules = {name: form_of_module(module_state(unwrap(part))) for name, part in parts.items() if isinstance(part, torch.nn.Module)}
         return modules | {name: form_of_optimizer(part) for name, part in parts.items() if isinstance(part, torch.optim.Optimizer)}
 
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
         """Restore the state and return the parts. A plain tree is replaced by the saved one. Raises StateError naming the part."""
         loaded = {}
         for name, part in parts.items():
             try:
                 if isinstance(part, torch.nn.Module):
                     inner = unwrap(part)
-                    state = shared.get(name, {}) | own["parts"].get(name, {})
+                    state = shared.get(name, {}) | own.parts.get(name, {})
                     inner.load_state_dict(fit_module(state, _loadable_state(inner)))
                     _move_metrics(inner)
                     loaded[name] = part
                 else:
-                    loaded[name] = load(part, shared[name] if name in shared else own["parts"][name])
+                    loaded[name] = load(part, shared[name] if name in shared else own.parts[name])
             except (StateError, RuntimeError, ValueError, KeyError) as error:
                 raise StateError(
                     f"the saved state does not fit into {name}: {error}. If the script changes its parts during training, "
                     "create them before run.restore as they were at step `run.steps`"
                 ) from error
-        for name, order in own.get("buckets", {}).items():
+        for name, order in own.buckets.items():
             if name in self._orders:
                 self._orders[name].replay(order)
-        if "window" in own:
-            reopen(parts, own["window"])
-        self._trainable.apply(own.get("requires_grad", {}))
-        self._set_random_state(own["random"])
+        if own.window:
+            reopen(parts, own.window)
+        self._trainable.apply(own.requires_grad)
+        self._set_random_state(own.random)
         return loaded
 
     def step_finished(self) -> None:

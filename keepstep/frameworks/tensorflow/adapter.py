@@ -28,6 +28,7 @@ from keepstep.frameworks.tensorflow.multi_worker import join_workers
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
 from keepstep.rank.store import open_store
+from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.tree import StateError
 
 MULTI_WORKER = "multi_worker_mirrored"
@@ -47,7 +48,7 @@ class TensorFlow:
         self._optimizers: list[Any] = []
         self._iterations: list[int] = []  # iterations of each optimizer after the last step
         self._mismatch: StateError | None = None  # the state belongs to a later fit, and is only partly restored
-        self._restored: tuple[dict[str, Any], dict[str, Any]] | None = None  # until the first step, see ``reapply``
+        self._restored: tuple[dict[str, Any], OwnState] | None = None  # until the first step, see ``reapply``
         if strategy in (None, "mirrored"):
             self.strategy = tf.distribute.MirroredStrategy(_devices(devices))
 
@@ -69,7 +70,7 @@ class TensorFlow:
     def settings(self, parts: dict[str, Any]) -> KerasSettings:
         return KerasSettings(parts, _optimizer_of)
 
-    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
         """Return (state that is equal on all ranks, state of this rank)."""
         shared, own = {}, {}
         for name, part in parts.items():
@@ -79,21 +80,21 @@ class TensorFlow:
                 own[name] = state_of(part)
         # With another number of ranks, all get rank 0's batch norm statistics.
         lead = [name for name, state in shared.items() if state]
-        return shared, {"parts": own, "random": random_state(), "lead": lead}
+        return shared, OwnState(own, random_state(), lead=lead)
 
     def saved_variables(self, parts: dict[str, Any]) -> list[Any]:
         variables = [variable for part in parts.values() if _has_variables(part) for variable in _variables(part).values()]
         return [*variables, *map(unwrapped, variables)]
 
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
         """Restore the parts, and build optimizers that have no variables yet. Raises StateError naming the part and the variable."""
         # The script may still unfreeze layers or compile again before the fit that saved this state. That fit calls ``reapply``.
         first = self._restored is None or self._restored[1] is not own
-        early = first and own.get("attached", {}).get("fit", {}).get("past")
+        early = first and own.attached.get("fit", {}).get("past")
         self._restored, self._mismatch = (shared, own), None
         loaded = {}
         for name, part in sorted(parts.items(), key=lambda item: _is_optimizer(item[1])):  # a model builds its optimizer
-            state = own["parts"][name]
+            state = own.parts[name]
             if _has_variables(part):
                 try:
                     self._assign(name, part, shared.get(name, {}) | state)
@@ -104,7 +105,7 @@ class TensorFlow:
                 loaded[name] = part
             else:
                 loaded[name] = load_into(part, state)
-        set_random_state(own["random"])
+        set_random_state(own.random)
         return loaded
 
     def reapply(self, parts: dict[str, Any]) -> None:

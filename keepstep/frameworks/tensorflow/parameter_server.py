@@ -19,6 +19,7 @@ from keepstep.frameworks.tensorflow.adapter import TensorFlow
 from keepstep.frameworks.tensorflow.multi_worker import refuse_keras_3_fit, wait_for_peer
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.listening import keep_local
+from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.writer import RankPosition
 
 ALONE = ("chief", "worker", "ps")  # the roles that one process plays without a job
@@ -59,10 +60,11 @@ class ParameterServer(TensorFlow):
         options = tf.compat.v1.GPUOptions(visible_device_list=",".join(map(str, gpus)), allow_growth=True)
         return _start_server(task.task_type, task.task_id, tf.compat.v1.ConfigProto(device_count={"GPU": len(gpus)}, gpu_options=options))
 
-    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
         """Return everything as the chief's own state. No other node has a replica, so its neighbor must keep a copy."""
         shared, own = super().capture(parts)
-        return {}, own | {"parts": own["parts"] | {name: state | own["parts"][name] for name, state in shared.items()}}
+        own.parts |= {name: state | own.parts[name] for name, state in shared.items()}
+        return {}, own
 
     def step_finished(self) -> None:
         self._coordinator.join()  # so that a snapshot has all the work of its step, and none of the next

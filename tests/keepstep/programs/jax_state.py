@@ -14,6 +14,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from keepstep.frameworks.jax.adapter import Jax
 from keepstep.frameworks.jax.cache import FileCache
 from keepstep.frameworks.jax.group import gpus_of
+from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.tree import StateError, flatten, unflatten
 
 jax.config.update("jax_num_cpu_devices", 4)
@@ -23,8 +24,10 @@ SQUARE = np.arange(16, dtype=np.float32).reshape(4, 4)
 
 
 def restored(state, like):
-    skeleton, leaves = flatten(Jax().capture({"state": state}))
-    return Jax().apply({"state": like}, *unflatten(skeleton, [leaf.copy() for _, leaf in leaves]))["state"]
+    shared, own = Jax().capture({"state": state})
+    skeleton, leaves = flatten((shared, own.tree()))
+    shared, own = unflatten(skeleton, [leaf.copy() for _, leaf in leaves])
+    return Jax().apply({"state": like}, shared, OwnState.from_tree(own))["state"]
 
 
 def placed(value, mesh, *spec):

@@ -20,6 +20,6 @@ asked: list[str] = []
 slow = values.DistributedVariable.numpy
 values.DistributedVariable.numpy = lambda self: asked.append(self.name) or slow(self)
 shared, own = framework.capture({"model": model})
-state = shared["model"] | {path: replicas[0] for path, replicas in own["parts"]["model"].items()}
+state = shared["model"] | {path: replicas[0] for path, replicas in own.parts["model"].items()}
 equal = state.keys() == expected.keys() and all(np.array_equal(state[path], expected[path]) for path in expected)
 print(f"equal={equal}\nasked={asked}\nvariables={len(expected)}")

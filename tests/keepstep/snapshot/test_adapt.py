@@ -11,18 +11,19 @@ import torch
 from keepstep.frameworks.plain import Plain
 from keepstep.snapshot.elastic import adapt, allows_elastic
 from keepstep.snapshot.format import SavedTree
+from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.shards import SCATTERED, boxes, sharded
 from keepstep.snapshot.tree import StateError, flatten
 
 
-def saved(parts: dict[str, Any], random: Any = 0, **more: Any) -> dict[str, Any]:
-    return {"parts": parts, "random": {"python": random}} | more
+def saved(parts: dict[str, Any], random: Any = 0, **more: Any) -> OwnState:
+    return OwnState.from_tree({"parts": parts, "random": {"python": random}} | more)
 
 
 def test_equal_values_are_copied_not_aliased() -> None:
     tree = {"w": np.array([1.0, np.nan]), "t": (torch.ones(2, dtype=torch.bfloat16), None), "n": float("nan")}
     owns = [saved({"state": tree}) for _ in range(2)]
-    found = adapt(owns, 2, []).own["parts"]["state"]
+    found = adapt(owns, 2, [])[0].parts["state"]
     assert np.array_equal(found["w"], tree["w"], equal_nan=True)
     assert torch.equal(found["t"][0], tree["t"][0])
     found["w"][0] = 5.0
@@ -52,19 +53,49 @@ def test_unexpected_state_is_refused() -> None:
         adapt([saved({}, window={"gradients": {}, "unsynced": ["model"]})], 0, [])
 
 
+# The keys that release 0.1 saves, in their order.
+SAVED = {
+    "parts": {"data": 3},
+    "random": {"python": 7},
+    "window": {"gradients": {}, "unsynced": ["model"]},
+    "buckets": {"model": [[1], [0]]},
+    "lead": ["model"],
+    "requires_grad": {"model": {"bias": False}},
+    "elastic": True,
+    "attached": {"fit": 2},
+    "nonfinite_since": 4,
+}
+
+
+def test_own_state_keeps_its_saved_form() -> None:
+    own = OwnState.from_tree(SAVED | {"later": 1})
+    assert own == OwnState(**SAVED, unknown={"later": 1})
+    assert list(own.tree().items()) == [*SAVED.items(), ("later", 1)]
+
+
+def test_missing_fields_are_empty_and_empty_ones_are_not_saved() -> None:
+    assert OwnState.from_tree({"parts": {}, "random": {}}) == OwnState()
+    assert OwnState().tree() == {"parts": {}, "random": {}}
+
+
+def test_a_resize_copies_or_drops_every_other_field() -> None:
+    own, _ = adapt([OwnState.from_tree(SAVED | {"window": {}})] * 2, 2, [])
+    assert own.tree() == {key: SAVED[key] for key in ("parts", "random", "requires_grad", "attached")}
+
+
 def test_shards_are_put_together_and_scattered_values_collected() -> None:
     owns = [
         saved({"model": {"w": sharded((4,), ["S(0)"], (2 * rank,), np.full(2, rank))}, "zero": {SCATTERED: {5 - rank: {"m": rank}}}})
         for rank in range(2)
     ]
-    found = adapt(owns, 0, []).own["parts"]
+    found = adapt(owns, 0, [])[0].parts
     assert [box.offset for box in boxes(found["model"]["w"])] == [(0,), (2,)]
     assert found["zero"] == {SCATTERED: {4: {"m": 1}, 5: {"m": 0}}}
 
 
 def test_broadcast_buffers_come_from_rank_0() -> None:
     owns = [saved({"model": {"mean": rank}}, lead=["model"]) for rank in range(2)]
-    assert adapt(owns, 1, []).own["parts"] == {"model": {"mean": 0}}
+    assert adapt(owns, 1, [])[0].parts == {"model": {"mean": 0}}
 
 
 @pytest.mark.parametrize(
@@ -72,14 +103,14 @@ def test_broadcast_buffers_come_from_rank_0() -> None:
     [([1, 2], 1, 2, False), ([1, 2], 2, 1, True), ([7, 7], 2, 7, False), ([7], 0, 7, False), ([7], 1, 7, True)],
 )
 def test_new_ranks_derive_random_numbers_unless_all_had_the_same(states: list[int], rank: int, state: int, derived: bool) -> None:
-    found = adapt([saved({}, random=each) for each in states], rank, [])
-    assert found.own["random"] == {"python": state}
-    assert found.reseed == (("python",) if derived else ())
+    own, reseed = adapt([saved({}, random=each) for each in states], rank, [])
+    assert own.random == {"python": state}
+    assert reseed == (("python",) if derived else ())
 
 
 def test_a_named_generator_of_one_rank_stays_the_same_on_all_for_it_may_order_the_data() -> None:
-    assert adapt([saved({"draw": 7})], 1, ["draw"]).reseed == ("python",)
-    assert adapt([saved({"draw": 7}), saved({"draw": 8})], 2, ["draw"]).reseed == ("draw",)
+    assert adapt([saved({"draw": 7})], 1, ["draw"])[1] == ("python",)
+    assert adapt([saved({"draw": 7}), saved({"draw": 8})], 2, ["draw"])[1] == ("draw",)
 
 
 def test_derived_generators_depend_on_the_saved_state_and_the_rank() -> None:

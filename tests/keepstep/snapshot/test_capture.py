@@ -209,7 +209,8 @@ class Training:
     def check(self) -> None:
         self.step += 1
         parts = {"model": self.model, "optimizer": self.optimizer, "extra": self.extra}
-        self.writer.write(self.step, *self.framework.capture(parts), pin=False)
+        shared, own = self.framework.capture(parts)
+        self.writer.write(self.step, shared, own.tree(), pin=False)
         assert all(h.valid for h in holdings(self.shm, [0], verify=True))
         found = read_snapshot(self.shm, 0, [0], self.step)
         model = found.shared["model"] | found.own["parts"]["model"]
@@ -345,7 +346,7 @@ def test_parameters_that_ddp_ignores_and_their_optimizer_are_saved_per_rank() ->
     }
     shared, own = framework.capture(parts)
     assert set(shared["model"]) == {"0.bias", "1.weight", "1.bias", "2.weight", "2.bias"}
-    assert set(own["parts"]["model"]) == {"0.weight", "1.running_mean", "1.running_var", "1.num_batches_tracked"}
-    assert (shared.keys(), own["parts"].keys()) == ({"model", "equal"}, {"model", "all", "ignored"})
-    assert "lead" not in own
+    assert set(own.parts["model"]) == {"0.weight", "1.running_mean", "1.running_var", "1.num_batches_tracked"}
+    assert (shared.keys(), own.parts.keys()) == ({"model", "equal"}, {"model", "all", "ignored"})
+    assert not own.lead
     framework.close()

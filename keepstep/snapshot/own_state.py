@@ -1,0 +1,40 @@
+"""The state that belongs to one rank, and what a resize does with each of its fields. PURE."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+REBUILT = {"resize": "rebuild"}  # ``elastic.adapt`` builds it from the values of all ranks
+COPIED = {"resize": "copy"}  # each rank takes the value of one saved rank
+DROPPED = {"resize": "drop"}  # it goes back to its default
+REFUSED = {"resize": "refuse"}  # a resize fails unless it is empty
+
+
+@dataclass
+class OwnState:
+    """The field names are keys in checkpoints, so never rename one. A new field needs an empty default, which older checkpoints get."""
+
+    parts: dict[str, Any] = field(default_factory=dict, metadata=REBUILT)
+    random: dict[str, Any] = field(default_factory=dict, metadata=REBUILT)  # the global generators
+    window: dict[str, Any] = field(default_factory=dict, metadata=REFUSED)  # an open accumulation window
+    buckets: dict[str, Any] = field(default_factory=dict, metadata=DROPPED)  # the order of DDP's gradient buckets, by part
+    lead: list[str] = field(default_factory=list, metadata=DROPPED)  # parts that all ranks take from rank 0 in a resize
+    requires_grad: dict[str, dict[str, bool]] = field(default_factory=dict, metadata=COPIED)  # flags that training has changed
+    elastic: bool = field(default=False, metadata=DROPPED)  # the script passed elastic=True
+    attached: dict[str, Any] = field(default_factory=dict, metadata=COPIED)  # see ``Stage.attach``
+    nonfinite_since: int = field(default=0, metadata=DROPPED)  # see ``Metrics``
+    unknown: dict[str, Any] = field(default_factory=dict, metadata=REFUSED)  # the keys that a later version has added
+
+    @classmethod
+    def from_tree(cls, tree: dict[str, Any]) -> OwnState:
+        unknown = {key: value for key, value in tree.items() if key not in _KEYS}
+        return cls(**{key: tree[key] for key in _KEYS if key in tree}, unknown=unknown)
+
+    def tree(self) -> dict[str, Any]:
+        """Return the form in which it is saved. Empty fields are left out, except for ``parts`` and ``random``."""
+        return {"parts": self.parts, "random": self.random} | {key: value for key in _KEYS if (value := getattr(self, key))} | self.unknown
+
+
+ON_RESIZE = {each.name: each.metadata["resize"] for each in fields(OwnState)}  # the import fails if a field does not say it
+_KEYS = [name for name in ON_RESIZE if name != "unknown"]
