@@ -16,6 +16,8 @@ from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.schema import upgrade
 from orchestrator.adapters.db.store import SqlStore
 
+pytest.register_assert_rewrite("tests.cluster.inspecting", "tests.keepstep.frameworks.exact_resume")  # so that failures show values
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Defined here, not in tests/simulation, because pytest needs options before it collects folders."""

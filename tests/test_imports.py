@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import pkgutil
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -71,3 +73,9 @@ def test_the_command_line_brings_nothing_that_only_servers_need() -> None:
 
 def test_a_program_that_imports_a_heavy_one_is_caught() -> None:
     assert "sqlalchemy" in _imported("orchestrator.adapters.db.tables")
+
+
+def test_no_test_module_is_imported() -> None:
+    """Put a helper that several test modules need into a module of its own, beside them."""
+    imports_test = re.compile(r"^ *(?:from|import) (?:tests\b|\.).*\btest_.*", re.MULTILINE)
+    assert [f"{file}: {line}" for file in Path(__file__).parent.rglob("*.py") for line in imports_test.findall(file.read_text())] == []

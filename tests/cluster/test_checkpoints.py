@@ -10,7 +10,7 @@ import pytest
 from workers.system.processes import SHARED
 
 from .conftest import Server, wait_for
-from .test_recovery import assert_no_gap
+from .inspecting import assert_no_gap
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

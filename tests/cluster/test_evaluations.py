@@ -8,7 +8,7 @@ import time
 import pytest
 
 from tests.cluster.conftest import FINAL, Job, Server, weights
-from tests.cluster.test_schedules import Fault, inject
+from tests.cluster.disturbing import Fault, inject
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.soak, pytest.mark.timeout(300)]
 

@@ -23,7 +23,7 @@ import pytest
 
 from orchestrator.adapters.ray import embedded_cluster
 from tests.cluster.conftest import SCRIPTS, Job, Server, running, wait_for
-from tests.cluster.test_leaks import ray_view
+from tests.cluster.inspecting import ray_view
 from workers.system.processes import clean_up_groups
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]

@@ -18,7 +18,7 @@ from orchestrator.adapters.db.tables import JOBS
 from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.adapters.ray.session import ray_environment
 from tests.cluster.conftest import Job, Server, wait_for
-from tests.cluster.test_leaks import ray_view
+from tests.cluster.inspecting import ray_view
 from workers.system.processes import MARK
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]

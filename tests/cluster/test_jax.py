@@ -11,9 +11,9 @@ import pytest
 
 from keepstep import Client
 from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, wait_for, weights
+from tests.cluster.disturbing import kill_everything, order
+from tests.cluster.inspecting import LOOPBACK, listening
 from tests.cluster.moving import assert_replaced, node_of, wait_event
-from tests.cluster.test_listening import LOOPBACK, listening
-from tests.cluster.test_replacing import kill_everything, order
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -7,32 +7,22 @@ import json
 import os
 import random
 import signal
-import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
 
 from orchestrator.adapters.ray import embedded_cluster
-from tests.cluster.conftest import FINAL, SCRIPTS, Job, Server, agent_of, wait_for
+from tests.cluster.conftest import FINAL, Job, Server, agent_of, wait_for
+from tests.cluster.inspecting import ray_view
 from workers.system.processes import CLUSTER_MARK, MARK
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3000)]
 AT_ONCE = 4  # jobs that are handled at a time; the cluster has room for two to four of them
 SEED = int(os.environ.get("LEAKS_SEED", "5"))
 VICTIMS = ("rank", "both ranks", "launcher", "agent", "coordinator")
-
-
-def ray_view(record: Path) -> dict[str, Any]:
-    """Return Ray's view of the cluster that a cluster.json describes, using a separate client."""
-    command = [sys.executable, str(SCRIPTS / "ray_view.py"), str(record)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
-    view: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    return view
 
 
 def traces(cluster_id: str) -> list[str]:

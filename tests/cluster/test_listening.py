@@ -10,16 +10,15 @@ from contextlib import contextmanager
 
 import grpc
 import httpx
-import psutil
 import pytest
 from torch.distributed import TCPStore
 
 from keepstep.launcher.store_gate import STORE_HOST
 from tests.cluster.conftest import SCRIPTS, Server
+from tests.cluster.inspecting import LOOPBACK, listening
 
 pytestmark = pytest.mark.cluster
 
-LOOPBACK = ("127.0.0.1", "::ffff:127.0.0.1", "::1")
 RAY = {  # a call that each kind of Ray's services has; without a token it is refused before it is read
     "GCS": "/ray.rpc.InternalKVGcsService/InternalKVKeys",
     "raylet": "/ray.rpc.NodeManagerService/GetNodeStats",
@@ -27,18 +26,6 @@ RAY = {  # a call that each kind of Ray's services has; without a token it is re
     "worker": "/ray.rpc.CoreWorkerService/GetCoreWorkerStats",
 }
 GARBAGE = (b"", b"\0" * 8, b"\xff" * 4096, b"GET / HTTP/1.0\r\n\r\n")
-
-
-def listening(server: Server) -> Iterator[tuple[str, int, psutil.Process]]:
-    """(address, port, process) of the server's own processes and those of its cluster."""
-    assert server.process is not None
-    cluster = f"KEEPSTEP_CLUSTER={server.cluster_id()}"
-    own = {server.process.pid, *(child.pid for child in psutil.Process(server.process.pid).children(recursive=True))}
-    for connection in psutil.net_connections("inet"):
-        if connection.status == psutil.CONN_LISTEN and connection.pid is not None:
-            process = psutil.Process(connection.pid)
-            if connection.pid in own or cluster in (f"{name}={value}" for name, value in process.environ().items()):
-                yield connection.laddr.ip, connection.laddr.port, process
 
 
 def ray_refuses(port: int) -> bool:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.conftest import Job, Server, kill, wait_for
+from tests.cluster.disturbing import kill_everything
 from tests.cluster.moving import curve, expected, wait_event
-from tests.cluster.test_replacing import kill_everything
 from workers.metrics.history import History
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]

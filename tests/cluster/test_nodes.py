@@ -5,14 +5,10 @@ from __future__ import annotations
 import psutil
 import pytest
 
-from tests.cluster.conftest import Server, agent_of, kill, wait_for
+from tests.cluster.conftest import Server, kill, wait_for
+from tests.cluster.inspecting import raylet_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
-
-
-def raylet_of(pid: int) -> int:
-    """The raylet of a rank's node."""
-    return agent_of(pid).ppid()
 
 
 @pytest.mark.slow

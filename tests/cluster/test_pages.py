@@ -7,7 +7,7 @@ import re
 import pytest
 from playwright.sync_api import Page, expect
 
-from tests.api.pages.test_submit import zipped
+from tests.api.archives import zipped
 from tests.browser import browser, log_in
 from tests.cluster.conftest import SCRIPTS, Job, Server, wait_for
 

@@ -11,8 +11,8 @@ import pytest
 import yaml
 
 from tests.cluster.conftest import EXAMPLES, Job, Server, kill, wait_for, weights
+from tests.cluster.inspecting import raylet_of
 from tests.cluster.moving import assert_replaced, node_of
-from tests.cluster.test_nodes import raylet_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 

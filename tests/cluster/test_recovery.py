@@ -5,21 +5,13 @@ from __future__ import annotations
 import os
 import re
 import signal
-from itertools import pairwise
 
 import pytest
 
-from tests.cluster.conftest import Job, Server, kill, wait_for
+from tests.cluster.conftest import Server, kill, wait_for
+from tests.cluster.inspecting import assert_no_gap
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
-
-
-def assert_no_gap(job: Job, last: int) -> None:
-    """Every rank made every step; one may be there twice where it was done again."""
-    for rank in (0, 1):
-        steps = job.noted(rank)
-        assert set(steps) == set(range(1, last + 1))
-        assert all(b - a == 1 or b <= a for a, b in pairwise(steps))
 
 
 def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server: Server) -> None:

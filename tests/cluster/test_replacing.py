@@ -4,34 +4,17 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
-import psutil
 import pytest
 
 import workers.health
-from tests.cluster.conftest import Job, Server, kill, wait_for
+from tests.cluster.conftest import Server, kill, wait_for
+from tests.cluster.disturbing import kill_everything, order
+from tests.cluster.inspecting import raylet_of
 from tests.cluster.moving import assert_replaced, assert_undisturbed, curve, expected, finish, moving, node_of, wait_event
-from tests.cluster.test_nodes import raylet_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
-
-
-def order(server: Server, verb: str, name: str) -> None:
-    answer = server.post(f"/nodes/{name}/{verb}", {"reason": "a test"})
-    assert answer.is_success, answer.text
-
-
-def kill_everything(job: Job, rank: int) -> None:
-    """Kill all processes of a rank's node at once."""
-    raylet = psutil.Process(raylet_of(job.pid(rank)))
-    launcher = psutil.Process(job.pid(rank)).parent()
-    processes = [raylet, *raylet.children(recursive=True), launcher, *launcher.children(recursive=True)]
-    for send in (psutil.Process.suspend, psutil.Process.kill):
-        for process in processes:
-            with suppress(psutil.NoSuchProcess):
-                send(process)
 
 
 def test_a_free_node_takes_over_also_under_a_new_coordinator(server: Server) -> None:

@@ -7,23 +7,14 @@ import os
 import random
 import signal
 import time
-from dataclasses import dataclass
 
 import psutil
 import pytest
 
-from tests.cluster.conftest import FINAL, STEPS, Job, Server, char_lm, kill, wait_for, weights
+from tests.cluster.conftest import FINAL, STEPS, Job, Server, char_lm, wait_for, weights
+from tests.cluster.disturbing import Fault, inject, send
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
-
-
-@dataclass(frozen=True)
-class Fault:
-    """``what`` happens to ``rank``, or to what stands above it, once all ranks have finished ``step``."""
-
-    step: int
-    what: str
-    rank: int
 
 
 def schedule(seed: int) -> list[Fault]:
@@ -31,39 +22,6 @@ def schedule(seed: int) -> list[Fault]:
     rng = random.Random(seed)
     steps = sorted(rng.randrange(5, STEPS - 20) for _ in range(rng.randint(2, 4)))
     return [Fault(step, rng.choice(["kill", "kill", "stop", "agent", "coordinator", "both"]), rng.randrange(2)) for step in steps]
-
-
-def send(job: Job, rank: int, number: signal.Signals) -> None:
-    """A signal to a rank that lives, whatever recovery is under way."""
-
-    def sent() -> bool:
-        ranks = [r for r in job.items("ranks") if r["rank"] == rank and r["ended_at"] is None and r["pid"] is not None]
-        for living in ranks:
-            try:
-                os.kill(living["pid"], number)
-            except ProcessLookupError:  # it has just been ended; the next one is on its way
-                return False
-        return bool(ranks) or job.get()["state"] in FINAL
-
-    wait_for(f"signal {number.name} to rank {rank}", sent)
-
-
-def inject(job: Job, fault: Fault) -> None:
-    match fault.what:
-        case "kill":
-            send(job, fault.rank, signal.SIGKILL)
-        case "both":
-            for rank in (0, 1):
-                send(job, rank, signal.SIGKILL)
-        case "stop":
-            send(job, fault.rank, signal.SIGSTOP)
-        case "agent":
-            drill = {"fault": "agent", "rank": fault.rank}
-            path = f"/jobs/{job.id}/drills"
-            wait_for("the agent is ended", lambda: job.server.post(path, drill).is_success or job.get()["state"] in FINAL)
-        case "coordinator":
-            for pid in job.actors("Coordinator"):
-                kill(pid)
 
 
 def assert_succeeded(job: Job) -> None:

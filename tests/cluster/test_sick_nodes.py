@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 import workers.health
-from tests.api.cli.test_cli import keepstep
-from tests.api.server.test_nodes import Receiver
-from tests.api.server.test_nodes import receiver as receiver  # a fixture
+from tests.api.cli.calls import keepstep
+from tests.api.monitoring import Receiver
+from tests.api.monitoring import receiver as receiver  # a fixture
 from tests.cluster.conftest import Server, running, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]

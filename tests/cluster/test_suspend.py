@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.cluster.conftest import Job, Server, char_lm, kill, wait_for, weights
+from tests.cluster.disturbing import verb
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -20,12 +20,6 @@ def free(server: Server) -> list[tuple[str, float, float]]:
 def contents(folder: Path) -> dict[str, tuple[int, float]]:
     """Size and time of every file."""
     return {str(p): (p.stat().st_size, p.stat().st_mtime) for p in sorted(folder.rglob("*")) if p.is_file()}
-
-
-def verb(server: Server, job_id: str, name: str, status: int = 200, body: Any = None) -> dict[str, Any]:
-    answer = server.post(f"/jobs/{job_id}/{name}", body)
-    assert answer.status_code == status, answer.text
-    return dict(answer.json())
 
 
 @pytest.mark.slow

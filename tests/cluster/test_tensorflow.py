@@ -11,8 +11,7 @@ import psutil
 import pytest
 
 from tests.cluster.conftest import Job, Server, kill, wait_for, weights
-from tests.cluster.test_replacing import kill_everything
-from tests.cluster.test_suspend import verb
+from tests.cluster.disturbing import kill_everything, verb
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, weights
-from tests.cluster.test_nodes import raylet_of
+from tests.cluster.inspecting import raylet_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 STEPS = 600

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import json
 import math
 import os
 import subprocess
@@ -27,47 +26,37 @@ from keepstep.rank.agreement import Agreement, LocalStore
 from keepstep.run import Run
 from keepstep.snapshot.slots import holdings
 from keepstep.snapshot.tree import StateError
+from tests.keepstep.local_runs import plain_run, resumed_run
 from workers.checkpoint.catalog import catalog
 from workers.checkpoint.writer import commit, write_share
 
 
-def rank(shm: Path | None, **variables: str) -> Run:
-    if shm is not None:
-        StatusPage.create(shm / "board-0", 0, 0)
-        variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"} | variables
-    return Run(read_environment(variables), Plain())
-
-
-def again(shm: Path, step: int) -> Run:
-    return rank(shm, KEEPSTEP_RESTORE=json.dumps({"step": step, "source": "memory", "staged": None}))
-
-
 def test_a_tree_is_returned_and_passed_on(shm: Path) -> None:
-    run = rank(shm)
+    run = plain_run(shm)
     state = run.restore(state={"w": np.zeros(3)}).state
     for _ in range(3):
         state = {"w": state["w"] + 1}
         run.step(state=state, loss=torch.tensor(2.0))
-    found = again(shm, 3).restore(state={"w": np.zeros(3)})
+    found = resumed_run(shm, 3).restore(state={"w": np.zeros(3)})
     assert (found.step, found.source, found.state["w"].tolist()) == (3, "memory", [3.0, 3.0, 3.0])
     assert StatusPage.open(shm / "board-0").read().restored == 3
 
 
 @pytest.mark.parametrize("score", [0.5, np.float32(0.5), torch.tensor([0.5])])
 def test_a_metric_may_have_the_name_of_a_part(shm: Path, score: Any) -> None:
-    run, accuracy = rank(shm), torch.nn.BatchNorm1d(1)
+    run, accuracy = plain_run(shm), torch.nn.BatchNorm1d(1)
     run.restore(accuracy=accuracy, best=None, history=np.empty(0))
     accuracy.running_mean += 7
     run.step(accuracy=score, best=0.25, history=np.ones(1))
     assert StatusPage.open(shm / "board-0").read().metrics == {"accuracy": 0.5}
-    found = again(shm, 1).restore(accuracy=torch.nn.BatchNorm1d(1), best=None, history=np.empty(0))
+    found = resumed_run(shm, 1).restore(accuracy=torch.nn.BatchNorm1d(1), best=None, history=np.empty(0))
     assert (found.accuracy.running_mean.item(), found.best, found.history.tolist()) == (7, 0.25, [1])
 
 
 def test_random_generators_resume(shm: Path) -> None:
     import random
 
-    run, draw = rank(shm), np.random.default_rng(3)
+    run, draw = plain_run(shm), np.random.default_rng(3)
     run.restore(draw=draw)
     random.seed(1)
     np.random.seed(1)
@@ -75,20 +64,20 @@ def test_random_generators_resume(shm: Path) -> None:
     run.step()
     expected = (random.random(), np.random.rand(), draw.random())
     other = np.random.default_rng(99)
-    again(shm, 1).restore(draw=other)
+    resumed_run(shm, 1).restore(draw=other)
     assert (random.random(), np.random.rand(), other.random()) == expected
 
 
 def test_python_and_legacy_numpy_generators_resume(shm: Path) -> None:
     import random
 
-    run, draw, old = rank(shm), random.Random(3), np.random.RandomState(3)
+    run, draw, old = plain_run(shm), random.Random(3), np.random.RandomState(3)
     run.restore(draw=draw, old=old)
     draw.random(), old.rand()
     run.step()
     expected = (draw.gauss(0, 1), old.rand())
     other, older = random.Random(99), np.random.RandomState(99)
-    again(shm, 1).restore(draw=other, old=older)
+    resumed_run(shm, 1).restore(draw=other, old=older)
     assert (other.gauss(0, 1), older.rand()) == expected
 
 
@@ -98,14 +87,14 @@ def test_numpys_state_and_scalars_are_state_a_dataclass_is_refused_at_the_first_
         loss: float = 1.0
 
     state = {"numpy": np.random.get_state(), "best": np.float32(0.1), "seen": np.int64(7)}
-    run = rank(shm)
+    run = plain_run(shm)
     run.restore(state=state)
     run.step()
-    found = again(shm, 1).restore(state=None).state
+    found = resumed_run(shm, 1).restore(state=None).state
     assert (found["best"], type(found["best"]), type(found["seen"])) == (state["best"], np.float32, np.int64)
     assert np.array_equal(found["numpy"][1], state["numpy"][1])
     np.random.set_state(found["numpy"])
-    late = rank(shm)
+    late = plain_run(shm)
     late.restore(state={"best": Best()})
     with pytest.raises(StateError, match=r"own/parts/state/best: a .*Best cannot be saved. Use only arrays, numbers"):
         late.step()
@@ -114,12 +103,12 @@ def test_numpys_state_and_scalars_are_state_a_dataclass_is_refused_at_the_first_
 def test_a_loader_without_a_position_is_refused_at_once_with_the_remedy() -> None:
     loader = torch.utils.data.DataLoader([1, 2, 3])
     with pytest.raises(StateError, match=r"data is a torch DataLoader, whose position cannot be saved\. .*Batches.*StatefulDataLoader"):
-        rank(None).restore(data=loader)
+        plain_run(None).restore(data=loader)
 
 
 def test_alone_nothing_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    run = rank(None)
+    run = plain_run(None)
     assert run.restore(state=1).step == 0
     run.step(loss=1)
     run._session.finish()
@@ -128,7 +117,7 @@ def test_alone_nothing_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_leaf_that_cannot_be_saved_ends_training_at_the_first_step(shm: Path) -> None:
-    run = rank(shm)
+    run = plain_run(shm)
     run.restore(state={"model": {"hook": print}})
     with pytest.raises(StateError, match=r"own/parts/state/model/hook: a builtins.builtin_function_or_method cannot be saved"):
         run.step()
@@ -139,21 +128,21 @@ def test_a_leaf_that_cannot_be_saved_ends_training_at_the_first_step(shm: Path) 
     [({"model": 1}, r"has the parts \['state'\], but the script passes \['model'\]"), ({"state": 1, "extra": 1}, "Pass the same parts")],
 )
 def test_other_parts_than_saved_are_refused(shm: Path, parts: dict[str, Any], words: str) -> None:
-    run = rank(shm)
+    run = plain_run(shm)
     run.restore(state=1)
     run.step()
     with pytest.raises(StateError, match=words):
-        again(shm, 1).restore(**parts)
+        resumed_run(shm, 1).restore(**parts)
 
 
 def test_restore_once_and_first(shm: Path) -> None:
-    run = rank(shm)
+    run = plain_run(shm)
     with pytest.raises(StateError, match="cannot be named 'step'"):
         run.restore(step=1)
     run.restore()
     with pytest.raises(StateError, match="called twice"):
         run.restore()
-    late = rank(shm)
+    late = plain_run(shm)
     late.step()
     with pytest.raises(StateError, match="before the first step"):
         late.restore()
@@ -161,7 +150,7 @@ def test_restore_once_and_first(shm: Path) -> None:
 
 def test_metrics_that_are_not_finite_are_counted_on_the_board(shm: Path) -> None:
     """The first step of each, and since when they persist: three reports in a row, whatever lies between them."""
-    run = rank(shm)
+    run = plain_run(shm)
     board = StatusPage.open(shm / "board-0")
     seen = []
     for loss in (1.0, math.nan, 1.0, math.inf, None, 1e400, -math.inf, 2.0):
@@ -172,7 +161,7 @@ def test_metrics_that_are_not_finite_are_counted_on_the_board(shm: Path) -> None
 
 
 def test_a_checkpoint_records_whether_its_metrics_were_finite(shm: Path, tmp_path: Path) -> None:
-    run = rank(shm)
+    run = plain_run(shm)
     run.restore(state=1)
     for loss in (1.0, math.nan, math.nan, math.nan, 1.0):
         run.step(loss=loss)
@@ -185,16 +174,16 @@ def test_a_checkpoint_records_whether_its_metrics_were_finite(shm: Path, tmp_pat
 @pytest.mark.parametrize("loss", ["nan", "1.5", b"1"])
 def test_a_string_metric_is_refused(shm: Path, loss: Any) -> None:
     with pytest.raises(ValueError, match=r"metric 'loss' is a (str|bytes). Pass a number"):
-        rank(shm).step(loss=loss)
+        plain_run(shm).step(loss=loss)
 
 
 def test_a_non_numeric_metric_is_named(shm: Path) -> None:
     with pytest.raises(ValueError, match="metric 'loss' is a list"):
-        rank(shm).step(loss=[1, 2])
+        plain_run(shm).step(loss=[1, 2])
 
 
 def test_phases(shm: Path) -> None:
-    run = rank(shm)
+    run = plain_run(shm)
     board = StatusPage.open(shm / "board-0")
     run.step()
     with run.phase("eval"):
@@ -228,7 +217,7 @@ def test_full_shared_memory_costs_snapshots_not_training(
     def full(fd: int, offset: int, size: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    run = rank(shm)
+    run = plain_run(shm)
     run.restore(state=np.zeros(3))
     monkeypatch.setattr(os, "posix_fallocate", full)
     run.step()
@@ -267,7 +256,7 @@ def test_importing_workers_imports_no_framework() -> None:
 
 def ending(shm: Path) -> tuple[Run, Batches]:
     """A run with a snapshot of step 2 whose newest step, 3, is kept by its end only."""
-    run, data = rank(shm, KEEPSTEP_SNAPSHOT_EVERY="2"), Batches(20, 4)
+    run, data = plain_run(shm, KEEPSTEP_SNAPSHOT_EVERY="2"), Batches(20, 4)
     run.restore(data=data, state=np.zeros(3))
     for _, _ in zip(range(3), data, strict=False):
         run.step()
@@ -290,7 +279,7 @@ def test_data_read_for_an_unfinished_step_is_not_kept(shm: Path) -> None:
     next(iter(data))
     run._session.finish()
     assert kept(shm) == 2
-    assert again(shm, 2).restore(data=data, state=None).data.state_dict()["sample"] == 8
+    assert resumed_run(shm, 2).restore(data=data, state=None).data.state_dict()["sample"] == 8
 
 
 def test_an_end_with_another_code_than_0_keeps_nothing(shm: Path) -> None:
@@ -362,11 +351,11 @@ def test_a_child_that_the_script_forks_ends_as_itself(shm: Path) -> None:
 
 def test_a_script_cannot_set_the_steps(shm: Path) -> None:
     with pytest.raises(AttributeError, match="'steps' of 'Run' object has no setter"):
-        rank(shm).steps = 7
+        plain_run(shm).steps = 7
 
 
 def test_a_script_that_replaces_the_time_changes_no_time_of_ours(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run = rank(shm)
+    run = plain_run(shm)
     run.restore(state={"w": np.zeros(3)})
     really = time.time()
     monkeypatch.setattr(time, "time", lambda: really + 400 * 86400)
@@ -377,11 +366,11 @@ def test_a_script_that_replaces_the_time_changes_no_time_of_ours(shm: Path, monk
 def test_a_run_shows_only_what_scripts_use() -> None:
     place = {"rank", "world_size", "local_rank", "device", "strategy"}
     loop = {"restore", "step", "steps", "job_steps", "should_stop", "phase", "force_fp32"}
-    assert {name for name in dir(rank(None)) if not name.startswith("_")} == place | loop
+    assert {name for name in dir(plain_run(None)) if not name.startswith("_")} == place | loop
 
 
 def test_the_next_stage_frees_the_parts_without_the_garbage_collector(shm: Path) -> None:
-    run, weights = rank(shm), np.zeros(3)
+    run, weights = plain_run(shm), np.zeros(3)
     run.restore(weights=weights)
     run.step()
     freed = weakref.ref(weights)

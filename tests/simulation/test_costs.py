@@ -19,8 +19,8 @@ from orchestrator.loop.node_pass import NodePass
 from tests.orchestrator.nodes.fleet import fault
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
-from tests.simulation.test_nodes import run as run  # a fixture
-from tests.simulation.test_nodes import submit, training, trains_again, until
+from tests.simulation.scenarios import run as run  # a fixture
+from tests.simulation.scenarios import submit, training, trains_again, until
 from workers.contract.health import HealthReport
 from workers.contract.timesheet import Bucket
 

@@ -18,7 +18,7 @@ from orchestrator.core.states import AttemptState
 from orchestrator.loop import leadership
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
-from tests.simulation.test_nodes import training, until
+from tests.simulation.scenarios import training, until
 from workers.policy import lineup, lost_nodes
 
 SEEDS = 200

@@ -3,51 +3,23 @@
 from __future__ import annotations
 
 import http.server
-import io
 import json
-import os
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
-from unittest.mock import patch
 
 import httpx
 import pytest
 
-from keepstep.cli.main import main
 from keepstep.client import BadInput, Client
 from keepstep.client import job_file as reader
 from keepstep.client.transport import CERTIFICATES, PROXIES
+from tests.api.awkward_texts import ARGV
+from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import TOKEN, Running
-from tests.api.server.test_jobs import ARGV
-from tests.api.server.test_logs import Logs
-
-
-def keepstep(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Run the command in this process, which saves a second of imports, unless it needs its own interpreter."""
-    command = ["keepstep", *arguments]
-    if any(name.startswith("PYTHON") for name in environment):
-        program = [sys.executable, "-m", "keepstep.cli.main", *arguments]
-        return subprocess.run(program, capture_output=True, text=True, timeout=60, env={**os.environ, **environment})
-    stdout, said = (io.TextIOWrapper(io.BytesIO(), "utf-8") for _ in range(2))
-    code: int | str | None = 0
-    with patch.object(sys, "argv", command), patch.dict(os.environ, environment), redirect_stdout(stdout), redirect_stderr(said):
-        try:
-            main()
-        except SystemExit as end:
-            code = end.code
-    for stream in (stdout, said):
-        stream.seek(0)
-    return subprocess.CompletedProcess(command, int(code or 0), stdout.read(), said.read())
-
-
-def job_file(folder: Path, **fields: object) -> Path:
-    path = folder / "job.yaml"
-    path.write_text(json.dumps({"name": "from a file", "framework": "plain", "command": ["true"], **fields}))
-    return path
+from tests.api.job_logs import Logs
 
 
 def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:

@@ -2,17 +2,9 @@
 
 from __future__ import annotations
 
-import fcntl
-import os
 import re
-import struct
-import sys
-import termios
-import threading
-from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 from rich.cells import cell_len
@@ -20,19 +12,15 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 from keepstep.cli.layout import Table, wrapped
-from keepstep.cli.main import app, main
+from keepstep.cli.main import app
 from orchestrator.core.model import Node, NodeState
 from orchestrator.core.states import JobState
-from tests.api.cli.test_cli import keepstep
-from tests.api.cli.test_terminal import commands
+from tests.api.awkward_texts import PROSE
+from tests.api.cli.calls import in_terminal, keepstep, server_commands
 from tests.api.conftest import NoCluster, Running
 from tests.orchestrator.store.values import full_step, new_job, submitted
 
-STYLE = re.compile(r"\x1b\[[0-9;]*[mK]")
 WHOLE = re.compile(r"`[^`]+`|job-[a-z2-7]{12}|(?<!\S)/\S+|s3://\S+")  # commands to copy, ids, paths
-PROSE = (
-    "rank 1 was ended by SIGKILL; see `keepstep logs JOB --rank 1` and the folder /mnt/storage/jobs/of/a/team/with/long/names for all of it"
-)
 
 
 class Nodes(NoCluster):
@@ -69,32 +57,8 @@ def jobs(server: Running) -> tuple[str, str]:
     return ids[0], ids[1]
 
 
-def in_terminal(*arguments: str) -> str:
-    """What a command shows there, without colors."""
-    ours, its = os.openpty()
-    fcntl.ioctl(its, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
-    shown: list[bytes] = []
-
-    def read() -> None:
-        try:
-            while data := os.read(ours, 65536):
-                shown.append(data)
-        except OSError:  # its other end is closed
-            pass
-
-    reader = threading.Thread(target=read)
-    reader.start()
-    with os.fdopen(its, "w") as screen, redirect_stdout(screen), redirect_stderr(screen):
-        with patch.object(sys, "argv", ["keepstep", *arguments]), pytest.raises(SystemExit):
-            main()
-        screen.flush()
-    reader.join()
-    os.close(ours)
-    return STYLE.sub("", b"".join(shown).decode()).replace("\r\n", "\n")
-
-
 def test_every_command_fits_and_breaks_nothing_that_is_copied(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
-    calls = commands(tmp_path, *jobs)
+    calls = server_commands(tmp_path, *jobs)
     del calls["delete"], calls["retry"], calls["submit"]  # their output differs between two runs
     del calls["open"]  # its link is new each time, and must stay on one line
     for name, arguments in calls.items():

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.cli.test_cli import job_file, keepstep
+from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 
 CALLS = {  # a call -> status, code, and the field or a part of the sentence

@@ -11,8 +11,7 @@ from keepstep.client.speed import speed
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Event
 from orchestrator.core.states import JobState
-from tests.api.cli.test_cli import keepstep
-from tests.api.cli.test_columns import in_terminal
+from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import trained
 

@@ -10,7 +10,7 @@ import pytest
 
 from keepstep.cli.changes import read
 from keepstep.client import BadInput
-from tests.api.cli.test_cli import keepstep
+from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 
 

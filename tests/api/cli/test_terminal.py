@@ -6,7 +6,6 @@ import io
 import json
 import re
 import sys
-import unicodedata
 from contextlib import redirect_stdout
 from dataclasses import replace
 from pathlib import Path
@@ -20,15 +19,14 @@ from orchestrator.core.model import Node, NodeState
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_values import STORED
 from orchestrator.core.states import AttemptState, JobState
-from tests.api.cli.test_cli import job_file, keepstep
+from tests.api.awkward_texts import EVIL, MARK, PASTE, TITLE, control_characters
+from tests.api.cli.calls import keepstep, server_commands
 from tests.api.conftest import NoCluster, Running
-from tests.api.server.test_logs import Logs
+from tests.api.job_logs import Logs
 from tests.orchestrator.store.values import full_step, new_job, submitted
 from workers.contract.messages import Outcome
 
 CLI = [Path(__file__).parents[3] / package / "cli" for package in ("keepstep", "api")]
-TITLE, PASTE, MARK = "\x1b]0;owned\x07", "\x1b]52;c;cm0gLXJm\x1b\\", "\u202e"
-EVIL = f"{TITLE}{PASTE}{MARK}\x1b[2J\x9b31m\x7f\r\u200b\u2028 says a job"
 # These ask no server.
 ON_THIS_MACHINE = {"up", "api", "reconciler", "down", "doctor", "demo", "upgrade", "check", "release", "head", "worker", "record"}
 
@@ -72,30 +70,15 @@ def jobs(server: Running) -> tuple[str, str]:
     return ids[0], ids[1]
 
 
-def commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]:
-    """A call of each command that asks a server."""
-    file = str(job_file(folder))
-    return {
-        "submit": ["-d", "-f", file], "plan": ["-f", file], "ls": [], "get": [runs], "logs": [ended], "events": [runs],
-        "incidents": [runs, "--stacks"], "checkpoints": [runs], "attempts": [ended], "ranks": [runs], "suspend": [runs], "resume": [runs],
-        "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "nodes": [], "cancel": [runs], "delete": [ended],
-        "top": ["--once"], "metrics": [runs], "ledger": [runs], "usage": [], "profile": [runs], "open": [runs, "--no-browser"],
-    }  # fmt: skip
-
-
-def steering(text: str) -> set[str]:
-    return {c for c in text if c not in "\n\t" and unicodedata.category(c) in ("Cc", "Cf", "Zl", "Zp")}
-
-
 def test_no_command_lets_a_job_control_the_terminal(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
-    calls = commands(tmp_path, *jobs)
+    calls = server_commands(tmp_path, *jobs)
     known = {command.name or command.callback.__name__ for command in app.registered_commands if command.callback is not None}
     assert calls.keys() | ON_THIS_MACHINE >= known, "how does the new command show what a job says?"
     seen = 0
     for name, arguments in calls.items():
         for form in ([], ["--json"]):
             done = keepstep(name, *form, *arguments)
-            assert steering(done.stdout + done.stderr) == set(), (name, form)
+            assert control_characters(done.stdout + done.stderr) == set(), (name, form)
             assert "Traceback" not in done.stderr
             seen += "x1b]0;owned" in done.stdout + done.stderr or "u001b]0;owned" in done.stdout
             if form and done.returncode == 0:
@@ -119,7 +102,7 @@ def test_json_stays_exact(capsys: pytest.CaptureFixture[str]) -> None:
     for value in (EVIL, "\x00\x9b\x7f\ud800\U000e0001", "🚀 é\xa0", {EVIL: [EVIL]}):
         show.as_json(value)
         output = capsys.readouterr().out
-        assert (json.loads(output), steering(output)) == (value, set())
+        assert (json.loads(output), control_characters(output)) == (value, set())
     assert "🚀" in visible("🚀 é")
 
 

@@ -10,8 +10,8 @@ import keepstep
 from api import server_record
 from keepstep.client import ApiError, BadInput, ServerDown, StillRunning
 from tests.api.conftest import TOKEN, Running
-from tests.api.server.test_checkpoints import job as job  # a fixture
-from tests.api.server.test_logs import Logs
+from tests.api.job_logs import Logs
+from tests.api.server_state import job as job  # a fixture
 from workers.contract.messages import CheckpointRecord
 
 

@@ -13,7 +13,7 @@ import pytest
 from api import server_record
 from keepstep.cli.commands.options import connect
 from keepstep.client import ServerDown, SettingsError, finding
-from tests.api.cli.test_cli import keepstep
+from tests.api.cli.calls import keepstep
 
 TOKEN = "the-token-of-the-local-server"
 

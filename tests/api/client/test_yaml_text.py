@@ -14,7 +14,7 @@ from keepstep.client.errors import SettingsError
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_errors import problems
 from orchestrator.settings import load
-from tests.api.cli.test_cli import keepstep
+from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, serving
 
 REST = "name: a\nframework: plain\ncommand: [a]\n"

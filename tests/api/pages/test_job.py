@@ -18,7 +18,8 @@ from orchestrator.core.ledger.prices import Price
 from orchestrator.core.states import JobState
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.histories import incident, rank, trained
-from tests.api.server.test_costs import set_prices
+from tests.api.pages.page_text import missing, page_text
+from tests.api.server_state import set_prices
 from tests.browser import NARROW, browser
 from workers.contract.messages import FollowUp
 from workers.metrics.history import History
@@ -32,24 +33,15 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routes, "FIRST_WAIT_S", 20)
 
 
-def words(server: Running, path: str) -> str:
-    markup = server.http.get(f"/jobs/{path}").raise_for_status().text
-    return " ".join(html.unescape(re.sub(r"<[^>]*>", "", markup)).split())
-
-
-def missing(text: str, *parts: str) -> list[str]:
-    return [part for part in parts if part not in text]
-
-
 def test_a_running_job_and_its_incident(server: Running) -> None:
     job = trained(server)
-    assert "no price set" in words(server, job.id)
+    assert "no price set" in page_text(server, job.id)
     set_prices(server, Price(gpu_hour=3))
     expected = ("Running at step 2,000 of 4,000", "in 2 h", "$600 of about $1,200", "72.0%", "Rank 22 slows", "Rank 1 hung", "$3.00")
-    assert not missing(words(server, job.id), *expected)
-    assert not missing(words(server, job.id), "Waiting for data took 14% of the cost", "Use more data loader workers")
+    assert not missing(page_text(server, job.id), *expected)
+    assert not missing(page_text(server, job.id), "Waiting for data took 14% of the cost", "Use more data loader workers")
     expected = ("back after 36 s and lost 3 steps", "$3.00", "26,471 ms", "36,000 ms", "Rank 1, blamed", "Rank 0, like 2 others")
-    assert not missing(words(server, f"{job.id}/incidents/1/1"), *expected)
+    assert not missing(page_text(server, f"{job.id}/incidents/1/1"), *expected)
     assert server.http.get(f"/jobs/{job.id}/incidents/1/2").status_code == 404
 
 
@@ -64,7 +56,7 @@ def test_rest_has_the_same_facts(server: Running) -> None:
 def test_every_state_gives_its_reason(server: Running) -> None:
     for state in JobState:
         job = trained(server, 1, 1, state=state, reason="Other", message="the reason", metrics={"loss": float("nan")})
-        assert not missing(words(server, job.id), f"{state.capitalize()} at step 1,000", "The reason.", "NaN")
+        assert not missing(page_text(server, job.id), f"{state.capitalize()} at step 1,000", "The reason.", "NaN")
 
 
 def test_a_failed_job_leads_to_its_last_incident(server: Running) -> None:
@@ -72,26 +64,26 @@ def test_a_failed_job_leads_to_its_last_incident(server: Running) -> None:
     job = trained(server, state=JobState.FAILED, reason="UserError", message="the reason", ended_at=now)
     last = incident(now, job_id=job.id, cause="exception", action=FollowUp.STOP, recovered_at=None, recovery_seconds=None, phases_ms={})
     server.control.store.save_step(JobStep(job, None, incidents=(last,)), server.control.leadership.require())
-    assert not missing(words(server, job.id), "Rank 1 raised an exception. The job ended", "after 2 h", "See what failed")
-    assert "This failure ended the job" in words(server, f"{job.id}/incidents/1/0")
+    assert not missing(page_text(server, job.id), "Rank 1 raised an exception. The job ended", "after 2 h", "See what failed")
+    assert "This failure ended the job" in page_text(server, f"{job.id}/incidents/1/0")
 
 
 def test_a_job_that_fits_nowhere_gets_a_next_step(server: Running) -> None:
     job = trained(server, 1, 1, state=JobState.PENDING, reason="WaitingForNodes", message="resources.nodes is 4")
-    assert not missing(words(server, job.id), "too few suitable nodes", "resources.nodes is 4.", "Add or repair nodes")
+    assert not missing(page_text(server, job.id), "too few suitable nodes", "resources.nodes is 4.", "Add or repair nodes")
 
 
 def test_a_job_that_never_started(server: Running) -> None:
     job_id = server.submit()["id"]
-    assert not missing(words(server, job_id), "Pending for", "Waiting for the scheduler", "Nothing has run")
-    assert all(f"No {path[1:]}" in words(server, job_id + path) for path in LISTS[:-1])
+    assert not missing(page_text(server, job_id), "Pending for", "Waiting for the scheduler", "Nothing has run")
+    assert all(f"No {path[1:]}" in page_text(server, job_id + path) for path in LISTS[:-1])
 
 
 def test_metric_and_range(server: Running) -> None:
     job = trained(server)
-    assert "first near step 1,808" in words(server, f"{job.id}?metric=gpu")
-    assert "first near step 1,802" in words(server, f"{job.id}?metric=gpu&range=incident")  # a shorter range has finer points
-    assert "loss, last 2.281" in words(server, f"{job.id}?metric=gone&range=gone")
+    assert "first near step 1,808" in page_text(server, f"{job.id}?metric=gpu")
+    assert "first near step 1,802" in page_text(server, f"{job.id}?metric=gpu&range=incident")  # a shorter range has finer points
+    assert "loss, last 2.281" in page_text(server, f"{job.id}?metric=gone&range=gone")
 
 
 def test_hostile_text_stays_text(server: Running) -> None:
@@ -99,7 +91,7 @@ def test_hostile_text_stays_text(server: Running) -> None:
     job = trained(server, text=hostile, reason="Other", message=f"`{hostile}`", metrics={hostile: 1.0})
     for path in ("", f"?metric={hostile}", "/incidents/1/1", *LISTS):
         assert "<img" not in server.http.get(f"/jobs/{job.id}{path}").text
-        assert hostile in words(server, job.id + path)
+        assert hostile in page_text(server, job.id + path)
 
 
 @pytest.mark.slow
@@ -131,7 +123,7 @@ def test_hanging_storage_costs_only_the_curve(server: Running, monkeypatch: pyte
     try:
         for _ in range(2):
             pool._pool.submit(back.wait)
-        assert not missing(words(server, job.id), "Running at step 2,000", "The curve is not available")
+        assert not missing(page_text(server, job.id), "Running at step 2,000", "The curve is not available")
     finally:
         back.set()
 
@@ -151,7 +143,7 @@ def test_roles_and_two_incidents_of_one_generation(server: Running) -> None:
     attempt = replace(control.store.open_jobs()[1][job.id], ranks=(rank(0, role="chief"), rank(1, role="worker")))
     alone = incident(job_id=job.id, generation=1, number=1, action=FollowUp.RESTART_RANK)
     control.store.save_step(JobStep(job, attempt, incidents=(alone,)), control.leadership.require())
-    assert not missing(words(server, job.id), "0 chief", "1 worker")
+    assert not missing(page_text(server, job.id), "0 chief", "1 worker")
     assert "/incidents/1/1?number=1" in server.http.get(f"/jobs/{job.id}").text
-    assert "Restart of one rank" in words(server, f"{job.id}/incidents/1/1?number=1")
-    assert "Restart in place" in words(server, f"{job.id}/incidents/1/1")
+    assert "Restart of one rank" in page_text(server, f"{job.id}/incidents/1/1?number=1")
+    assert "Restart in place" in page_text(server, f"{job.id}/incidents/1/1")

@@ -3,26 +3,18 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
-from typing import Any
 
 import pytest
 
 from api.pages.views import job_actions
 from keepstep.client.drills import FAULTS
-from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import Desired, JobState
+from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import NoCluster, Running
 from tests.api.pages.conftest import Visitor
-
-HOSTILE = '"><img src=x onerror=alert(1)>'
-
-
-def change(server: Running, job_id: str, **facts: Any) -> None:
-    control = server.control
-    control.store.save_step(JobStep(replace(control.service.job(job_id), **facts), None), control.leadership.require())
+from tests.api.server_state import change_job
 
 
 @pytest.mark.parametrize(
@@ -56,7 +48,7 @@ def test_confirmations_say_what_is_lost(server: Running, visitor: Visitor) -> No
         ({}, "drill", "a real fault"),
         ({"state": JobState.FAILED}, "delete", "all its checkpoints, up to step 1,000"),
     ]:
-        change(server, job, **facts)
+        change_job(server, job, **facts)
         text = visitor.get(f"/jobs/{job}/{action}").text
         assert words in text
         assert "<img" not in text
@@ -87,7 +79,7 @@ def test_a_cancel_can_be_forced(server: Running, visitor: Visitor, fields: dict[
 def test_a_double_click_injects_one_fault(server: Running, visitor: Visitor, cluster: NoCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     job, faults = server.submit()["id"], []
     monkeypatch.setattr(cluster, "drill", lambda *fault: faults.append(fault) or "done")
-    change(server, job, state=JobState.RUNNING)
+    change_job(server, job, state=JobState.RUNNING)
     for count in (1, 2):
         form = dict(re.findall(r'name="(csrf|key)" value="(.*?)"', visitor.get(f"/jobs/{job}/drill").text), fault="kill")
         assert [visitor.post(f"/jobs/{job}/drill", data=form).status_code for _ in range(2)] == [303, 409]

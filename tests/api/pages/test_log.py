@@ -9,10 +9,10 @@ import pytest
 from playwright.sync_api import expect
 
 from api.server import threads
+from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import TOKEN, Running
+from tests.api.job_logs import Logs
 from tests.api.pages.conftest import Visitor
-from tests.api.pages.test_job_actions import HOSTILE
-from tests.api.server.test_logs import Logs
 from tests.browser import browser
 
 # A headless browser never hides a tab on its own.

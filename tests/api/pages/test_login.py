@@ -16,7 +16,7 @@ from api.pages.routes.login import destination
 from api.server import auth, connections, sessions
 from keepstep import Client
 from orchestrator.adapters.db.tickets import KEEP_S
-from tests.api.cli.test_cli import keepstep
+from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.api.pages.conftest import Visitor
 

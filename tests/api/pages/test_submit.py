@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import html
-import io
 import re
-import zipfile
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
@@ -15,18 +13,13 @@ import pytest
 from api.pages import forms
 from orchestrator.core.model import Job
 from orchestrator.core.states import JobState
+from tests.api.archives import zipped
+from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
-from tests.api.pages.test_job_actions import HOSTILE, change
+from tests.api.server_state import change_job
 
 SPEC = "name: a\nframework: plain\ncommand: [python, train.py]\n"
-
-
-def zipped(name: str, text: str = "") -> bytes:
-    packed = io.BytesIO()
-    with zipfile.ZipFile(packed, "w") as archive:
-        archive.writestr(name, text)
-    return packed.getvalue()
 
 
 def fields_of(page: httpx.Response) -> dict[str, str]:
@@ -90,7 +83,7 @@ def test_a_retry_keeps_secrets_without_showing_them(server: Running, visitor: Vi
     secrets = {"KEPT": "hidden-1", "NEW": "hidden-2", "GONE": "hidden-3"}
     parent = server.submit(name=HOSTILE, secrets=secrets, env={"HF_TOKEN": "hidden-4", "LR": "fast"}, priority=7)["id"]
     assert visitor.get(f"/jobs/{parent}/retry").status_code == 409
-    change(server, parent, state=JobState.CANCELLED)
+    change_job(server, parent, state=JobState.CANCELLED)
     form = visitor.get(f"/jobs/{parent}/retry")
     assert "You changed nothing" in send(visitor, form).text
     assert "no checkpoint of step 5" in send(visitor, form, step="5").text

@@ -12,7 +12,6 @@ import struct
 import tempfile
 import threading
 import time
-import warnings
 import zipfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -25,16 +24,8 @@ from fsspec.implementations.local import LocalFileSystem
 from api.server import body, threads
 from orchestrator.adapters.storage.bundles import MAX_PACKED
 from orchestrator.adapters.storage.zip_check import check
+from tests.api.archives import zip_of
 from tests.api.conftest import TOKEN, Running
-
-
-def make(*entries: tuple[str, bytes] | tuple[zipfile.ZipInfo, bytes]) -> bytes:
-    buffer = io.BytesIO()
-    with warnings.catch_warnings(), zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
-        warnings.simplefilter("ignore")  # the duplicate names are intentional
-        for name, data in entries:
-            archive.writestr(name, data)
-    return buffer.getvalue()
 
 
 def link(name: str, target: str) -> tuple[zipfile.ZipInfo, bytes]:
@@ -67,7 +58,7 @@ def squeezed(name: str, content: bytes) -> bytes:
 
 def overlapping(count: int) -> bytes:
     """``count`` entries whose directory lines all point to the same bytes."""
-    data = make(("00000000", bytes(1024**2)))
+    data = zip_of(("00000000", bytes(1024**2)))
     begin, end = data.index(b"PK\x01\x02"), data.index(b"PK\x05\x06")
     lines = b"".join(data[begin:end].replace(b"00000000", f"{number:08d}".encode()) for number in range(count))
     return data[:begin] + lines + struct.pack("<4s4H2LH", b"PK\x05\x06", 0, 0, count, count, len(lines), begin, 0)
@@ -93,7 +84,7 @@ def left_over(server: Running) -> list[Path]:
     return [*Path(tempfile.gettempdir()).glob("keepstep-bundle-*"), *(server.state_dir / "storage").rglob("*")]
 
 
-GOOD = make(
+GOOD = zip_of(
     ("train.py", b"print(1)"),
     ("lib/model.py", b"x = 1"),
     ("lib/", b""),
@@ -103,28 +94,28 @@ GOOD = make(
 )
 
 BAD = {
-    "parent": (make(("../x", b"1")), "not a path inside the folder"),
-    "absolute": (make(("/etc/x", b"1")), "not a path inside the folder"),
-    "parent inside": (make(("a/../../x", b"1")), "not a path inside the folder"),
-    "drive": (make(("C:x", b"1")), "not a path inside the folder"),
-    "backslash": (make(("..\\x", b"1")), "backslash"),
-    "dot": (make(("./x", b"1")), "not a path inside the folder"),
-    "double slash": (make(("a//x", b"1")), "not a path inside the folder"),
-    "link, then a file through it": (make(link("a", "/etc"), ("a/x", b"1")), "is a link"),
-    "link to a file": (make(link("a", "/etc/passwd")), "is a link"),
-    "same name twice": (make(("a", b"1"), ("a", b"2")), "occurs twice"),
-    "folder and file of one name": (make(("a", b"1"), ("a/", b"")), "occurs twice"),
-    "file under a file": (make(("a", b"1"), ("a/b", b"2")), "is a file in the same archive"),
-    "names that differ in case": (make(("lib/Net.py", b"1"), ("lib/net.py", b"2")), "the same name on some file systems"),
-    "names that differ in composition": (make(("\u00e9", b"1"), ("e\u0301", b"2")), "the same name on some file systems"),
-    "encrypted": (locked(make(("a", b"1"))), "encrypted; pack it without a password"),
+    "parent": (zip_of(("../x", b"1")), "not a path inside the folder"),
+    "absolute": (zip_of(("/etc/x", b"1")), "not a path inside the folder"),
+    "parent inside": (zip_of(("a/../../x", b"1")), "not a path inside the folder"),
+    "drive": (zip_of(("C:x", b"1")), "not a path inside the folder"),
+    "backslash": (zip_of(("..\\x", b"1")), "backslash"),
+    "dot": (zip_of(("./x", b"1")), "not a path inside the folder"),
+    "double slash": (zip_of(("a//x", b"1")), "not a path inside the folder"),
+    "link, then a file through it": (zip_of(link("a", "/etc"), ("a/x", b"1")), "is a link"),
+    "link to a file": (zip_of(link("a", "/etc/passwd")), "is a link"),
+    "same name twice": (zip_of(("a", b"1"), ("a", b"2")), "occurs twice"),
+    "folder and file of one name": (zip_of(("a", b"1"), ("a/", b"")), "occurs twice"),
+    "file under a file": (zip_of(("a", b"1"), ("a/b", b"2")), "is a file in the same archive"),
+    "names that differ in case": (zip_of(("lib/Net.py", b"1"), ("lib/net.py", b"2")), "the same name on some file systems"),
+    "names that differ in composition": (zip_of(("\u00e9", b"1"), ("e\u0301", b"2")), "the same name on some file systems"),
+    "encrypted": (locked(zip_of(("a", b"1"))), "encrypted; pack it without a password"),
     "other compression": (squeezed("a", b"1"), "only stored and deflate"),
     "entries that share their bytes": (overlapping(1000), "overlaps with"),
-    "a device": (make(special("null", stat.S_IFCHR)), "special file"),
-    "our package": (make(("keepstep/__init__.py", b"")), "hides the package that training scripts import"),
-    "our package as a file": (make(("keepstep.py", b"")), "hides the package that training scripts import"),
-    "long name": (make(("x" * 2000, b"1")), "too long"),
-    "a name that no file system takes": (make(("a/" + "x" * 256 + "/b", b"1")), "more than 255 bytes"),
+    "a device": (zip_of(special("null", stat.S_IFCHR)), "special file"),
+    "our package": (zip_of(("keepstep/__init__.py", b"")), "hides the package that training scripts import"),
+    "our package as a file": (zip_of(("keepstep.py", b"")), "hides the package that training scripts import"),
+    "long name": (zip_of(("x" * 2000, b"1")), "too long"),
+    "a name that no file system takes": (zip_of(("a/" + "x" * 256 + "/b", b"1")), "more than 255 bytes"),
     "no zip": (b"hello", "not a zip"),
     "empty": (b"", "not a zip"),
     "cut off": (GOOD[:-30], "not a"),
@@ -201,7 +192,7 @@ def test_wrong_sha_and_no_sha(server: Running) -> None:
 
 
 def test_flipped_bytes_are_found(server: Running) -> None:
-    data = bytearray(make(("a", b"\x00" * 10)))
+    data = bytearray(zip_of(("a", b"\x00" * 10)))
     at = data.index(b"PK\x01\x02") + 16
     data[at] ^= 1  # CRC in the directory
     answer = put(server, bytes(data))
@@ -212,7 +203,7 @@ def test_flipped_bytes_are_found(server: Running) -> None:
 
 def test_bombs(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orchestrator.adapters.storage.zip_check.MAX_UNPACKED", 50 * 1024**2)
-    bomb = make(("zeros", bytes(60 * 1024**2)))
+    bomb = zip_of(("zeros", bytes(60 * 1024**2)))
     assert len(bomb) < 100_000
     assert "unpacks to more than" in put(server, bomb).json()["detail"]
     # The directory claims one byte: the limit holds on what comes out.
@@ -305,7 +296,7 @@ def test_an_upload_may_be_slow_but_not_drip(server: Running, monkeypatch: pytest
 
 def test_deep_folders_take_no_longer_than_others(tmp_path: Path) -> None:
     archive = tmp_path / "deep.zip"
-    archive.write_bytes(make(*((f"{'a/' * 500}{number}", b"") for number in range(1000))))
+    archive.write_bytes(zip_of(*((f"{'a/' * 500}{number}", b"") for number in range(1000))))
     began = time.process_time()
     check(archive)
     assert time.process_time() - began < 1

@@ -8,7 +8,6 @@ import socket
 import tarfile
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,40 +19,14 @@ from typer.testing import CliRunner
 
 from keepstep.cli.commands.checkpoints import _condition as condition
 from keepstep.cli.main import app
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from orchestrator.adapters.storage.checkpoints import READERS
-from orchestrator.core.actions import JobStep
-from tests.api.cli.test_cli import keepstep
+from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, Running
+from tests.api.server_state import job as job  # a fixture
+from tests.api.server_state import store_checkpoints
 from workers.checkpoint.catalog import remove
 from workers.checkpoint.damage import corrupt_byte
-from workers.checkpoint.writer import commit, write_share
 from workers.contract.messages import CheckpointRecord
-
-
-@pytest.fixture
-def job(server: Running) -> tuple[str, list[CheckpointRecord]]:
-    """A job with checkpoints of steps 10 and 20."""
-    job_id = server.submit()["id"]
-    return job_id, stored(server, job_id, [10, 20], 70_000)
-
-
-def stored(server: Running, job_id: str, steps: list[int], numbers: int) -> list[CheckpointRecord]:
-    """Checkpoints of ``steps`` with so many numbers of 8 bytes each."""
-    shm, storage = server.state_dir / "shm", str(server.state_dir / "storage" / "jobs" / job_id)
-    shm.mkdir()
-    writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
-    records = []
-    for step in steps:
-        writer.write(step, {"w": np.arange(numbers) + step}, {"parts": {"lr": 0.5}}, pin=False)
-        share = write_share(shm, storage, step, 1, 0, 0, 1, [0])
-        records.append(commit(storage, job_id, 1, 0, step, 1, [share], 1.0, 2.0 + step))
-    known = server.control.store.job(job_id)
-    assert known is not None
-    server.control.store.save_step(
-        JobStep(replace(known, message="trains"), None, checkpoints=tuple(records)), server.control.leadership.require()
-    )
-    return records
 
 
 @pytest.fixture
@@ -119,7 +92,7 @@ def test_a_download_of_damaged_data_is_aborted(ask: Ask, job: tuple[str, list[Ch
 @pytest.mark.parametrize("leave", [socket.socket.close, lambda client: None], ids=["gone", "reads nothing"])
 def test_stalled_downloads_block_nothing(server: Running, leave: Callable[[socket.socket], None]) -> None:
     job_id = server.submit()["id"]
-    stored(server, job_id, [10], 8_000_000)  # more than any socket buffer holds
+    store_checkpoints(server, job_id, [10], 8_000_000)  # more than any socket buffer holds
     path = f"/api/v1/jobs/{job_id}/checkpoints/10"
     with ExitStack() as stack:
         for _ in range(3 * READERS):

@@ -12,10 +12,10 @@ from keepstep.client import client
 from keepstep.client.buckets import BUCKETS
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import FAILURES, WASTES
-from orchestrator.jobs.costs import Costs
-from tests.api.cli.test_cli import keepstep
+from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
-from tests.orchestrator.store.test_ledger import DONE, Placed, sheet
+from tests.api.server_state import set_prices
+from tests.orchestrator.store.placed_jobs import DONE, Placed, sheet
 from workers.contract.timesheet import Bucket
 
 
@@ -26,10 +26,6 @@ def used(server: Running) -> Running:
     Placed(store, "job-a", fence, name="resnet", labels={"team": "vision"}).report(spent, **DONE)
     Placed(store, "job-b", fence, name="plain", labels={"team": "speech"}).report(sheet(unmeasured=3600), **DONE)
     return server
-
-
-def set_prices(server: Running, *prices: Price) -> None:
-    vars(server.control)["costs"] = Costs(server.control.store, server.control.clock, prices)
 
 
 def test_the_figures_of_a_job(used: Running) -> None:

@@ -16,8 +16,8 @@ import xxhash
 
 from orchestrator.adapters.storage.logs import LogStore, read
 from tests.api.conftest import Running
-from tests.api.server.test_checkpoints import job as job  # a fixture
-from tests.api.server.test_logs import Logs
+from tests.api.job_logs import Logs
+from tests.api.server_state import job as job  # a fixture
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.storage import Untrusted, open_folder
 from workers.contract.agent_messages import Unfit

@@ -17,9 +17,8 @@ from api.server.answers.times import utc
 from api.server.routes.jobs import fingerprint
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import Desired
+from tests.api.awkward_texts import ARGV
 from tests.api.conftest import Running
-
-ARGV = ["python", "show.py", "a b", "{'k':{'n':1}}", "", "--x=$HOME", "é\n", "*", '"', "\\", "训练🚀", "\u2028"]
 
 
 def test_submit_get_list_cancel(server: Running) -> None:

@@ -9,7 +9,7 @@ import pytest
 import keepstep
 from orchestrator.adapters.storage import log_search
 from tests.api.conftest import Running
-from tests.api.server.test_logs import Logs
+from tests.api.job_logs import Logs
 
 
 def search(logs: Logs, text: str, **options: Any) -> tuple[list[str], bool]:

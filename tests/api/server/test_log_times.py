@@ -13,7 +13,7 @@ import pytest
 from api.server import logstream
 from orchestrator.adapters.storage.logs import LogStore
 from tests.api.conftest import Running
-from tests.api.server.test_logs import Logs, restarted
+from tests.api.job_logs import Logs, restarted
 from workers.logs.times import RECORD
 
 

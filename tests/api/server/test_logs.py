@@ -6,9 +6,7 @@ import json
 import os
 import threading
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -18,58 +16,14 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from api.server import logstream, threads
 from api.server.logstream import SKIPPED, Cursor, parse_cursor
-from keepstep.client.transport import StreamEvent, Transport
+from keepstep.client.transport import StreamEvent
 from orchestrator.adapters.storage.logs import LONGEST_LINE, LogStore, Position, cut, read
-from orchestrator.core.actions import JobStep
-from orchestrator.core.states import JobState
-from tests.api.conftest import TOKEN, Running
+from tests.api.conftest import Running
+from tests.api.job_logs import Logs, restarted
 from workers.logs.parts import PART_BYTES
 from workers.logs.retention import GONE, remove_old
-from workers.logs.times import RECORD
 
 EMOJI = "🚀"
-
-
-class Logs:
-    """A submitted job whose attempt 1 has run, and the folder into which its ranks write."""
-
-    def __init__(self, server: Running, ranks: int = 1) -> None:
-        self.server = server
-        self.id = server.submit(resources={"processes_per_node": ranks})["id"]
-        self.folder = Path(server.control.roots.jobs) / self.id / "logs"
-        self._save(attempt=1, generation=9)
-
-    def write(self, data: bytes, rank: int = 0, generation: int = 0, attempt: int = 1, at: float | None = None) -> Path:
-        """``at``: Unix seconds; None: the bytes get no time."""
-        path = self.folder / f"a{attempt}" / f"g{generation}" / f"rank-{rank}.log"
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with path.open("ab") as file:
-            if at is not None:
-                with open(f"{path}.times", "ab") as times:
-                    times.write(RECORD.pack(file.tell(), len(data), round(at * 1e9)))
-            file.write(data)
-        return path
-
-    def read(self, **params: Any) -> str:
-        answer = self.server.http.get(f"/api/v1/jobs/{self.id}/logs", params=params)
-        assert answer.status_code == 200, answer.text
-        return answer.text
-
-    def follow(self, since: str | None = None, **params: Any) -> Iterator[StreamEvent]:
-        client = Transport(self.server.address, TOKEN)
-        try:
-            yield from client.follow(f"/jobs/{self.id}/logs", since, follow=True, **params)
-        finally:
-            client.close()
-
-    def end(self) -> None:
-        """Move the job to a final state, the same way as the reconciler."""
-        self._save(state=JobState.CANCELLED, reason="Cancelled")
-
-    def _save(self, **facts: Any) -> None:
-        control = self.server.control
-        job = control.service.job(self.id)
-        control.store.save_step(JobStep(replace(job, **facts), None), control.leadership.require())
 
 
 def test_whole_log_of_all_ranks_and_generations_in_order(server: Running) -> None:
@@ -137,10 +91,6 @@ def test_tail_is_bounded_in_bytes(server: Running) -> None:
     logs = Logs(server)
     logs.write(b"w" * 6_000_000)
     assert len(logs.read(rank=0, tail=10)) == 4 * 1024**2
-
-
-def restarted(generation: int) -> str:
-    return f"[keepstep] ranks were restarted: generation {generation}\n"
 
 
 def test_a_tail_goes_back_through_generations(server: Running) -> None:

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from keepstep.client import Client
-from tests.api.cli.test_cli import keepstep
+from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
-from tests.workers.metrics.test_history import Node
+from tests.workers.metrics.recording import Node
 
 HOSTILE = '=cmd|"a,b"\x1b[2J\n'
 

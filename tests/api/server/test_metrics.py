@@ -4,17 +4,8 @@ from __future__ import annotations
 
 import math
 
-from prometheus_client.parser import text_string_to_metric_families
-
 from tests.api.conftest import Running
-
-
-def scrape(server: Running) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
-    answer = server.http.get("/metrics")
-    assert answer.status_code == 200, answer.text
-    assert answer.headers["Content-Type"].startswith("text/plain")
-    families = text_string_to_metric_families(answer.text)
-    return {(sample.name, tuple(sorted(sample.labels.items()))): sample.value for family in families for sample in family.samples}
+from tests.api.monitoring import scrape
 
 
 def test_jobs_and_the_loop_are_counted(server: Running) -> None:

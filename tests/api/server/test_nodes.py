@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-import threading
-from collections.abc import Iterator
 from dataclasses import replace
-from http.server import BaseHTTPRequestHandler, HTTPServer
-from typing import Any
 
 import pytest
 
@@ -19,11 +15,11 @@ from orchestrator.core.decision import JobDecision
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
 from orchestrator.core.states import JobState
 from orchestrator.errors import Unavailable
-from tests.api.cli.test_cli import keepstep
-from tests.api.cli.test_columns import PROSE, in_terminal
-from tests.api.cli.test_terminal import EVIL, steering
+from tests.api.awkward_texts import EVIL, PROSE, control_characters
+from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
-from tests.api.server.test_metrics import scrape
+from tests.api.monitoring import Receiver, scrape
+from tests.api.monitoring import receiver as receiver  # a fixture
 from tests.orchestrator.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
@@ -100,29 +96,8 @@ def test_a_sick_node_is_explained_in_80_columns(server: Running, cluster: SimClu
     for text in ["node0", "drained", "GPU 0 fell off the bus.", *(details if "node" in command else ["`keepstep node list`"])]:
         assert text in " ".join(shown.split())
     sicken(server, cluster, message=EVIL, remedy=EVIL, evidence=EVIL, type=EVIL)
-    assert not steering(keepstep(*command.split()).stdout)
+    assert not control_characters(keepstep(*command.split()).stdout)
     assert json.loads(keepstep(*command.split(), "--json").stdout)
-
-
-class Receiver(HTTPServer):
-    status = 200
-    received: list[dict[str, Any]]
-
-
-class Handler(BaseHTTPRequestHandler):
-    def do_POST(self) -> None:
-        self.server.received.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
-        self.send_response_only(self.server.status)
-        self.end_headers()
-
-
-@pytest.fixture(scope="module")
-def receiver() -> Iterator[Receiver]:
-    with Receiver(("127.0.0.1", 0), Handler) as receiver:
-        receiver.received = []
-        threading.Thread(target=receiver.serve_forever, args=(0.02,)).start()
-        yield receiver
-        receiver.shutdown()
 
 
 def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiver: Receiver, caplog: pytest.LogCaptureFixture) -> None:

@@ -21,8 +21,8 @@ from orchestrator.bootstrap import at_work
 from orchestrator.core.actions import JobStep
 from orchestrator.jobs import retention
 from orchestrator.jobs.retention import Retention
+from tests.api.archives import zip_of
 from tests.api.conftest import Running
-from tests.api.server.test_bundles import make
 from workers.contract.messages import CheckpointRecord
 from workers.system.clock import SteadyClock
 
@@ -56,7 +56,7 @@ class Yard:
         return self.server.state_dir / "storage" / "jobs" / job_id
 
     def bundle(self, content: bytes, days_ago: float = 0.0) -> str:
-        packed = make(("train.py", content))
+        packed = zip_of(("train.py", content))
         sha = sha256(packed).hexdigest()
         self.server.http.put(f"/api/v1/bundles/{sha}", content=packed).raise_for_status()
         self.age(sha, days_ago)

@@ -13,7 +13,7 @@ from cryptography.fernet import Fernet
 
 from keepstep.client.errors import SettingsError
 from orchestrator.settings import load, secrets_keys
-from tests.api.cli.test_cli import job_file, keepstep
+from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 
 VALUE = "hunter2-hunter2"

@@ -8,10 +8,10 @@ from keepstep.client import Client
 from orchestrator.core.job_warnings import MAX_PER_REASON
 from orchestrator.core.model import Job
 from orchestrator.core.states import JobState
-from tests.api.cli.test_cli import keepstep
+from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import trained, warn
-from tests.api.pages.test_job import missing, words
+from tests.api.pages.page_text import missing, page_text
 
 TEXT = "A restart loses <ema>. Pass it to `run.restore`"
 
@@ -35,8 +35,8 @@ def test_a_warning_stays_after_the_job_has_succeeded(server: Running) -> None:
         assert "warning" not in keepstep(*command, other).stderr
     for command in (("get",), ("wait",), ("logs", "-f")):
         assert json.loads(keepstep(*command, "--json", job).stdout.splitlines()[-1])["warnings"][0]["message"] == TEXT
-    assert not missing(words(server, job), "1 warning about resuming this job", "A restart loses <ema>. Pass it to run.restore.")
-    assert "warning" not in words(server, other)
+    assert not missing(page_text(server, job), "1 warning about resuming this job", "A restart loses <ema>. Pass it to run.restore.")
+    assert "warning" not in page_text(server, other)
 
 
 def test_an_incident_in_doubt_does_not_claim_its_lost_steps(server: Running) -> None:
@@ -47,9 +47,9 @@ def test_an_incident_in_doubt_does_not_claim_its_lost_steps(server: Running) -> 
     assert Client().incident(job, 2, 2)["warnings"] == doubtful["warnings"]
     _, first, second, last = keepstep("incidents", job).stdout.splitlines()
     assert (" 3 " in first, " unknown " in second, last) == (True, True, f"WorkSkipped: {TEXT}")
-    assert "lost 3 steps" in words(server, f"{job}/incidents/1/1")
-    assert not missing(words(server, f"{job}/incidents/2/2"), "back after 36 s, but the resume may be wrong.", "A restart loses <ema>")
-    assert words(server, f"{job}/incidents").count("The resume may be wrong: WorkSkipped unknown") == 1
+    assert "lost 3 steps" in page_text(server, f"{job}/incidents/1/1")
+    assert not missing(page_text(server, f"{job}/incidents/2/2"), "back after 36 s, but the resume may be wrong.", "A restart loses <ema>")
+    assert page_text(server, f"{job}/incidents").count("The resume may be wrong: WorkSkipped unknown") == 1
 
 
 def test_many_warnings_of_one_reason_do_not_hide_another(server: Running) -> None:

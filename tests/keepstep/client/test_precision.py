@@ -14,7 +14,7 @@ import pytest
 from keepstep.client.precision import compare
 from keepstep.client.trials import trial_spec
 from orchestrator.core.spec import JobSpec
-from tests.keepstep.frameworks.test_training_parts import broken_and_uninterrupted
+from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
 from tests.keepstep.group import CLEAN
 from tests.keepstep.warm import Warm
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from functools import cache
-from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -21,10 +20,10 @@ from keepstep.rank.fingerprints import LINE_BYTES, fingerprints, from_log, to_li
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 from orchestrator.core.spec import JobSpec
+from tests.keepstep.client.traces import EVENTS, trace_of
 from tests.keepstep.warm import Warm
 
 STEPS, KILL, SUSPEND = 30, 11, 19
-EVENTS = (EventReason.DRILL_INJECTED, EventReason.RESUME_REQUESTED)
 
 
 @cache
@@ -157,20 +156,6 @@ def test_a_trial_stays_out_of_the_storage_of_the_job() -> None:
     job = {"name": "n" * 200, "framework": "plain", "command": ["x"], "checkpoint": {"storage": "s3://real/models"}}
     spec = JobSpec.model_validate(trial_spec(job | {"restart": {"max_infrastructure": 0}}, "disturbed", steps=9, pauses=[3, 5]))
     assert (spec.checkpoint.storage, spec.restart.max_infrastructure > 0) == (None, True)
-
-
-def trace_of(warm: Warm, shm: Path, ranks: int, command: str, ends: list[int], **variables: str) -> Trace:
-    """Run a trial in generations that end after the given steps."""
-    logs = {}
-    for file in shm.iterdir():
-        file.unlink()
-    for generation, (after, last) in enumerate(pairwise([0, *ends])):
-        trial = json.dumps({"last_step": last, "seed": 0, "fp32": False, "fingerprints": True})
-        warm.run(
-            shm, ranks, command, [0] * ranks, {"step": after, "source": "memory"} if after else None, KEEPSTEP_TRIAL=trial, **variables
-        )
-        logs |= {(generation, rank): warm.text(rank) for rank in range(ranks)}
-    return read_trace(logs, (), EVENTS)
 
 
 def test_ranks_log_their_own_state(warm: Warm, shm: Path) -> None:

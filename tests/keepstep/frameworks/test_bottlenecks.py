@@ -11,7 +11,7 @@ from keepstep.protocol.report import StepTimes
 from keepstep.protocol.status_page import StatusPage
 from orchestrator.core.bottleneck import Bottleneck
 from tests.keepstep.warm import Warm
-from tests.orchestrator.core.test_bottleneck import judge
+from tests.orchestrator.bottlenecks import bottleneck_for
 
 pytestmark = pytest.mark.slow
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 def verdict(shm: Path, ranks: int, framework: str = "pytorch") -> Bottleneck:
     times = [StatusPage.open(shm / f"board-{rank}").read().times for rank in range(ranks)]
     print(times)
-    return judge(*times, framework=framework)
+    return bottleneck_for(*times, framework=framework)
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_keras(warm_tensorflow: Warm, shm: Path, devices: str, otherwise: str) -
     (output,) = warm_tensorflow.run(shm, 1, "fit_bound.py", [0], KEEPSTEP_DEVICES=devices)
     printed = {key: text for key, text in output.items() if key.startswith("bound=")}
     times = {bound.removeprefix("bound="): StepTimes(**json.loads(text)) for bound, text in printed.items()}
-    kinds = {bound: judge(found, framework="tensorflow").kind for bound, found in times.items()}
+    kinds = {bound: bottleneck_for(found, framework="tensorflow").kind for bound, found in times.items()}
     assert kinds == {"data": "data", "checkpoint": "checkpoint", "compute": otherwise}, times
     assert times["compute"].between_steps > 5 * (times["compute"].data_wait or 0), "slow validation data counts as validation"
     assert any(b"IteratorGetNext" in path.read_bytes() for path in (shm / "first-trace").rglob("*.xplane.pb"))

@@ -9,14 +9,14 @@ import pytest
 import torch
 
 from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.pytorch.adapter import Torch
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 from keepstep.snapshot.structure import differences
-from tests.keepstep.frameworks.test_training_parts import broken_and_uninterrupted
+from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
+from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.warm import Warm
 
 
@@ -37,15 +37,6 @@ def test_a_script_that_ignores_the_step_is_warned_at_once(warm: Warm, shm: Path)
     assert "StateNotSaved: An optimizer (SGD) trained step 8 but is not saved" in lost
     warm.run(shm, 1, "train_stages.py 8 forgets", [1], {"step": 8, "source": "memory", "staged": None})
     assert "create them before run.restore as they were at step `run.steps`" in warm.text(0)
-
-
-def torch_run(shm: Path, restored: int | None = None) -> Run:
-    StatusPage.create(shm / "board-0", 0, 0)
-    variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"}
-    if restored:
-        variables["KEEPSTEP_RESTORE"] = f'{{"step": {restored}, "source": "memory", "staged": null}}'
-    environment = read_environment(variables)
-    return Run(environment, Torch(environment.place, launched=False))
 
 
 def test_what_the_script_freezes_before_restore_counts(shm: Path) -> None:

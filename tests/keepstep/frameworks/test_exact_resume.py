@@ -12,6 +12,7 @@ from keepstep.protocol.notes import notes
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
 from keepstep.snapshot.slots import holdings, pinned_steps
+from tests.keepstep.frameworks.exact_resume import final_weights, newest_complete_step, step_lines
 from tests.keepstep.group import Group, alone
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
@@ -28,22 +29,8 @@ def groups(shm: Path) -> Iterator[list[Group]]:
         group.end()
 
 
-def result(output: dict[str, str]) -> tuple[str, ...]:
-    return tuple(f"{key} {rest}" for key, rest in output.items() if key.startswith("weights="))
-
-
-def steps(output: dict[str, str]) -> dict[str, str]:
-    return {key: rest for key, rest in output.items() if key.startswith("step=")}
-
-
 def from_memory(step: int) -> dict[str, object]:
     return {"step": step, "source": "memory", "staged": None}
-
-
-def complete(shm: Path, ranks: int) -> int:
-    """The newest step that every rank holds whole."""
-    found = [{h.step for h in holdings(shm, [rank], verify=True) if h.valid} for rank in range(ranks)]
-    return max(set.intersection(*found))
 
 
 @pytest.mark.slow
@@ -57,7 +44,7 @@ def test_torch_killed_twice(warm: Warm, shm: Path, tmp_path: Path) -> None:
     share = write_share(shm, str(tmp_path), 5, 1, warm.generation, 0, 1, [0])
     record = commit(str(tmp_path), "job", 1, warm.generation, 5, 1, [share], 0.0, 1.0)
 
-    assert complete(shm, 1) == 7
+    assert newest_complete_step(shm, 1) == 7
     (second,) = warm.run(shm, 1, "train_torch.py 12 kill:0:9", [-9], from_memory(7), KEEPSTEP_EVERY_STEPS="5")
     assert second["restored=7"] == "source=memory"
     board = StatusPage.open(shm / "board-0").read()
@@ -66,25 +53,25 @@ def test_torch_killed_twice(warm: Warm, shm: Path, tmp_path: Path) -> None:
     assert stage(record.url, shm, "staged", [0], 1) is None
     (third,) = warm.run(shm, 1, "train_torch.py 12", [0], {"step": 5, "source": "storage", "staged": "staged"}, KEEPSTEP_EVERY_STEPS="5")
     assert third["restored=5"] == "source=storage"
-    assert result(third) == result(straight)
-    assert steps(first) | steps(second) | steps(third) == steps(straight)
+    assert final_weights(third) == final_weights(straight)
+    assert step_lines(first) | step_lines(second) | step_lines(third) == step_lines(straight)
     for output in (first, second, third):  # nothing differed on the way either
-        assert steps(output).items() <= steps(straight).items()
+        assert step_lines(output).items() <= step_lines(straight).items()
     assert StatusPage.open(shm / "board-0").read().phase is RankPhase.DONE
 
 
 def test_two_ranks_with_gloo(warm: Warm, shm: Path, tmp_path: Path) -> None:
     straight = warm.run(tmp_path, 2, "train_torch.py 9", [0, 0])
-    assert result(straight[0]) != result(straight[1])  # other random numbers, other batch norm statistics
+    assert final_weights(straight[0]) != final_weights(straight[1])  # other random numbers, other batch norm statistics
 
     broken = warm.run(shm, 2, "train_torch.py 9 kill:1:5", [-9, -9])
-    step = complete(shm, 2)
+    step = newest_complete_step(shm, 2)
     assert step in (4, 5)  # rank 0 is killed right after rank 1
     resumed = warm.run(shm, 2, "train_torch.py 9", [0, 0], from_memory(step))
     for rank in range(2):
-        assert result(resumed[rank]) == result(straight[rank])
-        assert steps(broken[rank]).items() <= steps(straight[rank]).items()
-        assert list(steps(resumed[rank]).items()) == list(steps(straight[rank]).items())[step:]
+        assert final_weights(resumed[rank]) == final_weights(straight[rank])
+        assert step_lines(broken[rank]).items() <= step_lines(straight[rank]).items()
+        assert list(step_lines(resumed[rank]).items()) == list(step_lines(straight[rank]).items())[step:]
     assert {h.step for h in holdings(shm, [0, 1], verify=True) if h.valid} >= {9}
 
 
@@ -107,14 +94,14 @@ def test_sigterm_ends_both_ranks_after_the_same_step_with_a_last_snapshot(shm: P
     last = boards[0].read().step
     assert boards[1].read().step == last
     assert pinned_steps(shm, [0, 1]) == {0: last, 1: last}
-    assert complete(shm, 2) == last
+    assert newest_complete_step(shm, 2) == last
 
 
 def test_an_exception_keeps_the_last_good_snapshot(warm: Warm, shm: Path) -> None:
     warm.run(shm, 1, "train_torch.py 12 raise:0:6", [1], KEEPSTEP_SNAPSHOT_EVERY="4")
-    assert complete(shm, 1) == 4  # the state at an exception may be half a step
+    assert newest_complete_step(shm, 1) == 4  # the state at an exception may be half a step
     warm.run(shm, 1, "train_torch.py 6", [0], from_memory(4), KEEPSTEP_SNAPSHOT_EVERY="4")
-    assert complete(shm, 1) == 6
+    assert newest_complete_step(shm, 1) == 6
     assert pinned_steps(shm, [0]) == {0: 6}
 
 
@@ -139,13 +126,13 @@ def test_a_checkpoint_request_pins_that_step(shm: Path, groups: list[Group]) -> 
 def test_keras_in_the_middle_of_an_epoch(warm_tensorflow: Warm, shm: Path, tmp_path: Path) -> None:
     """The script restores. In the next test, the callback does."""
     (straight,) = warm_tensorflow.run(tmp_path, 1, "train_keras.py 3", [0], **TWO_DEVICES)
-    assert len(steps(straight)) == 21
+    assert len(step_lines(straight)) == 21
     (broken,) = warm_tensorflow.run(shm, 1, "train_keras.py 3 kill:10", [-9], **TWO_DEVICES)
-    assert complete(shm, 1) == 9  # the other callbacks were not done with step 10
+    assert newest_complete_step(shm, 1) == 9  # the other callbacks were not done with step 10
     (resumed,) = warm_tensorflow.run(shm, 1, "train_keras.py 3", [0], from_memory(9), **TWO_DEVICES)
-    assert list(steps(resumed)) == [f"step={n}" for n in range(10, 22)]
-    assert steps(broken) | steps(resumed) == steps(straight)
-    assert result(resumed) == result(straight)
+    assert list(step_lines(resumed)) == [f"step={n}" for n in range(10, 22)]
+    assert step_lines(broken) | step_lines(resumed) == step_lines(straight)
+    assert final_weights(resumed) == final_weights(straight)
 
 
 @pytest.mark.slow
@@ -160,7 +147,7 @@ def test_keras_callbacks_resume_through_two_fits(warm_tensorflow: Warm, shm: Pat
         for kill in kills:
             (broken,) = warm_tensorflow.run(home, 1, f"train_callbacks.py {kill}", [0 if "stop" in kill else -9], restore, **variables)
             begun |= {key for key in broken if key.endswith("=begins")}
-            restore = from_memory(complete(home, 1))
+            restore = from_memory(newest_complete_step(home, 1))
         (ended,) = warm_tensorflow.run(home, 1, "train_callbacks.py", [0], restore, **variables)
         assert notes(home, ()) == {}  # nothing was left out
         facts = {key: rest for key, rest in ended.items() if key.startswith(("csv", "history", "diary", "reports", "stop", "weights"))}

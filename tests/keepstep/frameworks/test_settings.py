@@ -18,7 +18,7 @@ from keepstep.frameworks.pytorch.adapter import Torch
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.reasons import EventReason
-from tests.keepstep.frameworks.test_changing_parts import torch_run
+from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.group import alone
 
 Make = Callable[[Any, int], list[Any]]  # takes the optimizer, and a length that the user may change

@@ -11,7 +11,7 @@ import pytest
 from keepstep.data import Batches
 from keepstep.protocol.notes import notes
 from keepstep.snapshot.reader import read_snapshot
-from tests.keepstep.frameworks.test_exact_resume import complete, result, steps
+from tests.keepstep.frameworks.exact_resume import final_weights, newest_complete_step, step_lines
 from tests.keepstep.group import alone
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
@@ -42,8 +42,8 @@ def assert_exact(train: Train, args: str, ranks: int) -> list[dict[str, str]]:
     straight = train(args, ranks)
     train(f"{args} kill:10", ranks, -9)
     for resumed, whole in zip(train(args, ranks, step=9), straight, strict=True):
-        assert list(steps(resumed).items()) == list(steps(whole).items())[9:] != []
-        assert result(resumed) == result(whole)
+        assert list(step_lines(resumed).items()) == list(step_lines(whole).items())[9:] != []
+        assert final_weights(resumed) == final_weights(whole)
     return straight
 
 
@@ -54,18 +54,18 @@ def test_the_launcher_has_no_threads_that_a_fork_would_lose(launcher: Warm) -> N
 
 def test_tf_keras_fit_resumes_with_its_metrics_rate_and_loss_scale(train: Train, shm: Path) -> None:
     first, second = assert_exact(train, "tf_keras fit float16", 2)
-    assert result(first) == result(second)
+    assert final_weights(first) == final_weights(second)
     assert notes(shm, ()) == {}
     state = read_snapshot(shm, 1, range(2), 12)
     assert "dense/kernel:0" in state.shared["model"]  # so a lost node gets it from any other
     assert "batch_normalization/moving_mean:0" in state.own["parts"]["model"]
     ended, _ = train("tf_keras fit float16", step=12)
-    assert (steps(ended), result(ended)) == ({}, result(first))
+    assert (step_lines(ended), final_weights(ended)) == ({}, final_weights(first))
 
 
 def test_the_loss_of_tf_keras_does_not_grow_with_the_replicas(train: Train) -> None:
     """The test of stopping workers watches the loss of two ranks."""
-    assert len(steps(train("tf_keras fit watched", 1)[0])) == 12
+    assert len(step_lines(train("tf_keras fit watched", 1)[0])) == 12
 
 
 def test_a_custom_loop_resumes_and_the_workers_split_each_batch(train: Train) -> None:
@@ -87,19 +87,19 @@ def test_other_combinations_resume(train: Train, args: str, ranks: int) -> None:
 
 def test_workers_stop_after_the_same_step_and_fewer_may_continue(train: Train, launcher: Warm, shm: Path, tmp_path: Path) -> None:
     stopped = train("tf_keras fit elastic watched stop:4", KEEPSTEP_SNAPSHOT_EVERY="100")
-    assert ([len(steps(output)) for output in stopped], complete(shm, 2)) == ([6, 6], 6)
+    assert ([len(step_lines(output)) for output in stopped], newest_complete_step(shm, 2)) == ([6, 6], 6)
     share = write_share(shm, str(tmp_path), 6, 1, launcher.generation, 0, 1, [0, 1])
     record = commit(str(tmp_path), "job", 1, launcher.generation, 6, 2, [share], 0.0, 1.0)
     assert stage(record.url, shm, "staged", [0], 1) is None
     train("tf_keras fit", 1, code=1, step=6, staged="staged")
     assert "2 ranks saved the state of step 6, but this job now has 1" in launcher.text(0)
     (alone,) = train("tf_keras fit elastic", 1, step=6, staged="staged")
-    assert list(steps(alone)) == [f"step={step}" for step in range(7, 13)]
+    assert list(step_lines(alone)) == [f"step={step}" for step in range(7, 13)]
 
 
 def test_another_number_of_devices_continues_at_the_same_batch_and_says_so(train: Train, launcher: Warm) -> None:
     train("keras fit kill:10", 1, -9)
-    assert list(steps(train("keras fit", 1, step=9, KEEPSTEP_DEVICES="1")[0])) == ["step=10", "step=11", "step=12"]
+    assert list(step_lines(train("keras fit", 1, step=9, KEEPSTEP_DEVICES="1")[0])) == ["step=10", "step=11", "step=12"]
     assert launcher.text(0).count("Resuming the state of 2 devices with 1") == 1
 
 
@@ -112,7 +112,7 @@ def test_another_number_of_devices_continues_at_the_same_batch_and_says_so(train
     ],
 )
 def test_what_cannot_work_is_explained_before_the_first_step(train: Train, launcher: Warm, args: str, ranks: int, remedy: str) -> None:
-    assert steps(train(args, ranks, code=1)[0]) == {}
+    assert step_lines(train(args, ranks, code=1)[0]) == {}
     assert remedy in launcher.text(0)
 
 

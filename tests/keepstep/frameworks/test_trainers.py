@@ -12,9 +12,9 @@ from keepstep.client.resume import judge
 from keepstep.protocol.notes import notes
 from keepstep.protocol.status_page import StatusPage
 from keepstep.snapshot.slots import pinned_steps
-from tests.keepstep.client.test_resume_study import trace_of
-from tests.keepstep.frameworks.test_exact_resume import steps
-from tests.keepstep.snapshot.test_elastic import checkpoint
+from tests.keepstep.client.traces import trace_of
+from tests.keepstep.frameworks.exact_resume import step_lines
+from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
 
@@ -44,13 +44,13 @@ class Script:
 
     def assert_exact(self, args: str, ranks: int, kills: list[int], warning: str = "") -> None:
         straight = self.run(args, ranks)
-        assert len(steps(straight[0])) == kills[-1]
-        assert {"val_loss" in line for line in steps(straight[0]).values()} == {True, False}
+        assert len(step_lines(straight[0])) == kills[-1]
+        assert {"val_loss" in line for line in step_lines(straight[0]).values()} == {True, False}
         losses: list[tuple[str, str]] = []
         for after, kill in zip([0, *kills], kills, strict=False):
-            losses += steps(self.run(f"{args} kill:{kill}", ranks, after, -9)[0]).items()
+            losses += step_lines(self.run(f"{args} kill:{kill}", ranks, after, -9)[0]).items()
         last = self.run(args, ranks, kills[-1])
-        assert [*losses, *steps(last[0]).items()] == list(steps(straight[0]).items())
+        assert [*losses, *step_lines(last[0]).items()] == list(step_lines(straight[0]).items())
         assert results(last) == results(straight)
         assert not [line for line in self.warnings().splitlines() if not (warning and warning in line)]
 
@@ -97,7 +97,7 @@ def test_a_job_that_starts_from_a_checkpoint_of_the_library(script: Script, libr
     args = f"{library} own_resume max_steps"
     script.run(f"{args} kill:6", code=-9)
     straight = script.run(f"{args} keep_files")
-    assert 0 < len(steps(straight[0])) < 10
+    assert 0 < len(step_lines(straight[0])) < 10
     script.run(f"{args} kill:6", code=-9)
     script.run(f"{args} keep_files kill:1", code=-9)
     assert results(script.run(args, after=1)) == results(straight)
@@ -161,7 +161,7 @@ def test_manual_optimization(script: Script) -> None:
 def test_a_stopped_job_continues_to_the_result_of_the_script_alone(script: Script, library: str, ranks: int) -> None:
     alone = script.run(library, ranks, in_job=False)
     stopped = script.run(f"{library} slow term:1", ranks)
-    last = len(steps(stopped[0]))
+    last = len(step_lines(stopped[0]))
     assert 0 < last < 12
     assert "result=" not in stopped[0]
     assert pinned_steps(script.shm, range(ranks)) == dict.fromkeys(range(ranks), last)
@@ -181,7 +181,7 @@ def test_a_restart_skips_used_batches_and_notices_other_data(script: Script, lib
 @pytest.mark.soak
 def test_another_number_of_ranks_is_refused(script: Script, library: str) -> None:
     script.run(f"{library} kill:3", 2, code=-9)
-    url = checkpoint(script.shm, script.out / "storage", 3, 2)
+    url = store_checkpoint(script.shm, script.out / "storage", 3, 2)
     for ranks in (1, 3):
         problem = stage(url, script.shm, "staged", list(range(ranks)), ranks)
         assert f"written by 2 ranks, but this job has {ranks}" in problem.text

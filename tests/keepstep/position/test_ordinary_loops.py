@@ -17,9 +17,8 @@ from keepstep.data import Batches
 from keepstep.rank.loops import Epochs, find_epochs
 from keepstep.run import Run
 from keepstep.snapshot.slots import holdings, pinned_steps
-from tests.keepstep.position.test_prefetching import delayed, threaded
-from tests.keepstep.stages.test_stages import said
-from tests.keepstep.test_run import again, rank
+from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
+from tests.keepstep.position.prefetchers import delayed, threaded
 
 
 class Died(Exception):
@@ -54,36 +53,36 @@ def break_off(train: Callable[[], Any]) -> None:
 
 @pytest.mark.parametrize(("dies_after", "resumes_after"), [(2, 2), (3, 2), (4, 4), (6, 5)])
 def test_the_work_between_two_epochs_survives_a_restart(shm: Path, dies_after: int, resumes_after: int) -> None:
-    break_off(lambda: epochs(rank(shm), dies_after))
+    break_off(lambda: epochs(plain_run(shm), dies_after))
     assert newest(shm) == resumes_after
-    assert epochs(again(shm, resumes_after)) == epochs(rank(None))
-    assert not said(shm, "StateChanged") + said(shm, "StateNotSaved")
+    assert epochs(resumed_run(shm, resumes_after)) == epochs(plain_run(None))
+    assert not note_texts(shm, "StateChanged") + note_texts(shm, "StateNotSaved")
 
 
 def test_code_without_a_source_file_may_call_the_loop(shm: Path) -> None:
-    break_off(lambda: eval("epochs(run, 3)", {"epochs": epochs, "run": rank(shm)}))
+    break_off(lambda: eval("epochs(run, 3)", {"epochs": epochs, "run": plain_run(shm)}))
     assert newest(shm) == 2
 
 
 def test_a_checkpoint_and_a_stop_come_one_step_after_the_end_of_an_epoch(shm: Path) -> None:
-    break_off(lambda: epochs(rank(shm, KEEPSTEP_EVERY_STEPS="3"), 5))
+    break_off(lambda: epochs(plain_run(shm, KEEPSTEP_EVERY_STEPS="3"), 5))
     assert pinned_steps(shm, [0]) == {0: 4}
-    assert len(epochs(rank(shm), stops_after=6)) == newest(shm) == 7
+    assert len(epochs(plain_run(shm), stops_after=6)) == newest(shm) == 7
 
 
 def test_a_script_that_asks_once_per_epoch_stops_after_its_validation(shm: Path) -> None:
-    run, data, held_out = rank(shm), Batches(6, 2), Batches(4, 2)
+    run, data, held_out = plain_run(shm), Batches(6, 2), Batches(4, 2)
     run.restore(data=data, held_out=held_out)
     while data.epoch < 9 and not run.should_stop:
         for _ in data:
             run._session.stop.requested = run.steps >= 7
             run.step()
         list(held_out)
-    assert (run.steps, said(shm, "StateChanged")) == (9, "")
+    assert (run.steps, note_texts(shm, "StateChanged")) == (9, "")
 
 
 def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
-    run, data, held_out = rank(shm, KEEPSTEP_SNAPSHOT_EVERY="4"), Batches(6, 2), Batches(4, 2)
+    run, data, held_out = plain_run(shm, KEEPSTEP_SNAPSHOT_EVERY="4"), Batches(6, 2), Batches(4, 2)
     run.restore(data=data, held_out=held_out)
     for _ in range(2):
         for _batch in data:
@@ -95,7 +94,7 @@ def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
 
 @pytest.mark.parametrize("wrap", [delayed, threaded])
 def test_the_end_of_an_epoch_is_found_behind_a_prefetcher(shm: Path, wrap: Any) -> None:
-    run, data, saved = rank(shm), StatefulDataLoader(torch.arange(28.0), 4, shuffle=True), []
+    run, data, saved = plain_run(shm), StatefulDataLoader(torch.arange(28.0), 4, shuffle=True), []
     run.restore(data=data)
     for _ in range(2):
         for _batch in wrap(data):
@@ -120,15 +119,15 @@ def test_a_resume_after_the_last_batch_of_a_stream_is_named(shm: Path, resumes_a
                     return
             np.save(shm / "evaluation", 1)
 
-    train(rank(shm), resumes_after)
-    train(again(shm, resumes_after), 5)
-    assert ("ran once for each epoch" in said(shm, "StateChanged")) is warns
+    train(plain_run(shm), resumes_after)
+    train(resumed_run(shm, resumes_after), 5)
+    assert ("ran once for each epoch" in note_texts(shm, "StateChanged")) is warns
 
 
 def test_epochs_of_one_step_get_snapshots_and_a_warning(shm: Path) -> None:
-    break_off(lambda: epochs(rank(shm), 3, batch_size=6))
+    break_off(lambda: epochs(plain_run(shm), 3, batch_size=6))
     assert newest(shm) == 3
-    assert "Each step is a whole epoch" in said(shm, "StateChanged")
+    assert "Each step is a whole epoch" in note_texts(shm, "StateChanged")
 
 
 @pytest.mark.parametrize(("resumes_after", "warns"), [(2, False), (3, True)])
@@ -142,9 +141,9 @@ def test_without_a_known_source_the_skipped_work_is_named(shm: Path, resumes_aft
                     return
             np.save(shm / "evaluation", 1)
 
-    train(rank(shm), resumes_after)
-    train(again(shm, resumes_after), 6)
-    assert ("was skipped" in said(shm, "StateChanged")) is warns
+    train(plain_run(shm), resumes_after)
+    train(resumed_run(shm, resumes_after), 6)
+    assert ("was skipped" in note_texts(shm, "StateChanged")) is warns
 
 
 @pytest.mark.parametrize(
@@ -171,12 +170,12 @@ def test_only_what_the_script_changes_in_place_is_restored_in_place(shm: Path) -
     def parts() -> dict[str, Any]:
         return {"counts": {"a": 0}, "weights": [np.zeros(1)], "alpha": torch.nn.Parameter(torch.zeros(1)), "initial": [0]}
 
-    (run := rank(shm)).restore(**(first := parts()))
+    (run := plain_run(shm)).restore(**(first := parts()))
     first["counts"]["b"], first["alpha"].data[0] = 1, 2
     first["weights"][0] += 5
     run.step(initial=[3])
     (weight,) = (second := parts())["weights"]
-    found = again(shm, 1).restore(**second)
+    found = resumed_run(shm, 1).restore(**second)
     assert weight == 5
     assert (second["counts"], second["alpha"].item(), second["initial"]) == ({"a": 0, "b": 1}, 2, [0])
     assert (found.counts is second["counts"], found.initial) == (True, [3])

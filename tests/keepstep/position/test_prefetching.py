@@ -7,7 +7,6 @@ import itertools
 import multiprocessing
 import queue
 import random
-import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -27,7 +26,8 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
 from keepstep.snapshot.slots import holdings
-from tests.keepstep.frameworks.test_changing_parts import torch_run
+from tests.keepstep.frameworks.torch_runs import torch_run
+from tests.keepstep.position.prefetchers import delayed, moved, threaded
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 ROWS = torch.arange(28.0)  # seven batches of four
@@ -39,32 +39,6 @@ Wrap = Callable[[Any], Iterator[Any]]
 def one_stage(alone: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Restarts in a loop of the test would otherwise count as stages."""
     monkeypatch.setenv("KEEPSTEP_STAGE", "training")
-
-
-def moved(batch: Any) -> Any:
-    """Copy a batch, as on its way to a GPU."""
-    return batch.double()
-
-
-def threaded(batches: Any, kind: Any = queue.Queue) -> Iterator[Any]:
-    ready, room, closed = kind(), threading.Semaphore(3), threading.Event()
-
-    def fill() -> None:
-        for batch in batches:
-            ready.put(moved(batch))
-            if room.acquire() and closed.is_set():
-                return
-        ready.put(None)
-
-    (thread := threading.Thread(target=fill, daemon=True)).start()
-    try:
-        while (batch := ready.get()) is not None:
-            room.release()
-            yield batch
-    finally:
-        closed.set()
-        room.release()
-        thread.join()
 
 
 def pooled(batches: Any) -> Iterator[Any]:
@@ -82,16 +56,6 @@ def filled_first(batches: Any) -> Iterator[Any]:
     while line:
         yield line.popleft()
         line.extend(map(moved, itertools.islice(batches, 1)))
-
-
-def delayed(batches: Any) -> Iterator[Any]:
-    current = None
-    for batch in batches:
-        upcoming = moved(batch)
-        if current is not None:
-            yield current
-        current = upcoming
-    yield from [] if current is None else [current]
 
 
 def lined_up(batches: Any) -> Iterator[Any]:

@@ -25,7 +25,7 @@ from keepstep.snapshot.reader import read_snapshot
 from keepstep.snapshot.slots import holdings
 from keepstep.snapshot.tree import StateError, fill, flatten, materialize, scalars_json, spec_of, unflatten
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
-from tests.keepstep.snapshot.test_tree import keys, same, trees
+from tests.keepstep.snapshot.random_trees import keys, same, trees
 
 
 def outline(tree: Any) -> Outline:

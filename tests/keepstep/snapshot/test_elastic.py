@@ -11,14 +11,9 @@ import pytest
 from keepstep.protocol.notes import notes
 from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
+from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
-from workers.checkpoint.writer import commit, write_share
-
-
-def checkpoint(shm: Path, storage: Path, step: int, ranks: int) -> str:
-    share = write_share(shm, str(storage), step, 1, 0, 0, 1, list(range(ranks)))
-    return commit(str(storage), "job", 1, 0, step, ranks, [share], 0.0, 1.0).url
 
 
 def staged(shm: Path, url: str, ranks: int) -> tuple[Path, dict[str, Any]]:
@@ -43,7 +38,7 @@ def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: 
     again = warm.run(shm, 2, command.replace("STEPS", "5"), [0, 0], {"step": 3, "source": "memory", "staged": None})
     assert [output["step=5"] for output in again] == [output["step=5"] for output in straight]
 
-    url = checkpoint(shm, tmp_path, 3, 2)
+    url = store_checkpoint(shm, tmp_path, 3, 2)
     for ranks in (1, 3):
         folder, restore = staged(shm, url, ranks)
         outputs = warm.run(folder, ranks, command.replace("STEPS", "5"), [0] * ranks, restore)
@@ -66,22 +61,22 @@ DERIVED = {1: "", 3: " New random seeds for ranks from 2 on: draw, python, torch
 def test_a_whole_model_is_cut_and_shards_become_whole(warm: Warm, shm: Path, tmp_path: Path) -> None:
     """One rank without sharding to two with it, and back."""
     (first,) = warm.run(shm, 1, "train_sharded.py 3 plain elastic", [0])
-    folder, restore = staged(shm, checkpoint(shm, tmp_path / "whole", 3, 1), 2)
+    folder, restore = staged(shm, store_checkpoint(shm, tmp_path / "whole", 3, 1), 2)
     cut = warm.run(folder, 2, "train_sharded.py 4 fsdp elastic", [0, 0], restore)
     assert cut[0]["restored=3"] == "found=" + first["step=3"].split()[0].removeprefix("state=")
-    folder, restore = staged(shm, checkpoint(folder, tmp_path / "cut", 4, 2), 1)
+    folder, restore = staged(shm, store_checkpoint(folder, tmp_path / "cut", 4, 2), 1)
     (last,) = warm.run(folder, 1, "train_sharded.py 4 plain elastic", [0], restore)
     assert last["restored=4"] == "found=" + cut[0]["step=4"].split()[0].removeprefix("state=")
 
 
 def test_without_consent_or_with_a_part_of_its_own_it_is_refused(warm: Warm, shm: Path, tmp_path: Path) -> None:
     warm.run(shm, 2, "train_sharded.py 3 zero", [0, 0])
-    url = checkpoint(shm, tmp_path / "silent", 3, 2)
+    url = store_checkpoint(shm, tmp_path / "silent", 3, 2)
     words = "it was written by 2 ranks, but this job has 3; use 2 ranks, or call run.restore(..., elastic=True) in the script"
     assert str(stage(url, shm, "staged", [0, 1, 2], 3)) == words
 
     warm.run(shm, 2, "train_sharded.py 3 zero elastic drift", [0, 0])
-    folder, restore = staged(shm, checkpoint(shm, tmp_path / "agreed", 3, 2), 1)
+    folder, restore = staged(shm, store_checkpoint(shm, tmp_path / "agreed", 3, 2), 1)
     for words, message in (
         (
             "drift",
@@ -101,7 +96,7 @@ def test_gradients_of_shards_in_an_open_window(warm: Warm, shm: Path, tmp_path: 
     again = warm.run(shm, 2, command.replace("STEPS", "4"), [0, 0], {"step": 3, "source": "memory", "staged": None})
     assert [output["step=4"] for output in again] == [output["step=4"] for output in straight]
     warm.run(shm, 2, command.replace("STEPS", "3"), [0, 0])
-    folder, restore = staged(shm, checkpoint(shm, tmp_path, 3, 2), 1)
+    folder, restore = staged(shm, store_checkpoint(shm, tmp_path, 3, 2), 1)
     warm.run(folder, 1, command.replace("STEPS", "4"), [1], restore)
     assert "step 3 of 2 ranks with 1: it was saved in the middle of an accumulation window, whose gradients" in warm.text(0)
 
@@ -113,7 +108,7 @@ def test_gradients_that_cannot_be_had_are_refused_at_the_first_step(warm: Warm, 
 
 def test_an_infinite_metric_does_not_block_another_number_of_ranks(warm: Warm, shm: Path, tmp_path: Path) -> None:
     warm.run(shm, 2, "resized.py infinite", [0, 0])
-    folder, restore = staged(shm, checkpoint(shm, tmp_path, 3, 2), 1)
+    folder, restore = staged(shm, store_checkpoint(shm, tmp_path, 3, 2), 1)
     assert "restored=3" in warm.run(folder, 1, "resized.py infinite", [0], restore)[0]
     assert StatusPage.open(folder / "board-0").read().elastic
 
@@ -124,4 +119,4 @@ def test_a_position_that_cannot_be_divided_again_refuses_a_resize(warm: Warm, sh
     ((_, reason, text),) = notes(shm, ()).values()
     assert reason is EventReason.RESIZE_REFUSED
     assert "reader is a StatefulDataLoader" in text
-    assert "use 2 ranks" in str(stage(checkpoint(shm, tmp_path, 3, 2), shm, "staged", [0], 1))
+    assert "use 2 ranks" in str(stage(store_checkpoint(shm, tmp_path, 3, 2), shm, "staged", [0], 1))

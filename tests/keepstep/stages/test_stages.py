@@ -23,8 +23,8 @@ from keepstep.rank.loops import surroundings
 from keepstep.run import Run
 from keepstep.snapshot.tree import StateError
 from keepstep.stages.keys import StageKey, find_stage, stable_words
-from tests.keepstep.frameworks.test_exact_resume import steps
-from tests.keepstep.snapshot.test_elastic import checkpoint
+from tests.keepstep.frameworks.exact_resume import step_lines
+from tests.keepstep.local_runs import note_texts, store_checkpoint
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
 from workers.metrics.history import History
@@ -122,20 +122,16 @@ def restarted(shm: Path, afters: list[int], script: Callable[[Run], Any], **opti
     return [script(start(shm, after, **options)) for after in afters][-1]
 
 
-def said(shm: Path, reason: str) -> str:
-    return "\n".join(text for _, kind, text in notes(shm, ()).values() if kind == reason)
-
-
 def test_the_last_step_of_a_stage_is_kept_between_two_regular_snapshots(shm: Path) -> None:
     assert restarted(shm, [0, 4], lambda run: (add_up(run, [1, 10]), run.job_steps), every=100) == ([3, 30], 6)
-    assert "Stage 2 (" in said(shm, "StageStarted")
-    assert "amount=10) starts after step 3 of the job" in said(shm, "StageStarted")
-    assert not said(shm, "StateChanged") + said(shm, "LoopStartsOver")
+    assert "Stage 2 (" in note_texts(shm, "StageStarted")
+    assert "amount=10) starts after step 3 of the job" in note_texts(shm, "StageStarted")
+    assert not note_texts(shm, "StateChanged") + note_texts(shm, "LoopStartsOver")
 
 
 def test_an_unfinished_stage_that_the_script_leaves_out_is_named(shm: Path) -> None:
     assert restarted(shm, [0, 2], lambda run: add_up(run, [10 if run.steps else 1])) == [30]
-    assert "Stage 1 had not finished at its step 2" in said(shm, "StateChanged")
+    assert "Stage 1 had not finished at its step 2" in note_texts(shm, "StateChanged")
 
 
 @pytest.mark.parametrize(("finished", "total"), [(False, 12), (True, 30)])
@@ -151,8 +147,8 @@ def test_another_command_resumes_only_a_broken_off_stage(shm: Path, monkeypatch:
         return found
 
     assert restarted(shm, [0, 2], script) == total
-    assert ("The command of stage 1" in said(shm, "StateChanged")) is not finished
-    assert "had not finished" not in said(shm, "StateChanged")
+    assert ("The command of stage 1" in note_texts(shm, "StateChanged")) is not finished
+    assert "had not finished" not in note_texts(shm, "StateChanged")
 
 
 def test_steps_after_another_start_need_another_restore(shm: Path) -> None:
@@ -170,7 +166,7 @@ def test_a_name_keeps_a_stage_when_all_else_changes(shm: Path, monkeypatch: pyte
 
 def test_a_finished_stage_that_trains_on_says_so(shm: Path) -> None:
     assert restarted(shm, [0, 6], lambda run: add_up(run, [1, 10], 4 if run.steps else 3)) == [4, 40]
-    assert "had finished at its step 3, but it trains on" in said(shm, "LoopStartsOver")
+    assert "had finished at its step 3, but it trains on" in note_texts(shm, "LoopStartsOver")
 
 
 def test_a_model_that_changes_after_its_stage_does_not_pass_for_its_result(shm: Path) -> None:
@@ -243,8 +239,8 @@ class Seeds:
         for after, kill in zip([None, *kills], [*kills, None], strict=True):
             lines = self.run(f"{args} kill:{kill}" if kill else args, after)
             assert lines.items() <= straight.items()
-            seen += steps(lines)
-        assert seen == list(steps(straight))
+            seen += step_lines(lines)
+        assert seen == list(step_lines(straight))
         assert list(lines)[-1] == list(straight)[-1]
 
 
@@ -280,11 +276,11 @@ def test_ranks_agree_on_the_last_snapshot_if_only_one_changes_its_model(seeds: S
 def test_a_checkpoint_has_the_finished_stages_too(seeds: Seeds, ranks: int, tmp_path_factory: pytest.TempPathFactory) -> None:
     straight = seeds.run("1,2,3")
     seeds.run("1,2,3 kill:10")
-    url = checkpoint(seeds.shm, tmp_path_factory.mktemp("storage"), 10, 2)
+    url = store_checkpoint(seeds.shm, tmp_path_factory.mktemp("storage"), 10, 2)
     for file in (*seeds.shm.glob("snap-*"), *seeds.out.iterdir()):
         file.unlink()
     assert stage(url, seeds.shm, "staged", list(range(ranks)), ranks) is None
     lines = seeds.run("1,2,3 unstage", {"step": 10, "source": "storage", "staged": "staged"}, ranks)
     assert not [*seeds.shm.glob("held-*")]
-    assert list(steps(lines)) == list(steps(straight))[10:]
+    assert list(step_lines(lines)) == list(step_lines(straight))[10:]
     assert [lines[f"weights{seed}="] == straight[f"weights{seed}="] for seed in (1, 2, 3)] == [True, True, ranks == 2]

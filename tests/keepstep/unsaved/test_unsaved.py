@@ -15,7 +15,7 @@ import torch
 from keepstep.protocol.notes import notes
 from keepstep.unsaved import walk
 from keepstep.unsaved.script import Script
-from tests.keepstep.frameworks.test_changing_parts import torch_run
+from tests.keepstep.frameworks.torch_runs import torch_run
 
 TEMPLATE = """
 import copy, itertools, logging, random, time, types

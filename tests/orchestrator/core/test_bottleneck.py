@@ -7,17 +7,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import StepTimes
-from orchestrator.core.bottleneck import Bottleneck, find_bottleneck
-from orchestrator.core.model import Attempt
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import AttemptState
-from workers.contract.messages import RankReport, RankState
-
-
-def judge(*times: StepTimes | None, framework: str = "pytorch") -> Bottleneck:
-    ranks = tuple(RankReport(n, n, "id", 0, 0, 1, RankState.RUNNING, node_name=f"gpu-{n}", recent_times=t) for n, t in enumerate(times))
-    spec = JobSpec.model_validate({"name": "job", "framework": framework, "command": ("python", "train.py")})
-    return find_bottleneck(Attempt("job", 1, AttemptState.ACTIVE, (), 1, 0, 1, 0.0, ranks=ranks), spec)
+from tests.orchestrator.bottlenecks import bottleneck_for
 
 
 def rank(data: float | None = 0, waits: float | None = 0, **others: Any) -> StepTimes:
@@ -56,6 +46,6 @@ CASES = {
 
 @pytest.mark.parametrize(("times", "kind", "words"), CASES.values(), ids=CASES)
 def test_verdict(times: list[StepTimes | None], kind: str, words: str) -> None:
-    found = judge(*times)
+    found = bottleneck_for(*times)
     assert found.kind == kind
     assert words in f"{found.message} {found.next_step}"

@@ -9,7 +9,7 @@ import random
 import shutil
 import threading
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -17,45 +17,16 @@ import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.rank.mask import Mask
-from keepstep.rank.metric_buffer import CAPACITY, MAX_NAMES, MetricBuffer
-from tests.keepstep.snapshot.test_s3 import url as url  # a fixture
+from keepstep.rank.metric_buffer import CAPACITY, MAX_NAMES
+from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
+from tests.workers.metrics.recording import Node
+from tests.workers.metrics.recording import node as node  # a fixture
 from workers.metrics import history, recorder
 from workers.metrics.history import History
-from workers.metrics.recorder import MetricRecorder
 from workers.metrics.segment import Damaged, decode
 from workers.metrics.series import COUNT, MAX, MEAN, MIN, STEP, Series, coarsen, from_values, level_for
 
 NAN = math.nan
-
-
-class Node:
-    """Rank 0 and its agent."""
-
-    def __init__(self, shm: Path, storage: str, attempt: int = 1) -> None:
-        shm.mkdir()
-        self.shm, self.storage, self.attempt, self.warnings = shm, storage, attempt, set[str]()
-        self.restart_agent()
-        self.restart_rank(1)
-
-    def restart_agent(self) -> None:
-        self.recorder = MetricRecorder(self.shm, self.storage, self.attempt, Mask(["hunter2hunter2"]).text)
-
-    def restart_rank(self, generation: int) -> None:
-        self.buffer = MetricBuffer(self.shm, generation, lambda key, _: self.warnings.add(key))
-
-    def train(self, steps: Iterable[int], metrics: Callable[[int], dict[str, float]] = lambda step: {"loss": step}) -> None:
-        for step in steps:
-            self.buffer.append(step, 1e9 + step / 4, metrics(step))
-
-    def read(self, first: int = 0, last: int = MAX_STEP, points: int = 10_000) -> dict[str, Series]:
-        self.recorder.flush()
-        return History(self.storage).overview((), first, last, points)
-
-
-@pytest.fixture
-def node(tmp_path: Path) -> Node:
-    return Node(tmp_path / "shm", str(tmp_path / "job"))
 
 
 def series_of(values: dict[int, float]) -> Series:
@@ -106,8 +77,8 @@ def test_a_rollback_removes_steps_before_the_next_value_arrives(node: Node) -> N
     assert node.read()["loss"][:, STEP].tolist() == [1, 2]
 
 
-def test_a_stale_attempt_changes_nothing_in_an_object_store(tmp_path: Path, url: str) -> None:
-    old, new = Node(tmp_path / "old", url), Node(tmp_path / "new", url, attempt=2)
+def test_a_stale_attempt_changes_nothing_in_an_object_store(tmp_path: Path, s3_url: str) -> None:
+    old, new = Node(tmp_path / "old", s3_url), Node(tmp_path / "new", s3_url, attempt=2)
     old.restart_rank(7)  # the server did not see this generation, so the next attempt has a lower one
     old.train([1])
     old.read()

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.workers.make import spec
-from tests.workers.metrics.test_history import Node
-from tests.workers.metrics.test_history import node as node  # a fixture
+from tests.workers.metrics.recording import Node
+from tests.workers.metrics.recording import node as node  # a fixture
 
 
 def loss(step: int) -> float:

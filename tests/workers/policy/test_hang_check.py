@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.workers.make import GENERATION, NOW, STOP, TRAINS, look, rank, ranks_seen, spec, status
-from tests.workers.policy.test_hangs import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
+from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
 from workers.contract.agent_messages import RankStacks, WaitsFor
 from workers.policy.actions import TakeStacks
 from workers.policy.group import REPEAT_S, Group, Observation, Stage

@@ -9,6 +9,7 @@ import pytest
 
 from keepstep.protocol.report import RankPhase
 from tests.workers.make import NOW, ended, rank, spec, stacks
+from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
 from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.hangs import (
@@ -25,10 +26,7 @@ from workers.policy.hangs import (
 
 SILENT = Silence(12.3, NOW - 12, 10.0, "timeouts.hang_s")
 UNKNOWN, INFRASTRUCTURE = FailureClass.UNKNOWN, FailureClass.INFRASTRUCTURE
-REDUCE = ("all_reduce (torch/distributed/distributed_c10d.py:3252)", "wrapper (torch/distributed/c10d_logger.py:83)", "main (train.py:20)")
 BACKWARD = ("_engine_run_backward (torch/autograd/graph.py:979)", "backward (torch/_tensor.py:623)", "main (train.py:18)")
-BARRIER = ("barrier (torch/distributed/distributed_c10d.py:5356)", "main (train.py:30)")
-SLEEPS = ("stuck (train.py:7)", "main (train.py:19)")
 IN_BACKWARD = ("backward (layers.py:40)", *BACKWARD)
 LOADER = (
     "select (selectors.py:415)",
@@ -188,17 +186,8 @@ def test_stacks_are_kept_within_limits_the_blamed_first() -> None:
     assert sum(map(len, kept.values())) == TEXT_OF_ALL
 
 
-def still(number: int, frames: tuple[str, ...], waits_for: WaitsFor = WaitsFor.LOCK, **changes: Any) -> RankStacks:
-    """A rank whose processes did not run while they were watched."""
-    place = next((f for f in frames if "train.py" in f), None)
-    own = ProcessStack(100 + number, "S", frames, place, works=False, waits_for=waits_for)
-    found = RankStacks(number, own, changes.pop("children", ()), "\n".join(frames), changes.pop("pending", None))
-    return replace(found, own=replace(own, **changes))
-
-
 QUIET_CHILD = replace(IDLE_CHILD, works=False, waits_for=WaitsFor.SOMETHING)
 STUCK_CHILD = replace(BUSY_CHILD, frames=("acquire (logging/__init__.py:927)", *BUSY_CHILD.frames), works=False, waits_for=WaitsFor.LOCK)
-ON_A_LOCK = ("wait (threading.py:324)", "save (train.py:7)", "main (train.py:19)")
 FORWARD = ("forward (train.py:7)", "_call_impl (torch/nn/modules/module.py:1773)", "forward (torch/nn/parallel/distributed.py:1661)")
 CHECKPOINT = ("_write_files (torch/distributed/checkpoint/filesystem.py:400)", "main (train.py:19)")
 

@@ -1,0 +1,17 @@
+"""Texts that are hard to pass on or to show safely."""
+
+from __future__ import annotations
+
+import unicodedata
+
+ARGV = ["python", "show.py", "a b", "{'k':{'n':1}}", "", "--x=$HOME", "é\n", "*", '"', "\\", "训练🚀", "\u2028"]
+HOSTILE = '"><img src=x onerror=alert(1)>'
+PROSE = (
+    "rank 1 was ended by SIGKILL; see `keepstep logs JOB --rank 1` and the folder /mnt/storage/jobs/of/a/team/with/long/names for all of it"
+)
+TITLE, PASTE, MARK = "\x1b]0;owned\x07", "\x1b]52;c;cm0gLXJm\x1b\\", "\u202e"
+EVIL = f"{TITLE}{PASTE}{MARK}\x1b[2J\x9b31m\x7f\r\u200b\u2028 says a job"
+
+
+def control_characters(text: str) -> set[str]:
+    return {c for c in text if c not in "\n\t" and unicodedata.category(c) in ("Cc", "Cf", "Zl", "Zp")}

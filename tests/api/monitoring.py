@@ -1,0 +1,43 @@
+"""Scrapes the server's metrics and receives its webhooks."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from typing import Any
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.api.conftest import Running
+
+
+def scrape(server: Running) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
+    answer = server.http.get("/metrics")
+    assert answer.status_code == 200, answer.text
+    assert answer.headers["Content-Type"].startswith("text/plain")
+    families = text_string_to_metric_families(answer.text)
+    return {(sample.name, tuple(sorted(sample.labels.items()))): sample.value for family in families for sample in family.samples}
+
+
+class Receiver(HTTPServer):
+    status = 200
+    received: list[dict[str, Any]]
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self) -> None:
+        self.server.received.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+        self.send_response_only(self.server.status)
+        self.end_headers()
+
+
+@pytest.fixture(scope="module")
+def receiver() -> Iterator[Receiver]:
+    with Receiver(("127.0.0.1", 0), Handler) as receiver:
+        receiver.received = []
+        threading.Thread(target=receiver.serve_forever, args=(0.02,)).start()
+        yield receiver
+        receiver.shutdown()

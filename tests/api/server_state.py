@@ -1,0 +1,51 @@
+"""Gives a server without a cluster the checkpoints, prices and job states that a test needs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from orchestrator.core.actions import JobStep
+from orchestrator.core.ledger.prices import Price
+from orchestrator.jobs.costs import Costs
+from tests.api.conftest import Running
+from workers.checkpoint.writer import commit, write_share
+from workers.contract.messages import CheckpointRecord
+
+
+@pytest.fixture
+def job(server: Running) -> tuple[str, list[CheckpointRecord]]:
+    """A job with checkpoints of steps 10 and 20."""
+    job_id = server.submit()["id"]
+    return job_id, store_checkpoints(server, job_id, [10, 20], 70_000)
+
+
+def store_checkpoints(server: Running, job_id: str, steps: list[int], numbers: int) -> list[CheckpointRecord]:
+    """Checkpoints of ``steps`` with so many numbers of 8 bytes each."""
+    shm, storage = server.state_dir / "shm", str(server.state_dir / "storage" / "jobs" / job_id)
+    shm.mkdir()
+    writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
+    records = []
+    for step in steps:
+        writer.write(step, {"w": np.arange(numbers) + step}, {"parts": {"lr": 0.5}}, pin=False)
+        share = write_share(shm, storage, step, 1, 0, 0, 1, [0])
+        records.append(commit(storage, job_id, 1, 0, step, 1, [share], 1.0, 2.0 + step))
+    known = server.control.store.job(job_id)
+    assert known is not None
+    server.control.store.save_step(
+        JobStep(replace(known, message="trains"), None, checkpoints=tuple(records)), server.control.leadership.require()
+    )
+    return records
+
+
+def set_prices(server: Running, *prices: Price) -> None:
+    vars(server.control)["costs"] = Costs(server.control.store, server.control.clock, prices)
+
+
+def change_job(server: Running, job_id: str, **facts: Any) -> None:
+    control = server.control
+    control.store.save_step(JobStep(replace(control.service.job(job_id), **facts), None), control.leadership.require())

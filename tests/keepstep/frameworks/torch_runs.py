@@ -1,0 +1,19 @@
+"""Makes a ``Run`` with the PyTorch adapter in the test's own process."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from keepstep.frameworks.pytorch.adapter import Torch
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
+from keepstep.run import Run
+
+
+def torch_run(shm: Path, restored: int | None = None) -> Run:
+    StatusPage.create(shm / "board-0", 0, 0)
+    variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"}
+    if restored:
+        variables["KEEPSTEP_RESTORE"] = f'{{"step": {restored}, "source": "memory", "staged": null}}'
+    environment = read_environment(variables)
+    return Run(environment, Torch(environment.place, launched=False))

@@ -1,0 +1,33 @@
+"""Makes a ``Run`` in the test's own process, and reads or stores what runs leave in shared memory."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from keepstep.frameworks.plain import Plain
+from keepstep.protocol.notes import notes
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
+from keepstep.run import Run
+from workers.checkpoint.writer import commit, write_share
+
+
+def plain_run(shm: Path | None, **variables: str) -> Run:
+    if shm is not None:
+        StatusPage.create(shm / "board-0", 0, 0)
+        variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"} | variables
+    return Run(read_environment(variables), Plain())
+
+
+def resumed_run(shm: Path, step: int) -> Run:
+    return plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": step, "source": "memory", "staged": None}))
+
+
+def note_texts(shm: Path, reason: str) -> str:
+    return "\n".join(text for _, kind, text in notes(shm, ()).values() if kind == reason)
+
+
+def store_checkpoint(shm: Path, storage: Path, step: int, ranks: int) -> str:
+    share = write_share(shm, str(storage), step, 1, 0, 0, 1, list(range(ranks)))
+    return commit(str(storage), "job", 1, 0, step, ranks, [share], 0.0, 1.0).url

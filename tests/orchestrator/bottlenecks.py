@@ -1,0 +1,16 @@
+"""Finds the bottleneck of a job from the step times of its ranks."""
+
+from __future__ import annotations
+
+from keepstep.protocol.report import StepTimes
+from orchestrator.core.bottleneck import Bottleneck, find_bottleneck
+from orchestrator.core.model import Attempt
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.states import AttemptState
+from workers.contract.messages import RankReport, RankState
+
+
+def bottleneck_for(*times: StepTimes | None, framework: str = "pytorch") -> Bottleneck:
+    ranks = tuple(RankReport(n, n, "id", 0, 0, 1, RankState.RUNNING, node_name=f"gpu-{n}", recent_times=t) for n, t in enumerate(times))
+    spec = JobSpec.model_validate({"name": "job", "framework": framework, "command": ("python", "train.py")})
+    return find_bottleneck(Attempt("job", 1, AttemptState.ACTIVE, (), 1, 0, 1, 0.0, ranks=ranks), spec)
