@@ -62,28 +62,28 @@ class Life:
     def check(self) -> None:
         """Check that the server's final record matches the job's own notes."""
         job, notes, incidents = self.job.get(), self.notes, self.job.items("incidents")
-        told = f"{job} {notes} {incidents} {self.job.items('events')}"
-        assert not [note for note in notes if note["what"] == "beside another"], told
+        details = f"{job} {notes} {incidents} {self.job.items('events')}"
+        assert not [note for note in notes if note["what"] == "beside another"], details
         began = [note["generation"] for note in notes if note["what"] == "began"]
-        assert len(began) == len(set(began)), told
+        assert len(began) == len(set(began)), details
         ends = [note["at"] for note in notes if note["what"] == "ended"]
         if self.cancelled:
-            assert job["state"] == "CANCELLED" or (job["state"] == "SUCCEEDED" and ends), told
+            assert job["state"] == "CANCELLED" or (job["state"] == "SUCCEEDED" and ends), details
         else:
-            assert job["state"] == {"succeeds": "SUCCEEDED", "fails": "FAILED"}[self.kind], told
-            assert 1 <= len(ends) <= job["attempt"] <= 1 + self.suspended, told
-            assert job["started_at"] is None or job["started_at"] <= job["ended_at"], told  # None: it ended before it was seen to train
-            assert job["generation"] == len(self.killed) or self.suspended, told
-            assert -0.5 < seconds(job["ended_at"]) - ends[-1] < FOUND_S, told
+            assert job["state"] == {"succeeds": "SUCCEEDED", "fails": "FAILED"}[self.kind], details
+            assert 1 <= len(ends) <= job["attempt"] <= 1 + self.suspended, details
+            assert job["started_at"] is None or job["started_at"] <= job["ended_at"], details  # None: it ended before it was seen to train
+            assert job["generation"] == len(self.killed) or self.suspended, details
+            assert -0.5 < seconds(job["ended_at"]) - ends[-1] < FOUND_S, details
         if job["state"] == "FAILED":
-            assert (job["reason"], incidents[-1]["exit_code"]) == ("UserError", 7), told
+            assert (job["reason"], incidents[-1]["exit_code"]) == ("UserError", 7), details
         crashes = [incident for incident in incidents if incident["signal"] == 9]
         if self.cancelled or self.suspended:  # a rank that was to end all the same
-            assert len(crashes) <= len(self.killed), told
+            assert len(crashes) <= len(self.killed), details
         else:
-            assert len(crashes) == len(self.killed), told
+            assert len(crashes) == len(self.killed), details
         reasons = self.job.reasons()
-        assert reasons.count("Submitted") == 1, told
+        assert reasons.count("Submitted") == 1, details
 
 
 class Trial:

@@ -82,9 +82,9 @@ def nodes(cluster: embedded_cluster.Cluster, state_dir: Path) -> Iterator[RayClu
 
 
 def _ask(cluster: embedded_cluster.Cluster, program: str) -> Any:
-    """Run a Ray client in another process and return its variable ``told``. It exits without waiting for Ray's threads."""
+    """Run a Ray client in another process and return its variable ``answer``. It exits without waiting for Ray's threads."""
     before = "import json, os, sys\nfrom orchestrator.adapters.ray import session\nsession.connect(*sys.argv[1:])\nimport ray\n"
-    after = "\nprint(json.dumps(told), flush=True)\nos._exit(0)"
+    after = "\nprint(json.dumps(answer), flush=True)\nos._exit(0)"
     command = [sys.executable, "-c", before + program + after, cluster.address, cluster.token]
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=60, check=True).stdout.splitlines()[-1])
 
@@ -101,18 +101,18 @@ def test_its_nodes_are_as_asked_and_the_head_offers_no_cpus(nodes: RayCluster) -
 
 GROUP = """
 group = ray.util.placement_group([{"CPU": 3, "GPU": 1}], lifetime="detached", name="some")
-told = ray.get(group.ready(), timeout=20) is not None
+answer = ray.get(group.ready(), timeout=20) is not None
 """
 
 
 def test_free_is_what_ray_has_not_given_away(cluster: embedded_cluster.Cluster, nodes: RayCluster) -> None:
     assert _ask(cluster, GROUP)
     assert sorted((node.free_cpus, node.free_gpus) for node in nodes.nodes() if not node.head) == [(1.0, 2.0), (4.0, 3.0)]
-    _ask(cluster, 'told = ray.util.remove_placement_group(ray.util.get_placement_group("some"))')
+    _ask(cluster, 'answer = ray.util.remove_placement_group(ray.util.get_placement_group("some"))')
 
 
 def test_drivers_attach_to_the_head_so_that_a_lost_node_takes_none_along(cluster: embedded_cluster.Cluster, nodes: RayCluster) -> None:
-    assert _ask(cluster, "told = ray.get_runtime_context().get_node_id()") == nodes.nodes()[0].id
+    assert _ask(cluster, "answer = ray.get_runtime_context().get_node_id()") == nodes.nodes()[0].id
 
 
 def test_it_is_found_again_and_not_started_twice(state_dir: Path, cluster: embedded_cluster.Cluster) -> None:
@@ -149,7 +149,7 @@ class Parent:
         child = "import signal, time; signal.signal(15, signal.SIG_IGN); time.sleep(1000)"
         return subprocess.Popen([sys.executable, "-c", child], start_new_session=True).pid
 
-told = ray.get(Parent.options(lifetime="detached", name="parent").remote().start.remote(), timeout=30)
+answer = ray.get(Parent.options(lifetime="detached", name="parent").remote().start.remote(), timeout=30)
 """
 
 
@@ -201,7 +201,7 @@ def test_its_workers_import_nothing_from_the_current_folder_of_a_driver(
     cluster: embedded_cluster.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    path, folder = _ask(cluster, "told = ray.get(ray.remote(lambda: (sys.path, os.getcwd())).remote(), timeout=30)")
+    path, folder = _ask(cluster, "answer = ray.get(ray.remote(lambda: (sys.path, os.getcwd())).remote(), timeout=30)")
     assert {"", ".", str(tmp_path), folder}.isdisjoint(path)
     assert folder == cluster.temp_dir
 

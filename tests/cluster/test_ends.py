@@ -79,10 +79,10 @@ def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer
     (freezer / "cgroup.procs").write_text(str(pid))
     (freezer / "freezer.state").write_text("FROZEN")
     server.post(f"/jobs/{job.id}/cancel", {"force": True})
-    told = wait_for("it is told", lambda: (now := job.get())["reason"] == "NotRemoved" and now, 120)
-    assert told["state"] == "CANCELLING"
-    assert f"processes [{pid}] on node" in told["message"]
-    assert "hang in the kernel after SIGKILL" in told["message"]
+    stuck = wait_for("the job reports it", lambda: (now := job.get())["reason"] == "NotRemoved" and now, 120)
+    assert stuck["state"] == "CANCELLING"
+    assert f"processes [{pid}] on node" in stuck["message"]
+    assert "hang in the kernel after SIGKILL" in stuck["message"]
     assert job.wait(120)["state"] == "CANCELLED"
     assert psutil.pid_exists(pid)
     (freezer / "freezer.state").write_text("THAWED")

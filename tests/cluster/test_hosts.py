@@ -171,8 +171,8 @@ def test_jobs_on_a_lost_machine_are_placed_again_or_cancelled_only_when_their_ra
     for number in machines:
         hosts.cut(number)
     assert server.post(f"/jobs/{cancelled.id}/cancel", {"grace_s": 0}).status_code == 200
-    told = wait_for("the loss is told", lambda: (now := job.get())["state"] != "RUNNING" and now, 30)
-    assert (told["state"], told["attempt"]) == ("RECOVERING", 1)
+    changed = wait_for("the loss is reported", lambda: (now := job.get())["state"] != "RUNNING" and now, 30)
+    assert (changed["state"], changed["attempt"]) == ("RECOVERING", 1)
 
     def both_are_given_up() -> bool:
         over = {job: job.get()["attempt"] == 2, cancelled: cancelled.get()["state"] == "CANCELLED"}

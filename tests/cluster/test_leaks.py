@@ -101,15 +101,15 @@ def test_submits_kills_and_cancels_at_any_moment_leave_nothing(server: Server, s
 
     def one(number: int) -> tuple[str, Job]:
         rng = random.Random(f"{SEED}.{number}")
-        told, job = (submit_and_cancel if order[number] == "submit" else kill_and_cancel)(server, rng)
-        return f"{job.id} ({SEED}.{number}: {told})", job
+        label, job = (submit_and_cancel if order[number] == "submit" else kill_and_cancel)(server, rng)
+        return f"{job.id} ({SEED}.{number}: {label})", job
 
     with ThreadPoolExecutor(AT_ONCE) as pool:
         handled = list(pool.map(one, range(len(order))))
-    for told, job in handled:
+    for label, job in handled:
         ended = job.wait(60)
-        assert ended["state"] == "CANCELLED", (told, ended)
-        assert job.items("attempts")[-1:] == [] or job.items("attempts")[-1]["state"] == "ENDED", told
+        assert ended["state"] == "CANCELLED", (label, ended)
+        assert job.items("attempts")[-1:] == [] or job.items("attempts")[-1]["state"] == "ENDED", label
     cluster_id = json.loads((server.state_dir / "cluster.json").read_text())["id"]
     wait_for("no process and no file is left", lambda: not traces(cluster_id), 10)
     after = ray_view(server.state_dir / "cluster.json")

@@ -30,7 +30,7 @@ def unix(at: str) -> float:
     return datetime.fromisoformat(at).timestamp()
 
 
-def assert_told(server: Server, job: Job) -> None:
+def assert_unavailable(server: Server, job: Job) -> None:
     """Reads and writes are refused alike, in words that help; the server itself lives."""
     for answer in (server.http.get(f"/api/v1/jobs/{job.id}"), server.post(f"/jobs/{job.id}/cancel")):
         assert (answer.status_code, answer.headers["content-type"]) == (503, "application/problem+json"), answer.text
@@ -61,7 +61,7 @@ def test_jobs_outlive_their_database_and_the_record_is_whole(own_server: Server,
         killed_at = kill(victim)
         (ends.home / "work" / "enough").touch()
         if outage_s > 1:
-            assert_told(own_server, trains)
+            assert_unavailable(own_server, trains)
             wait_for("the killed rank trains again", lambda: len(trains.noted(1)) > before + 10, 20)
             wait_for("the other job has ended", lambda: not ends.processes() or "finished" in ends.log(1), 20)
         while time.time() < stopped_at + outage_s:
@@ -118,7 +118,7 @@ def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server, 
         kill(victim)
         before = len(job.noted(1))
         wait_for("the killed rank trains again", lambda: len(job.noted(1)) > before + 10, 20)
-        wait_for("it is told", lambda: job.get()["reason"] == "Unreachable", 25)
+        wait_for("the job reports it", lambda: job.get()["reason"] == "Unreachable", 25)
         goes_on(job, blind_at + seconds)
         assert (job.get()["unreachable_since"] is None) is replaced
         assert process.is_running() is not replaced

@@ -108,8 +108,8 @@ def test_drills_inject_real_faults_and_the_job_recovers(server: Server) -> None:
         if "MemoryError instead" in answer.text:  # no small cgroup can be made here
             expected[fault] = ("exception", None, 1, 1, "out_of_memory")
         incident = job.recovered(count)
-        told = tuple(incident[name] for name in ("cause", "signal", "exit_code", "blamed_rank", "class"))
-        assert (told, incident["drill"]) == (expected[fault], fault)
+        reported = tuple(incident[name] for name in ("cause", "signal", "exit_code", "blamed_rank", "class"))
+        assert (reported, incident["drill"]) == (expected[fault], fault)
     job.let_finish()
     ended = job.wait()
     assert (ended["state"], ended["attempt"], ended["generation"]) == ("SUCCEEDED", 1, len(expected))

@@ -78,11 +78,11 @@ def test_server_stops_and_comes_back_while_a_job_goes_on_and_down_leaves_nothing
     lines = [follower.stdout.readline() for _ in range(3)]
 
     first.send_signal(signal.SIGINT)
-    _, told = first.communicate(timeout=30)
+    _, stderr = first.communicate(timeout=30)
     assert first.returncode == 0
-    assert "Jobs keep running" in told
-    assert "Traceback" not in told
-    assert "SIG" not in told
+    assert "Jobs keep running" in stderr
+    assert "Traceback" not in stderr
+    assert "SIG" not in stderr
     assert "no server runs" in keepstep(environment, "ls").stderr
 
     wrong = keepstep(environment, "up", "--port", "0", "--nodes", "3")

@@ -304,7 +304,7 @@ def test_a_torch_step_that_never_ended_is_not_kept(shm: Path, end: str) -> None:
 
     model = torch.nn.Linear(1, 1)
     optimizer, loader = torch.optim.SGD(model.parameters(), 0.1), StatefulDataLoader(range(9))
-    for told in ("", end):
+    for last_line in ("", end):
         StatusPage.create(shm / "board-0", 0, 0)
         variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "2"}
         environment = read_environment(variables)
@@ -315,9 +315,9 @@ def test_a_torch_step_that_never_ended_is_not_kept(shm: Path, end: str) -> None:
             next(batches)
             optimizer.step()
             run.step()
-        exec(told, {"optimizer": optimizer, "loader": batches})
+        exec(last_line, {"optimizer": optimizer, "loader": batches})
         run._session.finish()
-        assert kept(shm) == (2 if told else 3)
+        assert kept(shm) == (2 if last_line else 3)
 
 
 FORKS = """

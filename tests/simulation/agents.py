@@ -110,8 +110,8 @@ class SimAgent:
     unfetched: dict[int, str] = field(default_factory=dict)
     staged: dict[str, CheckpointProblem | None] = field(default_factory=dict)
     stacks_of: float | None = None  # the request for stacks that it has answered
-    told: AgentStatus | None = None  # what it said last
-    told_at: float | None = None
+    last_status: AgentStatus | None = None
+    last_status_at: float | None = None
 
     @property
     def answers(self) -> bool:
@@ -202,11 +202,13 @@ class SimAgent:
 
     def seen(self, now: float) -> AgentSeen:
         if self.answers:
-            self.told, self.told_at = self._status(now), now
+            self.last_status, self.last_status_at = self._status(now), now
         missing_since = (self.unreachable_since or self.unplugged_since) if self.made_at is None else now
         unplugged, ranks_ended_by = self.unplugged_since is not None, self.ranks_ended_by or (now if self.released else None)
         died = self.back_at is not None and not unplugged
-        return AgentSeen(self.index, self.told, missing_since, died, ranks_ended_by is not None, unplugged, self.told_at, ranks_ended_by)
+        return AgentSeen(
+            self.index, self.last_status, missing_since, died, ranks_ended_by is not None, unplugged, self.last_status_at, ranks_ended_by
+        )
 
     def may_launch(self, generation: int, now: float) -> bool:
         return generation > max(self.generation, self.fenced) and now >= self.ready_at and not self.living

@@ -55,12 +55,12 @@ class CheckedStore:
             raise Violation(f"a suspended job has no group: {self._left_of(job.id)} exists")
         recorded = max((c.step for c in self._store.checkpoints(job.id, 200, None)[0]), default=None)
         if recorded != job.checkpoint_step:
-            raise Violation(f"a checkpoint that is told is recorded: {job.checkpoint_step}, and {recorded} is")
+            raise Violation(f"a reported checkpoint is recorded: {job.checkpoint_step} is reported, {recorded} is recorded")
         stored = recorded if recorded is not None or job.origin is None else job.origin.step  # that of the job which it retries
         behind = (job.best_step or 0) - (stored or 0)
-        told = "behind its last one" if stored else "will repeat its"
-        if behind > 0 and job.attempt and told not in job.message:
-            raise Violation(f"steps that a suspension costs are told: {behind} behind, and {job.message!r}")
+        expected = "behind its last one" if stored else "will repeat its"
+        if behind > 0 and job.attempt and expected not in job.message:
+            raise Violation(f"a suspended job says how many steps it loses: {behind} behind, and {job.message!r}")
 
     def _check_fence(self, fence: int, save: Callable[[], Any]) -> Any:
         """The newest fence is read beside the code that is tested."""
@@ -131,7 +131,7 @@ def check_attempt(job: Job, known: dict[int, Attempt], after: Attempt) -> None:
         if len(spent) > restart.max_infrastructure:
             raise Violation(f"budgets hold: {len(spent)} failures, and attempt {after.number} is made")
         if job.desired is not Desired.RUN:
-            raise Violation("no attempt is made of a job that shall not run")
+            raise Violation("a cancelled or suspended job gets no new attempt")
     elif before.state != after.state and after.state not in ATTEMPT_TRANSITIONS[before.state]:
         raise Violation(f"attempt transitions only from the table: {before.state} -> {after.state}")
 

@@ -262,7 +262,7 @@ class Run:
         except Crash:
             self.servers[which] = self.new_server(which)
         if loop.errors:
-            raise Violation("no error that nobody foresaw")
+            raise Violation("the loop raises no unexpected error")
 
     # checks
 
@@ -284,16 +284,16 @@ class Run:
         begun = self.clock.now()
         until, cancelled_until, suspended_until = begun + CALM_S, begun + CANCEL_S, begun + SUSPEND_S
         while (unfinished := self.unfinished()) or self.cluster.groups or self.cluster.late:
-            told = [f"{job.id} {job.state}/{job.reason}: {job.message}" for job in unfinished]
+            states = [f"{job.id} {job.state}/{job.reason}: {job.message}" for job in unfinished]
             if self.clock.now() > until:
-                raise Violation(f"every job ends, and no group is left: {told} {sorted(self.cluster.groups)}")
+                raise Violation(f"every job ends, and no group is left: {states} {sorted(self.cluster.groups)}")
             if self.clock.now() > cancelled_until and any(job.desired is Desired.CANCEL for job in unfinished):
-                raise Violation(f"a cancelled job ends soon: {told}")
+                raise Violation(f"a cancelled job ends soon: {states}")
             for job in unfinished:
                 if job.state is JobState.SUSPENDED and job.desired is Desired.SUSPEND:
                     self.service.resume(job.id)
                 elif job.desired is Desired.SUSPEND and self.clock.now() > suspended_until:
-                    raise Violation(f"a job that shall be suspended is so soon: {told}")
+                    raise Violation(f"a job stops soon after a suspend: {states}")
             self.clock.at += self.dice.between(2, 12)
             self.cluster.advance()
             self.turn()

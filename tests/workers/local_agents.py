@@ -105,16 +105,16 @@ class Led:
         """``look``: checkpoints are made meanwhile, as while a group trains."""
         deadline = time.monotonic() + within
         while not holds():
-            assert time.monotonic() < deadline, f"{self.told()} {[a.status() for a in self.agents]}"
+            assert time.monotonic() < deadline, f"{self.events()} {[a.status() for a in self.agents]}"
             if look:
                 await self.look()
             await asyncio.sleep(0.01)
 
-    def told(self) -> list[tuple[str, str]]:
+    def events(self) -> list[tuple[str, str]]:
         return [(e.reason, e.message) for e in self.group.events]
 
     def heard(self, reason: str, part: str = "") -> list[str]:
-        return [message for told, message in self.told() if told == reason and part in message]
+        return [message for found, message in self.events() if found == reason and part in message]
 
     async def launch(self, restore: RestoreOrder = NOTHING) -> None:
         await self.until(lambda: all(a.ranks.ready for a in self.agents))

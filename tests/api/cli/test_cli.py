@@ -218,9 +218,9 @@ def test_names_that_occur_twice_in_a_file(tmp_path: Path, text: str, fields: lis
 def test_errors_say_what_to_do(server: Running, tmp_path: Path) -> None:
     assert "no job has the id or name 'nobody'" in keepstep("get", "nobody").stderr
     assert "that is not this server's token" in keepstep("ls", KEEPSTEP_TOKEN="wrong-token-of-some-length").stderr
-    for verb, nobody in (("get", ""), ("logs", "."), ("cancel", ".."), ("delete", ""), ("events", ".")):
-        done = keepstep(verb, nobody)
-        assert (done.returncode, done.stderr) == (2, f"error: no job has the id or name {nobody!r}; `keepstep ls` lists them\n")
+    for verb, name in (("get", ""), ("logs", "."), ("cancel", ".."), ("delete", ""), ("events", ".")):
+        done = keepstep(verb, name)
+        assert (done.returncode, done.stderr) == (2, f"error: no job has the id or name {name!r}; `keepstep ls` lists them\n")
     down = keepstep("ls", KEEPSTEP_SERVER="http://127.0.0.1:9")
     assert (down.returncode, "keepstep up" in down.stderr) == (2, True)
     assert "cluster" in keepstep("nodes").stderr or "ray" in keepstep("nodes").stderr

@@ -1,7 +1,7 @@
 """A load generator: many clients send the request on stdin at once for a few seconds, then count their responses.
 
 ``python crowd.py PORT CLIENTS SECONDS MANNER``. A client ``reads`` its answer and asks again; ``leaves`` after its first bytes and comes
-back; or ``stays`` without reading more of it.
+back; or ``stays`` without reading more.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ def fill(server: Running, cluster: SimCluster) -> list[str]:
         job = server.control.store.job(job_id)
         assert job is not None
         known = replace(
-            job, state=state, reason="Told", attempt=2, generation=3, step=STEP, best_step=18,
+            job, state=state, reason="AnyReason", attempt=2, generation=3, step=STEP, best_step=18,
             metrics={"loss": float("nan")}, started_at=T0,
             unreachable_since=T0, open_incidents=(incident(job),), ended_at=T0 if state.final else None,
         )  # fmt: skip

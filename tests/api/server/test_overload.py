@@ -122,7 +122,7 @@ KINDS: dict[str, tuple[str, Callable[[Target], bytes]]] = {
     "odd event ids": ("reads", get("JOB/logs", Last_Event_ID="a1.g1:" + "1=a.1234567" * 1000 + "!")),
     "histories": ("reads", get("JOB/events", Accept="text/event-stream")),
     "downloads that are broken off": ("leaves", get(f"JOB/checkpoints/{STEP}/download")),
-    "downloads that nobody reads": ("stays", get(f"JOB/checkpoints/{STEP}/download")),
+    "unread downloads": ("stays", get(f"JOB/checkpoints/{STEP}/download")),
     "bombs": ("leaves", bomb),
     "silence": ("stays", lambda to: b""),
     "half requests": ("stays", lambda to: b"GET / HTTP/1.1\r\nHost: "),

@@ -13,8 +13,8 @@ alone = open(f"alone-{rank}", "w")  # noqa: SIM115 - locked until the process en
 
 def note(what: str) -> None:
     with open(f"lives-{rank}", "a") as file:
-        told = {"what": what, "at": time.time(), "pid": os.getpid(), "generation": int(os.environ["KEEPSTEP_GENERATION"])}
-        file.write(json.dumps(told) + "\n")
+        entry = {"what": what, "at": time.time(), "pid": os.getpid(), "generation": int(os.environ["KEEPSTEP_GENERATION"])}
+        file.write(json.dumps(entry) + "\n")
 
 
 try:
@@ -23,7 +23,7 @@ try:
 except BlockingIOError:
     note("beside another")
 enough = pathlib.Path("enough")
-while not enough.exists() or not (told := enough.read_text()):
+while not enough.exists() or not (code := enough.read_text()):
     time.sleep(0.02)
 note("ended")
-raise SystemExit(int(told))
+raise SystemExit(int(code))

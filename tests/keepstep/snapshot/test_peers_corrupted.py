@@ -49,15 +49,15 @@ def test_corrupted_snapshots_and_copies_give_the_newest_state_that_is_left(shm: 
     nodes = two_steps_after_a_memory_checkpoint(shm, 2)
     before = {path: path.read_bytes() for node in nodes for path in node.shm.glob("**/snap-*")}
     headers = {path: read_header(path) for path in before}
-    told = []
+    damage = []
     for _ in range(dice.randint(1, 4)):
         files = sorted(path for path in before if path.exists() and path.stat().st_size)
-        told.append(corrupt(*dice.sample(files, 2), dice))
+        damage.append(corrupt(*dice.sample(files, 2), dice))
     intact = {(h.step, h.rank, path.parent) for path, h in headers.items() if h and path.exists() and path.read_bytes() == before[path]}
     step = run(settle(nodes))
-    assert (step or 0) >= newest_left(nodes, intact), told
+    assert (step or 0) >= newest_left(nodes, intact), damage
     if step is not None:
-        assert step in (41, 42, 43), told
+        assert step in (41, 42, 43), damage
         for node in nodes:
             node.check(step)
 

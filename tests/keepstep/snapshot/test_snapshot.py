@@ -97,7 +97,7 @@ def test_local_ranks_hold_one_replica_together(shm: Path) -> None:
 def test_killed_in_mid_copy(shm: Path) -> None:
     """A real process is killed between the first and the last byte of a slot."""
     writer(shm).write(1, *state(1), pin=False)
-    started, told = os.pipe()
+    started, announce = os.pipe()
     child = os.fork()
     if child == 0:
         snapshots = writer(shm, restored=1)
@@ -105,7 +105,7 @@ def test_killed_in_mid_copy(shm: Path) -> None:
 
         def stuck(self: Copier, arrays: Any) -> Any:
             copy(self, arrays)
-            os.write(told, b"x")
+            os.write(announce, b"x")
             signal.pause()
 
         Copier.copy = stuck  # type: ignore[method-assign]

@@ -18,7 +18,7 @@ RATES = {
     "no table": ([], [CORES], None, ["cpu_hour"]),
     "cores come with GPUs": ([ANY], [SPOT], 2, []),
     "unless they have a price": ([ANY, Price(cpu_hour=0.5)], [SPOT], 6, []),
-    "a core price is no GPU price": ([Price(cpu_hour=0.5)], [SPOT], 4, ["gpu_hour for H100"]),
+    "a core price does not cover GPUs": ([Price(cpu_hour=0.5)], [SPOT], 4, ["gpu_hour for H100"]),
     "more conditions win": ([H100, Price(gpu_hour=9, valid_from="2027-01-01")], [SPOT], 6, []),
     "then the newest": ([Price(gpu_hour=9, valid_from="2027-01-01"), ANY], [SPOT], 18, []),
     "not yet valid": ([ANY, Price(gpu_hour=9, valid_from="2028-01-01")], [SPOT], 2, []),

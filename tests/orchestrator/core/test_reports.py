@@ -24,7 +24,7 @@ from workers.contract.messages import (
 )
 
 
-class Told:
+class TrainingJob:
     """A job that trains, and what its coordinator's reports, each newer than the one before, have saved."""
 
     def __init__(self) -> None:
@@ -50,40 +50,40 @@ def incident(generation: int, recovered_at: float | None = None) -> Incident:
 
 
 def test_checkpoints_of_an_earlier_clock_are_saved_too() -> None:
-    told = Told()
+    training = TrainingJob()
     first, second, third = checkpoint(10, NOW), checkpoint(20, NOW + 9), checkpoint(30, NOW - 3600)
     checks = tuple(CheckpointCheck(c.url, c.committed_at + 1, None) for c in (first, second, third))
-    step = told.report(checkpoints=(first, second), checks=checks[:2])
+    step = training.report(checkpoints=(first, second), checks=checks[:2])
     assert (step.checkpoints, step.checks) == ((first, second), checks[:2])
-    step = told.report(checkpoints=(first, second, third), checks=checks)
+    step = training.report(checkpoints=(first, second, third), checks=checks)
     assert (step.checkpoints, step.checks) == ((third,), checks[2:])
-    step = told.report(checkpoints=(second, third), checks=checks[1:])
+    step = training.report(checkpoints=(second, third), checks=checks[1:])
     assert (step.checkpoints, step.checks) == ((), ())
 
 
 def test_incidents_of_failures_in_a_row_end_when_a_later_generation_trains() -> None:
-    told = Told()
+    training = TrainingJob()
     for generation in (3, 4, 5):
         failed = tuple(incident(g) for g in range(2, generation))
-        told.report(GroupPhase.RECOVERING, generation=generation, incidents=failed)
+        training.report(GroupPhase.RECOVERING, generation=generation, incidents=failed)
     ended = tuple(incident(g, NOW + 3) for g in (2, 3, 4))
-    assert told.report(generation=5, incidents=ended).incidents == ended
-    assert told.report(generation=5, incidents=ended).incidents == ended[2:]
+    assert training.report(generation=5, incidents=ended).incidents == ended
+    assert training.report(generation=5, incidents=ended).incidents == ended[2:]
 
 
 def test_incidents_that_the_server_never_saw_open_end_too() -> None:
-    told = Told()
-    told.job = replace(told.job, generation=2)
+    training = TrainingJob()
+    training.job = replace(training.job, generation=2)
     ended = tuple(incident(g, NOW + 3) for g in (1, 2, 3, 4))
-    assert told.report(generation=5, incidents=ended).incidents == ended
+    assert training.report(generation=5, incidents=ended).incidents == ended
 
 
 def test_events_that_a_coordinator_keeps_no_more_are_counted() -> None:
-    told, term = Told(), 7 * TERM_NUMBERS
+    training, term = TrainingJob(), 7 * TERM_NUMBERS
 
     def report(*numbers: int) -> list[tuple[str, str]]:
         events = tuple(GroupEvent(term + n, NOW, "Recovered", str(n)) for n in numbers)
-        return [(e.reason, e.message) for e in told.report(events=events).events if e.reason in ("Recovered", "RecordIncomplete")]
+        return [(e.reason, e.message) for e in training.report(events=events).events if e.reason in ("Recovered", "RecordIncomplete")]
 
     gone = ("RecordIncomplete", "6 events of attempt 1 are lost: its coordinator keeps only the newest")
     assert report(0, 1) == [("Recovered", "0"), ("Recovered", "1")]
@@ -96,20 +96,20 @@ def test_events_that_a_coordinator_keeps_no_more_are_counted() -> None:
 
 def test_a_job_that_ends_before_anybody_saw_it_train_has_a_start() -> None:
     for outcome, started_at in ((Outcome.FAILED, NOW - 3), (Outcome.SUCCEEDED, NOW - 3), (Outcome.LOST, None)):
-        told = Told()
-        told.job = job(JobState.STARTING, attempt=1)
+        training = TrainingJob()
+        training.job = job(JobState.STARTING, attempt=1)
         ranks = tuple(RankReport(rank, 0, "n1", rank, 0, 7, RankState.EXITED, started_at=NOW - 3 + rank) for rank in range(2))
-        told.report(GroupPhase.STARTING, ranks=ranks)
-        assert told.job.started_at is None
-        told.report(GroupPhase.ENDED, ranks=ranks, outcome=outcome)
-        assert (told.job.started_at, told.attempt.started_at) == (started_at, None)
+        training.report(GroupPhase.STARTING, ranks=ranks)
+        assert training.job.started_at is None
+        training.report(GroupPhase.ENDED, ranks=ranks, outcome=outcome)
+        assert (training.job.started_at, training.attempt.started_at) == (started_at, None)
 
 
 def test_after_a_rollback_the_job_continues_from_the_older_checkpoint() -> None:
     """The coordinator leaves out newer checkpoints that are damaged or have metrics that were not finite."""
-    told = Told()
-    told.report(checkpoint_step=200, best_step=200)
-    told.report(checkpoint_step=120, best_step=200)
-    assert told.job.stored_step == 120
-    told.report(best_step=200)  # a new attempt has committed nothing yet
-    assert told.job.stored_step == 120
+    training = TrainingJob()
+    training.report(checkpoint_step=200, best_step=200)
+    training.report(checkpoint_step=120, best_step=200)
+    assert training.job.stored_step == 120
+    training.report(best_step=200)  # a new attempt has committed nothing yet
+    assert training.job.stored_step == 120

@@ -44,7 +44,7 @@ CASES: list[tuple[str, list[Job], list[NodeRoom] | None, float, dict[str, Any]]]
     ("a small one may pass", [want("a", cpus=4), want("b")], [HALF_FREE], 0, {"a": ROOM, "b": ["n1"]}),
     ("but not for ever", [want("a", cpus=4), want("b")], [HALF_FREE], BACKFILL_S, {"a": ROOM, "b": ROOM}),
     ("but where the other could never", [want("a", cpus=4), want("b")], [HALF_FREE, room("n2", 2)], BACKFILL_S, {"a": ROOM, "b": ["n2"]}),
-    ("one that never fits holds up nobody", [want("a", gpus=1), want("b")], ONE, BACKFILL_S, {"a": NODES, "b": ["n1"]}),
+    ("one that never fits blocks no other job", [want("a", gpus=1), want("b")], ONE, BACKFILL_S, {"a": NODES, "b": ["n1"]}),
     ("no node at all", [want("a")], [], 0, {"a": NODES}),
     ("Ray does not answer", [want("a")], None, 0, {"a": "Unreachable"}),
     ("fractions of a core add up", TENTHS, [room("n1", 1)], 0, {c: ["n1"] for c in "abcdefghij"}),

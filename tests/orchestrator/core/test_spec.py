@@ -13,8 +13,8 @@ from orchestrator.core.spec_errors import problems
 BASE: dict[str, Any] = {"name": "a", "framework": "pytorch", "command": ["python", "train.py"]}
 
 
-def told(**changes: Any) -> dict[str, str]:
-    """field -> message for a spec that is refused."""
+def errors_for(**changes: Any) -> dict[str, str]:
+    """Return the message for each field of a spec that is refused."""
     with pytest.raises(ValidationError) as caught:
         JobSpec.model_validate({**BASE, **changes})
     found = problems(caught.value)
@@ -52,7 +52,7 @@ def test_a_name_is_kept_exactly(name: str) -> None:
     ],
 )
 def test_a_name_that_cannot_be_used(name: object, says: str) -> None:
-    assert says in told(name=name)["name"]
+    assert says in errors_for(name=name)["name"]
 
 
 ARGV = ["python", "show.py", "a b", "{'k':{'n':1}}", "", "--x=$HOME", "é\n", "*", '"', "\\", "\u202e"]
@@ -78,7 +78,7 @@ def test_a_command_is_kept_byte_for_byte() -> None:
     ],
 )
 def test_a_command_that_cannot_be_run(command: object, field: str, says: str) -> None:
-    assert says in told(command=command)[field]
+    assert says in errors_for(command=command)[field]
 
 
 NONSENSE: list[tuple[str, str, Any]] = [
@@ -123,11 +123,11 @@ NONSENSE: list[tuple[str, str, Any]] = [
 
 @pytest.mark.parametrize(("section", "field", "value"), NONSENSE)
 def test_nonsense_is_named_by_its_field(section: str, field: str, value: object) -> None:
-    assert list(told(**{section: {field: value}})) == [f"{section}.{field}"]
+    assert list(errors_for(**{section: {field: value}})) == [f"{section}.{field}"]
 
 
 def test_every_bad_field_is_reported_once() -> None:
-    found = told(
+    found = errors_for(
         name="", command=[], priority="high", color="red", resources={"nodes": "2", "processes_per_node": 0}, timeouts={"hang_s": "x"}
     )
     assert set(found) == {"name", "command", "priority", "color", "resources.nodes", "resources.processes_per_node", "timeouts.hang_s"}
@@ -136,7 +136,7 @@ def test_every_bad_field_is_reported_once() -> None:
 
 
 def test_too_many_ranks_are_refused_as_impossible() -> None:
-    assert "64000 ranks" in told(resources={"nodes": 1000, "processes_per_node": 64})["resources.processes_per_node"]
+    assert "64000 ranks" in errors_for(resources={"nodes": 1000, "processes_per_node": 64})["resources.processes_per_node"]
 
 
 @pytest.mark.parametrize(
@@ -198,14 +198,14 @@ WITH_SECRETS = [
     ],
 )
 def test_what_cannot_be_run_says_what_can(changes: dict[str, Any], field: str, says: str) -> None:
-    found = told(**changes)
+    found = errors_for(**changes)
     assert list(found) == [field]
     assert says in found[field]
 
 
 def test_an_error_repeats_no_secret_of_a_url() -> None:
     for url in WITH_SECRETS:
-        assert "hunter2" not in told(checkpoint={"storage": url})["checkpoint.storage"]
+        assert "hunter2" not in errors_for(checkpoint={"storage": url})["checkpoint.storage"]
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ def test_a_url_with_a_secret_in_the_environment_is_not_shown() -> None:
 
 
 def test_reserved_names_are_reported_along_with_bad_values() -> None:
-    assert sorted(told(env={"A": 1, "RANK": "0", "MASTER_PORT": "1"})) == ["env.A", "env.MASTER_PORT", "env.RANK"]
+    assert sorted(errors_for(env={"A": 1, "RANK": "0", "MASTER_PORT": "1"})) == ["env.A", "env.MASTER_PORT", "env.RANK"]
 
 
 def test_limits_are_in_the_schema() -> None:

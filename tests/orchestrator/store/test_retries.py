@@ -86,7 +86,7 @@ def test_a_job_that_starts_from_another_keeps_it_too(store: SqlStore) -> None:
     job = new_job(2, origin=Origin(source.id, f"/c/{source.id}/40", 40))
     assert add(store, job) == (job, True)
     again = replace(job, id="job-aaaaaaaaaaaa")
-    assert add(store, again) == (again, True), "only retries are taken for the same"
+    assert add(store, again) == (again, True), "only retries count as duplicates"
     assert store.begin_delete(source.id, T0) == sorted([job.id, again.id])
     for user in (job, again):
         store.save_step(JobStep(replace(user, state=JobState.FAILED, ended_at=T0), None), FENCE)

@@ -18,9 +18,9 @@ from workers.policy.verdict import Verdict, judge
 SAVES = r"""
 import os, signal, sys, time
 
-def told(who):
+def handler_for(who):
     def handler(number, frame):
-        print(f"{who} was told\n", end="")
+        print(f"{who} got SIGTERM\n", end="")
         if who == "main":
             time.sleep(0.3)  # a save that needs its helpers
             print("saved, helper", "lives" if os.waitpid(helper, os.WNOHANG) == (0, 0) else "is gone", flush=True)
@@ -28,7 +28,7 @@ def told(who):
     return handler
 
 helper = os.fork()
-signal.signal(signal.SIGTERM, told("main" if helper else "helper"))
+signal.signal(signal.SIGTERM, handler_for("main" if helper else "helper"))
 print("up\n" if helper else "helper up\n", end="")  # one write, for both write into the same log
 while True:
     time.sleep(600)
@@ -46,9 +46,9 @@ def test_only_the_main_process_of_each_rank_is_signaled_and_its_helpers_end_with
 
     reports, logs, helpers = asyncio.run(run())
     for log in logs:
-        assert log.count("main was told") == 1
+        assert log.count("main got SIGTERM") == 1
         assert "saved, helper lives" in log
-        assert "helper was told" not in log
+        assert "helper got SIGTERM" not in log
     assert [(r.exit_code, r.signaled_by_us) for r in reports] == [(0, True), (0, True)]
     assert judge(reports) is None
     assert len(helpers) == 2

@@ -81,8 +81,8 @@ def test_one_that_cannot_be_removed_keeps_no_other_and_is_tried_again(tmp_path: 
         async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
             await group.launch()
             await group.until(lambda: len(group.group.pruned) >= 2)
-            (told,) = group.heard("RetentionFailed")
-            assert folder_name(10, 1, 0) in told
+            (message,) = group.heard("RetentionFailed")
+            assert folder_name(10, 1, 0) in message
             first = tmp_path / FOLDER / folder_name(10, 1, 0)
             assert first.exists()
             free.set()
@@ -167,9 +167,9 @@ def test_storage_that_hangs_holds_up_neither_the_next_nor_the_end(tmp_path: Path
         async with led(led_spec(tmp_path, every_steps=20)) as group:
             await group.launch()
             await group.until(lambda: group.heard("CheckpointFailed", "accepted no data"))
-            (told,) = group.heard("CheckpointFailed", "accepted no data")
-            assert told.startswith(f"step 20: {tmp_path} accepted no data for ")
-            assert "(0 of 40" in told
+            (message,) = group.heard("CheckpointFailed", "accepted no data")
+            assert message.startswith(f"step 20: {tmp_path} accepted no data for ")
+            assert "(0 of 40" in message
             assert len(group.agents[0].shares.stuck) == 1
             await group.until(lambda: len(group.group.checkpoints) >= 2)
             assert 20 not in [c.step for c in group.group.checkpoints]

@@ -24,16 +24,16 @@ def up():
     print("up", flush=True)
 """
 STUCK = {
-    "a lock that nobody releases": "lock = threading.Lock(); lock.acquire(); up(); lock.acquire()",
+    "a lock that is never released": "lock = threading.Lock(); lock.acquire(); up(); lock.acquire()",
     "a lock in a with statement": "lock = threading.Lock(); lock.acquire(); up()\nwith lock: pass",
-    "a file lock that nobody releases": """
+    "a file lock that is never released": """
 holder = open("lock", "w"); fcntl.flock(holder, fcntl.LOCK_EX)
 up(); fcntl.flock(open("lock"), fcntl.LOCK_EX)""",
     "a file that never opens, as on a dead file system": "os.mkfifo('never'); up(); open('never').read()",
     "a file that never gives a byte": "os.mkfifo('empty'); held = os.open('empty', os.O_RDWR); up(); os.read(held, 1)",
     "a program that reads a dead file": "os.mkfifo('never'); up(); subprocess.run(['cat', 'never'])",
-    "a condition that nobody notifies": "c = threading.Condition(); c.acquire(); up(); c.wait()",
-    "an event that nobody sets": "up(); threading.Event().wait()",
+    "a condition that is never notified": "c = threading.Condition(); c.acquire(); up(); c.wait()",
+    "an event that is never set": "up(); threading.Event().wait()",
     "a child that is stuck": "up(); subprocess.run([sys.executable, '-c', 'import threading; threading.Event().wait()'])",
     "an event beside idle threads": """
 pool = ThreadPoolExecutor(2); list(pool.map(abs, [1, 2]))

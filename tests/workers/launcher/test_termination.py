@@ -20,7 +20,7 @@ TREES: dict[str, tuple[list[Process], set[int], list[int]]] = {
     # processes, pids already signaled, pids to signal; 1 is the root
     "a program": ([Process(1, 0, PYTHON), Process(2, 1, PYTHON)], set(), [1]),
     "its helpers are its own affair": ([Process(1, 0, PYTHON), Process(2, 1, b"ffmpeg\0")], {1}, []),
-    "a shell is told first": ([Process(1, 0, BASH), Process(2, 1, PYTHON)], set(), [1]),
+    "a shell gets the signal first": ([Process(1, 0, BASH), Process(2, 1, PYTHON)], set(), [1]),
     "a shell that waits for its command": ([Process(1, 0, BASH), Process(2, 1, PYTHON), Process(3, 2, PYTHON)], {1}, [2]),
     "a shell with a command in the background": ([Process(1, 0, BASH), Process(2, 1, PYTHON, background=True)], {1}, []),
     "a shell in a shell": ([Process(1, 0, BASH), Process(2, 1, b"-sh\0"), Process(3, 2, PYTHON)], {1, 2}, [3]),
@@ -29,7 +29,7 @@ TREES: dict[str, tuple[list[Process], set[int], list[int]]] = {
         {1},
         [2],
     ),
-    "the end of a pipe that nobody writes into": ([Process(1, 0, BASH), Process(3, 1, TEE, reads="pipe:[7]")], {1}, [3]),
+    "the end of a pipe without a writer": ([Process(1, 0, BASH), Process(3, 1, TEE, reads="pipe:[7]")], {1}, [3]),
 }
 
 
@@ -41,13 +41,13 @@ def test_which_processes_are_signaled(case: str) -> None:
 
 SAVES = r"""
 import os, signal, sys, time
-told = 0
+signals = 0
 def save(*_):
-    global told
-    told += 1
+    global signals
+    signals += 1
     time.sleep(0.3)
     os.kill(helper, 0)  # it must still be there, though its parent is not
-    print(f"saved after {told} signal\n", end="")
+    print(f"saved after {signals} signal\n", end="")
     sys.exit(0)
 here, there = os.pipe()
 if os.fork() == 0:

@@ -84,7 +84,7 @@ def test_the_password_of_a_url_is_a_value(shown: str) -> None:
     assert Mask(["http://[::1"]).text("http://[::1") == "***", "no URL, hidden as a whole"
 
 
-def told(text: str) -> AgentStatus:
+def status_with(text: str) -> AgentStatus:
     """Return a status with ``text`` in every field for people, and the secret in every name that code compares."""
     name = f"a/{VALUE}/b"
     error = ErrorReport(name, text, text, name)
@@ -112,8 +112,8 @@ def told(text: str) -> AgentStatus:
 
 
 def test_an_agent_status_has_its_texts_masked_but_not_its_names() -> None:
-    assert Mask([VALUE]).message(told(f"it is {VALUE}!")) == told("it is ***!")
-    status = told(VALUE)
+    assert Mask([VALUE]).message(status_with(f"it is {VALUE}!")) == status_with("it is ***!")
+    status = status_with(VALUE)
     assert Mask([]).message(status) is status
 
 

@@ -55,8 +55,8 @@ LEFT_ALL = (ended(0), ended(1))
 def test_success_may_ask_for_more_than_exit_codes(
     asks: dict[str, Any], steps: tuple[int, int], missing: Any, reason: str, said_of_it: str
 ) -> None:
-    told = missing or (None, None)
-    seen = look(*(status(n, replace(LEFT_ALL[n], step=steps[n]), missing_files=told[n]) for n in (0, 1)))
+    by_node = missing or (None, None)
+    seen = look(*(status(n, replace(LEFT_ALL[n], step=steps[n]), missing_files=by_node[n]) for n in (0, 1)))
     decision = decide_group(replace(TRAINS, spec=spec(**asks)), seen, NOW)
     assert decision.reason == reason
     assert said_of_it in decision.group.message

@@ -26,10 +26,10 @@ def test_a_successor_is_never_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     wall = time.time
     monkeypatch.setattr(time, "time", lambda: wall() - 3600)
     second = SteadyClock()
-    second.reach(told := first.now())
-    assert told <= second.now() < told + 1
-    second.reach(told - 100)
-    assert second.now() >= told
+    second.reach(sent := first.now())
+    assert sent <= second.now() < sent + 1
+    second.reach(sent - 100)
+    assert second.now() >= sent
 
 
 def test_only_looks_that_come_much_too_late_are_lapses(monkeypatch: pytest.MonkeyPatch) -> None:
