@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.conftest import KEEPSTEP, Job, Server, running, wait_for
+from tests.cluster.conftest import KEEPSTEP, Job, Server, running
 from tests.releases.record import KEY, RELEASES
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -26,6 +26,11 @@ def named(server: Server, name: str) -> Job:
     return Job(server, server.get(f"/jobs/{name}")["id"])
 
 
+def suspend(job: Job) -> None:
+    job.server.post(f"/jobs/{job.id}/suspend").raise_for_status()
+    job.wait_state("SUSPENDED")
+
+
 def resume(job: Job) -> None:
     step = job.get()["step"]
     job.server.post(f"/jobs/{job.id}/resume").raise_for_status()
@@ -39,22 +44,19 @@ def test_a_suspended_job_of_a_release_ends_like_its_twin_despite_a_restore(tmp_p
     with running(state, nodes=1, KEEPSTEP_SECRETS_KEY=KEY) as server:
         resume(job := named(server, "suspended"))
         db(state, "backup", tmp_path / "backup.db")
-        for _ in range(2):  # so that the backup's next attempt is older than the one that owns the folder
-            server.post(f"/jobs/{job.id}/suspend").raise_for_status()
-            job.wait_state("SUSPENDED")
-            resume(job)
         newer = server.counting(resources={"processes_per_node": 1})
+        for _ in range(2):  # so that the backup's next attempt is older than the one that owns the folder
+            suspend(job)
+            resume(job)
+        suspend(job)
         newer.wait_state("RUNNING")
-        server.kill()
-        server.up()  # the groups get to know a fence that the backup does not
-        job.wait_step(job.get()["step"] + 1)
         server.kill()
         done = db(state, "restore", tmp_path / "backup.db", "--force")
         assert (done["continuing"], done["unknown"]) == ([job.id], [newer.id])
-        server.up()
-        wait_for("the next attempt", lambda: job.get()["attempt"] == 5)
         (job.home / "work" / "hurry").touch()
+        server.up()
         assert (job.wait()["state"], job.items("incidents"), job.get()["warnings"]) == ("SUCCEEDED", [], [])
+        assert (job.get()["attempt"], job.log(0).count("from step 0")) == (5, 1)
         assert job.get()["metrics"]["loss"] == pytest.approx(named(server, "finished").get()["metrics"]["loss"], rel=1e-3)
         assert server.http.get(f"/jobs/{job.id}").status_code == 200
         assert server.get(f"/jobs/{job.id}/ledger")

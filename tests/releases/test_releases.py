@@ -31,7 +31,7 @@ def lost(old: Any, new: Any, path: str = "") -> Iterator[str]:
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for index, pair in enumerate(zip(old, new, strict=True)):
             yield from lost(*pair, f"{path}[{index}]")
-    elif old != new:
+    elif new != (pytest.approx(old) if isinstance(old, float) else old):  # sums differ between versions of Python
         yield f"{path}: {old!r} is now {new!r}"
 
 

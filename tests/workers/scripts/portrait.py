@@ -86,7 +86,7 @@ SEEN = {
         gc.get_threshold(),
     ],
     "depth of calls": depth() // 20,
-    "frozen objects": gc.get_freeze_count() > 0,
+    "frozen objects": gc.get_freeze_count() > 1000,  # Python 3.12 freezes a few hundred by itself
     "functions at exit": atexit._ncallbacks(),
     "loaded modules": sorted(sys.modules),
     "command line in ps": Path("/proc/self/cmdline").read_text().split("\0"),
