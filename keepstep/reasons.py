@@ -18,6 +18,7 @@ class Reason(StrEnum):
 
     # STARTING, RUNNING, RECOVERING
     PLACED = "Placed"  # KeepStep starts its own processes on the nodes
+    PREPARING = "Preparing"  # the nodes build the job's runtime. `keepstep logs --preparation` shows how
     WARMING = "Warming"  # the nodes import the framework
     LAUNCHED = "Launched"  # the ranks start
     TRAINING = "Training"  # the ranks run your script
@@ -38,7 +39,7 @@ class Reason(StrEnum):
     # The attempt was lost; another one follows
     GROUP_LOST = "GroupLost"  # Ray no longer knows the attempt's processes. For a job: its last attempt was lost in any way
     NODE_LOST = "NodeLost"  # a node left the cluster, or its agent did not return
-    CANNOT_START = "CannotStart"  # a node could not create the working directory or the launcher
+    CANNOT_START = "CannotStart"  # a node could not create the working directory, the runtime or the launcher
     START_TIMEOUT = "StartTimeout"  # nodes did not respond, or were not ready, in time
     PROCESSES_STUCK = "ProcessesStuck"  # ranks survive SIGKILL
     STORAGE_UNAVAILABLE = "StorageUnavailable"  # the checkpoint to start from cannot be read

@@ -9,6 +9,7 @@ BUCKETS = {
     "recovery": "recovering from failures",
     "repeated_steps": "repeating lost steps",
     "moving": "moving to other nodes",
+    "preparing": "preparing the nodes",
     "startup": "starting",
     "first_step": "first step, compiling",
     "ending": "ending",

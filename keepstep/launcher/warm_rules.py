@@ -17,6 +17,7 @@ READ_EARLY = (
 NO_GPUS = {"CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": "-1"}
 # A fork applies the first two itself. A GPU runtime reads the others when it starts, which is never before a fork.
 MAY_DIFFER = (THREADS, "TMPDIR", *NO_GPUS)
+MOST_OF_RUNTIMES = 4  # on a node, besides those of its own Python
 STUCK_S = 600.0  # for an import
 QUIET_CPU_PERCENT = 50
 ROOMY_MEMORY_PERCENT, SHORT_MEMORY_PERCENT = 75, 90  # in use
@@ -41,6 +42,11 @@ def to_end(wanted: Collection[str], importing_s: Mapping[str, float], memory_per
     """Return the frameworks whose warm launchers must end. ``importing_s``: by running launcher; 0 once it is ready."""
     short = memory_percent >= SHORT_MEMORY_PERCENT
     return [name for name, seconds in importing_s.items() if short or name not in wanted or seconds > STUCK_S]
+
+
+def runtimes_to_end(used_at: Mapping[str, float], memory_percent: float) -> list[str]:
+    """Return the warm launchers of jobs' runtimes that must end. ``used_at``: when a job last asked each one."""
+    return sorted(used_at, key=used_at.__getitem__, reverse=True)[0 if memory_percent >= SHORT_MEMORY_PERCENT else MOST_OF_RUNTIMES :]
 
 
 def to_start(wanted: Sequence[str], ready: Mapping[str, bool], has_jobs: bool, cpu_percent: float, memory_percent: float) -> str | None:

@@ -10,7 +10,7 @@ from orchestrator.core.actions import CreateGroup
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_sections import Section
-from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Success, Timeouts
+from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, RuntimeSpec, Success, Timeouts
 
 T = TypeVar("T")
 
@@ -74,6 +74,8 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         origin=job.origin,
         follows_failure=bool(job.open_incidents),
         roles=spec.roles.by_rank if spec.roles else (),
+        runtime=None if spec.runtime is None else _section(RuntimeSpec, spec.runtime),
+        parent_url=None if job.parent is None else storage_url(job.parent, spec, roots),
     )
 
 

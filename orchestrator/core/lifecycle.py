@@ -19,7 +19,7 @@ from keepstep.reasons import EventReason, Reason
 from orchestrator.core.absence import Missing
 from orchestrator.core.actions import EndGroup, JobStep, RemoveGroup
 from orchestrator.core.decision import JobDecision
-from orchestrator.core.group_spec import Roots, creation
+from orchestrator.core.group_spec import Roots, creation, group_spec
 from orchestrator.core.lost_attempts import ON_PURPOSE, gained, give_up, lose
 from orchestrator.core.missing_files import explained
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
@@ -38,6 +38,7 @@ START_MARGIN_S = 60.0  # lets the coordinator report a slow start first
 # The job's state in each phase of its group, and the message if the coordinator gives none.
 STATE_OF_PHASE: dict[GroupPhase, tuple[JobState, Reason, str] | None] = {
     GroupPhase.PLACING: (JobState.STARTING, Reason.PLACED, "starting its agents"),
+    GroupPhase.PREPARING: (JobState.STARTING, Reason.PREPARING, "preparing its nodes"),
     GroupPhase.WARMING: (JobState.STARTING, Reason.WARMING, "importing the framework"),
     GroupPhase.STARTING: (JobState.STARTING, Reason.LAUNCHED, "starting its ranks"),
     GroupPhase.RUNNING: (JobState.RUNNING, Reason.TRAINING, "training"),
@@ -246,7 +247,8 @@ def _never_started(d: JobDecision, seen: ObservedGroup) -> bool:
     if not getting_ready or seen.presence is Presence.UNKNOWN:
         return False
     start_s = d.job.spec.timeouts.start_s
-    left_s = start_s + START_MARGIN_S - seen.view.in_state_s
+    prepares = d.attempt.state is not AttemptState.PLANNED and group_spec(d.job, d.attempt, seen.roots).prepares
+    left_s = start_s + prepares * d.job.spec.timeouts.prepare_s + START_MARGIN_S - seen.view.in_state_s
     if left_s > 0:
         d.look_again(d.now + left_s)
         return False

@@ -1,4 +1,4 @@
-"""Explains an error about a missing file if an ignore rule kept that file from being uploaded. PURE."""
+"""Explains an error about a missing file that an ignore rule kept from being uploaded, or about a missing package. PURE."""
 
 from __future__ import annotations
 
@@ -8,18 +8,19 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from orchestrator.core.model import Job
-from workers.contract.messages import GroupReport, Incident, Outcome
+from workers.contract.messages import FailureClass, GroupReport, Incident, Outcome
 
 # Errors of Python, C libraries and shells about a missing file. The path is on the same line.
 _MISSING = re.compile(r"^.*(?:No such file or directory|FileNotFoundError|No module named).*$", re.MULTILINE)
 _NAMED = re.compile(r"(?:No such file or directory: |No module named )(?:'([^'\n]+)'|\"([^\"\n]+)\")")  # Python's own wording
 _PATH = re.compile(r"'([^'\n]+)'|\"([^\"\n]+)\"|([^\s'\"(),;]+)")
+_MODULE = re.compile(r"No module named '?(\w+)(?![\w.])")
 REMEDY = "to upload it, remove that rule, or add a .keepstepignore, which replaces .gitignore; keep large data in shared storage"
 
 
 def explained(report: GroupReport, job: Job) -> GroupReport:
-    """Return the report with the rule added to each incident that a missing file caused, and to the final message."""
-    if not job.spec.left_out or not report.incidents:
+    """Return the report with the remedy added to each incident that a missing file or package caused, and to the final message."""
+    if not report.incidents:
         return report
     whys = [_why(incident, job) for incident in report.incidents]
     incidents = tuple(
@@ -34,6 +35,9 @@ def _why(incident: Incident, job: Job) -> str | None:
         for path in _paths(line, job.id):
             if (rule := _rule(path, job.spec.left_out)) is not None:
                 return f"{path} was not uploaded: {rule}; {REMEDY}"
+    if incident.kind is FailureClass.USER and (module := _MODULE.search(incident.evidence)):
+        more = "" if job.spec.runtime else ", with `inherit: true` to keep the node's packages"
+        return f"if {module[1]} is not your own code, add its package to `runtime.packages` in the job spec{more}"
     return None
 
 

@@ -13,6 +13,7 @@ from pydantic import Field, SecretStr, StringConstraints, ValidationInfo, field_
 
 from keepstep.client.exposed_secrets import exposed
 from keepstep.frameworks.registry import FRAMEWORKS, one_of, strategy_of
+from orchestrator.core.spec_runtime import Runtime
 from orchestrator.core.spec_sections import Checkpoint, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
 from orchestrator.core.spec_values import STORED, EnvName, EnvValue, LabelName, LabelValue, Secret, Visible, refuse
 from workers.contract.names import JOB
@@ -73,6 +74,7 @@ class JobSpec(Section):
         description="Environment of each rank that is stored encrypted and never shown: at most 64 names as in `env`, none of them in "
         "both; string values of at least one character, without NUL, 16 KiB in all. A job shows null for each value.",
     )  # fmt: skip
+    runtime: Runtime | None = Field(default=None, description="Python and packages of the ranks; null: the node's own.")
     start_from: StartFrom | None = Field(
         default=None, description="{job: id or name, step: number}: a checkpoint of another job to start from; null: start from scratch."
     )
@@ -197,6 +199,13 @@ class JobSpec(Section):
         elif r.devices_per_node is not None:
             names = one_of([str(strategy.name) for strategy in STRATEGIES if strategy.one_process])
             raise refuse(f"works only with strategy {names}; use processes_per_node", "resources.devices_per_node")
+        return self
+
+    @model_validator(mode="after")
+    def _the_runtime_has_its_files(self) -> JobSpec:
+        for name in ("requirements", "project") if self.runtime and self.bundle is None else ():
+            if getattr(self.runtime, name) is not None:
+                raise refuse("names a path in the job's code, but the job has none; add `working_dir: .`", f"runtime.{name}")
         return self
 
     @model_validator(mode="after")

@@ -65,7 +65,10 @@ def _put(whole: dict[str, Any], where: tuple[str, ...], value: Any) -> None:
         whole[where[0]] = value
         return
     section, name = where
-    inner = whole.setdefault(section, {})
+    info = JobSpec.model_fields.get(section)
+    if whole.get(section) is None and (info is None or section_of(info) is not None):
+        whole[section] = {}
+    inner = whole.get(section)
     if not isinstance(inner, dict):
         raise InvalidSpec(FieldError(".".join(where), f"unknown field; {section} has no fields of its own"))
     if value is not None or section not in ENTRIES:

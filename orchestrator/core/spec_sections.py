@@ -137,6 +137,9 @@ class Restart(Section):
 
 
 class Timeouts(Section):
+    prepare_s: float = Field(
+        default=3600, gt=0, le=604800, description="Seconds that a node may take to prepare the job's `runtime`; above 0, up to 604800."
+    )
     start_s: float = Field(
         default=600, gt=0, le=86400,
         description="Seconds of silence allowed before the first step and in announced phases, and for nodes to get ready; above 0, up to"

@@ -18,8 +18,8 @@ from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol.messages import MESSAGE_BYTES, Exited, Kill, LauncherConfig, Ready, Report, StartRank, decode, encode
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, lines
-from workers.agent.runtime import NODE_RUNTIME
 from workers.agent.tcp_ports import ReservedPorts
+from workers.preparation.runtime import NODE_RUNTIME
 
 
 class Warm:

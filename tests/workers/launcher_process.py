@@ -28,7 +28,7 @@ from keepstep.protocol.messages import (
     encode,
 )
 from keepstep.protocol.report import ErrorReport
-from workers.agent.runtime import NODE_RUNTIME
+from workers.preparation.runtime import NODE_RUNTIME
 
 CASES = r'''
 import atexit, os, pickle, signal, sys, threading, time

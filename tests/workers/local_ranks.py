@@ -13,11 +13,11 @@ from keepstep.protocol.report import Source
 from tests.workers.make import spec
 from workers.agent.network_interface import LOOPBACK
 from workers.agent.ranks import Ranks
-from workers.agent.runtime import NODE_RUNTIME, Runtime
 from workers.agent.warm_launchers import WarmLauncher
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import RankReport
 from workers.contract.secrets import Secrets
+from workers.preparation.runtime import NODE_RUNTIME, Runtime
 from workers.system.processes import make_folders, node_mark, sweep, temporary_folder
 
 NO_SECRETS = Secrets()

@@ -18,8 +18,8 @@ from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
 from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Order, Ready, Report, StartLauncher, decode, encode
 from keepstep.protocol.node_files import NodeFiles
-from workers.agent.runtime import Runtime
 from workers.agent.warm_launchers import ForkedLauncher, NotWarm, WarmLauncher
+from workers.preparation.runtime import Runtime
 from workers.system.processes import AGENT_MARK
 
 

@@ -12,10 +12,10 @@ from keepstep.protocol.rank_config import RankConfig, RestoreFrom
 from keepstep.protocol.report import Source
 from keepstep.rank.roles import serves
 from keepstep.snapshot.writer import RankPosition
-from workers.agent.runtime import NODE_RUNTIME, Runtime
 from workers.checkpoint.storage import local_path
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.group_spec import GroupSpec
+from workers.preparation.runtime import NODE_RUNTIME, Runtime
 from workers.system.processes import CLUSTER_MARK, MARK
 
 # With Ray's variables, a script's ray.init() would join our cluster. The others are Ray's defaults for workers, not the user's choice.

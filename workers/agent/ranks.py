@@ -31,7 +31,6 @@ from workers.agent.rank_environment import launcher_environment, rank_environmen
 from workers.agent.rank_reports import Window, urgent
 from workers.agent.rendezvous import RendezvousStores
 from workers.agent.restore_tester import RestoreTester
-from workers.agent.runtime import NODE_RUNTIME
 from workers.agent.tcp_ports import ReservedPorts
 from workers.agent.warm_launchers import WarmLauncher
 from workers.agent.watched_rank import WatchedRank
@@ -43,6 +42,7 @@ from workers.contract.messages import RankReport, RankState
 from workers.contract.secrets import Secrets
 from workers.evidence.stacks import Evidence
 from workers.logs.capture import LogPump, log_name
+from workers.preparation.runtime import NODE_RUNTIME
 from workers.system.processes import end_group
 
 STOP_S = 10.0  # if the launcher has not ended its ranks by then, we kill it
@@ -70,6 +70,7 @@ class Ranks:
         self.generation = spec.first_generation - 1
         self.ready = False
         self.problem: str | None = None
+        self.lacks_framework = False  # ``problem`` is that the job's own runtime cannot import it
         self.notes: list[tuple[int, EventReason, str]] = []
         self._reported_notes: frozenset[str] = frozenset()  # names of the ranks' notes
         self._changed = changed
@@ -167,11 +168,14 @@ class Ranks:
     def _on_ready(self, problem: str | None, cold: str | None) -> None:
         """``cold``: why each start needs a new interpreter."""
         self.ready, self.problem = problem is None, problem
+        self.lacks_framework = problem is not None and self.spec.runtime is not None
+        if problem is not None and self.lacks_framework:
+            self.problem = f"{problem.rpartition('; install ')[0] or problem}; check the packages of the job's runtime"
         if self.ready and self._link.not_warm is not None:
             text = f"a node had to import {self.spec.framework} for this job, which takes seconds: {self._link.not_warm}"
             self.notes.append((0, EventReason.COLD_START, text))
         if self.warm is not None and parse_python(list(self.spec.command), self.runtime.python) is None:
-            cold = "the command does not run a script with the node's own `python`"
+            cold = "the command does not run a script with the runtime's own `python`"
         if cold is not None and not self._cold and self.index == 0:
             text = f"each start of the ranks has to repeat the script's imports, because they need a new interpreter: {cold}"
             self.notes.append((0, EventReason.COLD_START, text))

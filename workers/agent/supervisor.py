@@ -29,21 +29,24 @@ from workers.agent.network_interface import addresses_of, interface_of
 from workers.agent.peer_transfer import PeerTransfer
 from workers.agent.peers import PeerAgent
 from workers.agent.profiling import Profiling
+from workers.agent.rank_environment import node_environment
 from workers.agent.ranks import Ranks
 from workers.agent.ray_settings import copy_parent_settings
 from workers.agent.share_writer import ShareWriter
 from workers.agent.snapshot_survey import SnapshotSurvey
 from workers.agent.staging import Staging
 from workers.agent.warm_launchers import WarmLauncher, node_folder
-from workers.agent.working_dir import CannotPrepare, UnusableBundle, home_of, missing, prepare
+from workers.agent.working_dir import home_of, missing, prepare
 from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import AgentStatus, Link
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import FailureClass, NodePlace
 from workers.contract.secrets import Secrets
 from workers.metrics.recorder import MetricRecorder
+from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
+from workers.preparation.node import prepare_node
 from workers.system.background import in_thread
-from workers.system.processes import SHM, end_group, make_folders, node_mark, remove_folders, temporary_folder
+from workers.system.processes import MARK, SHM, end_group, make_folders, node_mark, remove_folders, temporary_folder
 
 _log = logging.getLogger(__name__)
 
@@ -94,8 +97,9 @@ class Supervisor:
         )
         if adopts:
             self.ranks.own_children = adopt_orphans()
-        if spec.warm:
-            self.ranks.warm = WarmLauncher(node_folder(), spec.framework, self.ranks.runtime)
+        env = node_environment(os.environ) | {MARK: self.mark, "TMPDIR": str(self.tmp)}
+        changed = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
+        self.preparation = Preparation(spec, place.label, self.tmp, env, secrets.values, changed)
         self.recorder = MetricRecorder(self.shm, spec.storage_url, spec.attempt, self.ranks.mask.text)
         self.recorder.start()
         self.profiling = Profiling(self.ranks)
@@ -130,16 +134,21 @@ class Supervisor:
         self._change.set()
 
     async def _prepare(self) -> None:
-        """Create the working directory and start the launcher. Retry first, because disk or storage errors may be temporary."""
+        """Prepare the node and start the launcher. Retry first, because errors of disks, storage and package indexes may be temporary."""
         for pause in (*PREPARE_PAUSES_S, None):
             try:
                 self._make_folders()
                 work = await in_thread(prepare, self.spec.storage_url, self.spec.job_id, self.spec.bundle_url)
+                if self.spec.prepares:
+                    self.ranks.runtime = await in_thread(prepare_node, self.preparation, self.index == self.spec.lineup[0])
+                if self.spec.warm:
+                    self.ranks.warm = WarmLauncher(node_folder(), self.spec.framework, self.ranks.runtime)
+                self._make_folders()
                 self.ranks.start_launcher(work)
                 self._work = work
                 break
             except Exception as error:  # storage libraries raise many types
-                user_error = isinstance(error, UnusableBundle)
+                user_error = isinstance(error, UnusableJob)
                 if user_error or pause is None:
                     self._problem_kind = FailureClass.USER if user_error else FailureClass.INFRASTRUCTURE
                     self.problem = f"{type(error).__name__}: {error}" if not isinstance(error, CannotPrepare) else str(error)
@@ -229,7 +238,7 @@ class Supervisor:
             version=self.version,
             ready=self.ranks.ready,
             problem=self.problem or self.ranks.problem,
-            problem_kind=self._problem_kind,
+            problem_kind=FailureClass.USER if self.ranks.problem and self.ranks.lacks_framework else self._problem_kind,
             generation=self.ranks.generation,
             stopped=stopped,
             ranks=self.ranks.reports(),
@@ -258,6 +267,7 @@ class Supervisor:
             network_s=self.links.limit_s,
             severed=self._severed,
             addresses=self.addresses,
+            preparing=self.preparation.doing,
         )
         return self.ranks.mask.message(status)
 
@@ -295,6 +305,7 @@ class Supervisor:
         self.links.connect(())
         await self.peer_transfer.end_fetch()
         left = self.ranks.close()
+        self.preparation.close()
         self.recorder.close()
         await asyncio.to_thread(remove_folders, f"{self.spec.key}.{self.index}")  # first, because this process may be killed at any moment
         await asyncio.to_thread(self.ranks.settle)

@@ -22,7 +22,7 @@ from keepstep.launcher.launcher import START_SCRIPT
 from keepstep.launcher.process_tree import not_adopting
 from keepstep.launcher.warm_imports import MARK_ROOM, MARK_ROOM_BYTES
 from keepstep.launcher.warm_launcher import LOCK, RAYLETS, SOCKET, is_same_user, socket_path
-from keepstep.launcher.warm_rules import NO_GPUS, THREADS, refusal
+from keepstep.launcher.warm_rules import NO_GPUS, THREADS, refusal, runtimes_to_end
 from keepstep.protocol import VersionMismatch
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
@@ -36,7 +36,7 @@ from keepstep.protocol.messages import (
 )
 from workers.agent.rank_environment import node_environment
 from workers.agent.ray_settings import copy_parent_settings
-from workers.agent.runtime import NODE_RUNTIME, Runtime
+from workers.preparation.runtime import NODE_RUNTIME, Runtime
 from workers.system.background import in_thread
 from workers.system.private_files import make_private
 from workers.system.processes import CLUSTER_MARK
@@ -60,6 +60,22 @@ def node_folder() -> Path:
 
     name = "warm" if CLUSTER_MARK in os.environ else f"warm-{ray.get_runtime_context().get_node_id()[:12]}"
     return Path(_global_node.get_session_dir_path()).resolve() / name
+
+
+def _process(home: Path) -> psutil.Process | None:
+    with contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess), open(home / LOCK) as lock:
+        kind, *_, pid = _FLOCK.unpack(fcntl.fcntl(lock, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)))
+        return psutil.Process(pid) if kind != fcntl.F_UNLCK and pid > 0 else None
+    return None
+
+
+def limit_runtimes(folder: Path, memory_percent: float = 0.0) -> None:
+    """End the warm launchers of jobs' runtimes that a node should not keep. Running jobs do not need them. Raises FAILURES."""
+    running = {str(home): process for home in folder.parent.glob(f"{folder.name}-*/*") if (process := _process(home)) is not None}
+    used_at = {home: max((mark.stat().st_mtime for mark in Path(home, RAYLETS).iterdir()), default=0.0) for home in running}
+    for home in runtimes_to_end(used_at, memory_percent):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            running[home].kill()
 
 
 class ForkedLauncher:
@@ -87,14 +103,11 @@ class WarmLauncher:
     """The warm launcher of one framework and runtime, running or not. ``folder``: see ``node_folder``. Methods raise FAILURES."""
 
     def __init__(self, folder: Path, framework: str, runtime: Runtime = NODE_RUNTIME) -> None:
-        self.runtime = runtime
+        self.runtime, self._folder = runtime, folder
         self.home = (folder if runtime == NODE_RUNTIME else folder.with_name(f"{folder.name}-{runtime.key}")) / framework
 
     def process(self) -> psutil.Process | None:
-        with contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess), open(self.home / LOCK) as lock:
-            kind, *_, pid = _FLOCK.unpack(fcntl.fcntl(lock, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)))
-            return psutil.Process(pid) if kind != fcntl.F_UNLCK and pid > 0 else None
-        return None
+        return _process(self.home)
 
     @property
     def is_ready(self) -> bool:
@@ -146,6 +159,7 @@ class WarmLauncher:
         self.register_node()
         if self.process() is None:
             await in_thread(self.start)
+            await in_thread(limit_runtimes, self._folder)
         while (process := self.process()) is not None:
             if process.status() == psutil.STATUS_STOPPED:
                 process.kill()

@@ -160,6 +160,15 @@ class LocalFolder:
         finally:
             os.close(folder)
 
+    def create(self, name: str, data: bytes) -> None:
+        """Write a file atomically, unless it exists. Of several writers, the first wins. Raises like ``write``."""
+        self.write(new := f".{name}.{uuid.uuid4().hex}.part", [data])
+        try:
+            with self._opened() as folder, contextlib.suppress(FileExistsError):
+                os.link(new, name, src_dir_fd=folder, dst_dir_fd=folder, follow_symlinks=False)
+        finally:
+            self.remove(new)
+
     def write(self, name: str, chunks: Iterable[bytes | memoryview]) -> tuple[int, str]:
         """Write a file atomically. Returns its size in bytes and its xxh3 in hex.
 
@@ -250,6 +259,12 @@ class RemoteFolder:
             return int(self._fs.info(f"{self._path}/{name}")["size"])
         except FileNotFoundError:
             return None
+
+    def create(self, name: str, data: bytes) -> None:
+        """Write a file unless it exists. In S3 and GCS, the first of several writers wins. Raises the file system's errors."""
+        self.make()
+        with contextlib.suppress(FileExistsError):
+            self._fs.pipe_file(f"{self._path}/{name}", data, mode="create")
 
     def write(self, name: str, chunks: Iterable[bytes | memoryview]) -> tuple[int, str]:
         """Write a file. Returns its size in bytes and its xxh3 in hex. Raises the file system's errors."""

@@ -124,6 +124,7 @@ class AgentStatus:
     network_s: float = math.inf  # it ends its ranks when a link is silent for this long
     severed: Link | None = None  # the link for which it ended the ranks of this generation
     addresses: tuple[Identifier, ...] = ()  # from which its ranks may connect to other nodes
+    preparing: str = ""  # the long work that it does before it can get ready, or at which ``problem`` arose
 
 
 @dataclass(frozen=True)

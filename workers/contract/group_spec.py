@@ -54,6 +54,28 @@ class Timeouts:
     network_s: float | Literal["auto"] = "auto"
     shrink_s: float = 10.0
     replace_s: float = 900.0
+    prepare_s: float = 3600.0
+
+
+@dataclass(frozen=True)
+class RuntimeSpec:
+    python: str | None = None
+    packages: tuple[str, ...] = ()
+    requirements: str | None = None
+    project: str | None = None
+    inherit: bool = False
+    venv: str | None = None
+    setup: tuple[str, ...] = ()
+
+    @property
+    def inherits(self) -> bool:
+        """Whether the environment sees the packages of its interpreter."""
+        return self.inherit or self.venv is not None
+
+    @property
+    def reads_code(self) -> bool:
+        """Whether the environment may depend on the job's code."""
+        return bool(self.requirements or self.project or self.setup) or any("/" in one or one[0] in ".-" for one in self.packages)
 
 
 @dataclass(frozen=True)
@@ -90,7 +112,19 @@ class GroupSpec:
     follows_failure: bool = False  # the job has not trained since its last incident
     roles: tuple[str, ...] = ()  # by rank, the training ones first; empty: all ranks train
     warm: bool = False  # its launchers may be forks of warm launchers
+    runtime: RuntimeSpec | None = None  # None: the node's own
+    parent_url: str | None = None  # folder of the job that this one retries
     schema: int = SCHEMA
+
+    @property
+    def prepares(self) -> bool:
+        """Whether a node may have long work to do before it starts the launcher."""
+        return self.runtime is not None
+
+    @property
+    def ready_s(self) -> float:
+        """Seconds in which a node must get ready. Its agent enforces ``prepare_s`` itself."""
+        return self.timeouts.start_s + self.timeouts.prepare_s * self.prepares
 
     @property
     def processes(self) -> int:

@@ -25,6 +25,7 @@ class GroupPhase(StrEnum):
     """Phase of a group, set by its coordinator."""
 
     PLACING = "PLACING"  # waiting for its placement group and agents
+    PREPARING = "PREPARING"  # agents build the runtime
     WARMING = "WARMING"  # agents respond, launchers import the framework
     STARTING = "STARTING"  # the first ranks are starting, no step yet
     RUNNING = "RUNNING"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 JOB = r"job-[a-z2-7]{12}"  # a job id
+PREPARATION_LOGS = "preparation"  # in a job's folder; the names of its files sort by time
 
 
 def group_key(job_id: str, attempt: int) -> str:

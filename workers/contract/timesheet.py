@@ -9,6 +9,7 @@ from enum import StrEnum
 class Bucket(StrEnum):
     """Every second in which a job holds nodes falls into exactly one bucket."""
 
+    PREPARING = "preparing"  # building the runtime, before the first ranks of an attempt
     STARTUP = "startup"  # agents, imports, the script's own setup, restoring
     FIRST_STEP = "first_step"  # includes compilation
     PRODUCTIVE = "productive"  # computing new steps

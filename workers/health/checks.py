@@ -21,9 +21,9 @@ import xxhash
 
 from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Ready, decode, encode
-from workers.agent.runtime import NODE_RUNTIME
 from workers.checkpoint.storage import local_path, open_folder
 from workers.contract.health import CheckStatus
+from workers.preparation.runtime import NODE_RUNTIME
 from workers.system.private_files import make_private
 from workers.system.processes import SHM, TMP
 

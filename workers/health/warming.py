@@ -11,7 +11,7 @@ from pathlib import Path
 from keepstep.frameworks.registry import FRAMEWORKS, WARMABLE
 from keepstep.launcher.warm_rules import to_end, to_start
 from keepstep.snapshot.room import cgroup_percent
-from workers.agent.warm_launchers import FAILURES, WarmLauncher
+from workers.agent.warm_launchers import FAILURES, WarmLauncher, limit_runtimes
 from workers.contract.health import Usage, WarmUsage
 from workers.system.processes import SHM
 
@@ -23,7 +23,7 @@ class Warming:
     """``wanted``: the frameworks that the operator allows. ``latest``: what the last ``tend`` saw."""
 
     def __init__(self, folder: Path, wanted: Sequence[str]) -> None:
-        self._wanted = wanted
+        self._folder, self._wanted = folder, wanted
         self._launchers = {name: WarmLauncher(folder, name) for name in WARMABLE}
         self._retry_at: dict[str, float] = {}
         self.latest: tuple[WarmUsage, ...] = ()
@@ -33,6 +33,7 @@ class Warming:
         memory_percent = max(usage.memory_percent or 0.0, cgroup_percent())
         try:
             self._survey(memory_percent)
+            limit_runtimes(self._folder, memory_percent)
             if usage.cpu_percent is not None and usage.memory_percent is not None:
                 self._start_next(usage.cpu_percent, memory_percent)
         except FAILURES as error:

@@ -1,6 +1,6 @@
 """PURE: puts every second of an attempt into one bucket.
 
-    start-up | first step | steps ... | recovery or move | repeated steps | steps ... | ending
+    preparing | start-up | first step | steps ... | recovery or move | repeated steps | steps ... | ending
 
 Time is settled only once we know what it was spent on: a silence may end in a step or in a failure. Each entry begins where the last one
 ended, so the buckets add up by construction.
@@ -45,6 +45,13 @@ def keep_books(group: Group, now: float) -> Group:
     if group.stage is Stage.ENDED:
         books = replace(_settle(books, now, now, {_pending(group, books): 1.0}), closed=True)
     return group if books is group.books else replace(group, books=books)
+
+
+def set_preparing(group: Group, preparing: str, now: float) -> Group:
+    """Record what a node prepares. Before the first ranks, that has its own bucket; later it is part of a recovery or a move."""
+    if bool(preparing) != bool(group.preparing) and group.generation < group.spec.first_generation and not group.books.closed:
+        group = replace(group, books=_settle(group.books, now, now, {_pending(group, group.books): 1.0}))
+    return group if preparing == group.preparing else replace(group, preparing=preparing)
 
 
 def timesheet(group: Group, now: float) -> Timesheet:
@@ -148,6 +155,8 @@ def _step_shares(ranks: tuple[RankReport, ...], settled: dict[int, StepTimes]) -
 
 def _pending(group: Group, books: Books) -> Bucket:
     """Return the most likely bucket of the time that is not settled yet."""
+    if group.preparing and group.generation < group.spec.first_generation and not group.spec.follows_failure:
+        return Bucket.PREPARING
     if group.outcome is Outcome.LOST or any(incident.generation >= group.generation for incident in _interruptions(group)):
         return Bucket.RECOVERY
     ranks = [r for r in group.ranks if r.generation == group.generation]

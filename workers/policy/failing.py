@@ -27,8 +27,9 @@ def start_problem(group: Group, seen: Observation, now: float) -> Verdict | None
     index, status = next(((i, s) for i, s in problems if s.problem_kind == FailureClass.USER), problems[0])
     everywhere = 1 < len(problems) == len(seen.agents) and all(s.problem_kind == FailureClass.UNKNOWN for _, s in problems)
     kind = FailureClass.USER if status.problem_kind == FailureClass.USER or everywhere else FailureClass.INFRASTRUCTURE
-    evidence = f"node {group.place(index).label} cannot start the command: {status.problem}"
-    return Verdict(kind, "cannot_start", None, evidence, f"cannot_start {status.problem}", now)
+    # The first cause gives the node no strike, or an outage of a package index would cordon healthy nodes.
+    cause, what = ("cannot_prepare", "prepare the job") if status.preparing else ("cannot_start", "start the command")
+    return Verdict(kind, cause, None, f"node {group.place(index).label} cannot {what}: {status.problem}", f"{cause} {status.problem}", now)
 
 
 def start_timeout(group: Group, now: float) -> Verdict:
@@ -126,7 +127,7 @@ def not_ready(group: Group, seen: Observation, now: float, verdict: Verdict) -> 
     return give_up(group, now, Outcome.FAILED, Reason.USER_ERROR, verdict.evidence)
 
 
-_LOST_FOR = {"cannot_start": Reason.CANNOT_START, "start_timeout": Reason.START_TIMEOUT}
+_LOST_FOR = {"cannot_start": Reason.CANNOT_START, "cannot_prepare": Reason.CANNOT_START, "start_timeout": Reason.START_TIMEOUT}
 
 
 def lose_for(group: Group, now: float, verdict: Verdict, node: str | None, reason: Reason, message: str) -> Decision:

@@ -214,6 +214,7 @@ class Group:
     unsaved: str | None = None  # why the final state is not in storage
     ended_at: float | None = None
     fence: int = 0  # highest fencing token of any server; lower ones are refused
+    preparing: str = ""  # what a node of the lineup does before it can get ready
 
     def go(self, stage: Stage, now: float) -> Group:
         return replace(self, stage=stage, since=now, away_since=None)
@@ -300,6 +301,8 @@ class Group:
             if self.stepping and self.restore is not None and self.best_step is not None:
                 return phase, f"repeating steps {self.restore.step + 1} to {self.best_step}"
             return phase, "waiting for the first new step"
+        if self.stage == Stage.WARMING and self.preparing:
+            return (GroupPhase.PREPARING if first else GroupPhase.RECOVERING), self.preparing
         at_first, later, message = SHOWN[self.stage]
         return (at_first if first else later), message
 

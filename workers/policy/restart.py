@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.accounting import keep_books
+from workers.policy.accounting import keep_books, set_preparing
 from workers.policy.actions import Action, Launch, Release, TerminateRanks, Unstage
 from workers.policy.checkpointing import take_results, tend
 from workers.policy.ending import closing, end, end_idle, ended, finish, lose_group, saving
@@ -96,6 +96,7 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
     for note in seen.notes:
         if not (note.again and any((e.reason, e.message, e.rank) == (note.reason, note.text, note.rank) for e in group.events)):
             group = group.say(now, note.reason, note.text, note.rank, note.generation)
+    group = set_preparing(group, _preparing(group, seen), now)
     if group.spec.roles:
         group = replace(group, serving=tuple(settled(r, now) for r in ranks_of(group, seen, serving=True)) or group.serving)
     ranks = ranks_of(group, seen)
@@ -106,6 +107,14 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
     reports_steps = group.reports_steps or any(r.reports_steps for r in ranks)
     longest = max([group.longest_pause, *(r.longest_pause for r in ranks if r.longest_pause is not None)])
     return replace(group, ranks=ranks, best_step=best, reports_steps=reports_steps, longest_pause=longest)
+
+
+def _preparing(group: Group, seen: Observation) -> str:
+    busy = [(a.index, a.status.preparing) for a in seen.agents if a.status and a.status.preparing]
+    if not busy:
+        return ""
+    others = f", and {len(busy) - 1} more node{'s are' if len(busy) > 2 else ' is'} not ready either" if len(busy) > 1 else ""
+    return f"node {group.place(busy[0][0]).label} is {busy[0][1]}{others}"
 
 
 def _place(group: Group, seen: Observation, now: float) -> Turn:
@@ -128,7 +137,7 @@ def _warm(group: Group, seen: Observation, now: float) -> Turn:
         return not_ready(group, seen, now, problem)
     if not gone and all(a.status is not None and a.status.ready for a in seen.agents):
         return _start(group, seen, now)
-    if not gone and now - group.since > group.spec.timeouts.start_s:
+    if not gone and now - group.since > group.spec.ready_s:
         return not_ready(group, seen, now, start_timeout(group, now))
     return Decision(group, (), "Warming", now + REPEAT_S)
 

@@ -30,6 +30,7 @@ TITLES = {
     "hardware": "Hardware failed",
     "sick_node": "The job left a sick node",
     "cannot_resize": "The script failed at its new size",
+    "cannot_prepare": "A node could not prepare the job",
     "cannot_start": "The script could not start",
     "launch_timeout": "Ranks did not start in time",
     "stale_state": "The state to restore disappeared",

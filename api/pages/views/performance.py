@@ -22,7 +22,7 @@ USES = {
     "save": (BUCKETS[Bucket.CHECKPOINT], (Bucket.CHECKPOINT,)),
     "between": (BUCKETS[Bucket.BETWEEN_STEPS], (Bucket.BETWEEN_STEPS,)),
     "lost": ("lost to failures", FAILURES),
-    "setup": ("starting, moving, ending", (Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.MOVING, Bucket.ENDING)),
+    "setup": ("starting, moving, ending", (Bucket.PREPARING, Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.MOVING, Bucket.ENDING)),
     "unmeasured": (BUCKETS[Bucket.UNMEASURED], (Bucket.UNMEASURED,)),
 }
 FINDINGS = {

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import BigInteger, Boolean, Column, Double, ForeignKey, Index, Integer, MetaData, Table, Text, UniqueConstraint
+from sqlalchemy import BigInteger, Boolean, Column, Double, ForeignKey, Index, Integer, MetaData, Table, Text, UniqueConstraint, text
 
 from workers.contract.timesheet import Bucket
 
@@ -297,7 +297,8 @@ PERIODS = Table(
     _instant("day"),  # midnight in UTC
     _json("shares"),
     _double("steps"),
-    *(_double(bucket.value) for bucket in Bucket),
+    *(_double(bucket.value) for bucket in Bucket if bucket is not Bucket.PREPARING),
+    Column("preparing", Double, nullable=False, server_default=text("0")),  # servers of 0.1 do not write it
     Index(None, "start"),
 )
 

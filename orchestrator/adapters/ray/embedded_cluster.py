@@ -28,6 +28,7 @@ from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.session import START_S, ray_environment
 from orchestrator.busy import busy
 from orchestrator.errors import Unavailable
+from workers.preparation import cache
 from workers.system.private_files import make_private, private_file, remove_own
 from workers.system.processes import CLUSTER_MARK, SHM_ROOT, TMP_ROOT
 
@@ -252,16 +253,18 @@ def _begin(state_dir: Path, cluster: Cluster, numbers: Iterable[int]) -> subproc
             stderr=log,
             text=True,
             cwd=cluster.temp_dir,
-            env=_environment(cluster),
+            env=_environment(state_dir, cluster),
             start_new_session=True,  # so that Ctrl-C in the server's terminal does not reach it
         )
 
 
-def _environment(cluster: Cluster) -> dict[str, str]:
+def _environment(state_dir: Path, cluster: Cluster) -> dict[str, str]:
     """Return this process's environment without the server's secrets and settings for other clusters."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "KEEPSTEP_"))}
     own = {
         CLUSTER_MARK: cluster.id,
+        cache.ROOT: os.environ.get(cache.ROOT) or str(state_dir.absolute() / "cache"),
+        cache.LIMIT: os.environ.get(cache.LIMIT, ""),
         "SPT_NOENV": "1",  # else Ray overwrites the environment, and CLUSTER_MARK in it, with process titles
         "RAY_USAGE_STATS_ENABLED": "0",
         "RAY_raylet_start_wait_time_s": "5",  # limit of one check for a registered raylet; the starter repeats it

@@ -16,6 +16,7 @@ NOTABLE = 0.05  # smaller shares get no advice
 WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
     "recovery": ((Bucket.RECOVERY,), "Recovering from failures", "Fix the most frequent cause in `keepstep incidents JOB`."),
     "repeated_steps": ((Bucket.REPEATED_STEPS,), "Repeating lost steps", "Save more often: lower checkpoint.every_seconds."),
+    "preparing": ((Bucket.PREPARING,), "Preparing the nodes", "Keep the runtime the same between jobs, or set runtime.inherit."),
     "startup": (
         (Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.ENDING),
         "Starting, first steps and ending",

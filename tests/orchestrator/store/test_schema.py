@@ -21,7 +21,7 @@ from orchestrator.settings import Settings
 
 from .values import new_job, submitted
 
-NEWEST = "0001"
+NEWEST = "0002"
 
 
 def test_the_migrated_schema_is_the_one_in_the_code(engine: Engine) -> None:
@@ -80,8 +80,8 @@ def test_parts_that_run_apart_need_a_database_of_their_version(empty_url: str, m
     upgrade(engine)
     require_current(engine)
     with monkeypatch.context() as newer:
-        newer.setattr(ScriptDirectory, "get_current_head", lambda _: "0002")
-        with pytest.raises(SchemaTooOld, match=rf"its schema is {NEWEST}, but this version needs 0002; run `keepstep db upgrade`"):
+        newer.setattr(ScriptDirectory, "get_current_head", lambda _: "9998")
+        with pytest.raises(SchemaTooOld, match=rf"its schema is {NEWEST}, but this version needs 9998; run `keepstep db upgrade`"):
             require_current(engine)
     with writing(engine) as connection:
         connection.execute(text("UPDATE alembic_version SET version_num = '9999'"))

@@ -13,9 +13,9 @@ import xxhash
 
 import keepstep
 from tests.workers.local_ranks import ranked
-from workers.agent.runtime import Runtime
 from workers.agent.warm_launchers import WarmLauncher
 from workers.checkpoint.writer import commit, write_share
+from workers.preparation.runtime import Runtime
 
 SCRIPT = """
 import importlib.util, json, os, shutil, sys, time, numpy, keepstep

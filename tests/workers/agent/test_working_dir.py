@@ -11,8 +11,9 @@ import fsspec
 import pytest
 
 from workers.agent import working_dir
-from workers.agent.working_dir import CannotPrepare, UnusableBundle, prepare, saved_folder
+from workers.agent.working_dir import prepare, saved_folder
 from workers.checkpoint.storage import local_path, open_folder
+from workers.preparation.context import CannotPrepare, UnusableJob
 
 
 @pytest.fixture
@@ -109,7 +110,7 @@ def test_the_node_that_is_second_takes_the_directory_of_the_first(storage: Path,
 
 @pytest.mark.parametrize("name", ["keepstep/__init__.py", "keepstep.py", "keepstep/deep/x.txt"])
 def test_code_that_hides_our_package_is_refused(storage: Path, tmp_path: Path, name: str) -> None:
-    with pytest.raises(UnusableBundle, match="would hide the package that scripts import; rename it"):
+    with pytest.raises(UnusableJob, match="would hide the package that scripts import; rename it"):
         prepare(str(storage), "job-x", bundle(tmp_path / "code.zip", {"train.py": "", name: ""}))
 
 
@@ -120,7 +121,7 @@ def test_other_names_are_free(storage: Path, tmp_path: Path, name: str) -> None:
 
 def test_a_bundle_that_is_not_a_zip(storage: Path, tmp_path: Path) -> None:
     (tmp_path / "code.zip").write_bytes(b"not a zip")
-    with pytest.raises(UnusableBundle, match=r"work from the bundle: File is not a zip file"):
+    with pytest.raises(UnusableJob, match=r"cannot unpack the bundle: File is not a zip file"):
         prepare(str(storage), "job-x", str(tmp_path / "code.zip"))
     assert list(storage.iterdir()) == []
 
@@ -151,7 +152,7 @@ def test_a_path_that_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(CannotPrepare, match="cannot create") as caught:
         prepare(str(tmp_path / "file" / "job-x"), "job-x", None)
-    assert not isinstance(caught.value, UnusableBundle)
+    assert not isinstance(caught.value, UnusableJob)
 
 
 def test_entries_stay_below_the_directory(storage: Path, tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from keepstep.protocol.rank_config import RankConfig, RestoreFrom, read_environm
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.writer import RankPosition
 from tests.workers.local_ranks import Ranked
-from workers.agent.runtime import NODE_RUNTIME
+from workers.preparation.runtime import NODE_RUNTIME
 from workers.system.processes import sweep
 
 

@@ -11,10 +11,11 @@ import pytest
 from tests.workers.local_agents import led, led_spec
 from tests.workers.make import NOW, group, look, recovery, spec, status
 from workers.agent import supervisor
-from workers.agent.working_dir import UnusableBundle, prepare
+from workers.agent.working_dir import prepare
 from workers.contract.messages import FailureClass, Outcome
 from workers.policy.group import Stage
 from workers.policy.restart import PROBLEM_REPORTS_S, decide_group
+from workers.preparation.context import UnusableJob
 
 USER, NODE, UNKNOWN = FailureClass.USER, FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN
 
@@ -66,7 +67,7 @@ def test_a_failed_first_start_is_charged_to_the_infrastructure_budget() -> None:
     [
         pytest.param(OSError(5, "Input/output error"), 2, None, id="for a moment"),
         pytest.param(OSError(5, "Input/output error"), 9, NODE, id="for good"),
-        pytest.param(UnusableBundle("no zip"), 1, USER, id="the code"),
+        pytest.param(UnusableJob("no zip"), 1, USER, id="the code"),
     ],
 )
 def test_a_working_directory_that_cannot_be_made_is_tried_again(

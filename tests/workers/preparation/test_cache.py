@@ -1,0 +1,92 @@
+"""The node's cache never hands out a half-made folder, and never deletes one that is in use."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from workers.preparation import cache as module
+from workers.preparation.cache import Entry, NodeCache, set_writable
+
+MB = 1 << 20
+
+
+@pytest.fixture
+def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> NodeCache:
+    monkeypatch.setattr(module, "FREE_SHARE", 0.0)
+    monkeypatch.setattr(module, "start_thread", lambda settle: settle())
+    monkeypatch.setattr(module, "_flush", lambda _: True)  # the whole disk would take seconds
+    return NodeCache(tmp_path / "cache", 2.5 * MB)
+
+
+def fill(folder: Path) -> None:
+    assert not any(folder.iterdir())
+    (folder / "data").write_bytes(os.urandom(MB))
+    set_writable(folder, False)
+
+
+def use(cache: NodeCache, name: str, make: Callable[[Path], None] = fill) -> Entry:
+    return cache.use(name, make, lambda: None)
+
+
+def names(cache: NodeCache) -> set[str]:
+    return {path.name.partition(".")[0] for path in cache.root.iterdir()}
+
+
+def test_the_least_recently_used_goes_unless_it_is_in_use(cache: NodeCache) -> None:
+    held = use(cache, "held")
+    for name in ("a", "b"):
+        use(cache, name).close()
+    assert names(cache) == {"held", "b"}
+    time.sleep(0.02)
+    held.close()
+    use(cache, "c").close()
+    assert names(cache) == {"held", "c"}
+    assert cache.root.stat().st_mode & 0o077 == 0
+
+
+def test_the_work_of_a_killed_process_is_done_again_or_removed(cache: NodeCache) -> None:
+    def dies(folder: Path) -> None:
+        fill(folder)
+        os._exit(1)
+
+    for name in ("again", "abandoned"):
+        (process := multiprocessing.get_context("fork").Process(target=use, args=(cache, name, dies))).start()
+        process.join()
+        assert (cache.root / name / "data").exists()
+    use(cache, "again").close()
+    assert names(cache) == {"again"}
+
+
+@pytest.mark.parametrize("flushed", [True, False])
+def test_after_a_power_failure_only_what_was_on_disk_counts(cache: NodeCache, monkeypatch: pytest.MonkeyPatch, flushed: bool) -> None:
+    monkeypatch.setattr(module, "_flush", lambda _: flushed)
+    use(cache, "a").close()
+    before = (cache.root / "a/data").read_bytes()
+    monkeypatch.setattr(module, "_boot", lambda: "the next boot")
+    use(cache, "a").close()
+    assert ((cache.root / "a/data").read_bytes() == before) == flushed
+
+
+def test_users_always_find_a_whole_folder_while_others_evict(cache: NodeCache) -> None:
+    def work(number: int) -> None:
+        for turn in range(15):
+            entry = use(cache, "abcd"[(number + turn) % 4])
+            cache.evict(float("inf"))
+            assert (entry.path / "data").stat().st_size == MB
+            entry.close()
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(work, range(4)))
+
+
+def test_a_wrong_limit_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KEEPSTEP_NODE_CACHE_GB", "lots")
+    with pytest.raises(ValueError, match="KEEPSTEP_NODE_CACHE_GB on the node must be a number of GiB, not 'lots'"):
+        NodeCache.of_this_node()

@@ -1,0 +1,58 @@
+"""Reads the zip with a job's code. The server has checked its entries, and zipfile never writes outside of the target."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import shutil
+import tempfile
+import zipfile
+import zlib
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from workers.checkpoint.storage import local_path
+from workers.preparation.context import UnusableJob
+
+EVERYTHING = (".",)
+
+
+@contextlib.contextmanager
+def _entries(url: str | None, paths: Collection[str]) -> Iterator[list[tuple[zipfile.ZipFile, zipfile.ZipInfo]]]:
+    """Yield the entries at or below ``paths``. Raises UnusableJob, OSError."""
+    if url is None or not paths:
+        yield []
+        return
+    try:
+        with contextlib.ExitStack() as stack:
+            if (source := local_path(url)) is None:
+                import fsspec
+
+                source = Path(stack.enter_context(tempfile.TemporaryDirectory()), "bundle.zip")
+                with fsspec.open(url, "rb") as remote, source.open("wb") as copy:
+                    shutil.copyfileobj(remote, copy)
+            bundle, folders = stack.enter_context(zipfile.ZipFile(source)), tuple(f"{path}/" for path in paths)
+            yield [(bundle, entry) for entry in bundle.infolist() if "." in paths or f"{entry.filename}/".startswith(folders)]
+    except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError) as error:
+        raise UnusableJob(f"cannot unpack the bundle: {error}") from error
+
+
+def unpack(url: str | None, into: Path, paths: Collection[str] = EVERYTHING) -> None:
+    """Unpack the files at or below ``paths``, with their modes. Raises UnusableJob, OSError."""
+    with _entries(url, paths) as entries:
+        for bundle, entry in entries:
+            target = Path(bundle.extract(entry, into))
+            if (mode := (entry.external_attr >> 16) & 0o777) and target.is_file():
+                os.chmod(target, mode | 0o600)
+
+
+def digest(url: str | None, paths: Collection[str]) -> str:
+    """Return a SHA-256 of what ``unpack`` would write. Raises like it."""
+    whole = hashlib.sha256()
+    with _entries(url, paths) as entries:
+        for bundle, entry in sorted(entries, key=lambda pair: pair[1].filename):
+            with bundle.open(entry) as file:
+                content = hashlib.file_digest(file, "sha256").digest()  # type: ignore[arg-type]
+            whole.update(repr((entry.filename, entry.external_attr >> 16, content)).encode())
+    return whole.hexdigest()

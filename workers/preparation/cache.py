@@ -1,0 +1,215 @@
+"""The node's cache: folders that are made once, shared by jobs, and deleted when unused and space is needed.
+
+Beside each folder NAME are three files:
+- NAME.use has a shared lock while a process needs the folder. Deleting takes the exclusive one.
+- NAME.make has an exclusive lock while a process makes the folder.
+- NAME.complete is written last. Until the folder is known to be on disk, it names the boot, so a power failure invalidates it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import fcntl
+import json
+import math
+import os
+import shutil
+import stat
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from workers.system.background import start_thread
+from workers.system.private_files import make_private
+
+ROOT, LIMIT = "KEEPSTEP_NODE_CACHE", "KEEPSTEP_NODE_CACHE_GB"  # variables of the node
+DEFAULT_GB = 100.0
+FREE_SHARE = 0.1  # of the disk; below this, unused folders go even within the limit
+LOCK_POLL_S = 0.01
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A complete folder. It stays until ``close``, or until this process ends."""
+
+    path: Path
+    lock: int
+
+    def close(self) -> None:
+        with contextlib.suppress(OSError):
+            os.utime(f"{self.path}.complete")  # the time of its last use
+        os.close(self.lock)
+
+
+class NodeCache:
+    """Safe to use from many processes and threads of one user. Methods raise OSError."""
+
+    def __init__(self, root: Path, limit_bytes: float) -> None:
+        self.root, self._limit = root, limit_bytes
+
+    @classmethod
+    def of_this_node(cls) -> NodeCache:
+        """The default is not in the home folder, because locks and hard links need a local disk. Raises ValueError."""
+        text = os.environ.get(LIMIT) or str(DEFAULT_GB)
+        with contextlib.suppress(ValueError):
+            if 0 <= float(text) < math.inf:
+                return cls(Path(os.environ.get(ROOT) or f"/var/tmp/keepstep-{os.geteuid()}").absolute(), float(text) * 2**30)
+        raise ValueError(f"{LIMIT} on the node must be a number of GiB, not {text!r}")
+
+    def use(self, name: str, make: Callable[[Path], None], waiting: Callable[[], None]) -> Entry:
+        """Return the folder ``name``. If it is not complete, call ``make`` with the empty folder, or wait for the process that does.
+
+        ``name`` has no dot. ``waiting`` is called often during a wait, and may raise to end it."""
+        make_private(self.root)
+        entry = Entry(self.root / name, self._lock(f"{name}.use", fcntl.LOCK_SH, waiting))
+        try:
+            if self._mark(name) is None:
+                with _closing(self._lock(f"{name}.make", fcntl.LOCK_EX, waiting)):
+                    if self._mark(name) is None:
+                        self._make(entry, make)
+            os.utime(f"{entry.path}.complete")
+        except BaseException:
+            os.close(entry.lock)
+            raise
+        return entry
+
+    def _make(self, entry: Entry, make: Callable[[Path], None]) -> None:
+        Path(f"{entry.path}.complete").unlink(missing_ok=True)
+        _remove(entry.path)
+        self.evict()
+        entry.path.mkdir()
+        try:
+            make(entry.path)
+        except BaseException:
+            _remove(entry.path)
+            raise
+        self._settle(entry, self._write_mark(entry.path.name, None))
+
+    @contextlib.contextmanager
+    def changing(self, entry: Entry) -> Iterator[None]:
+        """Let a program change a folder that it keeps consistent by itself, such as uv's cache."""
+        self._write_mark(entry.path.name, None)
+        try:
+            yield
+        finally:
+            with contextlib.suppress(OSError):
+                self._settle(entry, self._write_mark(entry.path.name, None))
+
+    def _settle(self, entry: Entry, mark: dict[str, object]) -> None:
+        """In the background, flush the folder to disk, record its size, and apply the limit."""
+        lock, name = os.dup(entry.lock), entry.path.name
+
+        def settle() -> None:
+            with _closing(lock):
+                size = _size(entry.path)
+                if _flush(lock) and self._mark(name) == mark:
+                    self._write_mark(name, size)
+            self.evict()
+
+        start_thread(settle)
+
+    def evict(self, needed_bytes: float = 0.0) -> None:
+        """Delete incomplete folders, then the least recently used, until ``needed_bytes`` more would fit. Those in use stay."""
+        names = [file.stem for file in self.root.glob("*.use")]
+        marks = {name: mark for name in names if (mark := self._mark(name)) is not None}
+        sizes = {name: size if isinstance(size := mark["bytes"], int) else _size(self.root / name) for name, mark in marks.items()}
+        for name in sorted(names, key=lambda name: self._used_at(name) if name in marks else 0.0):
+            disk = shutil.disk_usage(self.root)
+            fits = sum(sizes.values()) + needed_bytes <= self._limit and disk.free - needed_bytes >= FREE_SHARE * disk.total
+            if (name not in marks or not fits) and self._delete(name, even_if_complete=name in marks):
+                sizes.pop(name, None)
+
+    def _delete(self, name: str, even_if_complete: bool) -> bool:
+        try:
+            lock = self._lock(f"{name}.use", fcntl.LOCK_EX, _never_wait)
+        except BlockingIOError:
+            return False
+        with _closing(lock):
+            if not even_if_complete and self._mark(name) is not None:
+                return False
+            for mark in self.root.glob(f"{name}.complete*"):
+                mark.unlink(missing_ok=True)
+            _remove(self.root / name)
+            for suffix in ("make", "use"):
+                (self.root / f"{name}.{suffix}").unlink(missing_ok=True)
+        return True
+
+    def _lock(self, name: str, kind: int, waiting: Callable[[], None]) -> int:
+        while True:
+            lock = os.open(self.root / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(lock, kind | fcntl.LOCK_NB)
+                if os.fstat(lock).st_nlink:  # else it was deleted while we waited
+                    return lock
+            os.close(lock)
+            waiting()
+            time.sleep(LOCK_POLL_S)
+
+    def _mark(self, name: str) -> dict[str, object] | None:
+        """Return the mark of a complete folder; None for any other."""
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            mark: dict[str, object] = json.loads((self.root / f"{name}.complete").read_text())
+            if (mark["bytes"] is not None or mark["boot"] == _boot()) and (self.root / name).is_dir():
+                return mark
+        return None
+
+    def _write_mark(self, name: str, size: int | None) -> dict[str, object]:
+        """``size``: None until the folder is on disk."""
+        mark: dict[str, object] = {"bytes": size, "boot": _boot(), "id": uuid.uuid4().hex}
+        new = self.root / f"{name}.complete-{mark['id']}"
+        new.write_text(json.dumps(mark))
+        new.rename(self.root / f"{name}.complete")
+        return mark
+
+    def _used_at(self, name: str) -> float:
+        with contextlib.suppress(FileNotFoundError):
+            return (self.root / f"{name}.complete").stat().st_mtime
+        return 0.0
+
+
+def set_writable(folder: Path, writable: bool) -> None:
+    """Allow or forbid changes to all of a folder. Links are not followed."""
+    for place, _, files in os.walk(folder):
+        for path in (place, *(os.path.join(place, name) for name in files)):
+            if not stat.S_ISLNK(mode := os.lstat(path).st_mode) and bool(mode & 0o222) != writable:
+                os.chmod(path, mode | 0o200 if writable else mode & ~0o222)
+
+
+def _remove(folder: Path) -> None:
+    for place, _, _ in os.walk(folder):  # only folders: files may be hard links that others use
+        with contextlib.suppress(OSError):
+            os.chmod(place, 0o700)
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+def _size(folder: Path) -> int:
+    size = 0
+    for place, _, files in os.walk(folder):
+        for name in files:
+            with contextlib.suppress(OSError):
+                size += os.lstat(os.path.join(place, name)).st_blocks * 512
+    return size
+
+
+def _flush(descriptor: int) -> bool:
+    """Write all of a file system to disk. One call is much faster than one for each file."""
+    return bool(ctypes.CDLL(None).syncfs(descriptor) == 0)
+
+
+def _boot() -> str:
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+
+
+def _never_wait() -> None:
+    raise BlockingIOError
+
+
+@contextlib.contextmanager
+def _closing(descriptor: int) -> Iterator[None]:
+    try:
+        yield
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,167 @@
+"""One node's preparation for one job: what it does now, its log, its time limit, and the folders of the cache that it holds.
+
+The work runs in a thread. It calls ``check`` often, so that it ends soon after ``close`` or at the time limit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import select
+import shlex
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent import futures
+from functools import cached_property
+from pathlib import Path
+
+from keepstep.rank.mask import Mask
+from workers.checkpoint.storage import open_folder
+from workers.contract.group_spec import GroupSpec
+from workers.contract.names import PREPARATION_LOGS
+from workers.preparation.cache import ROOT, Entry, NodeCache
+from workers.system.background import start_thread
+
+LOG_BYTES = 1 << 20  # the end is kept
+CHECK_S = 0.1
+STORE_EVERY_S, STORE_LAST_S = 1.0, 5.0  # the log; the latter is how long a failure waits for storage
+
+
+class CannotPrepare(Exception):
+    """This node cannot get ready now. The message gives the reason."""
+
+
+class UnusableJob(CannotPrepare):
+    """The job's code or spec is at fault, so no other node can get ready either."""
+
+
+class Preparation:
+    """``env``: the node's variables, with the mark of the group. ``changed`` is called, from any thread, when ``doing`` has changed."""
+
+    def __init__(
+        self, spec: GroupSpec, node: str, tmp: Path, env: Mapping[str, str], secrets: Mapping[str, str], changed: Callable[[], object]
+    ) -> None:
+        self.spec, self.tmp, self.env, self.secrets = spec, tmp, env, secrets
+        self.doing = ""  # for users; empty until there is real work, and after it
+        self._node, self._changed, self._mask = node, changed, Mask(secrets.values())
+        self._deadline = time.monotonic() + spec.timeouts.prepare_s
+        self._log, self._stored = b"", b""
+        self._log_name = f"{time.time_ns()}-{os.getpid()}.log"
+        self._entries: list[Entry] = []
+        self._closed, self._lock = False, threading.Lock()
+
+    @cached_property
+    def cache(self) -> NodeCache:
+        return NodeCache.of_this_node()
+
+    @contextlib.contextmanager
+    def working(self) -> Iterator[None]:
+        """Store the log while the work runs. After a failure, ``doing`` stays."""
+        done = threading.Event()
+        storing = start_thread(self._store_log_until, done)
+        try:
+            yield
+        except Exception as error:
+            self.doing = self.doing or "preparing"
+            self.log(f"failed: {error}")
+            done.set()
+            futures.wait([storing], STORE_LAST_S)  # the group ends when it learns of the failure
+            raise
+        self.begin("")
+        done.set()
+
+    def begin(self, doing: str) -> None:
+        """Show what takes time now, such as "installing 12 packages"."""
+        if doing != self.doing:
+            self.doing = doing
+            self._changed()
+            if doing:
+                self.log(doing)
+
+    def log(self, text: str) -> None:
+        self._append(f"[{time.strftime('%H:%M:%S', time.gmtime())} UTC] {text}\n".encode())
+
+    def _append(self, data: bytes) -> None:
+        self._log = (self._log + data)[-LOG_BYTES:]
+
+    def _store_log_until(self, done: threading.Event) -> None:
+        title, last = f"--- attempt {self.spec.attempt}, node {self._node} ---\n".encode(), False
+        while not last:
+            last = done.wait(STORE_EVERY_S)
+            if (log := self._log) != self._stored and not self._closed:  # a closed job's folder may be gone
+                with contextlib.suppress(Exception):  # a log must not stop a job
+                    text = self._mask.data(log[: self._mask.safe(log)])
+                    open_folder(self.spec.storage_url).child(PREPARATION_LOGS).write(self._log_name, [title, text])
+                    self._stored = log
+
+    def check(self) -> None:
+        """Raises CannotPrepare after ``close``, UnusableJob at the time limit."""
+        if self._closed:
+            raise CannotPrepare("the job has left this node")
+        if time.monotonic() > self._deadline:
+            limit = f"timeouts.prepare_s = {self.spec.timeouts.prepare_s:g} s"
+            raise UnusableJob(
+                f"it was still {self.doing or 'preparing'} after {limit}; see `keepstep logs --preparation`, or raise the limit"
+            )
+
+    def entry(self, name: str, what: str, make: Callable[[Path], None]) -> Entry:
+        """Return a folder of the cache, see ``NodeCache.use``. ``what``: its name for users. The caller closes it, or calls ``keep``."""
+
+        def waiting() -> None:
+            self.check()
+            self.begin(f"waiting for {what}, which another job is preparing")
+
+        return self.cache.use(name, make, waiting)
+
+    def keep(self, entry: Entry) -> Path:
+        """Hold the folder until ``close``, and return it."""
+        with self._lock:
+            self._entries.append(entry)
+        if self._closed:
+            self.close()
+        return entry.path
+
+    def disk_full(self) -> CannotPrepare:
+        """Delete all that no job uses, so that the next try may fit. Return the error for this one."""
+        self.cache.evict(math.inf)
+        return CannotPrepare(f"the disk of {self.cache.root} is full; free some space, or set {ROOT} on the node to a larger disk")
+
+    def run(self, command: Sequence[str], cwd: Path, env: Mapping[str, str], *, quiet: bool = False) -> tuple[int, str]:
+        """Run a program, and return its exit code and the end of its output. ``quiet``: don't log. Raises like ``check``, OSError."""
+        if not quiet:
+            self.log(f"$ {shlex.join([os.path.basename(command[0]), *command[1:]])}")
+        process = subprocess.Popen(
+            command, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True
+        )
+        output = b""
+        with process:
+            assert process.stdout is not None
+            try:
+                while (chunk := self._read(process, process.stdout.fileno())) is not None:
+                    output = (output + chunk)[-LOG_BYTES:]
+                    self._append(b"" if quiet else chunk)
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+        return process.returncode, output.decode(errors="replace")
+
+    def _read(self, process: subprocess.Popen[bytes], pipe: int) -> bytes | None:
+        """Return some output, or None once the process has ended. Its children may hold the pipe for longer."""
+        self.check()
+        if select.select([pipe], [], [], CHECK_S)[0]:
+            if chunk := os.read(pipe, 1 << 16):
+                return chunk
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(CHECK_S)
+        return b"" if process.poll() is None else None
+
+    def close(self) -> None:
+        """End the work, and let the cache delete what the job has used."""
+        self._closed = True
+        with self._lock:
+            while self._entries:
+                self._entries.pop().close()

@@ -1,0 +1,113 @@
+"""The Python on which a job's environment builds, and the packages that the environment may inherit from it."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import zipfile
+from dataclasses import dataclass
+from importlib.metadata import Distribution, distributions
+from pathlib import Path
+
+from packaging.utils import canonicalize_name
+from packaging.version import InvalidVersion, Version
+
+from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
+from workers.preparation.uv import Uv
+
+OLDEST = (3, 11)
+_DESCRIBE = """
+import os, sys
+print()
+print(repr([list(sys.version_info[:3]), [p for p in sys.path if p.endswith("-packages") and os.path.isdir(p)]]).replace("'", '"'))
+"""
+
+
+@dataclass(frozen=True)
+class Interpreter:
+    """``sites``: its folders of packages, in the order of its path."""
+
+    path: str
+    version: tuple[int, int, int]
+    sites: tuple[str, ...]
+
+    @property
+    def minor(self) -> str:
+        return f"{self.version[0]}.{self.version[1]}"
+
+    def has_version(self, wanted: str) -> bool:
+        """``wanted``: such as "3.12" or "3.12.4"."""
+        return f"{'.'.join(map(str, self.version))}.".startswith(f"{wanted}.")
+
+    def listing(self) -> list[str]:
+        """Return names that change when a package is installed or removed. This is much faster than ``packages``."""
+        return [f"{site}/{name}" for site in self.sites for name in sorted(os.listdir(site)) if name.endswith("-info")]
+
+    def packages(self) -> dict[str, Distribution]:
+        """Return its packages by canonical name, without those that no resolver could use."""
+        found: dict[str, Distribution] = {}
+        for package in distributions(path=list(self.sites)):
+            metadata = package.metadata
+            try:
+                Version(metadata["Version"])
+                found.setdefault(canonicalize_name(metadata["Name"]), package)
+            except (InvalidVersion, TypeError):
+                continue
+        return found
+
+
+def find_interpreter(preparation: Preparation, uv: Uv, version: str | None) -> Interpreter:
+    """Return the one of ``runtime.venv``, else the node's own if it has ``version``, else another. Raises CannotPrepare."""
+    runtime = preparation.spec.runtime
+    assert runtime is not None
+    if runtime.venv is not None and not os.access(f"{runtime.venv}/bin/python", os.X_OK):
+        raise UnusableJob(f"runtime.venv: {runtime.venv}/bin/python does not exist on this node; name an environment that all nodes see")
+    found = _describe(preparation, sys.executable if runtime.venv is None else f"{runtime.venv}/bin/python")
+    if version is None or found.has_version(version):
+        return found
+    if runtime.inherits:
+        whose = "the node has" if runtime.venv is None else "runtime.venv has"
+        raise UnusableJob(f"runtime.python: the job needs {version}, but {whose} {found.minor}, so it cannot inherit those packages")
+    return _describe(preparation, _another(preparation, uv, version))
+
+
+def _another(preparation: Preparation, uv: Uv, version: str) -> str:
+    """Find a Python on the node, or let uv download one."""
+    env = {**preparation.env, **uv.variables}
+    code, output = preparation.run([uv.program, "python", "find", "-qn", "--system", version], preparation.tmp, env, quiet=True)
+    if code == 0:
+        return output.splitlines()[-1]
+
+    def download(folder: Path) -> None:
+        preparation.begin(f"downloading Python {version}")
+        what = f"runtime.python: this node has no Python {version} on its PATH, and cannot download it"
+        uv.run("python", "install", "--no-bin", "--install-dir", folder, version, cwd=folder, what=what)
+
+    folder = preparation.keep(preparation.entry(f"python-{version.replace('.', '-')}", f"Python {version}", download))
+    return str(min(folder.glob("*/bin/python3")).resolve())
+
+
+def _describe(preparation: Preparation, path: str) -> Interpreter:
+    code, output = preparation.run([path, "-E", "-c", _DESCRIBE], preparation.tmp, preparation.env, quiet=True)
+    if code != 0:
+        raise CannotPrepare(f"runtime: {path} does not start: {output.strip()[-500:]}")
+    version, sites = json.loads(output.splitlines()[-1])
+    if tuple(version) < OLDEST:
+        raise UnusableJob(f"runtime: {path} is Python {version[0]}.{version[1]}, but KeepStep needs 3.11 or newer")
+    return Interpreter(path, tuple(version), tuple(sites))
+
+
+def write_stand_ins(packages: dict[str, Distribution], folder: Path) -> None:
+    """Write a wheel with only the metadata of each package. uv cannot see installed packages, but it can choose these."""
+    folder.mkdir()
+    for name, package in packages.items():
+        metadata = package.metadata
+        stem = f"{name.replace('-', '_')}-{Version(metadata['Version'])}"
+        lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {metadata['Version']}"]
+        lines += [f"Provides-Extra: {extra}" for extra in metadata.get_all("Provides-Extra") or ()]
+        lines += [f"Requires-Dist: {requirement}" for requirement in package.requires or ()]
+        with zipfile.ZipFile(folder / f"{stem}-py3-none-any.whl", "w") as wheel:
+            wheel.writestr(f"{stem}.dist-info/METADATA", "\n".join(lines) + "\n")
+            wheel.writestr(f"{stem}.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+            wheel.writestr(f"{stem}.dist-info/RECORD", "")

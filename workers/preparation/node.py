@@ -1,0 +1,34 @@
+"""Prepares a node for a job, after the working directory and before the launcher."""
+
+from __future__ import annotations
+
+import errno
+
+from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
+from workers.preparation.runtime import NODE_RUNTIME, Runtime
+
+
+def prepare_node(preparation: Preparation, is_first: bool) -> Runtime:
+    """Do all long work, and return the runtime of the ranks. ``is_first``: of the nodes. Raises CannotPrepare, OSError, errors of storage.
+
+    Calling it again after a failure repeats only what is missing."""
+    with preparation.working():
+        try:
+            return _runtime(preparation, is_first)
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise preparation.disk_full() from error
+            raise
+
+
+def _runtime(preparation: Preparation, is_first: bool) -> Runtime:
+    if (wanted := preparation.spec.runtime) is None:
+        return NODE_RUNTIME
+    from workers.preparation.environment import prepare_runtime  # most jobs need none of its imports
+
+    try:
+        return prepare_runtime(preparation, wanted, is_first)
+    except UnusableJob as error:
+        if preparation.spec.first_generation > 0:  # other nodes have built it, so the job is not at fault
+            raise CannotPrepare(str(error)) from error
+        raise

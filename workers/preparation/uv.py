@@ -1,0 +1,101 @@
+"""Runs uv with the node's package indexes, and decides whose fault a failure is."""
+
+from __future__ import annotations
+
+import configparser
+import contextlib
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+from uv import find_uv_bin
+
+from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
+
+SHOWN = 1500  # characters of the output in an error
+# pip's setting -> uv's variable, what separates its values there, and other variables that mean the same.
+_FROM_PIP = {
+    "index-url": ("UV_INDEX_URL", " ", ("UV_DEFAULT_INDEX",)),
+    "extra-index-url": ("UV_EXTRA_INDEX_URL", " ", ("UV_INDEX",)),
+    "find-links": ("UV_FIND_LINKS", ",", ()),
+    "trusted-host": ("UV_INSECURE_HOST", " ", ()),
+    "cert": ("SSL_CERT_FILE", " ", ()),
+}
+_OUTAGE = re.compile(
+    r"error sending request|Request failed after|HTTP status server error|429 Too Many|operation timed out|network timeout"
+    r"|error decoding response body|Could not resolve host|Failed to connect to"
+)
+_DISK_FULL = re.compile(r"No space left on device|Disk quota exceeded")
+
+
+def index_variables(node: Mapping[str, str], job: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that set uv's indexes. The job's win over the node's, and on each side uv's own win over pip's."""
+    found: dict[str, str] = {}
+    for env, files in ((node, _pip_files(node)), (job, {})):
+        own = {name: value for name, value in env.items() if name.startswith("UV_") or name == "SSL_CERT_FILE"}
+        for setting, (name, separator, aliases) in _FROM_PIP.items():
+            if value := env.get(f"PIP_{setting.upper().replace('-', '_')}") or files.get(setting):
+                found = _without(found, aliases) | {name: separator.join(value.split())}
+                if setting == "extra-index-url":  # pip takes the best version of all indexes, uv only looks at the first
+                    found.setdefault("UV_INDEX_STRATEGY", "unsafe-best-match")
+            if own.keys() & {name, *aliases}:
+                found = _without(found, (name, *aliases))
+        if env.get("PIP_NO_INDEX", files.get("no-index", "")).lower() in ("1", "true", "yes", "on"):
+            found["UV_NO_INDEX"] = "1"
+        found |= own
+    return found
+
+
+def _without(variables: Mapping[str, str], names: tuple[str, ...]) -> dict[str, str]:
+    return {name: value for name, value in variables.items() if name not in names}
+
+
+def _pip_files(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings in pip's files. See https://pip.pypa.io/en/stable/topics/configuration/ for their order."""
+    home, own = env.get("HOME", "/nonexistent"), env.get("PIP_CONFIG_FILE", "")
+    system = [f"{folder}/pip/pip.conf" for folder in env.get("XDG_CONFIG_DIRS", "/etc/xdg").split(":")]
+    user = [f"{home}/.pip/pip.conf", f"{env.get('XDG_CONFIG_HOME', f'{home}/.config')}/pip/pip.conf"]
+    parser = configparser.RawConfigParser(strict=False)
+    try:
+        parser.read([] if own == os.devnull else [*system, "/etc/pip.conf", *user, own])
+    except configparser.Error as error:
+        raise CannotPrepare(f"cannot read pip's settings on this node: {type(error).__name__} in {getattr(error, 'source', '')}") from None
+    sections = [section for section in ("global", "install") if section in parser]
+    return {name.replace("_", "-"): value for section in sections for name, value in parser.items(section)}
+
+
+class Uv:
+    """``variables``: those that decide which packages it finds."""
+
+    def __init__(self, preparation: Preparation) -> None:
+        self._preparation, self.program = preparation, find_uv_bin()
+        self.variables = index_variables(preparation.env, {**preparation.spec.env, **preparation.secrets})
+
+    def run(self, *arguments: str | Path, cwd: Path, what: str, env: Mapping[str, str] | None = None) -> None:
+        """Run uv. Raises like ``call``."""
+        offline = ["--no-index"] if "UV_NO_INDEX" in self.variables and arguments[0] == "pip" else []
+        self.call([self.program, *map(str, arguments), *offline], cwd, what, env or {})
+
+    def call(self, command: list[str], cwd: Path, what: str, env: Mapping[str, str]) -> None:
+        """Run a program that may use uv. ``what`` begins the error. Raises UnusableJob, CannotPrepare, OSError."""
+        preparation = self._preparation
+        downloads = preparation.entry("uv", "uv's cache", lambda _: None)
+        with contextlib.closing(downloads), preparation.cache.changing(downloads):
+            node = {name: value for name, value in preparation.env.items() if not name.startswith(("UV_", "VIRTUAL_ENV", "CONDA_PREFIX"))}
+            ours = {"UV_CACHE_DIR": str(downloads.path), "UV_NO_PROGRESS": "1", "NO_COLOR": "1", "UV_SYSTEM_PYTHON": "0"}
+            code, output = preparation.run(command, cwd, node | dict(preparation.secrets) | self.variables | ours | dict(env))
+        if code == 0:
+            return
+        if _DISK_FULL.search(output):
+            raise preparation.disk_full()
+        raise failure(what, code, output)
+
+
+def failure(what: str, code: int, output: str) -> CannotPrepare:
+    """Return the error for a program that ended with ``code``, in its own words."""
+    if code < 0:
+        return CannotPrepare(f"{what}: the process was killed by signal {-code}")
+    words = " ".join(output[max(0, output.rfind("\nerror: ")) :].split())
+    words = words if len(words) <= SHOWN else f"{words[: SHOWN // 3]} ... {words[-2 * SHOWN // 3 :]}"
+    return (CannotPrepare if _OUTAGE.search(output) else UnusableJob)(f"{what}: {words or f'exit code {code}'}")
