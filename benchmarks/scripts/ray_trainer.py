@@ -1,4 +1,4 @@
-"""The benchmark training with Ray Train: `ray_trainer.py <address> <folder> <ranks> <steps between checkpoints>`."""
+"""The benchmark training with Ray Train: `ray_trainer.py <address> <folder> <ranks> <steps between checkpoints> [packages]`."""
 
 import os
 import sys
@@ -39,8 +39,9 @@ def report(training: Any, rank: int, step: int) -> None:
 
 
 def main() -> None:
-    address, folder, ranks, every = sys.argv[1:]
-    ray.init(address, logging_level="ERROR", log_to_driver=False, runtime_env={"env_vars": {"OMP_NUM_THREADS": "1"}})
+    address, folder, ranks, every, *packages = sys.argv[1:]
+    runtime = {"env_vars": {"OMP_NUM_THREADS": "1"}, **({"pip": packages} if packages else {})}
+    ray.init(address, logging_level="ERROR", log_to_driver=False, runtime_env=runtime)
     TorchTrainer(
         loop,
         train_loop_config={"folder": folder, "every": int(every)},

@@ -21,7 +21,7 @@ KEEPSTEP = ("-P", "-m", "keepstep.cli.main")
 
 @dataclass(frozen=True)
 class KeepStep:
-    """``checkpoint`` and ``env`` are fields of the job spec. ``extra_node``: there is one more node, and kills hit whole nodes."""
+    """``checkpoint``, ``env``, ``runtime``: as in the job spec. ``extra_node``: there is one more node, and kills hit whole nodes."""
 
     name: str
     script: str
@@ -29,6 +29,7 @@ class KeepStep:
     nodes: int = 2
     env: Mapping[str, str] = field(default_factory=dict)
     extra_node: Literal["free", "spare"] | None = None
+    runtime: Mapping[str, Any] | None = None
 
     @contextmanager
     def up(self, folder: Path) -> Iterator[Service]:
@@ -84,6 +85,7 @@ class _Server:
                 "spare_nodes": int(system.extra_node == "spare"),
             },
             "checkpoint": dict(system.checkpoint),
+            "runtime": system.runtime,
             "restart": {"max_infrastructure": 100},
         }
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -21,9 +21,9 @@ POLL = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.1"}  # the default of 2 s would 
 
 
 class RayTrain:
-    def __init__(self, every: int, loses_nodes: bool = False) -> None:
+    def __init__(self, every: int, loses_nodes: bool = False, packages: Sequence[str] = ()) -> None:
         """``loses_nodes``: ranks run on two nodes, a third is free, and kills hit whole nodes. Otherwise one node runs all ranks."""
-        self.every, self.loses_nodes = every, loses_nodes
+        self.every, self.loses_nodes, self.packages = every, loses_nodes, packages
         self.name = f"Ray Train, a checkpoint every {every} steps" if every > 1 else "Ray Train, a checkpoint after each step"
 
     @contextmanager
@@ -47,7 +47,7 @@ class _Cluster:
 
     @contextmanager
     def submit(self, folder: Path, ranks: int) -> Iterator[Job]:
-        command = [str(SCRIPTS / "ray_trainer.py"), self._address, str(folder), str(ranks), str(self._system.every)]
+        command = [str(SCRIPTS / "ray_trainer.py"), self._address, str(folder), str(ranks), str(self._system.every), *self._system.packages]
         with ExitStack() as stack:
             add_node = partial(self._add_node, stack, folder / "nodes.log", ranks // 2) if self._system.loses_nodes else None
             if add_node is not None:

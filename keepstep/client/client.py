@@ -187,6 +187,10 @@ class Client(NodeClient):
         """Yield the text of ``logs`` piece by piece, for logs that do not fit into memory."""
         yield from self._server.stream_text(_path(job, "logs"), rank=rank, generation=generation, tail=tail, timestamps=timestamps)
 
+    def preparation_log(self, job: str) -> str:
+        """Return what the nodes logged while they prepared the job, such as the output of uv."""
+        return "".join(self._server.stream_text(_path(job, "logs") + "/preparation"))
+
     def search_logs(self, job: str, text: str, rank: int | None = None, generation: int | None = None, limit: int = 100) -> LogSearch:
         """Return the newest log lines that contain ``text``, ignoring case. ``limit``: at most 1,000."""
         return cast("LogSearch", self._server.get(_path(job, "logs", "search"), text=text, rank=rank, generation=generation, limit=limit))

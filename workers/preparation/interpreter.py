@@ -75,7 +75,7 @@ def find_interpreter(preparation: Preparation, uv: Uv, version: str | None) -> I
 def _another(preparation: Preparation, uv: Uv, version: str) -> str:
     """Find a Python on the node, or let uv download one."""
     env = {**preparation.env, **uv.variables}
-    code, output = preparation.run([uv.program, "python", "find", "-qn", "--system", version], preparation.tmp, env, quiet=True)
+    code, output = preparation.run([uv.program, "python", "find", "--no-cache", "--system", version], preparation.tmp, env, quiet=True)
     if code == 0:
         return output.splitlines()[-1]
 

@@ -13,6 +13,7 @@ from api.server.errors import ApiProblem, documented, invalid
 from api.server.streaming import EVENTS, Stream
 from keepstep.client import answers
 from orchestrator.adapters.storage import log_search
+from orchestrator.adapters.storage.preparation_logs import preparation_log
 from orchestrator.core.model import Job
 from orchestrator.use_cases import UseCases
 
@@ -63,6 +64,17 @@ async def logs(
     plain = None if EVENTS in accept else logstream.Text(timestamps, prefixed=rank is None, marked=tail is not None)
     source = await logstream.begun(logstream.stream(store, wanted, job, ask, _since(last_event_id), plain))
     return streaming.events(source) if EVENTS in accept else Stream(source, media_type="text/plain; charset=utf-8")
+
+
+@router.get(
+    "/logs/preparation", summary="Read how a job's nodes were prepared", response_class=Stream,
+    responses={200: {"description": "Plain text", "content": {"text/plain": {}}}, **documented(404, 422)},
+)  # fmt: skip
+async def preparation(here: ServerContext, ref: Ref) -> Stream:
+    """Returns the output of uv and `runtime.setup` from each node and attempt, oldest first. Empty if there was nothing to prepare."""
+    job = await threads.STREAMS.run(here.service.job, ref)
+    source = threads.logs(job.spec.checkpoint.storage).each(preparation_log(here.folder_of(job)))
+    return Stream(await logstream.begun(source), media_type="text/plain; charset=utf-8")
 
 
 @router.get(

@@ -29,6 +29,7 @@ def logs(
     timestamps: Annotated[
         bool, typer.Option("-t", "--timestamps", help="Begin each line with its local time, or with UTC in JSON.")
     ] = False,
+    preparation: Annotated[bool, typer.Option("--preparation", help="Show how the nodes prepared the job, not its ranks.")] = False,
     raw: Annotated[
         bool, typer.Option("--raw", help="Print all escape sequences, not only colors. They can manipulate your terminal.")
     ] = False,
@@ -38,12 +39,16 @@ def logs(
     """Print the output of a job's ranks, in time order."""
     client = connect(state_dir)
     found = client.get(job)
+    if preparation and (follow or timestamps or (rank, generation, tail) != (None, None, None)):
+        raise typer.BadParameter("prints one whole log; leave out the options that select lines", param_hint="--preparation")
     if follow:
         follow_log(client, found, rank, generation, tail, as_json, raw, timestamps)
         return
     if rank is None and found["world_size"] == 1:
         rank = 0  # a single rank needs no labels
-    chunks = client.stream_logs(found["id"], rank, generation, tail, timestamps)
+    chunks = (
+        iter([client.preparation_log(found["id"])]) if preparation else client.stream_logs(found["id"], rank, generation, tail, timestamps)
+    )
     if as_json:
         show.as_json({"text": "".join(chunks)})
         return

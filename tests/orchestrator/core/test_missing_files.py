@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from orchestrator.core.lifecycle import decide_job
@@ -63,3 +65,9 @@ def test_the_incident_and_the_verdict_that_are_saved_have_it() -> None:
     assert step.attempt is not None
     for text in (step.incidents[0].message, step.attempt.message):
         assert "train.bin was not uploaded: .gitignore line 3 (*.bin)" in text
+
+
+@pytest.mark.parametrize(("module", "suggested"), [("datasets", True), ("torch.nothing", False)])
+def test_a_missing_package_suggests_a_runtime(module: str, suggested: bool) -> None:
+    incident = replace(failed("").incidents[0], evidence=f"rank 0 raised ModuleNotFoundError: No module named '{module}'")
+    assert ("`runtime.packages`" in explained(replace(failed(""), incidents=(incident,)), JOB).message) == suggested
