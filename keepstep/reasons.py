@@ -12,7 +12,7 @@ class Reason(StrEnum):
     # PENDING
     SUBMITTED = "Submitted"  # not scheduled yet
     WAITING_FOR_ROOM = "WaitingForRoom"  # all suitable nodes are busy
-    WAITING_FOR_NODES = "WaitingForNodes"  # too few nodes are ready and large enough
+    WAITING_FOR_NODES = "WaitingForNodes"  # too few nodes are ready, large enough, and have the right GPU type and labels
     SECRETS_LOCKED = "SecretsLocked"  # the server cannot decrypt the job's secrets. The message says what to do
     RESUMED = "Resumed"  # you resumed it
 

@@ -165,7 +165,9 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
         store, wake = SqlStore(engine), threading.Event()
         require_home(store, settings.storage)
         home: ClusterProvider = (
-            Existing(settings.ray_address) if settings.ray_address else EmbeddedCluster(settings.state_dir, nodes, gpus_per_node)
+            Existing(settings.ray_address)
+            if settings.ray_address
+            else EmbeddedCluster(settings.state_dir, nodes, gpus_per_node, settings.local_labels)
         )
         log_file = settings.state_dir / f"driver-{role}.log"
         cluster = stack.enter_context(

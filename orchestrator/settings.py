@@ -11,7 +11,7 @@ import secrets
 import socket
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 from cryptography.fernet import Fernet
 from pydantic import Field, SecretStr, ValidationError, field_validator, model_validator
@@ -23,10 +23,12 @@ from keepstep.client.finding import TOKEN_FILE, state_folder, stored_token
 from keepstep.frameworks.registry import WARMABLE
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.spec_sections import NO_PASSWORD
+from orchestrator.core.spec_values import LabelName, LabelValue
 from orchestrator.state_folder import KEY_FILE
 
 CONFIG_FILE = "config.toml"
 MIN_TOKEN = 16
+LocalNode = Annotated[str, Field(pattern=r"^local-[1-9][0-9]?$")]
 
 
 class Settings(BaseSettings):
@@ -39,6 +41,9 @@ class Settings(BaseSettings):
     port: int = Field(8765, ge=0, le=65535, description="TCP port; 0 picks a free one")
     database_url: str = Field("", description="SQLAlchemy URL; default: SQLite in the state folder")
     ray_address: str | None = Field(None, description="host:port of an existing Ray cluster; default: start an embedded one")
+    local_labels: dict[LocalNode, dict[LabelName, LabelValue]] | None = Field(
+        None, description="labels of the embedded cluster's nodes by name, such as local-1; default: as last time, or none"
+    )
     storage: str = Field("", description="fsspec URL or folder for bundles, logs and checkpoints; default: storage/ in the state folder")
     keep_days: float | None = Field(None, ge=0, le=36500, description="days after which ended jobs are deleted; default: never")
     prices: list[Price] = Field([], max_length=1000, description="prices of GPU and CPU hours; default: costs are shown in hours")

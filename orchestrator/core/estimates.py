@@ -8,7 +8,9 @@ from dataclasses import dataclass, field
 
 from keepstep.reasons import Reason
 from orchestrator.core.model import Job, World
-from orchestrator.core.scheduling import Placement, Pool, Room, Waiting, need_per_node, order, rooms
+from orchestrator.core.pool import Pool
+from orchestrator.core.resources import Need, need_per_node
+from orchestrator.core.scheduling import Placement, Waiting, order, rooms
 from orchestrator.core.states import Desired, JobState
 from orchestrator.core.without_group import run_limit
 
@@ -20,7 +22,7 @@ DRIFT, DRIFT_S = 0.1, 5.0  # a saved estimate stays until it is off by this shar
 @dataclass(frozen=True, order=True)
 class _Vacancy:
     at: float
-    need: Room = field(compare=False)
+    need: Need = field(compare=False)
     nodes: Sequence[str] = field(compare=False)
 
 
@@ -61,18 +63,38 @@ def estimated_starts(world: World, answers: Mapping[str, Placement | Waiting], n
     vacancies = _vacancies(world, now) if queue else []
     if not vacancies or world.nodes is None or any(isinstance(answer, Placement) for answer in answers.values()):
         return {}  # after a placement, the next pass follows at once
-    free, starts = rooms(world.nodes, world.attempts.values(), world.groups), dict[str, float]()
+    pool, starts = Pool(rooms(world.nodes, world.attempts.values(), world.groups)), dict[str, float]()
     for on_gpus in (True, False):  # the two kinds rarely wait for each other
-        starts |= _play([job for job in queue if bool(job.spec.resources.gpus_per_node) is on_gpus], Pool(free), [*vacancies], now)
+        first = heapq.nsmallest(QUEUE_DEPTH, (job for job in queue if bool(job.spec.resources.gpus_per_node) is on_gpus), key=order)
+        for nodes, rivals in _rivals(first, pool):
+            starts |= _play(rivals, pool.copy(), [vacancy for vacancy in vacancies if not nodes.isdisjoint(vacancy.nodes)], now)
     return starts
+
+
+def _rivals(queue: list[Job], pool: Pool) -> list[tuple[set[str], list[Job]]]:
+    """Split the queue into sets of jobs that compete for nodes, each with these nodes. A job for A100s never waits for one for H100s."""
+    alike: dict[tuple[Need, int], list[Job]] = {}
+    for job in queue:
+        alike.setdefault((need_per_node(job.spec.resources), job.spec.resources.nodes), []).append(job)
+    found: list[tuple[set[str], list[Job]]] = []
+    for (need, count), jobs in alike.items():
+        nodes, apart = pool.usable(need, count), []
+        for other_nodes, other_jobs in found:
+            if nodes.isdisjoint(other_nodes):
+                apart.append((other_nodes, other_jobs))
+            else:
+                nodes |= other_nodes
+                jobs.extend(other_jobs)
+        found = [*apart, (nodes, jobs)]
+    return found
 
 
 def _play(queue: list[Job], pool: Pool, vacancies: list[_Vacancy], now: float) -> dict[str, float]:
     """Play the queue forward. A job whose end is unknown keeps its nodes, so the first job that needs them ends the estimates."""
     at, starts = now, dict[str, float]()
-    for job in heapq.nsmallest(QUEUE_DEPTH, queue, key=order):
+    for job in sorted(queue, key=order):
         need = need_per_node(job.spec.resources)
-        while (nodes := pool.take(need, job.spec.resources.nodes, ())) is None:
+        while (nodes := pool.take(need, job.spec.resources.nodes, (), job.spec.resources.spare_nodes)) is None:
             if not vacancies:
                 return starts
             vacancy = heapq.heappop(vacancies)

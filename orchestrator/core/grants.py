@@ -4,18 +4,22 @@ Invariants
 - A node is saved with the attempt before its coordinator hears of it. It stays there until the coordinator has released it.
 - Replacements come before the queue, because their jobs hold other nodes while they wait. Spares wait for their turn in it.
 - A job that lacks a node gets the idle spare of another job, unless that one has a higher priority.
+- A new node agrees with the nodes that the job holds, in ``same_label`` and the GPU type, just as at its start.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
 from orchestrator.core.actions import GrantNodes, JobStep
 from orchestrator.core.group_spec import Roots, group_spec
 from orchestrator.core.model import Attempt, Event, Wish, World
-from orchestrator.core.scheduling import Pool, need_per_node, order, rooms
+from orchestrator.core.node_labels import Labels
+from orchestrator.core.pool import Pool
+from orchestrator.core.resources import holds, need_per_node
+from orchestrator.core.scheduling import order, rooms
 from orchestrator.core.states import AttemptState
 from workers.contract.messages import Grant, NodePlace, NodeReport
 
@@ -27,6 +31,7 @@ def grant_nodes(decided: Mapping[str, JobStep], world: World, now: float, roots:
     reports = {job_id: report for job_id, step in decided.items() if (report := _node_report(step, world)) is not None}
     steps = {job_id: decided[job_id] for job_id in reports}
     jobs = sorted((step.job for step in steps.values()), key=order)
+    labels = {node.id: node.labels for node in world.nodes}
     if any(report.wanted for report in reports.values()):
         pool = Pool(rooms(world.nodes, world.attempts.values(), world.groups))
         first_waiting = min((order(job) for job in world.jobs if job.reason == Reason.WAITING_FOR_ROOM), default=None)
@@ -34,9 +39,9 @@ def grant_nodes(decided: Mapping[str, JobStep], world: World, now: float, roots:
         requests += [(job, reports[job.id].wanted) for job in jobs if first_waiting is None or order(job) < first_waiting]
         for job, count in requests:
             if count:
-                steps[job.id] = _add_nodes(steps[job.id], reports[job.id], count, pool, now)
+                steps[job.id] = _add_nodes(steps[job.id], reports[job.id], count, pool, labels, now)
     wishes = {node.id: node.wish for node in world.nodes}
-    recalled = _recall([steps[job.id] for job in jobs], reports, wishes)
+    recalled = _recall([steps[job.id] for job in jobs], reports, wishes, labels)
     for job_id, report in reports.items():
         step, attempt = steps[job_id], _attempt(steps[job_id])
         grant = Grant(
@@ -67,10 +72,13 @@ def _unacknowledged(attempt: Attempt, report: NodeReport) -> tuple[NodePlace, ..
     return tuple(place for place in attempt.nodes if place.index >= report.next_index)
 
 
-def _add_nodes(step: JobStep, report: NodeReport, count: int, pool: Pool, now: float) -> JobStep:
+def _add_nodes(step: JobStep, report: NodeReport, count: int, pool: Pool, labels: Mapping[str, Labels], now: float) -> JobStep:
     """Add free nodes until ``count`` are on their way to the coordinator."""
     job, attempt = step.job, _attempt(step)
-    chosen = pool.take_some(need_per_node(job.spec.resources), count - len(_unacknowledged(attempt, report)), _barred(attempt, report))
+    need, chosen = need_per_node(job.spec.resources), list[str]()
+    for selector in need.selector.choices():
+        beside = need.on(selector.beside(_held(attempt, labels, chosen)))
+        chosen += pool.take_some(beside, count - len(_unacknowledged(attempt, report)) - len(chosen), {*_barred(attempt, report), *chosen})
     if not chosen:
         return step
     new = pool.places(chosen, job.spec.resources.nodes + attempt.nodes_added)
@@ -80,22 +88,30 @@ def _add_nodes(step: JobStep, report: NodeReport, count: int, pool: Pool, now: f
     return replace(step, attempt=attempt, events=(*step.events, event), changed=True)
 
 
+def _held(attempt: Attempt, labels: Mapping[str, Labels], new: Iterable[str] = ()) -> list[Labels]:
+    """Return the labels of the attempt's nodes. One that Ray no longer lists never returns, so it does not count."""
+    return [labels[node_id] for node_id in (*(place.node_id for place in attempt.nodes), *new) if node_id in labels]
+
+
 def _barred(attempt: Attempt, report: NodeReport) -> frozenset[str]:
     return report.shunned | {place.node_id for place in attempt.nodes}
 
 
-def _recall(steps: list[JobStep], reports: Mapping[str, NodeReport], wishes: Mapping[str, Wish]) -> set[tuple[str, int]]:
+def _recall(
+    steps: list[JobStep], reports: Mapping[str, NodeReport], wishes: Mapping[str, Wish], labels: Mapping[str, Labels]
+) -> set[tuple[str, int]]:
     """Return (job id, index) of idle spares that are cordoned, or that another job needs. ``steps``: in the order of the queue."""
     idle = [(step.job, place) for step in reversed(steps) for place in _attempt(step).nodes if place.index in reports[step.job.id].idle]
     recalled = {(owner.id, place.index) for owner, place in idle if wishes.get(place.node_id) is Wish.CORDONED}
     for step in (step for step in steps if reports[step.job.id].missing):
         attempt, report, need = _attempt(step), reports[step.job.id], need_per_node(step.job.spec.resources)
-        barred = _barred(attempt, report)
+        barred, selector = _barred(attempt, report), need.selector.beside(_held(attempt, labels))
         usable = [
             (owner.id, place.index)
             for owner, place in idle
             if owner.spec.priority <= step.job.spec.priority
-            and need.at_most(need_per_node(owner.spec.resources)) == need
+            and holds(need_per_node(owner.spec.resources).room, need.room)
+            and selector.accepts(labels.get(place.node_id, {}))
             and place.node_id not in barred
             and (owner.id, place.index) not in recalled
         ]

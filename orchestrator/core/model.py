@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from orchestrator.core.absence import Absence
 from orchestrator.core.ledger.periods import Meter, Waits
+from orchestrator.core.node_labels import GPU_TYPE, label
 from orchestrator.core.pace import Pace
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -154,6 +155,10 @@ class Node:
     conditions: tuple[str, ...] = ()
     labels: dict[str, str] = field(default_factory=dict)
     wish: Wish = Wish.SCHEDULABLE
+
+    @property
+    def gpu_type(self) -> str | None:
+        return (label(self.labels, GPU_TYPE) or None) if self.gpus else None
 
 
 class Presence(StrEnum):

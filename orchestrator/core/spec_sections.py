@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints, ValidationInfo, field_validator
 
 from keepstep.client.exposed_secrets import has_url_secret
-from orchestrator.core.spec_values import STORED, AnyNumber, refuse, refuse_invisible
+from orchestrator.core.spec_values import STORED, AnyNumber, LabelName, LabelValue, refuse, refuse_invisible
 
 HOUR = 3600.0
 MAX_WORLD_SIZE = 4096
@@ -16,6 +16,8 @@ NO_PASSWORD = (
     "must not contain a password, key or signature, because every checkpoint shows it; put credentials into a file on the server and the "
     "nodes, such as ~/.aws/credentials or ~/.config/fsspec/conf.json"
 )
+
+GpuName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9 ._-]*$", max_length=63)]
 
 
 class Section(BaseModel):
@@ -42,6 +44,11 @@ class Resources(Section):
         default=1, ge=1, le=64, description=f"Ranks on each node, 1 to 64; nodes x processes_per_node is at most {MAX_WORLD_SIZE}."
     )
     gpus_per_node: int = Field(default=0, ge=0, le=64, description="GPUs on each node, 0 to 64. Ranks see only these GPUs.")
+    gpu_type: tuple[GpuName, ...] = Field(
+        default=(), strict=False, max_length=16,
+        description="A name such as H100, or a list of up to 16; letters, digits, spaces and . _ -, in any case. Empty: any type. All nodes"
+        " of the job have the same type, unless you list several.",
+    )  # fmt: skip
     cpus_per_node: float = Field(default=1, gt=0, le=1024, description="CPU cores on each node, above 0, up to 1024.")
     memory_gb: float = Field(
         default=2, gt=0, le=65536, description="Host memory on each node in GiB (2^30 bytes), above 0, up to 65536. Reserved, not enforced."
@@ -50,6 +57,25 @@ class Resources(Section):
         default=None, ge=1, le=64,
         description="Replicas of `mirrored` in its one process, 1 to 64; null: gpus_per_node, else 1. Without GPUs, they share the CPU.",
     )  # fmt: skip
+    node_labels: dict[LabelName, LabelValue] = Field(
+        default_factory=dict, max_length=16,
+        description="Labels that each node must have, such as {pool: spot}: at most 16, with names and values as in `labels`.",
+    )  # fmt: skip
+    same_label: LabelName | None = Field(
+        default=None, description="Name of a node label, such as rack, that must have the same value on all nodes of the job; null: none."
+    )
+
+    @field_validator("gpu_type", mode="before", json_schema_input_type=GpuName | Annotated[list[GpuName], Field(max_length=16)] | None)
+    @classmethod
+    def _one_or_several(cls, value: object) -> object:
+        return () if value is None else value if isinstance(value, list | tuple) else (value,)
+
+    @field_validator("gpu_type")
+    @classmethod
+    def _type_needs_gpus(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+        if value and info.data.get("gpus_per_node") == 0:
+            raise refuse("is set, but gpus_per_node is 0; ask for at least 1 GPU, or leave gpu_type out")
+        return value
 
     @field_validator("min_nodes")
     @classmethod

@@ -30,6 +30,7 @@ from orchestrator.core.verbs import REFUSALS, Effect, Verb, effect
 from orchestrator.errors import Conflict, Gone, KeyReused, Locked, NotFound, Refused, Unavailable
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.event_log import log_events
+from orchestrator.jobs.known_nodes import KnownNodes
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.start_from import Origins, no_checkpoint
 from orchestrator.loop.observer import Observer
@@ -68,6 +69,7 @@ class Service(OnBehalf):
         self._folder_of = folder_of
         self._new_id = new_id or new_job_id
         self._planning = threading.Lock()
+        self._known_nodes = KnownNodes(store, clock)
 
     @property
     def _queries(self) -> JobQueries:
@@ -97,6 +99,7 @@ class Service(OnBehalf):
 
     def _add(self, job: Job, event: Event, key: str | None, asked: str, sealed: str | None) -> tuple[Job, bool]:
         """Save a new job. ``asked``: hash of the request, without the values of secrets."""
+        unfit = self._known_nodes.never_fit(job.spec.resources)
         try:
             saved, created = self._store.add_job(job, event, key, asked, sealed)
             same = created or self._secrets.same(saved.id, sealed)
@@ -114,6 +117,8 @@ class Service(OnBehalf):
         if created:
             log_events(event)
         self._wake.set()
+        if created and unfit is not None:  # the next pass saves this reason, but the submitter may not look again
+            saved = replace(saved, reason=str(unfit.reason), message=unfit.message)
         return saved, created
 
     def plan(self, spec: JobSpec) -> Placement | Waiting:

@@ -48,6 +48,9 @@ def _traces(cluster: embedded_cluster.Cluster) -> list[object]:
     return [*_marked(cluster), *(folder for folder in folders if folder.exists())]
 
 
+LABELS = {"local-1": {"gpu_type": "NVIDIA H100 80GB HBM3", "rack": "a"}, "local-2": {"gpu_type": "A10"}}
+
+
 @pytest.fixture(scope="module")
 def state_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("a")
@@ -58,7 +61,7 @@ def cluster(state_dir: Path) -> Iterator[embedded_cluster.Cluster]:
     os.environ["RAY_ADDRESS"] = "127.0.0.1:1"  # a stale one of the caller must not matter
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3,4,5")  # a machine with fewer real GPUs would refuse
-        cluster = embedded_cluster.start(state_dir, nodes=2, gpus_per_node=3, cpus_per_node=4)
+        cluster = embedded_cluster.start(state_dir, nodes=2, gpus_per_node=3, cpus_per_node=4, labels=LABELS)
     os.environ.pop("RAY_ADDRESS", None)
     yield cluster
     embedded_cluster.stop(state_dir)
@@ -97,6 +100,7 @@ def test_its_nodes_are_as_asked_and_the_head_offers_no_cpus(nodes: RayCluster) -
         assert (node.cpus, node.gpus, node.free_cpus, node.free_gpus) == (4.0, 3, 4.0, 3.0)
         assert 0 < node.free_memory_gb == node.memory_gb < psutil.virtual_memory().total / 1024**3 / 2
     assert len({node.id for node in (head, *others)}) == 3
+    assert [(node.gpu_type, node.labels.get("rack")) for node in others] == [("NVIDIA H100 80GB HBM3", "a"), ("A10", None)]
 
 
 GROUP = """
@@ -120,7 +124,7 @@ def test_it_is_found_again_and_not_started_twice(state_dir: Path, cluster: embed
     assert embedded_cluster.find(state_dir) == cluster
     assert embedded_cluster.start(state_dir, nodes=1) == cluster
     assert before <= {process.pid for process in _marked(cluster)}
-    for asked, name in (({"nodes": 3}, "nodes"), ({"gpus_per_node": 1}, "gpus-per-node")):
+    for asked, name in (({"nodes": 3}, "nodes"), ({"gpus_per_node": 1}, "gpus-per-node"), ({"labels": {}}, "local_labels")):
         with pytest.raises(SettingsError, match=f"{name}: the running cluster has"):
             embedded_cluster.EmbeddedCluster(state_dir, **asked).open()
 

@@ -136,6 +136,17 @@ def check_attempt(job: Job, known: dict[int, Attempt], after: Attempt) -> None:
         raise Violation(f"attempt transitions only from the table: {before.state} -> {after.state}")
 
 
+def check_labels(job: Job, held: list[dict[str, str]]) -> None:
+    """``held``: the labels of each node that a group of the job has reserved, including spares."""
+    asked, types = job.spec.resources, {labels["gpu_type"] for labels in held}
+    if (asked.gpu_type and not types <= set(asked.gpu_type)) or any(not asked.node_labels.items() <= labels.items() for labels in held):
+        raise Violation(f"a job gets the labels that it asks for: {job.id} holds {held}")
+    if asked.gpus_per_node and len(types) > max(1, len(asked.gpu_type)):
+        raise Violation(f"one GPU type at a time: {job.id} holds {held}")
+    if asked.same_label and len({labels[asked.same_label] for labels in held}) > 1:
+        raise Violation(f"one value of same_label at a time: {job.id} holds {held}")
+
+
 def check_verdict(job: Job, attempts: list[Attempt], user_error: bool) -> None:
     """A final state must have a cause."""
     total = int(job.spec.command[1])

@@ -32,6 +32,7 @@ class SimCluster:
         self.cuts_off = dice.random.random() < 0.5  # what runs on a lost node goes on for a while
         self.cut_off: dict[tuple[Key, str], float] = {}  # until when something of a group runs on such a node, or until that is back
         self.node_ids = [f"node{n}" for n in range(nodes)]
+        self.labels: dict[str, dict[str, str]] = {}  # by node; one with a gpu_type has GPUs
         self.silent_until = 0.0  # Ray itself does not answer
         self.late: list[tuple[float, Callable[[], None]]] = []
         self.calls = "done"  # or the next call is: lost, late, twice
@@ -86,11 +87,12 @@ class SimCluster:
         self.in_between()
         self._answer()
         used = self._used()
+        gpus = {node: 4 if "gpu_type" in self.labels.get(node, {}) else 0 for node in self.node_ids}
         wishes = dict.fromkeys(self.cordoned, Wish.CORDONED) | dict.fromkeys(self.draining, Wish.DRAINING)
         return tuple(
             Node(
-                node, node, "10.0.0.1", NodeState.UNREACHABLE if node in self.down else NodeState.READY, NODE_CPUS, 0, 64.0,
-                NODE_CPUS - used[node], 0, 64.0, wish=wishes.get(node, Wish.SCHEDULABLE),
+                node, node, "10.0.0.1", NodeState.UNREACHABLE if node in self.down else NodeState.READY, NODE_CPUS, gpus[node], 64.0,
+                NODE_CPUS - used[node], gpus[node], 64.0, labels=self.labels.get(node, {}), wish=wishes.get(node, Wish.SCHEDULABLE),
             )
             for node in self.node_ids
         )  # fmt: skip

@@ -22,7 +22,7 @@ from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler
 from tests.simulation.audit import Audit
-from tests.simulation.checks import CheckedStore, Violation, check_verdict
+from tests.simulation.checks import CheckedStore, Violation, check_labels, check_verdict
 from tests.simulation.clock import Crash, Dice, JumpyClock, SimClock, at_once
 from tests.simulation.cluster import SimCluster
 from tests.simulation.leases import DicedLeases, add_lease
@@ -69,6 +69,7 @@ class Run:
         self.serving: int | None = None  # the server whose pass waits for Ray when others get in between
         self.jobs: list[str] = []
         self.user_errors: set[str] = set()
+        self.storm_resources: dict[str, Any] = {}  # what each job of a storm also asks for
 
     def new_server(self, which: int, node_pass: NodePass | None = None) -> tuple[Leadership, Reconciler]:
         lease = Leadership(self.leases, f"server {which}", "cluster", self.wake, monotonic=self.clock.now)
@@ -102,7 +103,7 @@ class Run:
     def _storm(self) -> None:
         random, cluster = self.dice.random, self.cluster
         if len(self.jobs) < 2:
-            resources = {"nodes": random.randint(1, 3), "min_nodes": 1, "spare_nodes": random.randint(0, 1)}
+            resources = {"nodes": random.randint(1, 3), "min_nodes": 1, "spare_nodes": random.randint(0, 1)} | self.storm_resources
             command = ["train", "250", random.choice(["elastic", "elastic", "sharded", "replicated"])]
             timeouts = {"start_s": 60, "shrink_s": random.choice([0, 5]), "replace_s": 30}
             self.submit({"name": "storm", "framework": "plain", "command": command, "resources": resources, "timeouts": timeouts})
@@ -269,6 +270,8 @@ class Run:
     def check_now(self) -> None:
         if self.cluster.violations:
             raise Violation(self.cluster.violations[0])
+        for (job_id, _), group in self.cluster.groups.items() if self.cluster.labels else ():
+            check_labels(self.job(job_id), [self.cluster.labels[agent.node_id] for agent in group.reserved])
 
     def _calm(self) -> None:
         self.dice.faults = False

@@ -30,13 +30,13 @@ def until(run: Run, holds: Callable[[], Any]) -> None:
     raise AssertionError([run.job(job_id).message for job_id in run.jobs])
 
 
-def submit(run: Run, script: str = "replicated", priority: int = 50, **resources: int) -> None:
+def submit(run: Run, script: str = "replicated", priority: int = 50, **resources: Any) -> None:
     command = ["train", str(ENDLESS), script]
     spec = {"framework": "plain", "command": command, "resources": {"cpus_per_node": 4} | resources, "timeouts": {"replace_s": 60}}
     run.submit({"name": f"job {len(run.jobs)}", "priority": priority} | spec)
 
 
-def training(run: Run, script: str = "replicated", **resources: int) -> SimGroup:
+def training(run: Run, script: str = "replicated", **resources: Any) -> SimGroup:
     submit(run, script, **resources)
     until(run, lambda: (run.job(run.jobs[-1]).step or 0) > CHECKPOINT_EVERY + 10)
     return run.cluster.groups[run.jobs[-1], 1]

@@ -29,7 +29,10 @@ TempDir = Annotated[
     Path | None,
     typer.Option("--temp-dir", help="Folder for Ray's files of this node. Keep the path short. Default: a new one in /tmp."),
 ]
-Labels = Annotated[list[str] | None, typer.Option("--label", help="Label NAME=VALUE of this node. Can be repeated.")]
+Labels = Annotated[
+    list[str] | None,
+    typer.Option("--label", help="Label NAME=VALUE of this node. Can be repeated. gpu_type=NAME replaces the GPU type that Ray finds."),
+]
 
 
 def head(

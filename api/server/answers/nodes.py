@@ -23,7 +23,7 @@ def node_answer(view: NodeView, usage: Usage | None, history: Sequence[NodeEvent
     return answers.Node(
         id=node.id, name=node.name, address=node.address, state=node.state.value, head=node.head, cpus=node.cpus, gpus=node.gpus,
         memory_gb=node.memory_gb, free_cpus=node.free_cpus, free_gpus=node.free_gpus, free_memory_gb=node.free_memory_gb,
-        labels=node.labels, stale=view.stale, wish=record.wish.value,
+        gpu_type=node.gpu_type, labels=node.labels, stale=view.stale, wish=record.wish.value,
         cordons=[answers.Cordon(wish=c.wish.value, owner=c.owner, reason=c.reason, at=utc(c.at)) for c in cordons],
         status=advice.status.value, since=utc(advice.since), why=advice.why, next_step=advice.next_step, remedy=advice.remedy,
         jobs=list(view.jobs), conditions=[_condition(c, by_server=c in record.found) for c in record.conditions],

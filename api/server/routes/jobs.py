@@ -127,7 +127,7 @@ def submit(
     here: ServerContext, request: Request, response: Response, spec: Annotated[JobSpec, Depends(_with_bundle)], key: Key = None
 ) -> answers.Job:
     """The body is the job spec. Returns 201 with the new job. If you repeat a request with the same `Idempotency-Key`, returns 200 with the
-    existing job, or 409 if the body is different."""
+    existing job, or 409 if the body is different. A job that no node can run is accepted with the reason `WaitingForNodes`."""
     job, created = here.service.submit(spec, idempotency_key=key, body_hash=fingerprint(spec))
     return _made(here, request, response, job, created)
 

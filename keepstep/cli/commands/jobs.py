@@ -126,6 +126,11 @@ def _print_and_follow(client: Client, job: Job, upload: dict[str, Any], detach: 
         show.as_json(job | upload)
     else:
         print(job["id"], flush=True)
+    if job["reason"] == "WaitingForNodes":
+        show.remark(
+            f"the cluster cannot run this job: it {job['message']}. It waits until suitable nodes join. "
+            f"To change `resources`, run `keepstep cancel {job['id']}` and submit it again"
+        )
     if wait_for:
         _wait(client, job, None, as_json, quiet=True)
     elif not detach:

@@ -33,9 +33,13 @@ def nodes(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     if as_json:
         show.items_as_json(items)
         return
+    extra = {"GPU TYPE": [n.get("gpu_type") for n in items], "LABELS": [_labels(n) for n in items]}
+    extra = {name: cells for name, cells in extra.items() if any(cells)}
+    rows = [[n["name"], n["status"], show.age(n["since"]), len(n["jobs"]), *_free(n)] for n in items]
     show.table(
-        ["NAME", "STATUS", "FOR", "JOBS", "FREE CPUS", "GPUS", "GiB"],
-        [[n["name"], n["status"], show.age(n["since"]), len(n["jobs"]), *_free(n)] for n in items],
+        ["NAME", "STATUS", "FOR", "JOBS", "FREE CPUS", "GPUS", "GiB", *extra],
+        [[*row, *cells] for row, *cells in zip(rows, *extra.values(), strict=True)],
+        cut=extra.keys() & {"LABELS"},
     )
     sick = [n for n in items if n["status"] != "healthy"]
     for found in sick[:EXPLAINED]:
@@ -59,6 +63,7 @@ def get(name: NodeRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
     show.facts([
         ("address", f"{found['address']}, Ray id {found['id'][:12]}{', head' if found['head'] else ''}"),
         ("free", free),
+        *((name, value) for name, value in (("GPU type", found.get("gpu_type")), ("labels", _labels(found))) if value),
         ("jobs", found["jobs"]),
         ("warm", _warm(found)),
         *(("cordon", f"by {c['owner']} since {show.when(c['at'])}") for c in found["cordons"]),
@@ -189,6 +194,12 @@ def _free(found: Node) -> list[str | None]:
         return [None] * 3
     pairs = (found["free_cpus"], found["cpus"]), (found["free_gpus"], found["gpus"]), (found["free_memory_gb"], found["memory_gb"])
     return [f"{round(free, 1):.4g}/{round(total, 1):.4g}" for free, total in pairs]
+
+
+def _labels(found: Node) -> str | None:
+    """Return the labels other than the GPU type."""
+    pairs = sorted(found["labels"].items())
+    return " ".join(f"{name}={value}" for name, value in pairs if name not in ("gpu_type", "ray.io/accelerator-type")) or None
 
 
 def _warm(found: Node) -> str:

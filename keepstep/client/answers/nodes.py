@@ -119,6 +119,8 @@ class Node(TypedDict):
     """true for Ray's head node."""
     cpus: float
     gpus: int
+    gpu_type: str | None
+    """The label `gpu_type`, else the type that Ray found. null if it is unknown, or the node has no GPUs."""
     memory_gb: float
     free_cpus: float
     free_gpus: float

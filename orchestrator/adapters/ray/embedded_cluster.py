@@ -19,7 +19,7 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 import psutil
@@ -42,11 +42,13 @@ _OBJECT_STORE_BYTES = 200 * 1024**2  # shared by all nodes
 _OBJECT_STORE_MIN_BYTES = 80 * 1024**2  # per node; Ray requires 75 MiB
 HEAD = {"gcs_server": "", "raylet": "/sockets/raylet"}  # process name: end of an argument that only the head's process has
 
+Labels = Mapping[str, Mapping[str, str]]
+
 
 @dataclass(frozen=True)
 class Cluster:
     """An embedded cluster. ``address``: host:port. ``temp_dir``: Ray's files. ``nodes``: without the head. ``cpus_per_node``: None means
-    all cores, at least 2."""
+    all cores, at least 2. ``labels``: by node name."""
 
     id: str
     address: str
@@ -55,13 +57,17 @@ class Cluster:
     nodes: int
     gpus_per_node: int = 0
     cpus_per_node: int | None = None
+    labels: Labels = field(default_factory=dict)
 
 
 class StartFailed(Exception):
     """Ray did not start. None of its processes are left."""
 
 
-def start(state_dir: Path, nodes: int | None = None, gpus_per_node: int | None = None, cpus_per_node: int | None = None) -> Cluster:
+def start(
+    state_dir: Path, nodes: int | None = None, gpus_per_node: int | None = None, cpus_per_node: int | None = None,
+    labels: Labels | None = None,
+) -> Cluster:  # fmt: skip
     """Return the cluster of this state folder, and start it if it does not run. Raises StartFailed, SettingsError.
 
     None means the size of the last cluster that started here, else 1 node without GPUs and all cores. Each node can offer all cores of the
@@ -74,12 +80,13 @@ def start(state_dir: Path, nodes: int | None = None, gpus_per_node: int | None =
     nodes = last.nodes if nodes is None else nodes
     gpus_per_node = last.gpus_per_node if gpus_per_node is None else gpus_per_node
     cpus_per_node = last.cpus_per_node if cpus_per_node is None else cpus_per_node
+    labels = last.labels if labels is None else labels
     stop(state_dir)
     state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     deadline = time.monotonic() + START_S
     for number in range(1, TRIES + 1):
         try:
-            return _start(state_dir, nodes, gpus_per_node, cpus_per_node, deadline)
+            return _start(state_dir, nodes, gpus_per_node, cpus_per_node, labels, deadline)
         except StartFailed as error:
             why = busy()
             if why is None:
@@ -90,11 +97,11 @@ def start(state_dir: Path, nodes: int | None = None, gpus_per_node: int | None =
     raise AssertionError("the last try returns or raises")
 
 
-def _start(state_dir: Path, nodes: int, gpus_per_node: int, cpus_per_node: int | None, deadline: float) -> Cluster:
+def _start(state_dir: Path, nodes: int, gpus_per_node: int, cpus_per_node: int | None, labels: Labels, deadline: float) -> Cluster:
     """Try once to start a cluster, until ``deadline`` (monotonic). Cleans up on failure. Raises StartFailed."""
     # Not in the state folder: the paths of Ray's Unix sockets are limited to 107 bytes.
     temp_dir = tempfile.mkdtemp(prefix="keepstep-", dir="/tmp")
-    cluster = Cluster(secrets.token_hex(8), "", secrets.token_hex(32), temp_dir, nodes, gpus_per_node, cpus_per_node)
+    cluster = Cluster(secrets.token_hex(8), "", secrets.token_hex(32), temp_dir, nodes, gpus_per_node, cpus_per_node, labels)
     _save(state_dir, cluster)
     try:
         for folder in (shared_memory(cluster.id), temporary_files(cluster.id)):  # now, before other users can learn the name
@@ -133,10 +140,10 @@ def _raylets(cluster: Cluster) -> dict[int, psutil.Process]:
 
 
 class EmbeddedCluster:
-    """Implements connection.ClusterProvider with the cluster of a state folder. ``nodes``, ``gpus_per_node``: see ``start``."""
+    """Implements connection.ClusterProvider with the cluster of a state folder. For the other arguments, see ``start``."""
 
-    def __init__(self, state_dir: Path, nodes: int | None = None, gpus_per_node: int | None = None) -> None:
-        self._state_dir, self._nodes, self._gpus = state_dir, nodes, gpus_per_node
+    def __init__(self, state_dir: Path, nodes: int | None = None, gpus_per_node: int | None = None, labels: Labels | None = None) -> None:
+        self._state_dir, self._nodes, self._gpus, self._labels = state_dir, nodes, gpus_per_node, labels
         self.here: Mapping[str, str] = {}
         self._head: dict[str, psutil.Process] = {}
         self._raylets: dict[int, psutil.Process] = {}
@@ -145,7 +152,7 @@ class EmbeddedCluster:
 
     def open(self) -> tuple[str, str | None]:
         try:
-            cluster = start(self._state_dir, self._nodes, self._gpus)
+            cluster = start(self._state_dir, self._nodes, self._gpus, labels=self._labels)
         except (StartFailed, OSError) as error:
             raise Unavailable(f"ray: {error}") from error
         for name, wanted, has in (("nodes", self._nodes, cluster.nodes), ("gpus-per-node", self._gpus, cluster.gpus_per_node)):
@@ -153,6 +160,8 @@ class EmbeddedCluster:
                 raise SettingsError(
                     f"{name}: the running cluster has {has}, not {wanted}; leave out `--{name}`, or first run `keepstep down`"
                 )
+        if self._labels not in (None, cluster.labels):
+            raise SettingsError("local_labels: the running cluster has other labels; leave the setting out, or first run `keepstep down`")
         self._nodes, self._gpus, self._head, self._raylets = cluster.nodes, cluster.gpus_per_node, head(cluster), _raylets(cluster)
         self.here = _variables(cluster)
         return cluster.address, cluster.token
@@ -242,6 +251,7 @@ def _begin(state_dir: Path, cluster: Cluster, numbers: Iterable[int]) -> subproc
         "nodes": list(numbers),
         "cpus": cluster.cpus_per_node or max(2, os.cpu_count() or 1),
         "gpus": cluster.gpus_per_node,
+        "labels": cluster.labels,
         "memory": int(psutil.virtual_memory().total * 0.8 / max(1, cluster.nodes)),
         "object_store": max(_OBJECT_STORE_MIN_BYTES, _OBJECT_STORE_BYTES // (cluster.nodes + 1)),
     }

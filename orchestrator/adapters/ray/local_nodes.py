@@ -20,7 +20,7 @@ LOOPBACK = "127.0.0.1"
 
 
 def main() -> None:
-    """Read ``{"temp_dir", "address", "nodes", "cpus", "gpus", "memory", "object_store"}``, write ``{"address"}`` or ``{"refusal"}``.
+    """Read ``{"temp_dir", "address", "nodes", "cpus", "gpus", "memory", "object_store", "labels"}``, write ``{"address"}`` or ``{"refusal"}``.
 
     ``address``: of the running head, or empty to start one. ``nodes``: numbers of the nodes to start. Sizes are bytes per node."""
     wanted = json.loads(sys.argv[1])
@@ -53,6 +53,7 @@ def main() -> None:
             node_name=f"local-{number}",
             num_cpus=wanted["cpus"],
             num_gpus=wanted["gpus"],
+            labels=wanted.get("labels", {}).get(f"local-{number}", {}),
             gcs_address=address,
             # Ray would pick free names itself, and nodes that start at the same time would pick the same ones.
             raylet_socket_name=str(names[0]),

@@ -14,8 +14,7 @@ from typing import Annotated, Self
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
 from orchestrator.core.ledger.periods import HOUR, Share
-
-GPU_TYPE = "ray.io/accelerator-type"  # the node label in which Ray names the GPUs that it finds
+from orchestrator.core.node_labels import GPU_TYPE, RAY_GPU_TYPE, label
 
 
 def full_hour(given: object) -> datetime:
@@ -51,7 +50,7 @@ class Price(BaseModel):
 
     @property
     def conditions(self) -> set[tuple[str, str]]:
-        return {*self.labels.items(), *([(GPU_TYPE, self.gpu_type)] if self.gpu_type else [])}
+        return {*self.labels.items(), *([(RAY_GPU_TYPE, self.gpu_type)] if self.gpu_type else [])}
 
 
 @dataclass(frozen=True)
@@ -70,12 +69,13 @@ def rate(prices: Sequence[Price], shares: Sequence[Share], at: float) -> Rate:
     valid = sorted((p for p in prices if p.valid_from.timestamp() <= at), key=lambda p: (len(p.conditions), p.valid_from))
     amounts, missing = [], set()
     for share in shares:
-        rows = [price for price in reversed(valid) if price.conditions <= set(share.labels)]
+        gpu_type = label(dict(share.labels), GPU_TYPE)
+        rows = [price for price in reversed(valid) if price.conditions <= {*share.labels, (RAY_GPU_TYPE, gpu_type)}]
         gpu = next((price.gpu_hour for price in rows if price.gpu_hour is not None), None)
         cpu = next((price.cpu_hour for price in rows if price.cpu_hour is not None), None)
         amounts += [count * amount for count, amount in ((share.gpus, gpu), (share.cpus, cpu)) if count and amount is not None]
         if share.gpus and gpu is None:
-            missing.add(f"gpu_hour for {dict(share.labels).get(GPU_TYPE, 'GPUs of unknown type')}")
+            missing.add(f"gpu_hour for {gpu_type or 'GPUs of unknown type'}")
         elif not share.gpus and cpu is None:
             missing.add("cpu_hour")
     return Rate(sum(amounts) if amounts else None, frozenset(missing))

@@ -9,7 +9,8 @@ from functools import cache
 from orchestrator.core.model import Job, Node, NodeState, Wish, World
 from orchestrator.core.nodes.checks import awaits_first_check, jobs_wait
 from orchestrator.core.nodes.records import NodeRecord
-from orchestrator.core.scheduling import Placement, Room, Waiting, need_per_node
+from orchestrator.core.resources import Need, holds, need_per_node, room
+from orchestrator.core.scheduling import Placement, Waiting
 
 NAMED = 3  # nodes in a message
 
@@ -26,12 +27,12 @@ def apply_cordons(world: World, records: Mapping[str, NodeRecord], now: float, m
 
 
 def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Job], world: World) -> dict[str, Placement | Waiting]:
-    """Return the scheduler's ``answers``, where each reason to wait begins with the closed nodes that are large enough for the job."""
+    """Return the scheduler's ``answers``, where each reason to wait begins with the closed nodes that suit the job."""
     closed = [n for n in world.nodes or () if n.state is NodeState.READY and (n.wish is not Wish.SCHEDULABLE or n.id in world.in_check)]
 
     @cache  # many jobs have the same needs
-    def preface(need: Room) -> str:
-        fitting = [n for n in closed if n.cpus >= need.cpus and n.gpus >= need.gpus and n.memory_gb >= need.memory_gb]
+    def preface(need: Need) -> str:
+        fitting = [n for n in closed if holds(room(n.cpus, n.gpus, n.memory_gb), need.room) and need.selector.accepts(n.labels)]
         cordoned = _listed([n for n in fitting if n.wish is not Wish.SCHEDULABLE], "cordoned, see `keepstep node list`")
         return cordoned + _listed([n for n in fitting if n.wish is Wish.SCHEDULABLE], "in a health check")
 

@@ -8,11 +8,12 @@ import pytest
 
 from keepstep.client.errors import SettingsError
 from orchestrator.core.ledger.periods import Share
-from orchestrator.core.ledger.prices import GPU_TYPE, Price, Rate, rate
+from orchestrator.core.ledger.prices import Price, Rate, rate
+from orchestrator.core.node_labels import RAY_GPU_TYPE
 from orchestrator.settings import load
 from tests.orchestrator.make import NOW
 
-SPOT, UNKNOWN, CORES = Share(2, 8, ((GPU_TYPE, "H100"), ("pool", "spot"))), Share(1, 4), Share(0, 4)
+SPOT, UNKNOWN, CORES = Share(2, 8, ((RAY_GPU_TYPE, "H100"), ("pool", "spot"))), Share(1, 4), Share(0, 4)
 ANY, H100 = Price(gpu_hour=1), Price(gpu_hour=3, gpu_type="H100")
 RATES = {
     "no table": ([], [CORES], None, ["cpu_hour"]),
@@ -24,6 +25,7 @@ RATES = {
     "not yet valid": ([ANY, Price(gpu_hour=9, valid_from="2028-01-01")], [SPOT], 2, []),
     "another label": ([ANY, Price(gpu_hour=9, labels={"pool": "own"})], [SPOT], 2, []),
     "mixed nodes": ([H100], [SPOT, UNKNOWN], 6, ["gpu_hour for GPUs of unknown type"]),
+    "the operator's GPU type": ([ANY, H100], [Share(2, 8, (("gpu_type", "H100"),))], 6, []),
     "free is a price": ([Price(cpu_hour=0)], [CORES], 0, []),
 }
 

@@ -7,7 +7,11 @@ from typing import Any
 import pytest
 
 from orchestrator.core.model import Job, Node, NodeState
-from orchestrator.core.scheduling import BACKFILL_S, NodeRoom, Placement, Room, Waiting, order, rooms, schedule, suspects
+from orchestrator.core.node_labels import Selector
+from orchestrator.core.pool import NodeRoom, Pool
+from orchestrator.core.resources import CPUS, Need, in_words
+from orchestrator.core.resources import room as amounts
+from orchestrator.core.scheduling import BACKFILL_S, Placement, Waiting, order, rooms, schedule, suspects
 from orchestrator.core.states import AttemptState
 from tests.orchestrator.make import NOW, attempt, job, node, seen, spec
 from workers.contract.messages import FailureClass, Incident, NodePlace, Outcome
@@ -19,7 +23,7 @@ def want(name: str, nodes: int = 1, cpus: float = 1, gpus: int = 0, memory_gb: f
 
 
 def room(id: str, cpus: float, gpus: int = 0, free: float | None = None) -> NodeRoom:
-    return NodeRoom(id, Room(cpus, gpus, 8), Room(cpus if free is None else free, gpus, 8))
+    return NodeRoom(id, amounts(cpus, gpus, 8), amounts(cpus if free is None else free, gpus, 8))
 
 
 def run(jobs: list[Job], nodes: list[NodeRoom] | None, waited: float = 0) -> dict[str, Any]:
@@ -68,9 +72,14 @@ def test_why_one_waits() -> None:
 
 
 def test_too_little_memory_never_looks_like_enough() -> None:
-    need = Room(1, 2, 6.28)
-    assert need.in_words(need) == "1 CPU, 2 GPUs and 6.28 GiB of memory"
-    assert Room(2, 0, 6.277).in_words(need) == "2 CPUs, 0 GPUs and 6.2 GiB of memory"
+    need = amounts(1, 2, 6.28)
+    assert in_words(need, need) == "1 CPU, 2 GPUs and 6.28 GiB of memory"
+    assert in_words(amounts(2, 0, 6.277), need) == "2 CPUs, 0 GPUs and 6.2 GiB of memory"
+
+
+def test_the_pool_counts_resources_of_any_name() -> None:
+    pool = Pool([room("n1", 2), NodeRoom("n2", {"tpus": 4}, {"tpus": 4})])
+    assert [pool.take(Need(((name, 3),), Selector()), 1) for name in ("fpgas", "tpus", "tpus")] == [None, ["n2"], None]
 
 
 def test_a_head_without_cores_gets_no_jobs() -> None:
@@ -135,14 +144,14 @@ FREE: list[tuple[str, Node, dict[str, Any], bool, float | None]] = [
 def test_free_room(machine: Node, of_attempt: dict[str, Any], known: bool, free: float | None) -> None:
     attempts = [attempt(**of_attempt)] if of_attempt else []
     found = rooms([machine], attempts, {KEY: seen()} if known else {})
-    assert [r.free.cpus for r in found] == ([] if free is None else [free])
+    assert [r.free[CPUS] for r in found] == ([] if free is None else [free])
 
 
 def test_many_jobs_on_many_nodes_are_placed_as_one_by_one_would_be() -> None:
     """Against the rule itself, word for word: the fullest node that holds the job, then the lower id."""
     jobs = [want(f"{number:03}", cpus=1 + number * 7 % 5, nodes=1 + number % 3) for number in range(60)]
     nodes = [room(f"n{number:03}", 6, free=number % 7) for number in range(80)]
-    free = {node.id: node.free.cpus for node in nodes}
+    free = {node.id: node.free[CPUS] for node in nodes}
     answers = schedule(jobs, {each.id: 0.0 for each in jobs}, nodes, 0.0)
     placed = 0
     for each in sorted(jobs, key=order):

@@ -8,9 +8,10 @@ from typing import Any
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.periods import HOUR
-from orchestrator.core.ledger.prices import GPU_TYPE, Price
+from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import Totals
 from orchestrator.core.model import GroupView, World
+from orchestrator.core.node_labels import RAY_GPU_TYPE
 from orchestrator.core.plan import plan
 from orchestrator.jobs.costs import Costs
 from tests.orchestrator import make
@@ -20,7 +21,7 @@ from workers.contract.messages import Outcome
 from workers.contract.timesheet import Bucket, Timesheet
 
 START = make.NOW + 15.5 * HOUR  # 2027-01-15T23:30Z
-NODES = tuple(make.node(f"n{n}", cpus=8, gpus=8, labels={GPU_TYPE: "H100"}) for n in range(2))
+NODES = tuple(make.node(f"n{n}", cpus=8, gpus=8, labels={RAY_GPU_TYPE: "H100"}) for n in range(2))
 DONE = {"outcome": Outcome.SUCCEEDED, "reason": "Completed"}
 
 

@@ -1,0 +1,72 @@
+"""Decides which nodes a job accepts, by their labels. The GPU type is one of the labels. PURE."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from itertools import pairwise
+
+GPU_TYPE = "gpu_type"  # an operator's label, which wins over Ray's
+RAY_GPU_TYPE = "ray.io/accelerator-type"  # Ray's name for the GPUs that it finds
+BRANDS = frozenset({"nvidia", "tesla", "geforce", "amd", "instinct"})  # Ray drops some of them from its names
+
+Labels = Mapping[str, str]
+
+
+def label(labels: Labels, name: str) -> str:
+    """Return the value of a node's label; empty if it has none."""
+    return labels.get(name) or (labels.get(RAY_GPU_TYPE, "") if name == GPU_TYPE else "")
+
+
+@lru_cache(maxsize=4096)
+def names_gpu(wanted: str, reported: str) -> bool:
+    """Return whether each word of ``wanted`` is a whole word of ``reported``, in any case. RTX4090 also names RTX 4090."""
+    asked, found = set(_words(wanted)), _words(reported)
+    return (asked - BRANDS or asked) <= {*found, *map("".join, pairwise(found))}
+
+
+def _words(name: str) -> list[str]:
+    return re.findall(r"[a-z0-9]+", name.lower())
+
+
+@dataclass(frozen=True)
+class Selector:
+    """A node must have one of ``gpu_types``, if any are given, and one of the values of each entry in ``labels``. All nodes of the job must
+    agree in the labels ``same``."""
+
+    gpu_types: tuple[str, ...] = ()
+    labels: tuple[tuple[str, frozenset[str]], ...] = ()
+    same: tuple[str, ...] = ()
+
+    @property
+    def names(self) -> list[str]:
+        """The labels that matter."""
+        return list(dict.fromkeys([*([GPU_TYPE] if self.gpu_types else []), *(name for name, _ in self.labels), *self.same]))
+
+    def allows(self, name: str, value: str) -> bool:
+        if any(name == other and value not in values for other, values in self.labels):
+            return False
+        if name == GPU_TYPE:  # GPUs of unknown type count as one type
+            return not self.gpu_types or any(names_gpu(wanted, value) for wanted in self.gpu_types)
+        return bool(value) or name not in self.same
+
+    def accepts(self, labels: Labels) -> bool:
+        return all(self.allows(name, label(labels, name)) for name in self.names)
+
+    def beside(self, held: Sequence[Labels]) -> Selector:
+        """Return the selector for more nodes of a job that holds nodes with these labels."""
+        agreed = tuple((name, frozenset(label(labels, name) for labels in held)) for name in self.same if held)
+        return replace(self, labels=self.labels + agreed)
+
+    def choices(self) -> tuple[Selector, ...]:
+        """Return the selectors to try in turn. Even a job that may mix GPU types prefers one, because its slowest GPU sets the pace."""
+        return (replace(self, same=(*self.same, GPU_TYPE)), self) if self.gpu_types and GPU_TYPE not in self.same else (self,)
+
+    def in_words(self) -> str:
+        """Return ", GPU type H100, label pool=spot, the same rack", or as much of it as the job asks for."""
+        parts = [f"GPU type {' or '.join(self.gpu_types)}"] if self.gpu_types else []
+        parts += [f"label {name}={' or '.join(sorted(values))}" for name, values in self.labels]
+        parts += [f"the same {name}" for name in self.same if name != GPU_TYPE]
+        return "".join(f", {part}" for part in parts)

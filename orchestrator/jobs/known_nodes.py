@@ -1,0 +1,27 @@
+"""Tells a submitter at once if no node can run the job. Reads the saved nodes, so a submit never waits for Ray."""
+
+from __future__ import annotations
+
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.pool import Pool
+from orchestrator.core.scheduling import Waiting, idle_pool, never_fits
+from orchestrator.core.spec_sections import Resources
+from orchestrator.ports import Clock
+
+FRESH_S = 5.0  # so that a burst of submits reads the nodes once
+
+
+class KnownNodes:
+    def __init__(self, store: SqlStore, clock: Clock) -> None:
+        self._store, self._clock = store, clock
+        self._read: tuple[float, Pool] = 0.0, Pool(())
+
+    def never_fit(self, resources: Resources) -> Waiting | None:
+        """Return why the nodes cannot run a job; None if they can, or if the server has not seen any yet. Raises Unavailable."""
+        (at, pool), now = self._read, self._clock.now()
+        if abs(now - at) < FRESH_S and never_fits(resources, pool) is None:
+            return None
+        nodes = [record.seen for record in self._store.nodes.records().values()]
+        pool = idle_pool(nodes)
+        self._read = now, pool
+        return never_fits(resources, pool) if nodes else None
