@@ -14,7 +14,8 @@ LISTED = 8  # values or labels in a message
 
 def why_not(pool: Pool, need: Need, count: int) -> tuple[Reason, str]:
     """Explain why ``pool.take`` finds no ``count`` nodes."""
-    wanted = f"needs {f'{count} nodes, each' if count > 1 else '1 node'} with {in_words(need.room, need.room)}{need.selector.in_words()}"
+    nodes, room = f"{count} nodes, each" if count > 1 else "1 node", need.room
+    wanted = f"needs {nodes} with {in_words(room, room)}{need.selector.in_words()}"
     if pool.able(need) < count:
         return Reason.WAITING_FOR_NODES, f"{wanted}; {_too_few(pool, need, count)}"
     return Reason.WAITING_FOR_ROOM, f"{wanted}; {_too_full(pool, need, count)}"
@@ -35,14 +36,14 @@ def _too_few(pool: Pool, need: Need, count: int) -> str:
 
 
 def _too_full(pool: Pool, need: Need, count: int) -> str:
-    selector = need.selector
+    selector, such = need.selector, _such(need.selector)
     if (fitting := pool.fitting(need)) >= count:
         return "the free nodes are reserved for a job that has waited longer"
     if fitting:
         apart = [name for name in selector.same if len(pool.values(name)) > 1]
-        return f"{_only(fitting, 'has', 'have', _such(selector))} enough free{f' with the same {_named(apart)}' if apart else ''}"
+        return f"{_only(fitting, 'has', 'have', such)} enough free{f' with the same {_named(apart)}' if apart else ''}"
     best = in_words(pool.largest(selector, free=True), need.room)
-    return f"no{_such(selector)} node has enough free; the{_such(selector)} node with the most room has {best} free"
+    return f"no{such} node has enough free; the{such} node with the most room has {best} free"
 
 
 def _offer(pool: Pool, selector: Selector) -> str:

@@ -149,11 +149,11 @@ class Pool:
 
     def _able(self, need: Need) -> Mask:
         if need not in self._large:
-            self._large[need] = self._matches(need.selector) & self._hold(self._total, need)
+            self._large[need] = self._hold(self._total, need)
         return self._large[need]
 
     def _fitting(self, need: Need) -> Mask:
-        return self._able(need) & self._hold(self._free, need)
+        return self._hold(self._free, need)
 
     def _matches(self, selector: Selector) -> Mask:
         if selector not in self._matching:
@@ -181,8 +181,9 @@ class Pool:
         return np.array([[room.get(name, 0.0) for room in rooms] for name in self._rows], float).reshape(len(self._rows), len(rooms))
 
     def _hold(self, table: NDArray[np.float64], need: Need) -> Mask:
-        mask = np.ones(len(self.nodes), bool)
+        """Return the nodes that match, and have enough of everything in ``table``."""
+        mask = self._matches(need.selector)
         for name, amount in need.amounts:
             if amount:
-                mask &= table[self._rows.index(name)] >= amount - ROUNDING if name in self._rows else False
+                mask = mask & (name in self._rows and table[self._rows.index(name)] >= amount - ROUNDING)
         return mask

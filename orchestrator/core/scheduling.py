@@ -88,13 +88,13 @@ def schedule(
             )
             continue
         need, count = need_per_node(job.spec.resources), job.spec.resources.nodes
-        if (need, count) not in refused:
+        if (why := refused.get((need, count))) is None:
             if (chosen := pool.take(need, count, avoided.get(job.id, ()), job.spec.resources.spare_nodes)) is not None:
                 answers[job.id] = Placement(pool.places(chosen, 0))
                 refused.clear()
                 continue
-            refused[need, count] = why_not(pool, need, count)
-        reason, text = refused[need, count]
+            why = refused[need, count] = why_not(pool, need, count)
+        reason, text = why
         answers[job.id] = Waiting(reason, f"{text}; position {position} in the queue")
         if reason is Reason.WAITING_FOR_ROOM and now - since[job.id] >= BACKFILL_S:
             pool.keep(need, count)

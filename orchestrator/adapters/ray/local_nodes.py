@@ -20,7 +20,8 @@ LOOPBACK = "127.0.0.1"
 
 
 def main() -> None:
-    """Read ``{"temp_dir", "address", "nodes", "cpus", "gpus", "memory", "object_store", "labels"}``, write ``{"address"}`` or ``{"refusal"}``.
+    """Read ``{"temp_dir", "address", "nodes", "cpus", "gpus", "memory", "object_store", "labels"}``, write ``{"address"}`` or
+    ``{"refusal"}``.
 
     ``address``: of the running head, or empty to start one. ``nodes``: numbers of the nodes to start. Sizes are bytes per node."""
     wanted = json.loads(sys.argv[1])
