@@ -25,7 +25,7 @@ from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.storage.home import require_home
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.adapters.webhook import Webhook
-from orchestrator.core.group_spec import Roots, roots, storage_url
+from orchestrator.core.group_spec import Roots, bundle_url, roots, storage_url
 from orchestrator.core.lease import Lease, foreign
 from orchestrator.core.model import Job
 from orchestrator.jobs.checkpoint_inventory import Inventory
@@ -127,6 +127,7 @@ def assemble(
     service = Service(
         store, groups, nodes, clock, wake,
         secrets=secrets, bundle_exists=bundles.exists, stored=stored, inventory=inventory, folder_of=folder_of,
+        bundle_url=lambda sha256: bundle_url(sha256, places),
     )  # fmt: skip
     leadership = Leadership(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)
     reconciler = Reconciler(

@@ -20,7 +20,7 @@ FORM = "must have the form FIELD=VALUE, such as env.LR=1e-4 or checkpoint.every_
 NUMBER = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+")  # PyYAML reads such a number as text if it lacks a point or a sign
 # The fields of a job spec that hold text. A test compares them with the server's spec.
 TEXT_FIELDS: dict[str, type] = {
-    **dict.fromkeys(("name", "working_dir", "bundle", "start_from.job", "checkpoint.storage", "runtime.python"), str),
+    **dict.fromkeys(("name", "working_dir", "bundle", "start_from.job", "start_from.path", "checkpoint.storage", "runtime.python"), str),
     **dict.fromkeys(("command", "success.files", "trial.pauses", "resources.gpu_type", "runtime.packages", "runtime.setup"), list),
     **dict.fromkeys(("left_out", "env", "secrets", "labels", "resources.node_labels"), dict),
 }

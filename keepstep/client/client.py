@@ -37,6 +37,7 @@ if TYPE_CHECKING:
         Rank,
         UsageReport,
     )
+    from keepstep.client.exporting import Export
     from keepstep.client.job_file import JobFile
     from keepstep.client.upload_survey import Survey
 
@@ -340,6 +341,26 @@ class Client(NodeClient):
     def read_checkpoint(self, job: str, step: int, into: IO[bytes]) -> None:
         """Write what ``download_checkpoint`` downloads into an open file."""
         self._server.download(_path(job, "checkpoints", str(step), "download"), into)
+
+    def export_checkpoint(
+        self,
+        job: str,
+        target: Path | str,
+        step: int | None = None,
+        *,
+        part: str = "model",
+        format: str = "safetensors",
+        stage: int | None = None,
+        rank: int | None = None,
+    ) -> Export:
+        """Write one part of a checkpoint under its own names, as "safetensors" or "dcp". Return the path, the step and any warnings.
+
+        ``step``: None means the newest that is neither damaged nor ruined by NaN. ``stage``, ``rank``: as in ``keepstep.load``. For a
+        while, the folder of ``target`` needs room for the whole checkpoint. Raises BadInput.
+        """
+        from keepstep.client.exporting import Choice, export_job
+
+        return export_job(self, job, step, Path(target), Choice(part, format, stage, rank))
 
     # Costs
 

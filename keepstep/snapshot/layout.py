@@ -8,7 +8,7 @@ from __future__ import annotations
 import heapq
 import json
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,10 +28,10 @@ class Layout:
     size: int
 
 
-def lay_out(specs: Sequence[LeafSpec]) -> Layout:
+def lay_out(specs: Sequence[LeafSpec], metadata: Mapping[str, str] | None = None) -> Layout:
     """Lay out a safetensors file. Wide elements come first, so that every array is aligned. Within a width, small arrays come first."""
     order = sorted(range(len(specs)), key=lambda i: (-_alignment(specs[i]), specs[i].size >= LARGE, i))
-    entries: dict[str, Any] = {}
+    entries: dict[str, Any] = {"__metadata__": metadata} if metadata else {}
     starts = [0] * len(specs)
     at = 0
     for i in order:
@@ -49,17 +49,22 @@ def lay_out(specs: Sequence[LeafSpec]) -> Layout:
 
 def locate(data: memoryview) -> dict[str, memoryview]:
     """Return the arrays in a safetensors file by path. Raises StateError if the file is invalid."""
+    return {path: data[start:end] for path, (start, end) in extents(lambda at, size: data[at : at + size], len(data)).items()}
+
+
+def extents(read: Callable[[int, int], memoryview], size: int) -> dict[str, tuple[int, int]]:
+    """Return (start, end) in bytes of each array in a file of ``size`` bytes. ``read`` takes an offset and a size. Raises like ``locate``."""
     try:
-        length = int.from_bytes(data[:8], "little")
+        length = int.from_bytes(read(0, 8), "little")
         if length > MAX_PREFIX:
             raise ValueError(f"header of {length} bytes")
-        entries = json.loads(bytes(data[8 : 8 + length]))
+        entries = json.loads(bytes(read(8, length)))
         found = {}
         for path, entry in entries.items():
             start, end = entry["data_offsets"]
-            if not 0 <= start <= end <= len(data) - 8 - length:
+            if not 0 <= start <= end <= size - 8 - length:
                 raise ValueError(f"{path} is outside the file")
-            found[path] = data[8 + length + start : 8 + length + end]
+            found[path] = (8 + length + start, 8 + length + end)
         return found
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise StateError(f"not a safetensors file: {error}") from error

@@ -16,6 +16,7 @@ from keepstep.snapshot.tree import StateError
 
 SHARDED = "keepstep:sharded"
 SCATTERED = "keepstep:scattered"
+ARRAY = "keepstep:jax"  # a JAX array is ``{ARRAY: description, "data": an array or a shard}``
 
 
 @dataclass(frozen=True, slots=True)

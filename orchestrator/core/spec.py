@@ -76,7 +76,8 @@ class JobSpec(Section):
     )  # fmt: skip
     runtime: Runtime | None = Field(default=None, description="Python and packages of the ranks; null: the node's own.")
     start_from: StartFrom | None = Field(
-        default=None, description="{job: id or name, step: number}: a checkpoint of another job to start from; null: start from scratch."
+        default=None,
+        description="A checkpoint to start from: {job: id or name, step: number} or {path: file or folder}; null: start from scratch.",
     )
     roles: Roles | None = Field(
         default=None,

@@ -244,13 +244,43 @@ class Trial(Section):
 
 
 class StartFrom(Section):
-    """A checkpoint of another job to start from."""
+    """A checkpoint to start from: that of another job, or one at a path."""
 
-    job: str = Field(
-        min_length=1,
-        max_length=200,
-        description="Id of the job, or its name, 1 to 200 characters; a name means the newest job of that name.",
-    )
+    path: str | None = Field(
+        default=None, min_length=1, max_length=1000,
+        description="A downloaded checkpoint instead of `job`: a .tar file or a folder, 1 to 1000 characters. A relative path is inside"
+        " `working_dir`. The server and all nodes must be able to read an absolute path or a URL (s3://, gs://).",
+    )  # fmt: skip
+    job: str | None = Field(
+        default=None, min_length=1, max_length=200, validate_default=True,
+        description="Id of the job, or its name, 1 to 200 characters; a name means the newest job of that name. Required without `path`.",
+    )  # fmt: skip
     step: int | None = Field(
-        default=None, ge=1, lt=2**53, description="Step of the checkpoint, from 1 on; null: the newest one that is not damaged."
+        default=None, ge=1, lt=2**53, description="Step of the checkpoint of `job`, from 1 on; null: the newest one that is not damaged."
     )
+
+    _path_is_visible = field_validator("path", mode="before")(refuse_invisible)
+
+    @field_validator("path")
+    @classmethod
+    def _path_can_be_reached(cls, value: str | None, info: ValidationInfo) -> str | None:
+        if value is None or info.context == STORED:
+            return value
+        if has_url_secret(value):
+            raise refuse(NO_PASSWORD)
+        if value.startswith("~") or ".." in value.split("/") or re.match(r"(file|local):(?!///)", value):
+            raise refuse("must be a path inside working_dir, an absolute path or a URL, without ~ and ..")
+        return value
+
+    @field_validator("job", "step")
+    @classmethod
+    def _job_or_path(cls, value: str | int | None, info: ValidationInfo) -> str | int | None:
+        if value is not None and info.data.get("path") is not None:
+            raise refuse("cannot be combined with `path`, which names one checkpoint; remove one of them")
+        if value is None and info.field_name == "job" and info.data.get("path", "invalid") is None:
+            raise refuse("is required without `path`; give the id or name of a job, or the path of a checkpoint")
+        return value
+
+    @property
+    def in_working_dir(self) -> bool:
+        return self.path is not None and not self.path.startswith("/") and "://" not in self.path

@@ -32,7 +32,7 @@ from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.known_nodes import KnownNodes
 from orchestrator.jobs.secrets import JobSecrets
-from orchestrator.jobs.start_from import Origins, no_checkpoint
+from orchestrator.jobs.start_from import Origins, at_path, no_checkpoint
 from orchestrator.loop.observer import Observer
 from orchestrator.ports import Archive, Clock, Groups, Nodes
 from orchestrator.principal import OnBehalf
@@ -56,6 +56,7 @@ class Service(OnBehalf):
         *,
         secrets: JobSecrets,
         bundle_exists: Callable[[str], bool],
+        bundle_url: Callable[[str], str],
         stored: StoredCheckpoints,
         inventory: Inventory,
         folder_of: Callable[[Job], str],
@@ -64,7 +65,7 @@ class Service(OnBehalf):
         self._store, self._groups, self._clock, self._wake = store, groups, clock, wake
         self._observer = Observer(store, groups, nodes, secrets)
         self._secrets = secrets
-        self._bundle_exists = bundle_exists
+        self._bundle_exists, self._bundle_url = bundle_exists, bundle_url
         self._stored, self._inventory = stored, inventory
         self._folder_of = folder_of
         self._new_id = new_id or new_job_id
@@ -83,7 +84,7 @@ class Service(OnBehalf):
         """Create a job, or find the one that the same key created before. Return it and whether it is new. ``body_hash``: of the spec
         without secret values. Raises KeyReused, InvalidSpec, Refused ``bundle_not_found``, ``storage_unusable``, ``secrets_locked``."""
         self._check_storage(spec)
-        origin, now = self.starts_from(spec), self._clock.now()
+        origin, now = self.starts_from(spec, planning=False), self._clock.now()
         self._check_bundle(spec)  # last, because clients upload the code when nothing else is wrong
         spec, values = without_values(spec)
         job = _new_job(self._new_id(), spec, now, origin=origin)
@@ -93,9 +94,17 @@ class Service(OnBehalf):
         )
         return self._add(job, event, idempotency_key, body_hash, self._secrets.seal(values))
 
-    def starts_from(self, spec: JobSpec) -> Origin | None:
-        """Return the checkpoint that ``start_from`` refers to; None if the job starts from zero. Raises InvalidSpec."""
-        return None if spec.start_from is None else self._origins.named(spec.start_from)
+    def starts_from(self, spec: JobSpec, planning: bool = True) -> Origin | None:
+        """Return the checkpoint that ``start_from`` refers to; None if the job starts from zero, or if we are ``planning`` and it is in code
+        that is not uploaded yet. Raises InvalidSpec, Refused ``bundle_not_found``."""
+        wanted = spec.start_from
+        if wanted is None or wanted.path is None:
+            return None if wanted is None else self._origins.named(wanted)
+        if wanted.in_working_dir:
+            if planning and not (spec.bundle and self._bundle_exists(spec.bundle)):
+                return None
+            self._check_bundle(spec)
+        return at_path(spec, spec.bundle and self._bundle_url(spec.bundle), self._stored)
 
     def _add(self, job: Job, event: Event, key: str | None, asked: str, sealed: str | None) -> tuple[Job, bool]:
         """Save a new job. ``asked``: hash of the request, without the values of secrets."""
@@ -373,7 +382,7 @@ def _ask_storage(checkpoint: Checkpoint, ask: Callable[[str], T]) -> T:
 
 
 def _from(origin: Origin) -> str:
-    return f"from the checkpoint of step {origin.step} of job {origin.job_id}"
+    return f"from the checkpoint of step {origin.step} of {origin.source}"
 
 
 def _new_job(job_id: str, spec: JobSpec, now: float, **facts: Any) -> Job:

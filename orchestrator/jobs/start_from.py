@@ -1,9 +1,13 @@
-"""Finds the checkpoint of another job from which a new job starts. Never picks one that may be removed while the new job waits."""
+"""Finds the checkpoint from which a new job starts. Never picks one that its job may remove while the new job waits."""
 
 from __future__ import annotations
 
+import posixpath
+
 from orchestrator.adapters.db.queries import JobQueries
+from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core.model import Checkpoint, Job
+from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.spec_sections import StartFrom
 from orchestrator.errors import NotFound, Refused
@@ -45,7 +49,7 @@ class Origins:
 
     def named(self, wanted: StartFrom) -> Origin:
         """Return the checkpoint that ``start_from`` of a job spec refers to. Raises InvalidSpec."""
-        source = self._queries.job(wanted.job)
+        source = self._queries.job(wanted.job or "")
         if source is None:
             raise _refusal("job", f"no job has the id or name {wanted.job!r}; `keepstep ls` lists them")
         self._inventory.refresh(source)
@@ -60,7 +64,7 @@ class Origins:
             return _origin(known)
         intact = [checkpoint for checkpoint in self._newest(source) if checkpoint.problem is None and not _ruined(source, checkpoint)]
         if not intact:
-            other = f"; it started from step {source.origin.step} of job {source.origin.job_id}" if source.origin is not None else ""
+            other = f"; it started from step {source.origin.step} of {source.origin.source}" if source.origin is not None else ""
             raise _refusal("job", f"job {source.id} has no intact checkpoint{other}; choose another job, or leave start_from out")
         kept = next((checkpoint for checkpoint in intact if _stays(source, checkpoint)), None)
         if kept is None:
@@ -69,6 +73,24 @@ class Origins:
 
     def _newest(self, job: Job) -> list[Checkpoint]:
         return self._queries.checkpoints(job.id, NEWEST, None)[0]
+
+
+def at_path(spec: JobSpec, bundle_url: str | None, stored: StoredCheckpoints) -> Origin:
+    """Return the checkpoint at ``start_from.path``. The nodes verify its checksums when they read it. Raises InvalidSpec, Unavailable."""
+    assert spec.start_from is not None
+    path = spec.start_from.path or ""
+    url, remedy = path.rstrip("/") or "/", "The server and all nodes must be able to read it"
+    if spec.start_from.in_working_dir:
+        if bundle_url is None:
+            raise _refusal("path", f"{path} is relative, but the job has no working_dir; set working_dir, or use an absolute path or a URL")
+        url = f"{bundle_url}/{posixpath.normpath(path)}".removesuffix("/.")
+        remedy = "It must be inside working_dir, and no ignore rule may leave it out of the upload"
+    try:
+        return Origin("", url, stored.inspect(url, None if spec.roles else spec.resources.world_size))
+    except FileNotFoundError:
+        raise _refusal("path", f"there is no checkpoint at {path}. Name a .tar file, or a folder with a manifest.json. {remedy}") from None
+    except ValueError as error:
+        raise _refusal("path", f"cannot start from {path}: {error}") from error
 
 
 def _origin(checkpoint: Checkpoint) -> Origin:

@@ -24,14 +24,14 @@ def job(server: Running) -> tuple[str, list[CheckpointRecord]]:
     return job_id, store_checkpoints(server, job_id, [10, 20], 70_000)
 
 
-def store_checkpoints(server: Running, job_id: str, steps: list[int], numbers: int) -> list[CheckpointRecord]:
-    """Checkpoints of ``steps`` with so many numbers of 8 bytes each."""
+def store_checkpoints(server: Running, job_id: str, steps: list[int], numbers: int, **parts: Any) -> list[CheckpointRecord]:
+    """Checkpoints of ``steps`` with so many numbers of 8 bytes each, and further ``parts``."""
     shm, storage = server.state_dir / "shm", str(server.state_dir / "storage" / "jobs" / job_id)
     shm.mkdir()
     writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
     records = []
     for step in steps:
-        writer.write(step, {"w": np.arange(numbers) + step}, {"parts": {"lr": 0.5}}, pin=False)
+        writer.write(step, {"w": np.arange(numbers) + step, **parts}, {"parts": {"lr": 0.5}}, pin=False)
         share = write_share(shm, storage, step, 1, 0, 0, 1, [0])
         records.append(commit(storage, job_id, 1, 0, step, 1, [share], 1.0, 2.0 + step))
     known = server.control.store.job(job_id)

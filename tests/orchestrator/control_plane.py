@@ -42,6 +42,7 @@ class Place:
             self.wake,
             secrets=self.secrets,
             bundle_exists=lambda sha: sha == "a" * 64,
+            bundle_url=str,
             stored=StoredCheckpoints(),
             inventory=self.inventory,
             folder_of=lambda job: str(folder / job.id),

@@ -10,11 +10,12 @@ from typing import Any
 
 import pytest
 
+import keepstep
 from orchestrator import backups, maintenance
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.home import require_home
 from orchestrator.settings import Settings
-from tests.api.conftest import NoCluster, Running, serving
+from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.orchestrator.store.conftest import PostgresServer, postgres  # noqa: F401, a fixture for here too
 from tests.releases.record import KEY, MIGRATIONS, RELEASES, STATE, checksum
 from workers.checkpoint import catalog
@@ -64,6 +65,21 @@ def test_its_logs_checkpoints_and_pages_open(release: Path, server: Running) -> 
         assert server.http.get(f"/jobs/{job['id']}").status_code == 200
         newest = catalog.catalog(job["folder"])[0]
         assert (newest.step, newest.problem, catalog.verify(newest.url)) == (job["step"], None, None)
+
+
+def test_its_checkpoints_load_and_export(release: Path, server: Running, tmp_path: Path) -> None:
+    from safetensors.torch import load_file
+    from torch import nn, optim
+
+    network = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 4))
+    for name in ("finished", "suspended"):
+        done = keepstep.Client(server.address, token=TOKEN).export_checkpoint(name, tmp_path)
+        network.load_state_dict(load_file(done["path"]))
+        assert (network[1].num_batches_tracked, done["warnings"]) == (done["step"], [])
+    for manifest in release.rglob("manifest.json"):
+        checkpoint, optimizer = keepstep.load(manifest.parent), optim.AdamW(network.parameters())
+        optimizer.load_state_dict(checkpoint.read("optimizer"))
+        assert optimizer.state[network[0].bias]["step"] == checkpoint.step
 
 
 def test_its_backup_restores_into_postgresql(release: Path, postgres: PostgresServer, tmp_path: Path) -> None:  # noqa: F811

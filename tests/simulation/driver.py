@@ -58,7 +58,7 @@ class Run:
         self.inventory = Inventory(self.store, self.cluster.storage, lambda job: job.id)
         self.service = Service(
             self.store, self.cluster, self.cluster, self.clock, self.wake,
-            secrets=self.secrets, bundle_exists=lambda sha: True, stored=StoredCheckpoints(), inventory=self.inventory,
+            secrets=self.secrets, bundle_exists=lambda sha: True, bundle_url=str, stored=StoredCheckpoints(), inventory=self.inventory,
             folder_of=lambda job: job.id, new_id=lambda: f"job-{next(ids):012d}",
         )  # fmt: skip
         self.wakes_at = [0.0, 0.0]  # of each server; until then it sleeps

@@ -15,7 +15,9 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from io import RawIOBase
 from pathlib import Path
+from typing import BinaryIO
 
 import xxhash
 
@@ -38,8 +40,9 @@ from keepstep.snapshot.format import (
 )
 from keepstep.snapshot.room import MARGIN, free_bytes
 from keepstep.snapshot.tree import StateError
+from workers.checkpoint.imported import CheckpointFolder, open_checkpoint
 from workers.checkpoint.owner import read_owner
-from workers.checkpoint.storage import CHUNK, LocalFolder, RemoteFolder, open_folder, read_small
+from workers.checkpoint.storage import CHUNK, open_folder, read_small
 from workers.contract.agent_messages import CheckpointProblem, Unfit
 from workers.contract.messages import CheckpointRecord
 
@@ -91,6 +94,27 @@ def catalog(storage_url: str) -> list[CheckpointRef]:
     return sorted(refs, key=lambda r: age_key(r.step, r.attempt, r.generation), reverse=True)
 
 
+def imported(url: str, step: int) -> CheckpointRef:
+    """Return the checkpoint of ``step`` that ``start_from.path`` names. Reads only its manifest."""
+    try:
+        record = _record(open_checkpoint(url))
+        if record.step != step:
+            raise StateError(f"it was replaced by a checkpoint of step {record.step} after the job was submitted")
+        return CheckpointRef(url, step, record.attempt, record.generation, None, True, record)
+    except StateError as error:
+        return CheckpointRef(url, step, 0, 0, problem_of(type(error)(f"{url}: {error}")), True)
+
+
+def inspect(url: str, world_size: int | None) -> int:
+    """Return the step of any checkpoint, if its files are complete and ``world_size`` ranks can use it. Raises StateError, OSError."""
+    folder = open_checkpoint(url)
+    manifest = parse_manifest(read_small(folder, MANIFEST, LARGEST_MANIFEST))
+    for file in manifest.files:
+        _open_whole(folder, file).close()
+    _check_ranks(manifest, world_size or manifest.world_size)
+    return manifest.step
+
+
 def ever_committed(storage_url: str) -> bool:
     """Return whether a checkpoint was ever committed here. If not, a folder without a manifest is an unfinished write, not a loss."""
     return open_folder(storage_url).child(FOLDER).size(COMMITTED) is not None
@@ -121,7 +145,7 @@ _NOT_DAMAGED: dict[type[StateError], Unfit] = {IncompatibleCheckpoint: Unfit.UNS
 def verify(url: str) -> CheckpointProblem | None:
     """Read and check every byte. Returns None if all are correct."""
     try:
-        folder = open_folder(url)
+        folder = open_checkpoint(url)
         for file in read_manifest(folder)[0].files:
             for _ in checked_chunks(folder, file):
                 pass
@@ -137,7 +161,7 @@ def staged_name(url: str) -> str:
 
 def files_of(url: str) -> list[FileEntry]:
     """Return the array files of a checkpoint. Raises StateError, OSError."""
-    return read_manifest(open_folder(url))[0].files
+    return read_manifest(open_checkpoint(url))[0].files
 
 
 def stage(
@@ -148,14 +172,10 @@ def stage(
     Stops with a problem once ``abandoned`` is set."""
     new_folder: Path | None = None
     try:
-        folder = open_folder(url)
+        folder = open_checkpoint(url)
         manifest, data = read_manifest(folder)
+        _check_ranks(manifest, world_size)
         if manifest.world_size != world_size:
-            if not allows_elastic(manifest.own.values()):
-                raise IncompatibleCheckpoint(
-                    f"it was written by {manifest.world_size} ranks, but this job has {world_size}; "
-                    f"use {manifest.world_size} ranks, or call run.restore(..., elastic=True) in the script"
-                )
             ranks = range(manifest.world_size)
         wanted = set(manifest.where.values()) | {rank_file(rank) for rank in ranks}
         files = [file for file in manifest.files if file.name in wanted]
@@ -178,6 +198,14 @@ def stage(
             shutil.rmtree(new_folder, ignore_errors=True)
         return problem_of(error)
     return None
+
+
+def _check_ranks(manifest: Manifest, world_size: int) -> None:
+    if manifest.world_size != world_size and not allows_elastic(manifest.own.values()):
+        raise IncompatibleCheckpoint(
+            f"it was written by {manifest.world_size} ranks, but this job has {world_size}; "
+            f"use {manifest.world_size} ranks, or call run.restore(..., elastic=True) in the script"
+        )
 
 
 def unstage(shm: Path, name: str) -> None:
@@ -250,7 +278,7 @@ def generation_in_storage(storage_url: str, attempt: int) -> int:
     return max(found, default=-1)
 
 
-def read_manifest(folder: LocalFolder | RemoteFolder) -> tuple[Manifest, bytes]:
+def read_manifest(folder: CheckpointFolder) -> tuple[Manifest, bytes]:
     """Return the manifest of a checkpoint, parsed and as bytes. Raises StateError, OSError."""
     try:
         data = read_small(folder, MANIFEST, LARGEST_MANIFEST)
@@ -259,22 +287,15 @@ def read_manifest(folder: LocalFolder | RemoteFolder) -> tuple[Manifest, bytes]:
     return parse_manifest(data), data
 
 
-def _record(folder: LocalFolder | RemoteFolder) -> CheckpointRecord:
+def _record(folder: CheckpointFolder) -> CheckpointRecord:
     manifest, data = read_manifest(folder)
     return record_of(manifest, folder.url, len(data))
 
 
-def checked_chunks(folder: LocalFolder | RemoteFolder, file: FileEntry, chunk_size: int = CHUNK) -> Iterator[bytes]:
+def checked_chunks(folder: CheckpointFolder, file: FileEntry, chunk_size: int = CHUNK) -> Iterator[bytes]:
     """Yield the file in chunks. Raises StateError at the end if its size or checksum is wrong."""
-    try:
-        content = folder.open(file.name)
-    except FileNotFoundError:
-        raise StateError(f"{file.name} is missing") from None
     digest, size = xxhash.xxh3_64(), 0
-    with content:
-        found = content.seek(0, os.SEEK_END)
-        if found != file.bytes:
-            raise StateError(f"{file.name} has {found} bytes instead of {file.bytes}; it was truncated")
+    with _open_whole(folder, file) as content:
         content.seek(0)
         while size < file.bytes and (chunk := content.read(chunk_size)):
             digest.update(chunk)
@@ -282,6 +303,18 @@ def checked_chunks(folder: LocalFolder | RemoteFolder, file: FileEntry, chunk_si
             yield chunk
     if size != file.bytes or digest.hexdigest() != file.xxh3:
         raise StateError(f"{file.name} does not match its checksum: its data was changed")
+
+
+def _open_whole(folder: CheckpointFolder, file: FileEntry) -> RawIOBase | BinaryIO:
+    """Open a file at its end. Raises StateError if it is missing or has another size."""
+    try:
+        content = folder.open(file.name)
+    except FileNotFoundError:
+        raise StateError(f"{file.name} is missing") from None
+    if (found := content.seek(0, os.SEEK_END)) != file.bytes:
+        content.close()
+        raise StateError(f"{file.name} has {found} bytes instead of {file.bytes}; it was truncated")
+    return content
 
 
 def record_of(manifest: Manifest, url: str, size: int) -> CheckpointRecord:

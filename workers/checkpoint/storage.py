@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Protocol
 
 import xxhash
 
@@ -301,7 +301,11 @@ class RemoteFolder:
         return bool(self._fs.exists(self._path))
 
 
-def read_small(folder: LocalFolder | RemoteFolder, name: str, limit: int = 1 << 20) -> bytes:
+class Readable(Protocol):
+    def read(self, name: str) -> Iterator[bytes]: ...
+
+
+def read_small(folder: Readable, name: str, limit: int = 1 << 20) -> bytes:
     """Read a whole file. Raises StateError if it has more than ``limit`` bytes, OSError."""
     data = bytearray()
     for chunk in folder.read(name):

@@ -121,11 +121,18 @@ class NodeReport:
 
 @dataclass(frozen=True)
 class Origin:
-    """Another job's checkpoint from which a job starts. ``url``: its folder, which is never written to."""
+    """Another job's checkpoint from which a job starts. ``url``: its folder, which is never written to.
+
+    ``job_id`` is empty if ``start_from.path`` has named it. Then ``url`` may also be a tar, or a path in a bundle."""
 
     job_id: str
     url: str
     step: int
+
+    @property
+    def source(self) -> str:
+        """For messages."""
+        return f"job {self.job_id}" if self.job_id else self.url
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from keepstep.reasons import Reason
 from keepstep.snapshot.format import age_key, parse_name
 from keepstep.snapshot.tree import StateError
-from workers.checkpoint.catalog import CheckpointRef, catalog, ever_committed, generation_in_storage, sweep
+from workers.checkpoint.catalog import CheckpointRef, catalog, ever_committed, generation_in_storage, imported, sweep
 from workers.checkpoint.outcome import read_outcome, write_outcome
 from workers.checkpoint.owner import Fenced, FolderOwner, claim
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
@@ -104,6 +104,8 @@ def found_in(listed: Iterable[CheckpointRef]) -> tuple[CheckpointFound, ...]:
 
 def read_origin(origin: Origin) -> list[CheckpointRef]:
     """Return the checkpoint that the job starts from, then older ones in case it is damaged. Raises OSError."""
+    if not origin.job_id:
+        return [imported(origin.url, origin.step)]
     storage_url, _, name = origin.url.rsplit("/", 2)
     named = parse_name(name)
     older = (c for c in catalog(storage_url) if named is None or age_key(c.step, c.attempt, c.generation) <= age_key(*named))

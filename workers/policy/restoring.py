@@ -72,7 +72,7 @@ def _from_storage(group: Group, seen: Observation, now: float, catalog: tuple[Ch
         return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
     committed = max([group.spec.committed_step, *(c.step for c in group.checkpoints)])
     if committed:
-        where = "storage" if group.spec.origin is None or group.checkpoints else f"storage of job {group.spec.origin.job_id}"
+        where = "storage" if group.spec.origin is None or group.checkpoints else f"storage of {group.spec.origin.source}"
         message = f"the checkpoint of step {committed} is missing from {where}. Put it back and retry the job, or submit a new one"
         return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
     if group.best_step:

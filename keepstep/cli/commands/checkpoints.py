@@ -1,7 +1,8 @@
-"""checkpoints: list, verify, pin, unpin and download them."""
+"""checkpoints: list, verify, pin, unpin, download and export them."""
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -20,24 +21,44 @@ VERBS = ("verify", "pin", "unpin", "download")
 
 
 def checkpoints(
-    words: Annotated[list[str], typer.Argument(metavar="[verify|pin|unpin|download] JOB [STEP]", help="JOB alone lists its checkpoints.")],
+    words: Annotated[
+        list[str], typer.Argument(metavar="[verify|pin|unpin|download|export] JOB [STEP]", help="JOB alone lists its checkpoints.")
+    ],
     output: Annotated[
-        Path | None, typer.Option("-o", "--output", help="File or folder for the download, `-` for stdout. Default: JOB-step-STEP.tar.")
+        str | None,
+        typer.Option(
+            "-o",
+            "--output",
+            metavar="PATH",
+            help="File or folder to write. For a download, `-` is stdout, and the default is JOB-step-STEP.tar.",
+        ),
     ] = None,
+    part: Annotated[str, typer.Option(help="The part to export, by its name in `run.restore`.")] = "model",
+    format: Annotated[str, typer.Option(metavar="safetensors|dcp", help="Format of the export. dcp needs PyTorch.")] = "safetensors",
+    stage: Annotated[int | None, typer.Option(help="The stage to export, from 1. Default: the one that saved the checkpoint.")] = None,
+    rank: Annotated[int | None, typer.Option(help="Export the values that are not sharded only from this rank.")] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """List, verify, pin, unpin or download checkpoints.
+    """List, verify, pin, unpin, download or export checkpoints.
 
     A pinned checkpoint is kept until you unpin it. `verify` exits with code 0 if the checkpoint is intact, and 1 if it is damaged.
+
+    `export` writes one part under its own names, with shards joined. Without STEP, it takes the newest intact checkpoint. Instead of JOB,
+    it also accepts a downloaded tar or a checkpoint's folder.
     """
+    if words[0] == "export" and len(words) > 1:
+        _export(words[1:], output, (part, format, stage, rank), as_json, state_dir)
+        return
+    if (part, format, stage, rank) != ("model", "safetensors", None, None):
+        raise BadInput("--part, --format, --stage and --rank work only with `keepstep checkpoints export JOB`")
     client = connect(state_dir)
     if len(words) == 1:
         _list(client, words[0], as_json)
         return
     verb, job, step = _parsed(words)
     if verb == "download":
-        _download(client, job, step, output, as_json)
+        _download(client, job, step, None if output is None else Path(output), as_json)
         return
     found = {"verify": client.verify_checkpoint, "pin": client.pin_checkpoint, "unpin": client.unpin_checkpoint}[verb](job, step)
     if as_json:
@@ -50,10 +71,14 @@ def checkpoints(
 
 def _parsed(words: list[str]) -> tuple[str, str, int]:
     if len(words) != 3 or words[0] not in VERBS:
-        raise BadInput(f"write JOB to list its checkpoints, or one of {', '.join(VERBS)}, followed by JOB and STEP")
-    if not words[2].isdecimal():
-        raise BadInput(f"STEP must be a whole number, not {words[2]!r}; `keepstep checkpoints {words[1]}` lists the steps")
-    return words[0], words[1], int(words[2])
+        raise BadInput(f"write JOB to list its checkpoints, or one of {', '.join(VERBS)}, followed by JOB and STEP, or export JOB [STEP]")
+    return words[0], words[1], _step(*words[1:])
+
+
+def _step(job: str, word: str) -> int:
+    if not word.isdecimal():
+        raise BadInput(f"STEP must be a whole number, not {word!r}; `keepstep checkpoints {job}` lists the steps")
+    return int(word)
 
 
 def _list(client: Client, job: str, as_json: bool) -> None:
@@ -90,3 +115,27 @@ def _download(client: Client, job: str, step: int, output: Path | None, as_json:
         show.as_json({"file": str(file), "bytes": size})
     else:
         show.remark(f"{file}: {show.size(size)}")
+
+
+def _export(
+    words: list[str], output: str | None, options: tuple[str, str, int | None, int | None], as_json: bool, state_dir: Path | None
+) -> None:
+    from keepstep.client.exporting import Choice, export_file, export_job
+    from keepstep.snapshot.format import MANIFEST
+
+    if len(words) > 2 or not output or output == "-":
+        raise BadInput("write `keepstep checkpoints export JOB [STEP] -o PATH`, where PATH is a file or a folder")
+    source, target, choice = words[0], Path(output), Choice(*options)
+    if output.endswith("/"):
+        target.mkdir(parents=True, exist_ok=True)
+    if len(words) == 1 and (source.endswith(".tar") or os.path.isfile(os.path.join(source, MANIFEST))):
+        done = export_file(Path(source), target, choice)
+    else:
+        done = export_job(connect(state_dir), source, _step(*words) if words[1:] else None, target, choice)
+    if as_json:
+        show.as_json(done)
+        return
+    for warning in done["warnings"]:
+        show.remark(f"warning: {warning}")
+    stage = f", stage {done['stage']} of {done['stages']}" if done["stages"] > 1 else ""
+    show.remark(f"{done['path']}: {choice.part} of step {done['step']}{stage}, {show.size(done['bytes'])}")

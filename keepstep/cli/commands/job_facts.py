@@ -30,7 +30,7 @@ def job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str
         ("cost", costs.in_short(ledger)),
         *_recovery(job),
         ("retry of", job["parent"]),
-        ("starts from", origin and f"step {origin['step']:,} of {origin['job_id']}"),
+        ("starts from", origin and f"step {origin['step']:,} of {origin['job_id'] or spec['start_from']['path']}"),
         ("command", f"`{shlex.join(spec['command'])}`"),
         ("framework", ", ".join(filter(None, (spec["framework"], spec["strategy"])))),
         ("priority", str(job["priority"])),

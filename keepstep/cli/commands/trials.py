@@ -39,7 +39,7 @@ class Trials:
             self._submitting = False
         if self._interrupted:
             raise KeyboardInterrupt
-        if origin := job["origin"]:  # the other job may write newer checkpoints meanwhile
+        if (origin := job["origin"]) and origin["job_id"]:  # the other job may write newer checkpoints meanwhile
             self._file = replace(self._file, spec={**self._file.spec, "start_from": {"job": origin["job_id"], "step": origin["step"]}})
         return job
 

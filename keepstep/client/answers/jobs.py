@@ -35,9 +35,10 @@ class CheckpointProgress(TypedDict):
 
 
 class Origin(TypedDict):
-    """A checkpoint of another job from which this job starts."""
+    """A checkpoint from which this job starts."""
 
     job_id: str
+    """The job that wrote it. Empty if it comes from `start_from.path`."""
     step: int
     url: str
 
@@ -197,7 +198,7 @@ class Plan(TypedDict):
     message: str
     nodes: list[NodeRef]
     origin: Origin | None
-    """The checkpoint that `start_from` refers to. null if the job would start from scratch."""
+    """The checkpoint that `start_from` refers to. null if the job would start from scratch, or if it is in code that is not uploaded yet."""
     caveat: str
     """A limit of the job's strategy that your script must respect. Empty if there is none."""
 

@@ -18,10 +18,9 @@ from jax._src import core
 from jax._src.interpreters.pxla import batched_device_put
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec, SingleDeviceSharding
 
-from keepstep.snapshot.shards import SHARDED, Box, boxes, is_sharded, plan_copies, sharded
+from keepstep.snapshot.shards import ARRAY, SHARDED, Box, boxes, is_sharded, plan_copies, sharded
 from keepstep.snapshot.tree import StateError
 
-ARRAY = "keepstep:jax"
 SAMPLED = 1024
 
 

@@ -33,6 +33,24 @@ class StoredCheckpoints:
         """Return why ``url`` cannot be used as storage, with the remedy; None: no problem found."""
         return self._answer(lambda: unusable(url), self._trials)
 
+    def inspect(self, url: str, world_size: int | None) -> int:
+        """Return the step of the checkpoint at ``url``. Raises FileNotFoundError if there is none, and ValueError if it is incomplete or
+        does not suit ``world_size`` ranks."""
+
+        def look() -> int | None:
+            if problem := unusable(url) if "://" in url else None:
+                raise StateError(problem)
+            try:
+                return catalog.inspect(url, world_size)
+            except (FileNotFoundError, NotADirectoryError):
+                return None
+            except PermissionError as error:
+                raise StateError(f"the server may not read it ({error}); give the server and the nodes access") from error
+
+        if (step := self._answer(look, self._trials, damage=ValueError)) is None:
+            raise FileNotFoundError(url)
+        return step
+
     def verify(self, url: str) -> str | None:
         """Read every byte of a checkpoint. Return the problem as a sentence; None: the checkpoint is intact."""
         problem = self._answer(lambda: catalog.verify(url), self._verifications)

@@ -1,0 +1,97 @@
+"""``keepstep.load(path)``: reads a checkpoint without a server."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Iterator
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from keepstep.snapshot.export import as_tensor, export, flat, target_of, with_arrays
+from keepstep.snapshot.joining import Joiner
+from keepstep.snapshot.stored import StoredArray, StoredFiles
+from keepstep.snapshot.tree import StateError, numpy_type
+from keepstep.stages.saved import unpack
+
+
+def load(path: str | os.PathLike[str], *, stage: int | None = None, rank: int | None = None) -> Checkpoint:
+    """Open a checkpoint: a tar from ``keepstep checkpoints download``, or a checkpoint's folder. It reads no arrays yet.
+
+    ``stage``: the training to read, from 1, if the job has several; None: the one that saved the checkpoint. ``rank``: take the values
+    that are not sharded only from this rank. Raises StateError if the checkpoint is damaged or incomplete, and OSError.
+    """
+    try:
+        files = StoredFiles(Path(path))
+    except StateError as error:
+        raise StateError(f"cannot use {path} as a checkpoint: {error}") from error
+    return Checkpoint(files, stage, rank)
+
+
+class Checkpoint:
+    """The result of ``load``. ``step`` counts the steps of all stages. ``stage`` is one of ``stages``. ``parts`` has the names that the
+    script passed to ``run.restore``.
+
+    The methods join shards, and verify each file before they use it. They warn if a value differs between ranks, and then take the
+    lowest rank's. They raise StateError and OSError. Tensors come back on the CPU, or as NumPy arrays if PyTorch is not installed.
+    """
+
+    def __init__(self, files: StoredFiles, stage: int | None, rank: int | None) -> None:
+        self._files, self._rank = files, rank
+        self.job_id, self.step, self.world_size = files.manifest.job_id, files.manifest.step, files.manifest.world_size
+        shared, owns = files.trees()
+        by_rank = [unpack(self.step, shared, own) for own in owns]
+        self.stages, self.stage = len(by_rank[0][0]), by_rank[0][1] + 1 if stage is None else stage
+        if not 1 <= self.stage <= self.stages:
+            raise StateError(f"stage: this checkpoint has stages 1 to {self.stages}, not {stage}")
+        if rank is not None and not 0 <= rank < self.world_size:
+            raise StateError(f"rank: this checkpoint has ranks 0 to {self.world_size - 1}, not {rank}")
+        self._saved = [stages[self.stage - 1] for stages, _ in by_rank]
+        self.parts = tuple(dict.fromkeys(name for saved in self._saved for name in (*saved.shared, *saved.own.parts)))
+
+    def read(self, part: str = "model") -> Any:
+        """Return a whole part, as its ``state_dict`` was."""
+        return with_arrays(self._tree(part), self._array)
+
+    def items(self, part: str = "model") -> Iterator[tuple[str, Any]]:
+        """Yield (dotted name, value) for a part. It reads one array at a time."""
+        return ((name, with_arrays(value, self._array)) for name, value in flat(self._named(part)))
+
+    def export(self, path: str | os.PathLike[str], part: str = "model", format: str = "safetensors") -> Path:
+        """Write a part, and return the new file or folder.
+
+        "safetensors" writes the file ``path``, or PART.safetensors in it if it is a folder. "dcp" writes a folder for
+        ``torch.distributed.checkpoint``, and needs PyTorch."""
+        target = target_of(Path(path), part, format)
+        export(self._named(part), self._files.read, target, format)
+        return target
+
+    def _named(self, part: str) -> dict[Any, Any]:
+        tree = self._tree(part)
+        return tree if isinstance(tree, dict) else {part: tree}
+
+    def _tree(self, part: str) -> Any:
+        if part not in self.parts:
+            where = f"stage {self.stage} of {self.stages}" if self.stages > 1 else "this checkpoint"
+            raise StateError(f"part: {where} has no {part!r}. Choose one of: {', '.join(self.parts)}")
+        joiner = Joiner(self._rank, cache(self._files.digest))
+        tree = joiner.part(part, self._saved)
+        if names := joiner.differing:
+            text = f"{len(names)} values of {part} differ between the ranks, such as {names[0] or part}"
+            warnings.warn(f"{text}. You get those of the lowest rank. Set `rank` to choose one", stacklevel=1)
+        return tree
+
+    def _array(self, array: StoredArray) -> Any:
+        spec, data = array.spec, self._files.read(array)
+        if spec.kind == "torch" and find_spec("torch") is not None:
+            return as_tensor(data, spec.dtype, spec.shape)
+        try:
+            found = np.frombuffer(data, numpy_type(spec.dtype)).reshape(spec.shape)
+        except (TypeError, ImportError) as error:
+            library = "torch" if spec.kind == "torch" else "ml_dtypes"
+            raise StateError(f"{spec.path} has the type {spec.dtype}, which NumPy lacks. Install {library}, or export the part") from error
+        return found[()] if spec.kind == "scalar" else found

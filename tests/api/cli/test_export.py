@@ -1,0 +1,128 @@
+"""A checkpoint leaves a server as an export, and enters one through ``start_from.path``."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+from typer.testing import CliRunner
+
+from keepstep import Client
+from keepstep.cli.main import app
+from keepstep.client.errors import ApiError, BadInput
+from keepstep.snapshot.reader import read_staged
+from tests.api.conftest import Running
+from tests.api.server_state import job, store_checkpoints  # noqa: F401, a fixture for here too
+from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
+from workers.checkpoint import catalog
+from workers.checkpoint.damage import corrupt_byte
+from workers.contract.messages import CheckpointRecord
+from workers.coordinator.checkpoint_listing import read_origin
+
+Stored = tuple[str, list[CheckpointRecord]]
+WITHOUT_TORCH = (
+    "import sys; sys.modules.update(dict.fromkeys(['torch', 'safetensors', 'ml_dtypes', 'api', 'workers', 'fsspec', 'pydantic']));"
+    "from keepstep.cli.main import main; main()"
+)
+
+
+@pytest.fixture
+def stored(job: Stored) -> Stored:  # noqa: F811
+    return job
+
+
+def test_export_takes_the_newest_intact_checkpoint(stored: Stored, tmp_path: Path) -> None:
+    name, records = stored
+    done = CliRunner().invoke(app, ["checkpoints", "export", name, "--part", "w", "-o", f"{tmp_path}/new/", "--json"])
+    assert json.loads(done.stdout)["path"] == f"{tmp_path}/new/w.safetensors"
+    np.testing.assert_equal(load_file(tmp_path / "new/w.safetensors"), {"w": np.arange(70_000) + 20})
+    corrupt_byte(records[1].url)
+    Client().verify_checkpoint(name, 20)
+    older = Client().export_checkpoint(name, tmp_path / "new", part="w")
+    assert (older["step"], older["warnings"]) == (10, ["step 20 is damaged or ruined by NaN, so you get step 10"])
+    with pytest.raises(BadInput, match="part: this checkpoint has no 'model'. Choose one of: w, lr"):
+        Client().export_checkpoint(name, tmp_path / "new", 10)
+    assert [path.name for path in (tmp_path / "new").iterdir()] == ["w.safetensors"]
+
+
+@pytest.mark.slow
+def test_only_dcp_needs_torch(server: Running, tmp_path: Path) -> None:
+    import torch
+    from safetensors.torch import load_file
+
+    weights = {"w": torch.randn(3, 2).bfloat16()}
+    store_checkpoints(server, name := server.submit()["id"], [5], 0, model=weights)
+    command = [sys.executable, "-c", WITHOUT_TORCH, "checkpoints", "export", name, "5", "-o", str(tmp_path / "out")]
+    refused = subprocess.run([*command, "--format", "dcp"], capture_output=True, text=True, check=False)
+    assert (refused.returncode, "dcp needs PyTorch" in refused.stderr) == (2, True), refused.stderr
+    subprocess.run(command, check=True)
+    torch.testing.assert_close(load_file(tmp_path / "out"), weights, rtol=0, atol=0)
+
+
+def assert_nodes_restore(server: Running, submitted: Any, tmp_path: Path) -> None:
+    origin = server.control.service.job(submitted["id"]).origin
+    assert origin is not None
+    (found,) = read_origin(origin)
+    assert (found.step, found.problem, catalog.stage(found.url, tmp_path, "staged", [0], 1)) == (20, None, None)
+    np.testing.assert_equal(read_staged(tmp_path / "staged", 0, 1).shared["w"], np.arange(70_000) + 20)
+
+
+@pytest.fixture
+def code(stored: Stored, tmp_path: Path) -> Path:
+    """A working directory with step 20 as the folder ``from/step`` and as ``from/step.tar``."""
+    shutil.copytree(stored[1][1].url, tmp_path / "code/from/step")
+    Client().download_checkpoint(stored[0], 20, tmp_path / "code/from/step.tar")
+    return tmp_path / "code"
+
+
+def test_a_job_starts_from_a_path(server: Running, code: Path, tmp_path: Path) -> None:
+    for path in ("./from/step/", "from/step.tar", f"{code}/from/step", f"file://{code}/from/step.tar"):
+        spec = server.spec(start_from={"path": path}, working_dir=str(code))
+        assert (Client().plan(spec)["origin"] is None) == (str(code) not in path)
+        submitted = Client().submit(spec)
+        assert_nodes_restore(server, submitted, tmp_path)
+    assert f"step 20 of {path}" in CliRunner().invoke(app, ["get", submitted["id"]]).stdout
+    assert f"step 20 of {path}" in server.http.get(f"/jobs/{submitted['id']}").text
+    tar = code / "from/step.tar"
+    tar.write_bytes(tar.read_bytes().replace(np.int64(5000).tobytes(), bytes(8)))
+    assert "does not match its checksum" in str(catalog.stage(str(tar), tmp_path, "staged", [0], 1))
+
+
+@pytest.mark.slow
+def test_a_job_starts_from_a_bucket(server: Running, code: Path, s3_url: str, tmp_path: Path) -> None:  # noqa: F811
+    import fsspec
+
+    fsspec.filesystem("s3").put(str(code / "from"), s3_url, recursive=True)
+    for name in ("step", "step.tar"):
+        assert_nodes_restore(server, server.submit(start_from={"path": f"{s3_url}/{name}"}), tmp_path)
+
+
+def test_a_bad_path_is_refused_at_submit(server: Running, code: Path) -> None:
+    (code / "text.tar").write_text("no tar")
+    shutil.copytree(code / "from/step", code / "cut")
+    (code / "cut/shared-0.safetensors").write_text("cut")
+    for fields, words in (
+        ({"path": "from"}, "path: there is no checkpoint at from. .* no ignore rule"),
+        ({"path": "/nowhere.tar"}, "path: there is no checkpoint at /nowhere.tar. .* all nodes"),
+        ({"path": f"{code}/cut/manifest.json"}, "path: there is no checkpoint"),
+        ({"path": "text.tar"}, "path: .* not a complete tar file"),
+        ({"path": "cut"}, "path: .* has 3 bytes instead of"),
+        ({"path": "../step"}, "path: must be a path inside working_dir"),
+        ({"path": "s4://bucket/step"}, "path: .* another scheme"),
+        ({"path": "s3://me:secret@bucket/step"}, "path: must not contain a password"),
+        ({"path": "from/step", "job": "a"}, "job: cannot be combined with `path`"),
+        ({"path": "from/step", "step": 20}, "step: cannot be combined with `path`"),
+    ):
+        with pytest.raises(ApiError, match=f"start_from.{words}"):
+            Client().submit(server.spec(start_from=fields, working_dir=str(code)))
+    with pytest.raises(ApiError, match="from/step is relative, but the job has no working_dir"):
+        Client().submit(server.spec(start_from={"path": "from/step"}))
+    with pytest.raises(ApiError, match="it was written by 1 ranks, but this job has 2"):
+        Client().submit(server.spec(start_from={"path": f"{code}/from/step"}, resources={"nodes": 2}))

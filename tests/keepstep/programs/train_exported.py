@@ -1,0 +1,108 @@
+"""Trains for 3 steps, and saves what the script itself sees as expected-NAME.pt in the folder OUT. ARGS: a function below."""
+
+import os
+import sys
+
+import torch
+from torch import nn
+
+import keepstep
+
+OUT, RANK = os.environ["OUT"], int(os.environ["RANK"])
+
+
+def network():
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(5, 5), nn.BatchNorm1d(5), nn.Linear(5, 5), nn.Linear(5, 1))  # 5 rows and 1 row split unevenly
+    net[2].weight = net[0].weight
+    net.register_buffer("halves", torch.randn(3, 2).bfloat16())
+    torch.manual_seed(RANK)
+    return net
+
+
+def expect(name, state):
+    if RANK == 0:
+        torch.save(state, f"{OUT}/expected-{name}.pt")
+
+
+def train(run, model):
+    optimizer = torch.optim.AdamW(model.parameters(), 0.1)
+    run.restore(model=model, optimizer=optimizer)
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(torch.randn(4, 5).to(next(model.parameters()).dtype)).square().mean().backward()
+        optimizer.step()
+        run.step()
+    return optimizer
+
+
+def replicated():
+    run, net = keepstep.start(), network()
+    wrapped = nn.Sequential(*net[:3], torch.compile(net[3], backend="eager"))
+    wrapped.register_buffer("halves", net.halves)
+    with torch.compiler.set_stance("force_eager"):
+        optimizer = train(run, torch.compile(nn.parallel.DistributedDataParallel(wrapped), backend="eager"))
+    expect("model", net.state_dict())
+    expect("optimizer", optimizer.state_dict())
+
+
+def sharded():
+    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.tensor import DTensor, Shard
+
+    run, net = keepstep.start(), network().bfloat16()
+    fully_shard(net, shard_placement_fn=lambda weight: Shard(0))
+    train(run, net)
+    expect("model", {key: value.full_tensor() if isinstance(value, DTensor) else value for key, value in net.state_dict().items()})
+
+
+def stages():
+    for number in (1, 2):
+        run, net = keepstep.start(), nn.Linear(5, number)
+        train(run, net)
+        expect(f"stage{number}", net.state_dict())
+        run.close()
+
+
+def lightning():
+    import lightning as L
+
+    class Module(L.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = network()
+
+        def training_step(self, batch):
+            return self.net(batch).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), 0.1)
+
+    options = {"accelerator": "cpu", "devices": 2, "logger": False, "enable_checkpointing": False}
+    trainer = L.Trainer(max_steps=3, callbacks=[keepstep.lightning.KeepStep()], **options)
+    trainer.fit(module := Module(), torch.utils.data.DataLoader(torch.arange(120.0).sin().view(24, 5), batch_size=4))
+    expect("model", module.state_dict())
+
+
+def transformers():
+    from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+
+    model = GPT2LMHeadModel(GPT2Config(vocab_size=11, n_positions=4, n_embd=4, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0))
+    data = [dict.fromkeys(("input_ids", "labels"), torch.tensor([i % 11, 1, 2, 3])) for i in range(48)]
+    arguments = TrainingArguments(OUT, use_cpu=True, max_steps=3, learning_rate=0.1, save_strategy="no")
+    Trainer(model, arguments, train_dataset=data, callbacks=[keepstep.transformers.KeepStep()]).train()
+    expect("model", model.state_dict())
+    if RANK == 0:
+        model.config.save_pretrained(f"{OUT}/pretrained")
+
+
+def from_pretrained():
+    from transformers import AutoModelForCausalLM
+
+    model, problems = AutoModelForCausalLM.from_pretrained(f"{OUT}/pretrained", output_loading_info=True)
+    assert not any(problems.values()), problems
+    assert model.lm_head.weight is model.transformer.wte.weight
+    expect("pretrained", model.state_dict())
+
+
+globals()[sys.argv[1]]()
