@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One worker more than cores, because many tests mostly wait.
 PARALLEL := -n 3 --dist worksteal
 
-.PHONY: setup demo test coverage constraints slow gpu test-hosts ci sim check audit docs reference bench bench-recovery bench-runtime bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages release clean
+.PHONY: setup demo test coverage constraints slow gpu test-hosts ci sim check audit docs reference bench bench-recovery bench-runtime bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -77,7 +77,7 @@ docs: $(VENV)/.all  ## the documentation site in build/site; fails on a broken l
 reference: $(VENV)/.all  ## writes what the code says about the job spec, states, commands and REST API into docs/reference
 	$(BIN)/python -m docs.generate
 
-bench: bench-recovery bench-runtime bench-frameworks bench-goodput bench-checkpoint bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
+bench: bench-recovery bench-runtime bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
 
 bench-recovery: $(VENV)/.bench  ## submit to the first step and kill -9 to the next, beside torchrun and Ray Train; of a whole node: ARGS="--fault node --ranks 2"
 	$(BIN)/python benchmarks/recovery.py $(ARGS)
@@ -93,6 +93,9 @@ bench-goodput: $(VENV)/.bench  ## 5 minutes of one kill a minute for each system
 
 bench-checkpoint: $(VENV)/.all  ## snapshots and checkpoints beside a plain copy and a plain write; a quick look: ARGS="--sizes 0 100 --pairs 3"
 	$(BIN)/python benchmarks/checkpoint.py $(ARGS)
+
+bench-export: $(VENV)/.all  ## memory of an export of 1 GiB beside its largest tensor; a quick look: ARGS="--tensor-mib 4"
+	$(BIN)/python benchmarks/export.py $(ARGS)
 
 bench-overhead: $(VENV)/.all  ## steps of an undisturbed training with KeepStep and without; a quick look: ARGS="--pairs 1 --seconds 5"
 	$(BIN)/python benchmarks/overhead.py $(ARGS)

@@ -78,6 +78,8 @@ class Checkpoint:
         if part not in self.parts:
             where = f"stage {self.stage} of {self.stages}" if self.stages > 1 else "this checkpoint"
             raise StateError(f"part: {where} has no {part!r}. Choose one of: {', '.join(self.parts)}")
+        if self._files.manifest.ruined:
+            warnings.warn(f"NaN has ruined the checkpoint of step {self.step}. Use an earlier one", stacklevel=1)
         joiner = Joiner(self._rank, cache(self._files.digest))
         tree = joiner.part(part, self._saved)
         if names := joiner.differing:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypedDict
 
 from keepstep.checkpoint import load
-from keepstep.client.errors import BadInput
+from keepstep.client.errors import BadInput, ServerDown
 from keepstep.snapshot.export import scratch_beside, target_of
 from keepstep.snapshot.tree import StateError
 
@@ -52,7 +52,12 @@ def export_job(client: Client, job: str, step: int | None, output: Path, choice:
         if step != listed[0]["step"]:
             notes.append(f"step {listed[0]['step']} is damaged or ruined by NaN, so you get step {step}")
     with scratch_beside(target) as scratch:
-        done = export_file(client.download_checkpoint(job, step, scratch), output, choice)
+        try:
+            tar = client.download_checkpoint(job, step, scratch)
+        except ServerDown as error:  # the server breaks off at a damaged file
+            text = f"{error.what}; if this happens again, check for damage with `keepstep checkpoints verify {job} {step}`"
+            raise ServerDown(text, error.nothing_listens) from error
+        done = export_file(tar, output, choice)
     return done | {"warnings": notes + done["warnings"]}
 
 

@@ -53,7 +53,7 @@ def locate(data: memoryview) -> dict[str, memoryview]:
 
 
 def extents(read: Callable[[int, int], memoryview], size: int) -> dict[str, tuple[int, int]]:
-    """Return (start, end) in bytes of each array in a file of ``size`` bytes. ``read`` takes an offset and a size. Raises like ``locate``."""
+    """Return (start, end) in bytes of each array in a file of ``size`` bytes. ``read`` takes an offset and a size. Raises StateError."""
     try:
         length = int.from_bytes(read(0, 8), "little")
         if length > MAX_PREFIX:

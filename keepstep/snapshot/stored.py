@@ -6,11 +6,10 @@ A file is checked against the manifest before any of its bytes are used. Only th
 from __future__ import annotations
 
 import math
-import tarfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 import numpy as np
 import xxhash
@@ -18,6 +17,7 @@ import xxhash
 from keepstep.snapshot.format import LARGEST_MANIFEST, MANIFEST, SavedTree, parse_manifest, rank_file
 from keepstep.snapshot.layout import extents, specs_from_json
 from keepstep.snapshot.shards import Box, plan_copies, whole
+from keepstep.snapshot.tar import tar_members
 from keepstep.snapshot.tree import LeafSpec, StateError, unflatten
 
 CHUNK = 1 << 20  # bytes per read for a checksum
@@ -37,19 +37,6 @@ class StoredArray:
 
     spec: LeafSpec
     pieces: Sequence[tuple[Box, Piece]]
-
-
-def tar_members(file: IO[bytes]) -> dict[str, tuple[int, int]]:
-    """Return (offset, size) in bytes of each file in the tar of one checkpoint, by name. Raises StateError."""
-    try:
-        with tarfile.open(fileobj=file, mode="r:") as tar:
-            members = [member for member in tar if member.isfile()]
-    except tarfile.TarError as error:
-        raise StateError(f"it is not a complete tar file ({error}). Download it again, or unpack it if it is compressed") from error
-    names = [member.name.rpartition("/")[2] for member in members]
-    if names.count(MANIFEST) > 1:
-        raise StateError("this tar file holds several checkpoints. Unpack it, and use the folder of one")
-    return {name: (member.offset_data, member.size) for name, member in zip(names, members, strict=True)}
 
 
 class StoredFiles:

@@ -95,8 +95,8 @@ class Service(OnBehalf):
         return self._add(job, event, idempotency_key, body_hash, self._secrets.seal(values))
 
     def starts_from(self, spec: JobSpec, planning: bool = True) -> Origin | None:
-        """Return the checkpoint that ``start_from`` refers to; None if the job starts from zero, or if we are ``planning`` and it is in code
-        that is not uploaded yet. Raises InvalidSpec, Refused ``bundle_not_found``."""
+        """Return the checkpoint that ``start_from`` refers to; None if the job starts from zero, or if we are ``planning`` and it is in
+        code that is not uploaded yet. Raises InvalidSpec, Refused ``bundle_not_found``."""
         wanted = spec.start_from
         if wanted is None or wanted.path is None:
             return None if wanted is None else self._origins.named(wanted)

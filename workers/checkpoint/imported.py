@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import IO, Any
 
-from keepstep.snapshot.stored import tar_members
+from keepstep.snapshot.tar import tar_members
 from workers.checkpoint.storage import CHUNK, LocalFolder, RemoteFolder, open_folder
 
 _IN_BUNDLE = re.compile(r"(.*?/[0-9a-f]{64}\.zip)/(.+)")
@@ -41,7 +41,7 @@ CheckpointFolder = LocalFolder | RemoteFolder | PackedFolder
 def open_checkpoint(url: str) -> CheckpointFolder:
     """Return the files of any checkpoint, for reading."""
     if url.endswith(".tar"):
-        return PackedFolder(url, partial(_in_tar, url))
+        return PackedFolder(url, partial(_in_tar, url, {}))
     if _IN_BUNDLE.fullmatch(url):
         return PackedFolder(url, lambda name, stack: _file(f"{url}/{name}", stack))
     return open_folder(url)
@@ -62,10 +62,12 @@ def _file(url: str, stack: ExitStack) -> tuple[IO[bytes], int, int]:
     return stack.enter_context(bundle.open(entry)), 0, entry.file_size
 
 
-def _in_tar(url: str, name: str, stack: ExitStack) -> tuple[IO[bytes], int, int]:
+def _in_tar(url: str, members: dict[str, tuple[int, int]], name: str, stack: ExitStack) -> tuple[IO[bytes], int, int]:
+    """The first call fills ``members``, because listing a tar in a bucket takes one request per file."""
     file = _file(url, stack)[0]
-    file.seek(0)
-    members = tar_members(file)
+    if not members:
+        file.seek(0)
+        members |= tar_members(file)
     if name not in members:
         raise FileNotFoundError(f"{url} has no {name}")
     return file, *members[name]

@@ -198,7 +198,7 @@ class Plan(TypedDict):
     message: str
     nodes: list[NodeRef]
     origin: Origin | None
-    """The checkpoint that `start_from` refers to. null if the job would start from scratch, or if it is in code that is not uploaded yet."""
+    """The checkpoint that `start_from` refers to. null if the job would start from scratch, or from a path that is not uploaded yet."""
     caveat: str
     """A limit of the job's strategy that your script must respect. Empty if there is none."""
 

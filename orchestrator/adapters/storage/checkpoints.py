@@ -10,7 +10,7 @@ from orchestrator.errors import Unavailable
 from orchestrator.ports import Archive
 from workers.checkpoint import archive as archives
 from workers.checkpoint import catalog
-from workers.checkpoint.storage import open_folder, unusable
+from workers.checkpoint.storage import local_path, open_folder, unusable
 from workers.contract.agent_messages import Unfit
 from workers.contract.messages import CheckpointRecord
 from workers.system.background import Calls
@@ -38,7 +38,7 @@ class StoredCheckpoints:
         does not suit ``world_size`` ranks."""
 
         def look() -> int | None:
-            if problem := unusable(url) if "://" in url else None:
+            if local_path(url) is None and (problem := unusable(url)):
                 raise StateError(problem)
             try:
                 return catalog.inspect(url, world_size)

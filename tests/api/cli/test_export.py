@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 from keepstep import Client
 from keepstep.cli.main import app
-from keepstep.client.errors import ApiError, BadInput
+from keepstep.client.errors import ApiError, BadInput, ServerDown
 from keepstep.snapshot.reader import read_staged
 from tests.api.conftest import Running
 from tests.api.server_state import job, store_checkpoints  # noqa: F401, a fixture for here too
@@ -44,10 +44,12 @@ def test_export_takes_the_newest_intact_checkpoint(stored: Stored, tmp_path: Pat
     assert json.loads(done.stdout)["path"] == f"{tmp_path}/new/w.safetensors"
     np.testing.assert_equal(load_file(tmp_path / "new/w.safetensors"), {"w": np.arange(70_000) + 20})
     corrupt_byte(records[1].url)
+    with pytest.raises(ServerDown, match=f"keepstep checkpoints verify {name} 20"):
+        Client().export_checkpoint(name, tmp_path / "new", part="w")
     Client().verify_checkpoint(name, 20)
     older = Client().export_checkpoint(name, tmp_path / "new", part="w")
     assert (older["step"], older["warnings"]) == (10, ["step 20 is damaged or ruined by NaN, so you get step 10"])
-    with pytest.raises(BadInput, match="part: this checkpoint has no 'model'. Choose one of: w, lr"):
+    with pytest.raises(BadInput, match=r"part: this checkpoint has no 'model'\. Choose one of: w, lr"):
         Client().export_checkpoint(name, tmp_path / "new", 10)
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["w.safetensors"]
 

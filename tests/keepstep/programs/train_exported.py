@@ -57,11 +57,10 @@ def sharded():
 
 
 def stages():
+    run = keepstep.start()
     for number in (1, 2):
-        run, net = keepstep.start(), nn.Linear(5, number)
-        train(run, net)
+        train(run, net := nn.Linear(5, number))
         expect(f"stage{number}", net.state_dict())
-        run.close()
 
 
 def lightning():
