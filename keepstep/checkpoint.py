@@ -14,7 +14,7 @@ import numpy as np
 
 from keepstep.snapshot.export import as_tensor, export, flat, target_of, with_arrays
 from keepstep.snapshot.joining import Joiner
-from keepstep.snapshot.stored import StoredArray, StoredFiles
+from keepstep.snapshot.stored import CheckpointWarning, StoredArray, StoredFiles
 from keepstep.snapshot.tree import StateError, numpy_type
 from keepstep.stages.saved import unpack
 
@@ -79,12 +79,12 @@ class Checkpoint:
             where = f"stage {self.stage} of {self.stages}" if self.stages > 1 else "this checkpoint"
             raise StateError(f"part: {where} has no {part!r}. Choose one of: {', '.join(self.parts)}")
         if self._files.manifest.ruined:
-            warnings.warn(f"NaN has ruined the checkpoint of step {self.step}. Use an earlier one", stacklevel=1)
+            warnings.warn(f"NaN has ruined the checkpoint of step {self.step}. Use an earlier one", CheckpointWarning, stacklevel=1)
         joiner = Joiner(self._rank, cache(self._files.digest))
         tree = joiner.part(part, self._saved)
         if names := joiner.differing:
             text = f"{len(names)} values of {part} differ between the ranks, such as {names[0] or part}"
-            warnings.warn(f"{text}. You get those of the lowest rank. Set `rank` to choose one", stacklevel=1)
+            warnings.warn(f"{text}. You get those of the lowest rank. Set `rank` to choose one", CheckpointWarning, stacklevel=1)
         return tree
 
     def _array(self, array: StoredArray) -> Any:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, TypedDict
 from keepstep.checkpoint import load
 from keepstep.client.errors import BadInput, ServerDown
 from keepstep.snapshot.export import scratch_beside, target_of
+from keepstep.snapshot.stored import CheckpointWarning
 from keepstep.snapshot.tree import StateError
 
 if TYPE_CHECKING:
@@ -64,11 +65,11 @@ def export_job(client: Client, job: str, step: int | None, output: Path, choice:
 def export_file(checkpoint: Path, output: Path, choice: Choice) -> Export:
     """Export from a tar or a folder. Raises BadInput, OSError."""
     with _as_bad_input(), warnings.catch_warnings(record=True) as caught:
-        warnings.filterwarnings("always", module=r"keepstep\.")
+        warnings.simplefilter("always", CheckpointWarning)
         loaded = load(checkpoint, stage=choice.stage, rank=choice.rank)
         path = loaded.export(output, choice.part, choice.format)
     size = sum(file.stat().st_size for file in (path.iterdir() if path.is_dir() else [path]))
-    notes = [str(warning.message) for warning in caught]
+    notes = [str(warning.message) for warning in caught if warning.category is CheckpointWarning]
     return Export(path=str(path), bytes=size, step=loaded.step, stage=loaded.stage, stages=loaded.stages, warnings=notes)
 
 

@@ -19,7 +19,7 @@ from typing import Any
 
 from keepstep.snapshot.joining import dotted
 from keepstep.snapshot.layout import lay_out
-from keepstep.snapshot.stored import StoredArray
+from keepstep.snapshot.stored import CheckpointWarning, StoredArray
 from keepstep.snapshot.tree import SAFETENSORS_TYPES, StateError, safetensors_type
 
 Read = Callable[[StoredArray], memoryview]
@@ -107,7 +107,9 @@ def _write_safetensors(tree: Any, read: Read, path: Path) -> None:
     metadata = {"format": "pt" if arrays[0][1].spec.kind == "torch" else "np"}  # transformers looks for it
     if values:
         metadata[VALUES] = json.dumps(values)
-        warnings.warn(f"{len(values)} values are not arrays, such as {min(values)}. They are in the file's metadata", stacklevel=1)
+        warnings.warn(
+            f"{len(values)} values are not arrays, such as {min(values)}. They are in the file's metadata", CheckpointWarning, stacklevel=1
+        )
     layout = lay_out([replace(array.spec, path=name) for name, array in arrays], metadata)
     with path.open("wb") as file:
         file.write(layout.prefix)

@@ -23,6 +23,10 @@ from keepstep.snapshot.tree import LeafSpec, StateError, unflatten
 CHUNK = 1 << 20  # bytes per read for a checksum
 
 
+class CheckpointWarning(UserWarning):
+    """The result may not be what the user expects."""
+
+
 @dataclass(frozen=True)
 class Piece:
     """The bytes of one saved array, in the file ``file``."""

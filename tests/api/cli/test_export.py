@@ -60,11 +60,11 @@ def test_only_dcp_needs_torch(server: Running, tmp_path: Path) -> None:
     from safetensors.torch import load_file
 
     weights = {"w": torch.randn(3, 2).bfloat16()}
-    store_checkpoints(server, name := server.submit()["id"], [5], 0, model=weights)
+    store_checkpoints(server, name := server.submit()["id"], [5], 0, model=weights | {"note": "text"})
     command = [sys.executable, "-c", WITHOUT_TORCH, "checkpoints", "export", name, "5", "-o", str(tmp_path / "out")]
     refused = subprocess.run([*command, "--format", "dcp"], capture_output=True, text=True, check=False)
     assert (refused.returncode, "dcp needs PyTorch" in refused.stderr) == (2, True), refused.stderr
-    subprocess.run(command, check=True)
+    assert "warning: 1 values are not arrays" in subprocess.run(command, capture_output=True, text=True, check=True).stderr
     torch.testing.assert_close(load_file(tmp_path / "out"), weights, rtol=0, atol=0)
 
 
