@@ -25,8 +25,8 @@ class Totals(TypedDict):
     held_seconds: float
     """How long nodes were held, regardless of their number."""
     buckets: dict[str, float]
-    """Seconds that add up to `held_seconds`: startup, first_step, productive, data_wait, communication, checkpoint, between_steps,
-    repeated_steps, recovery, moving, ending, unmeasured."""
+    """Seconds that add up to `held_seconds`: preparing, startup, first_step, productive, data_wait, communication, checkpoint,
+    between_steps, repeated_steps, recovery, moving, ending, unmeasured."""
     gpu_hours: float
     """Reserved GPUs times hours, including spare nodes."""
     cpu_hours: float
