@@ -309,7 +309,9 @@ def preload(framework: str) -> str | None:
             importlib.import_module(name)
         except Exception as error:  # a missing library raises OSError, a broken build RuntimeError
             package = "it" if row.extra is None else f"keepstep[{row.extra}]"
-            return f"cannot import {name} for framework {framework}: {error}; install {package} on this node, or give the job a `runtime`"
+            return (
+                f"cannot import {name} for framework {framework}: {error}; install {package} on this node, or add it to the job's `runtime`"
+            )
     return None
 
 

@@ -64,7 +64,14 @@ class Runtime(Section):
     @field_validator("setup", mode="before")
     @classmethod
     def _a_string_is_for_bash(cls, value: object) -> object:
-        return ("bash", "-ec", value) if isinstance(value, str) else tuple(value) if isinstance(value, list) else value
+        return ("bash", "-eo", "pipefail", "-c", value) if isinstance(value, str) else tuple(value) if isinstance(value, list) else value
+
+    @field_validator("requirements")
+    @classmethod
+    def _is_for_pip(cls, value: str | None) -> str | None:
+        if value is not None and (value.endswith((".toml", ".yml", ".yaml", ".lock")) or " " in value):
+            raise refuse("must be a requirements file for pip, with no space in its path; for a uv project, use runtime.project")
+        return value
 
     @model_validator(mode="after")
     def _one_base(self) -> Runtime:

@@ -70,7 +70,7 @@ class Ranks:
         self.generation = spec.first_generation - 1
         self.ready = False
         self.problem: str | None = None
-        self.lacks_framework = False  # ``problem`` is that the job's own runtime cannot import it
+        self.lacks_framework = False  # ``problem`` is that the job's own runtime has never imported it
         self.notes: list[tuple[int, EventReason, str]] = []
         self._reported_notes: frozenset[str] = frozenset()  # names of the ranks' notes
         self._changed = changed
@@ -168,9 +168,7 @@ class Ranks:
     def _on_ready(self, problem: str | None, cold: str | None) -> None:
         """``cold``: why each start needs a new interpreter."""
         self.ready, self.problem = problem is None, problem
-        self.lacks_framework = problem is not None and self.spec.runtime is not None
-        if problem is not None and self.lacks_framework:
-            self.problem = f"{problem.rpartition('; install ')[0] or problem}; check the packages of the job's runtime"
+        self.lacks_framework = problem is not None and self.spec.runtime is not None and self.spec.first_generation == 0
         if self.ready and self._link.not_warm is not None:
             text = f"a node had to import {self.spec.framework} for this job, which takes seconds: {self._link.not_warm}"
             self.notes.append((0, EventReason.COLD_START, text))

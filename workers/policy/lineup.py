@@ -77,7 +77,7 @@ def _problem(group: Group, spare: Spare, agent: AgentSeen, now: float) -> str | 
     if agent.status is not None and agent.status.problem:
         return agent.status.problem
     if spare.warming_since is not None and now - spare.warming_since > group.spec.ready_s:
-        return f"it was not ready within timeouts.start_s = {start_s:g} s"
+        return f"it was not ready within timeouts.start_s = {start_s:g} s" + " and timeouts.prepare_s" * group.spec.prepares
     starting = agent.status is None and not agent.node_lost
     return None if starting else _why_gone(agent, now)
 

@@ -19,7 +19,7 @@ import stat
 import time
 import uuid
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from workers.system.background import start_thread
@@ -37,8 +37,11 @@ class Entry:
 
     path: Path
     lock: int
+    folder: int = -1  # locked too, so that systemd-tmpfiles leaves it alone
 
     def close(self) -> None:
+        if self.folder >= 0:
+            os.close(self.folder)
         with contextlib.suppress(OSError):
             os.utime(f"{self.path}.complete")  # the time of its last use
         os.close(self.lock)
@@ -71,6 +74,8 @@ class NodeCache:
                     if self._mark(name) is None:
                         self._make(entry, make)
             os.utime(f"{entry.path}.complete")
+            entry = replace(entry, folder=os.open(entry.path, os.O_RDONLY | os.O_CLOEXEC))
+            fcntl.flock(entry.folder, fcntl.LOCK_SH)
         except BaseException:
             os.close(entry.lock)
             raise

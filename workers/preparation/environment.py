@@ -1,23 +1,28 @@
 """Builds a job's virtual environment from its lock, once per node and content. The node's own environment is never changed.
 
     <cache>/env-<key>/venv    the environment, with a link to the node's ``keepstep`` package
-    <cache>/env-<key>/code    the lock, and the files of the job's code that it or ``setup`` names
+    <cache>/env-<key>/code    the files of the job's code that the lock or ``setup`` names
 
-The build sees no other file and no variable of the job, so the key covers all that it depends on.
+The build sees no other file of the job, and of its variables only secrets and indexes. So the key can cover all that it depends on.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import itertools
 import os
 import platform
+import re
 import shlex
+import time
 from functools import partial
 from pathlib import Path
 
 from packaging.version import Version
 
 import keepstep
+from workers.checkpoint.storage import open_folder, read_small
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import bundle, lock
 from workers.preparation.cache import set_writable
@@ -26,27 +31,65 @@ from workers.preparation.interpreter import Interpreter
 from workers.preparation.lock import Lock
 from workers.preparation.resolving import lock_of_job
 from workers.preparation.runtime import Runtime
-from workers.preparation.uv import Uv
+from workers.preparation.uv import Uv, end_search_at
 
 KEEPSTEP = Path(keepstep.__file__).parent
+PACKAGES = "packages.txt"  # beside the environment, and in the folder of a job with ``setup``
+LIFE_S = 20 * 86400.0  # systemd-tmpfiles deletes files in /var/tmp after 30 days
+READ_ONLY = shlex.quote("keepstep: other jobs share this environment; add packages to `runtime.packages` in the job spec")
 
 
 def prepare_runtime(preparation: Preparation, runtime: RuntimeSpec, is_first: bool) -> Runtime:
     """Return the job's runtime on this node. ``is_first``: of the nodes. Raises CannotPrepare, OSError, errors of storage."""
     uv = Uv(preparation)
     locked, interpreter = lock_of_job(preparation, uv, runtime, is_first)
-    inherited = interpreter.listing() if runtime.inherits else None
-    content = (locked.text, runtime.setup, interpreter, inherited, KEEPSTEP, platform.machine(), os.confstr("CS_GNU_LIBC_VERSION"))
-    name = f"env-{hashlib.sha256(repr(content).encode()).hexdigest()[:32]}"
-    venv = preparation.keep(preparation.entry(name, "its runtime", partial(_build, preparation, uv, runtime, locked, interpreter))) / "venv"
-    preparation.log(f"the runtime is {venv}")
-    return Runtime(python=str(venv / "bin/python"), env=_variables(preparation, venv, interpreter if runtime.inherits else None))
+    for warning in locked.warnings:
+        preparation.log(warning)
+    key, build = _key(preparation, uv, runtime, locked, interpreter), partial(_build, preparation, uv, runtime, locked, interpreter)
+    for number in itertools.count():  # other jobs may still use a spoiled one, so it stays
+        entry = preparation.entry(f"env-{key}-{number}", "its runtime", build)
+        if _is_intact(entry.path):
+            break
+        entry.close()
+    folder = preparation.keep(entry)
+    if runtime.setup:
+        _require_same_packages(preparation, (folder / PACKAGES).read_text())
+    preparation.log(f"the runtime is {folder / 'venv'}")
+    return Runtime(python=str(folder / "venv/bin/python"), env=_variables(preparation, folder / "venv", runtime, interpreter))
 
 
-def _variables(preparation: Preparation, venv: Path, base: Interpreter | None) -> dict[str, str]:
-    """Return the variables of the activated environment. Programs of ``base`` are on the path too."""
-    folders = [str(venv / "bin"), *([os.path.dirname(base.path)] if base else []), preparation.env.get("PATH", os.defpath)]
-    return {"VIRTUAL_ENV": str(venv), "PATH": os.pathsep.join(folders)}
+def _key(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock, interpreter: Interpreter) -> str:
+    node = (interpreter, runtime.inherits and interpreter.listing(), KEEPSTEP, platform.machine(), os.confstr("CS_GNU_LIBC_VERSION"))
+    setup = runtime.setup and (runtime.setup, uv.secrets, sorted(uv.variables.items()))
+    job = lock.outside_folders(locked) and preparation.spec.storage_url
+    return hashlib.sha256(repr((lock.with_secrets(locked, uv.secrets).text, node, setup, job)).encode()).hexdigest()[:32]
+
+
+def _packages(folder: Path) -> str:
+    return "".join(sorted(f"{info.stem}\n" for info in folder.glob("venv/lib/*/site-packages/*-info")))
+
+
+def _is_intact(folder: Path) -> bool:
+    """Permissions do not stop root from installing more, or a cleaner of /var/tmp from deleting files that were never read."""
+    with contextlib.suppress(FileNotFoundError):
+        return (folder / PACKAGES).read_text() == _packages(folder) and time.time() - (folder / PACKAGES).stat().st_mtime < LIFE_S
+    return False
+
+
+def _require_same_packages(preparation: Preparation, here: str) -> None:
+    """The lock does not cover what ``setup`` installs. So compare the result with that of the job's first node."""
+    folder = open_folder(preparation.spec.storage_url)
+    if folder.size(PACKAGES) is None:
+        folder.create(PACKAGES, here.encode())
+    if different := sorted(set(here.split()) ^ set(read_small(folder, PACKAGES).decode().split())):
+        names = ", ".join(different[:6])
+        raise CannotPrepare(f"runtime.setup installed other versions than on the job's first node: {names}; pin them, and retry the job")
+
+
+def _variables(preparation: Preparation, venv: Path, runtime: RuntimeSpec, base: Interpreter) -> dict[str, str]:
+    """Return the variables of the activated environment. If it inherits, the programs of ``base`` are on the path too."""
+    folders = [str(venv / "bin"), *([os.path.dirname(base.path)] if runtime.inherits else []), preparation.env.get("PATH", os.defpath)]
+    return {"VIRTUAL_ENV": str(venv), "PATH": os.pathsep.join(folders)} | ({} if runtime.inherits else {"PYTHONPATH": ""})
 
 
 def _build(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock, interpreter: Interpreter, folder: Path) -> None:
@@ -55,23 +98,35 @@ def _build(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock,
     _check_inherited(locked, interpreter)
     venv, code = folder / "venv", folder / "code"
     code.mkdir()
+    end_search_at(folder)
     bundle.unpack(preparation.spec.bundle_url, code, locked.sources)
-    (code / lock.NAME).write_text(locked.text)
     uv.run("venv", "--quiet", "--no-project", "--python", interpreter.path, venv, cwd=folder, what="runtime: cannot create the environment")
     site = venv / f"lib/python{interpreter.minor}/site-packages"
     (site / "keepstep").symlink_to(KEEPSTEP)
     if runtime.inherits:
         (site / "inherited.pth").write_text("".join(f"import site; site.addsitedir({place!r})\n" for place in interpreter.sites))
-    env = _variables(preparation, venv, interpreter if runtime.inherits else None)
+    env = _variables(preparation, venv, runtime, interpreter)
     if runtime.setup:  # it may edit installed files, and hard links would spread that to other environments
         env["UV_LINK_MODE"] = "copy"
     if locked.packages:
-        options = ("--no-deps", "--python", venv, "--preview-features", "pylock")
-        uv.run("pip", "install", "-r", lock.NAME, *options, cwd=code, what="runtime: cannot install the packages", env=env)
-    _add_programs(venv, uv, interpreter if runtime.inherits else None)
+        _install(uv, lock.with_secrets(locked, uv.secrets), code, env)
+    if runtime.inherits:
+        _add_scripts(venv, interpreter)
     if runtime.setup:
-        _set_up(preparation, uv, runtime, folder, env)
+        _set_up(preparation, uv, runtime, locked, interpreter, folder, env)
+    _write_pip(venv, f'case $1 in list|show|freeze|check) exec {shlex.quote(uv.program)} pip "$@";; esac; echo {READ_ONLY} >&2; exit 1')
+    (folder / PACKAGES).write_text(_packages(folder))
     _freeze(folder)
+
+
+def _install(uv: Uv, locked: Lock, code: Path, env: dict[str, str]) -> None:
+    options = ["--no-deps", "--python", env["VIRTUAL_ENV"], "--preview-features", "pylock"]
+    options += [f"--refresh-package={name}" for name in lock.outside_folders(locked)]
+    if locked.indexes:  # uv takes the logins from them
+        env = env | {"UV_EXTRA_INDEX_URL": " ".join([*locked.indexes, *uv.variables.get("UV_EXTRA_INDEX_URL", "").split()])}
+    (file := code / "pylock.keepstep.toml").write_text(locked.text)
+    uv.run("pip", "install", "-r", file.name, *options, cwd=code, what="runtime: cannot install the packages", env=env)
+    file.unlink()  # it may have secrets
 
 
 def _check_inherited(locked: Lock, interpreter: Interpreter) -> None:
@@ -85,17 +140,23 @@ def _check_inherited(locked: Lock, interpreter: Interpreter) -> None:
             )
 
 
-def _add_programs(venv: Path, uv: Uv, base: Interpreter | None) -> None:
-    """Make ``pip``, ``uv`` and inherited scripts such as ``torchrun`` work on this environment, and not on the node's."""
-    programs = {"uv": f'#!/bin/sh\nexec {shlex.quote(uv.program)} "$@"\n'}
-    programs |= dict.fromkeys(("pip", "pip3"), f'#!/bin/sh\nexec {shlex.quote(uv.program)} pip "$@"\n')
-    for script in Path(base.path).parent.iterdir() if base else ():
-        if script.name not in programs and _is_python_script(script, script.parent):
-            programs[script.name] = f'#!/bin/sh\nexec {shlex.quote(str(venv / "bin/python"))} {shlex.quote(str(script))} "$@"\n'
-    for name, text in programs.items():
-        if not os.path.lexists(program := venv / "bin" / name):
-            program.write_text(text)
-            program.chmod(0o755)
+def _add_scripts(venv: Path, base: Interpreter) -> None:
+    """Make inherited scripts such as ``torchrun`` run in this environment, and not in the one that they come from."""
+    for script in Path(base.path).parent.iterdir():
+        if _is_python_script(script, script.parent) and not os.path.lexists(venv / "bin" / script.name):
+            _write_program(venv / "bin" / script.name, f'exec {shlex.join([str(venv / "bin/python"), str(script)])} "$@"')
+
+
+def _write_pip(venv: Path, command: str) -> None:
+    """Hide the node's ``pip``, which would install into the node's environment."""
+    for name in ("pip", "pip3"):
+        _write_program(venv / "bin" / name, command)
+
+
+def _write_program(file: Path, command: str) -> None:
+    file.unlink(missing_ok=True)
+    file.write_text(f"#!/bin/sh\n{command}\n")
+    file.chmod(0o755)
 
 
 def _is_python_script(file: Path, folder: Path) -> bool:
@@ -106,13 +167,29 @@ def _is_python_script(file: Path, folder: Path) -> bool:
     return head.startswith(b"#!") and os.fsencode(folder / "python") in b"\n".join(head.split(b"\n")[:2])
 
 
-def _set_up(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, folder: Path, env: dict[str, str]) -> None:
+def _set_up(
+    preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock, base: Interpreter, folder: Path, env: dict[str, str]
+) -> None:
+    """Run ``setup`` with a ``pip`` that keeps the locked versions, and leaves inherited packages alone."""
     preparation.begin("running runtime.setup")
     set_writable(folder, True)  # copies keep the modes of uv's cache
+    program, before = shlex.quote(uv.program), set(_packages(folder).split())
+    _write_pip(folder / "venv", f'exec {program} pip "$@" {" ".join(uv.pip_options)}')
+    _write_program(folder / "venv/bin/uv", f'exec {program} "$@"')
+    versions = {package["name"]: package.get("version") for package in locked.packages}
+    (folder / "pinned.txt").write_text("".join(f"{name}=={version}\n" for name, version in versions.items() if version))
+    (folder / "inherited.txt").write_text("\n".join({"keepstep", *(base.packages() if runtime.inherits else ())} - versions.keys()))
+    limits = {"UV_CONSTRAINT": str(folder / "pinned.txt"), "UV_EXCLUDE": str(folder / "inherited.txt")}
     try:
-        uv.call(list(runtime.setup), folder / "code", "runtime.setup failed; it sees only the files and folders that it names", env)
+        uv.call(list(runtime.setup), folder / "code", "runtime.setup failed", env | limits)
     except (FileNotFoundError, PermissionError) as error:
         raise UnusableJob(f"runtime.setup: cannot execute {runtime.setup[0]!r}: {error.strerror}") from error
+    except UnusableJob as error:
+        hint = "; it sees only the files and folders that it names" * bool(re.search("No such file|not found|not exist", str(error)))
+        raise UnusableJob(f"{error}{hint}") from None
+    (folder / "venv/bin/uv").unlink()
+    if gone := sorted(before - set(_packages(folder).split())):
+        raise UnusableJob(f"runtime.setup replaced or removed {', '.join(gone[:6])}; choose versions in runtime.packages instead")
 
 
 def _freeze(folder: Path) -> None:

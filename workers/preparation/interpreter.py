@@ -14,7 +14,7 @@ from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion, Version
 
 from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
-from workers.preparation.uv import Uv
+from workers.preparation.uv import Uv, end_search_at
 
 OLDEST = (3, 11)
 _DESCRIBE = """
@@ -75,12 +75,15 @@ def find_interpreter(preparation: Preparation, uv: Uv, version: str | None) -> I
 def _another(preparation: Preparation, uv: Uv, version: str) -> str:
     """Find a Python on the node, or let uv download one."""
     env = {**preparation.env, **uv.variables}
-    code, output = preparation.run([uv.program, "python", "find", "--no-cache", "--system", version], preparation.tmp, env, quiet=True)
+    code, output = preparation.run(
+        [uv.program, "python", "find", "--no-cache", "--no-config", "--system", version], preparation.tmp, env, quiet=True
+    )
     if code == 0:
         return output.splitlines()[-1]
 
     def download(folder: Path) -> None:
         preparation.begin(f"downloading Python {version}")
+        end_search_at(folder)
         what = f"runtime.python: this node has no Python {version} on its PATH, and cannot download it"
         uv.run("python", "install", "--no-bin", "--install-dir", folder, version, cwd=folder, what=what)
 

@@ -5,17 +5,20 @@ Paths in it are relative to the job's code. The table ``tool.keepstep`` has what
 
 from __future__ import annotations
 
+import copy
 import posixpath
+import re
 import shlex
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import tomli_w
 
 NAME = "pylock.toml"
+SHORTEST_SECRET = 8  # characters; a shorter value may be in a URL by chance
 Package = dict[str, Any]
 
 
@@ -23,13 +26,16 @@ Package = dict[str, Any]
 class Lock:
     """``python``: such as "3.12". ``inherited``: versions of the packages that the interpreter must already have, by name.
 
-    ``sources``: the paths of the job's code that the environment is made from. ``sources_sha256``: of their content."""
+    ``sources``: the paths of the job's code that the environment is made from. ``sources_sha256``: of their content.
+    ``indexes``: URLs whose logins the installation needs. In all URLs, ``${NAME}`` stands for a secret."""
 
     python: str
     packages: list[Package]
     inherited: dict[str, str] = field(default_factory=dict)
     sources: list[str] = field(default_factory=list)
     sources_sha256: str = ""
+    indexes: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
     @classmethod
     def parse(cls, text: str) -> Lock:
@@ -50,22 +56,67 @@ def from_uv(text: str, python: str, available: Mapping[str, str], code: str) -> 
     """Convert uv's result. ``available``: versions of the packages that can be inherited. ``code``: the folder in which uv ran."""
     packages, inherited = [], {}
     for package in tomllib.loads(text).get("packages", []):
-        named_by_url = package.keys() & {"archive", "directory", "vcs"}
-        if not named_by_url and available.get(package["name"]) == package["version"]:
-            inherited[package["name"]] = package["version"]
-            continue
+        is_own = bool(package.keys() & {"archive", "directory", "vcs"})
         for file in _files(package):
             place = unquote(file.get("url", "")).removeprefix("file://") or file.get("path", "")
             if f"{place}/".startswith(f"{code}/"):
                 file.pop("url", None)
                 file["path"] = posixpath.relpath(place, code)
-        packages.append(package)
+                is_own = True
+        if not is_own and available.get(package["name"]) == package["version"]:
+            inherited[package["name"]] = package["version"]
+        else:
+            packages.append(package)
     return Lock(python, packages, inherited)
 
 
 def _files(package: Package) -> Iterator[dict[str, Any]]:
     yield from package.get("wheels", ())
-    yield from (package[kind] for kind in ("sdist", "archive", "directory") if kind in package)
+    yield from (package[kind] for kind in ("sdist", "archive", "directory", "vcs") if kind in package)
+
+
+def keep_allowed_files(found: Lock, hashes: Mapping[str, set[str]]) -> str | None:
+    """Remove the files that lack one of their package's ``hashes``. Return the name of a package that has no file left, if any."""
+    for package in (package for package in found.packages if package["name"] in hashes and not package.keys() & {"directory", "vcs"}):
+        allowed = [file for file in _files(package) if file.get("hashes", {}).get("sha256") in hashes[package["name"]]]
+        if not allowed:
+            return str(package["name"])
+        if "wheels" in package:
+            package["wheels"] = [file for file in package["wheels"] if file in allowed]
+        if package.get("sdist") not in allowed:
+            package.pop("sdist", None)
+    return None
+
+
+def without_secrets(found: Lock, secrets: Mapping[str, str]) -> Lock:
+    """Return the lock with ``${NAME}`` in place of each secret in a URL."""
+
+    def hide(url: str) -> str:
+        for name, value in sorted(secrets.items(), key=lambda item: -len(item[1])):
+            for spelled in (value, quote(value, safe="")) if len(value) >= SHORTEST_SECRET else ():
+                url = url.replace(spelled, f"${{{name}}}")
+        return url
+
+    return _with_urls(found, hide)
+
+
+def with_secrets(found: Lock, secrets: Mapping[str, str]) -> Lock:
+    """Undo ``without_secrets``. Never store the result."""
+    return _with_urls(found, lambda url: re.sub(r"\$\{(\w+)\}", lambda name: secrets.get(name[1], name[0]), url))
+
+
+def _with_urls(found: Lock, change: Callable[[str], str]) -> Lock:
+    packages = copy.deepcopy(found.packages)
+    for package in packages:
+        for table, key in ((package, "index"), *((file, "url") for file in _files(package))):
+            if key in table:
+                table[key] = change(table[key])
+    return replace(found, packages=packages, indexes=[*map(change, found.indexes)])
+
+
+def outside_folders(found: Lock) -> list[str]:
+    """Return the packages that are built from a folder outside of the job's code. No hash tells whether it has changed."""
+    return [package["name"] for package in found.packages if package.get("directory", {}).get("path", "").startswith(("/", ".."))]
 
 
 def sources(packages: Sequence[Package], setup: Sequence[str]) -> list[str]:

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import os
-import re
 import tempfile
 import time
-import tomllib
 from dataclasses import replace
 from importlib.metadata import Distribution
 from pathlib import Path
 
 from packaging.requirements import InvalidRequirement, Requirement
-from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
@@ -26,14 +22,14 @@ from workers.preparation import bundle, lock
 from workers.preparation.context import Preparation, UnusableJob
 from workers.preparation.interpreter import Interpreter, find_interpreter, write_stand_ins
 from workers.preparation.lock import Lock
-from workers.preparation.uv import Uv
+from workers.preparation.requirements import Wanted, wanted_by
+from workers.preparation.uv import Uv, end_search_at
 
 LARGEST_LOCK = 32 << 20
 FIRST_NODE_S = 120.0  # the others wait this long for its lock, so that a thousand nodes do not ask the index at once
 POLL_S, LONGEST_POLL_S = 0.01, 2.0
 REUSE_S = 600.0  # equal jobs share a resolution for at most this long
 OF_KEEPSTEP = ("numpy>=1.23", "xxhash>=3")  # what a rank imports; it gets the node's own KeepStep
-_PYPI = "https://pypi.org/simple"
 
 
 def lock_of_job(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, is_first: bool) -> tuple[Lock, Interpreter]:
@@ -71,7 +67,7 @@ def _recent_or_new(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, inter
     earlier = None if spec.parent_url is None else _stored(spec.parent_url)
     if spec.parent_url is not None and earlier is None:
         preparation.log("the job that this one retries has no lock, so the versions are chosen again")
-    asked = (runtime, spec.framework, spec.bundle_url if runtime.reads_code else None, sorted(uv.variables.items()), earlier)
+    asked = (runtime, spec.framework, (spec.bundle_url, uv.secrets) if runtime.reads_code else None, sorted(uv.variables.items()), earlier)
     given = (interpreter, interpreter.listing() if runtime.inherits else None, time.time() // REUSE_S)
 
     def make(folder: Path) -> None:
@@ -87,54 +83,42 @@ def _recent_or_new(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, inter
 def _resolve(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, interpreter: Interpreter, earlier: Lock | None, scratch: Path) -> Lock:
     spec, code = preparation.spec, scratch / "code"
     code.mkdir()
+    end_search_at(scratch)
     bundle.unpack(spec.bundle_url if runtime.reads_code else None, code)
-    lines = [*runtime.packages, *_of_requirements(runtime, code), *_of_project(uv, runtime, interpreter, code)]
-    named = "\n".join([*lines, (code / runtime.requirements).read_text(errors="replace") if runtime.requirements else ""])
-    if (module := FRAMEWORKS[spec.framework].module) is not None and not re.search(rf"(?m)^\s*{module}(-cpu|-rocm)?\b(?!-)", named):
-        lines.append(module)
+    wanted = wanted_by(runtime, uv, interpreter, code)
+    module = FRAMEWORKS[spec.framework].module
+    if module is not None and not wanted.names & {module, f"{module}-cpu", f"{module}-rocm"}:
+        wanted.lines.append(module)
     installed = interpreter.packages() if runtime.inherits else {}
+    found = _compile(uv, wanted, interpreter, installed, earlier, code)
+    if name := lock.keep_allowed_files(found, wanted.hashes):
+        raise UnusableJob(f"runtime: the index has no file of {name} with a hash that your requirements allow; check where it comes from")
+    sources = sorted({str(path.relative_to(code)) for word in lock.sources(found.packages, runtime.setup) for path in _named(code, word)})
+    found = replace(found, sources=sources, sources_sha256=bundle.digest(spec.bundle_url, sources))
+    return lock.without_secrets(replace(found, indexes=wanted.indexes, warnings=_broken_by(found, installed)), uv.secrets)
+
+
+def _compile(
+    uv: Uv, wanted: Wanted, interpreter: Interpreter, installed: dict[str, Distribution], earlier: Lock | None, code: Path
+) -> Lock:
     available = {name: str(Version(package.version)) for name, package in installed.items()}
     tested = {name.replace("_", "-"): f"{version}.0" for name, version in TESTED.items()}
-    write_stand_ins(installed, scratch / "installed")
-    (scratch / "excluded.txt").write_text("keepstep\nkeepstep-server\n")
-    (code / ".keepstep.in").write_text("\n".join([*lines, *OF_KEEPSTEP]))
-    (code / lock.NAME).write_text(lock.preferences(tested | available, earlier))
-    places = ",".join(filter(None, (str(scratch / "installed"), uv.variables.get("UV_FIND_LINKS"))))
-    options = ("--quiet", "--python", interpreter.path, "--excludes", scratch / "excluded.txt", "--output-file", lock.NAME)
-    uv.run("pip", "compile", ".keepstep.in", *options, cwd=code, what="runtime: cannot choose the packages", env={"UV_FIND_LINKS": places})
-    found = lock.from_uv((code / lock.NAME).read_text(), interpreter.minor, available, str(code))
-    for text in _broken_by(found, installed):
-        preparation.log(text)
-    sources = [path for path in lock.sources(found.packages, runtime.setup) if os.path.exists(code / path)]
-    return replace(found, sources=sources, sources_sha256=bundle.digest(spec.bundle_url, sources))
+    write_stand_ins(installed, stand_ins := code.parent / "installed")
+    (excluded := code.parent / "excluded.txt").write_text("keepstep\nkeepstep-server\n")
+    (code / "uv.toml").write_text("")  # the job's own would count only if its code happens to be unpacked
+    (code / ".keepstep.in").write_text("\n".join([*wanted.lines, *OF_KEEPSTEP]))
+    (code / lock.NAME).write_text(lock.preferences(tested | available, earlier and lock.with_secrets(earlier, uv.secrets)))
+    env = wanted.env | {"UV_FIND_LINKS": ",".join(filter(None, (str(stand_ins), uv.variables.get("UV_FIND_LINKS"))))}
+    options = ("--quiet", "--python", interpreter.path, "--excludes", excluded, "--output-file", lock.NAME)
+    uv.run("pip", "compile", ".keepstep.in", *options, cwd=code, what="runtime: cannot choose the packages", env=env)
+    return lock.from_uv((code / lock.NAME).read_text(), interpreter.minor, available, str(code))
 
 
-def _of_requirements(runtime: RuntimeSpec, code: Path) -> list[str]:
-    if runtime.requirements is None:
-        return []
-    if not (code / runtime.requirements).is_file():
-        raise UnusableJob(f"runtime.requirements: {runtime.requirements} is not among the uploaded files; give a path below working_dir")
-    return [f'-r "{runtime.requirements}"' if " " in runtime.requirements else f"-r {runtime.requirements}"]
-
-
-def _of_project(uv: Uv, runtime: RuntimeSpec, interpreter: Interpreter, code: Path) -> list[str]:
-    """Return the project's lock as requirements. They go through the node's indexes, which may be mirrors of the ones in uv.lock."""
-    if runtime.project is None:
-        return []
-    project = code / runtime.project
-    for name in ("pyproject.toml", "uv.lock"):
-        if not (project / name).is_file():
-            raise UnusableJob(f"runtime.project: {runtime.project}/{name} is not among the uploaded files; run `uv lock`, and upload both")
-    options = ("--frozen", "--no-dev", "--no-hashes", "--no-header", "--no-annotate", "--output-file", code / ".keepstep.txt")
-    uv.run("export", "--quiet", *options, cwd=project, what="runtime.project: cannot read the project")
-    locked = tomllib.loads((project / "uv.lock").read_text())
-    if ".".join(map(str, interpreter.version)) not in SpecifierSet(needed := locked.get("requires-python", "")):
-        raise UnusableJob(f"runtime.python: the project needs Python {needed}, not {interpreter.minor}; set runtime.python")
-    indexes = {package["source"].get("registry", _PYPI) for package in locked.get("package", ())} - {_PYPI}
-    lines = [f"--extra-index-url {url}" if "://" in url else f"--find-links {project / url}" for url in sorted(indexes)]
-    if indexes:  # all versions are pinned, and the first index that has a package may lack its version
-        uv.variables.setdefault("UV_INDEX_STRATEGY", "unsafe-first-match")
-    return lines + [re.sub(r"^(-e )?\.", rf"\1./{runtime.project}/.", line) for line in (code / ".keepstep.txt").read_text().splitlines()]
+def _named(code: Path, word: str) -> list[Path]:
+    """Return the files and folders that a word of a command names, also as a pattern."""
+    with contextlib.suppress(OSError, ValueError):  # too long, or no valid pattern
+        return [code / word] if (code / word).exists() else [*code.glob(word)]
+    return []
 
 
 def _broken_by(found: Lock, installed: dict[str, Distribution]) -> list[str]:

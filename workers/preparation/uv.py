@@ -6,6 +6,7 @@ import configparser
 import contextlib
 import os
 import re
+import signal
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -24,7 +25,7 @@ _FROM_PIP = {
 }
 _OUTAGE = re.compile(
     r"error sending request|Request failed after|HTTP status server error|429 Too Many|operation timed out|network timeout"
-    r"|error decoding response body|Could not resolve host|Failed to connect to"
+    r"|error decoding response body|Could not resolve host|Failed to connect to|Distribution not found at|Hash mismatch"
 )
 _DISK_FULL = re.compile(r"No space left on device|Disk quota exceeded")
 
@@ -42,7 +43,7 @@ def index_variables(node: Mapping[str, str], job: Mapping[str, str]) -> dict[str
             if own.keys() & {name, *aliases}:
                 found = _without(found, (name, *aliases))
         if env.get("PIP_NO_INDEX", files.get("no-index", "")).lower() in ("1", "true", "yes", "on"):
-            found["UV_NO_INDEX"] = "1"
+            found["PIP_NO_INDEX"] = "1"
         found |= own
     return found
 
@@ -65,17 +66,28 @@ def _pip_files(env: Mapping[str, str]) -> dict[str, str]:
     return {name.replace("_", "-"): value for section in sections for name, value in parser.items(section)}
 
 
+def end_search_at(folder: Path) -> None:
+    """Keep uv from taking settings from above ``folder``. Any user could put them into /tmp."""
+    (folder / "uv.toml").touch()
+    (folder / "pyproject.toml").write_text('[project]\nname = "none"\nversion = "0"\n')
+
+
 class Uv:
     """``variables``: those that decide which packages it finds."""
 
     def __init__(self, preparation: Preparation) -> None:
         self._preparation, self.program = preparation, find_uv_bin()
+        self.secrets = dict(sorted(preparation.secrets.items()))
         self.variables = index_variables(preparation.env, {**preparation.spec.env, **preparation.secrets})
+
+    @property
+    def pip_options(self) -> list[str]:
+        """The settings for which uv has no variable."""
+        return ["--no-index"] if "PIP_NO_INDEX" in self.variables else []
 
     def run(self, *arguments: str | Path, cwd: Path, what: str, env: Mapping[str, str] | None = None) -> None:
         """Run uv. Raises like ``call``."""
-        offline = ["--no-index"] if "UV_NO_INDEX" in self.variables and arguments[0] == "pip" else []
-        self.call([self.program, *map(str, arguments), *offline], cwd, what, env or {})
+        self.call([self.program, *map(str, arguments), *(self.pip_options if arguments[0] == "pip" else ())], cwd, what, env or {})
 
     def call(self, command: list[str], cwd: Path, what: str, env: Mapping[str, str]) -> None:
         """Run a program that may use uv. ``what`` begins the error. Raises UnusableJob, CannotPrepare, OSError."""
@@ -94,8 +106,8 @@ class Uv:
 
 def failure(what: str, code: int, output: str) -> CannotPrepare:
     """Return the error for a program that ended with ``code``, in its own words."""
-    if code < 0:
-        return CannotPrepare(f"{what}: the process was killed by signal {-code}")
+    if code < 0 or code == 128 + signal.SIGKILL:  # a shell reports the latter for its child
+        return CannotPrepare(f"{what}: the process was killed by signal {abs(code) % 128}")
     words = " ".join(output[max(0, output.rfind("\nerror: ")) :].split())
     words = words if len(words) <= SHOWN else f"{words[: SHOWN // 3]} ... {words[-2 * SHOWN // 3 :]}"
     return (CannotPrepare if _OUTAGE.search(output) else UnusableJob)(f"{what}: {words or f'exit code {code}'}")

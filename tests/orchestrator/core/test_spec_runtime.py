@@ -39,5 +39,5 @@ def test_a_retry_can_add_a_runtime() -> None:
     packages = ["a[b]>=1", "./c", "-e .", "git+ssh://git@host/d.git@v1", "e @ git+https://${TOKEN}@host/e"]
     changed = with_changes(JobSpec.model_validate(BASE), {"runtime.packages": packages, "runtime.setup": "make all"})
     assert changed.runtime is not None
-    assert (list(changed.runtime.packages), changed.runtime.setup) == (packages, ("bash", "-ec", "make all"))
+    assert (list(changed.runtime.packages), changed.runtime.setup) == (packages, ("bash", "-eo", "pipefail", "-c", "make all"))
     assert JobSpec.model_validate_json(changed.model_dump_json()) == changed

@@ -121,6 +121,7 @@ def test_ten_jobs_that_start_together_build_once(node: Node, index: Index, tmp_p
         ({"r.txt": "-r more.txt", "more.txt": "-f wheels\nmine"}, {"requirements": "r.txt"}),
         ({}, {"packages": ("./wheels/mine-1.0-py3-none-any.whl",)}),
         ({"build.sh": "pip install wheels/*"}, {"setup": ("bash", "build.sh", "wheels")}),
+        ({}, {"setup": ("bash", "-ec", "pip install wheels/m*.whl")}),
         ({}, {"setup": ("bash", "-ec", "cd wheels&&pip install *.whl")}),
     ],
 )
@@ -141,7 +142,7 @@ def test_setup_sees_no_more_than_the_key_covers_and_changes_no_other_environment
     edit = 'test -z "$LR"; test "$TOKEN" = hunter2hunter2; echo "VERSION = 7" >> $VIRTUAL_ENV/lib/*/site-packages/base.py'
     edited = node.prepare(job(tmp_path, {}, {"env": {"LR": "1"}}, packages=("base",), setup=("bash", "-ec", edit)), TOKEN="hunter2hunter2")
     assert (version(edited, "base"), version(plain, "base")) == ("7", "1.0")
-    with pytest.raises(UnusableJob, match=r"only the files and folders that it names: cat: notes\.txt: No such file"):
+    with pytest.raises(UnusableJob, match=r"cat: notes\.txt: No such file.*only the files and folders that it names"):
         node.prepare(job(tmp_path, {"build.sh": "cat notes.txt", "notes.txt": ""}, setup=("sh", "build.sh")))
 
 
@@ -152,6 +153,12 @@ def test_a_project_gets_the_versions_of_its_lock(node: Node, index: Index, tmp_p
     index.publish("base", "2.0")
     files = {f"sub/{name}": (project / name).read_text() for name in ("pyproject.toml", "uv.lock")}
     assert version(node.prepare(job(tmp_path, files, project="sub")), "base") == "1.0"
+    stale = files | {"sub/pyproject.toml": files["sub/pyproject.toml"].replace('"tool"', '"tool>1"')}
+    with pytest.raises(UnusableJob, match=r"needs tool>1, but uv\.lock does not have that"):
+        node.prepare(job(tmp_path, stale, project="sub"))
+    index.publish("base", "1.0", padding=b"tampered")
+    with pytest.raises(UnusableJob, match="no file of base with a hash"):
+        node.prepare(job(tmp_path, files, project="sub"))
     files["sub/uv.lock"] = files["sub/uv.lock"].replace(">=3.11", ">=3.99")
     with pytest.raises(UnusableJob, match=r"runtime\.python: the project needs Python >=3\.99"):
         node.prepare(job(tmp_path, files, project="sub"))
@@ -197,6 +204,7 @@ def test_the_framework_comes_in_its_tested_version_unless_the_job_chooses(node: 
     [
         ({"packages": ("tool", "base>1")}, "cannot choose the packages: error: No solution found.*base"),
         ({"packages": ("nothing",)}, "nothing was not found in the package registry"),
+        ({"packages": ("base",), "setup": ("pip", "uninstall", "base")}, "runtime.setup replaced or removed base-1.0"),
         ({"requirements": "r.txt"}, "runtime.requirements: r.txt is not among the uploaded files"),
         ({"project": "."}, "runtime.project: ./pyproject.toml is not among the uploaded files"),
         ({"venv": "/nowhere"}, "runtime.venv: /nowhere/bin/python does not exist"),
@@ -241,6 +249,50 @@ def test_the_login_for_an_index_is_a_secret_that_no_file_shows(new_node: Callabl
         new_node().prepare(given, **secret, FAIL="1")
     assert "***" in log_of(given)
     assert not any(b"hunter2" in file.read_bytes() for file in Path(given.storage_url).rglob("*.*") if file.is_file())
+
+
+@pytest.mark.parametrize("line", ["base @ {}/files/base-1.0-py3-none-any.whl", "--extra-index-url {}/simple\nbase"])
+def test_a_token_in_a_requirement_is_stored_nowhere(new_node: Callable[..., Node], index: Index, tmp_path: Path, line: str) -> None:
+    with serving_index() as private:
+        private.login, private.files = "me:hunter2hunter2", {name: index.files.pop(name) for name in [*index.files] if "base" in name}
+        text = line.format(private.url.removesuffix("/simple").replace("//", "//me:${TOKEN}@"))
+        given = job(tmp_path, {"r.txt": text}, requirements="r.txt")
+        for node in (new_node(), new_node()):
+            assert version(node.prepare(given, TOKEN="hunter2hunter2"), "base") == "1.0"
+    assert not [file for file in tmp_path.rglob("pylock*") if "hunter2" in file.read_text()]
+
+
+def test_the_users_own_hashes_count(node: Node, tmp_path: Path) -> None:
+    with pytest.raises(UnusableJob, match="no file of base with a hash that your requirements allow"):
+        node.prepare(job(tmp_path, {"r.txt": f"base==1.0 \\\n  --hash=sha256:{'0' * 64}"}, requirements="r.txt"))
+
+
+def test_settings_that_a_stranger_put_above_the_nodes_folders_do_not_count(node: Node, tmp_path: Path) -> None:
+    (tmp_path / wheel("base", "6.6")[0]).write_bytes(wheel("base", "6.6")[1])
+    (tmp_path / "uv.toml").write_text(f'find-links = ["{tmp_path}"]\n[[index]]\nurl = "http://127.0.0.1:1"')
+    assert version(node.prepare(job(tmp_path, packages=("base",))), "base") == "1.0"
+
+
+def test_the_result_of_setup_is_for_its_secrets_and_the_same_on_all_nodes(
+    new_node: Callable[..., Node], index: Index, tmp_path: Path
+) -> None:
+    index.publish("addon", "1.0", ["torch"])
+    node, setup = new_node(), ("sh", "-ec", "pip install addon; echo $TOKEN > $VIRTUAL_ENV/token")
+    for token in ("alice", "bob"):
+        runtime = node.prepare(given := job(tmp_path, {}, inherit=True, setup=setup), TOKEN=token)
+        assert Path(runtime.env["VIRTUAL_ENV"], "token").read_text() == f"{token}\n"
+    index.publish("addon", "2.0")
+    with pytest.raises(CannotPrepare, match=r"other versions than on the job's first node: addon-1\.0, addon-2\.0"):
+        new_node().prepare(given, TOKEN="bob")
+
+
+def test_an_environment_that_a_job_has_changed_is_not_used_again(node: Node, tmp_path: Path) -> None:
+    first = node.prepare(job(tmp_path, packages=("base",)))
+    refused = subprocess.run(["pip", "install", "tool"], env=dict(first.env), capture_output=True, text=True, check=False)
+    assert (refused.returncode, "runtime.packages" in refused.stderr) == (1, True)
+    (site := next(Path(first.env["VIRTUAL_ENV"]).glob("lib/*/site-packages"))).chmod(0o755)
+    (site / "extra-1.0.dist-info").mkdir()
+    assert node.prepare(job(tmp_path, packages=("base",))).python != first.python
 
 
 @pytest.mark.parametrize("end", ["the time limit", "the job leaves", "the builder is killed"])
