@@ -21,7 +21,9 @@ from api.server import threads
 from api.server.errors import ApiProblem, invalid
 from keepstep.client.answers import FieldProblem
 from keepstep.client.duplicate_keys import TWICE, Pairs, doubled
+from keepstep.client.job_file import load_json
 from orchestrator.core import spec_errors
+from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_values import SUBMITTED
 
 MAX_JSON = 1024 * 1024  # bytes
@@ -49,6 +51,8 @@ def parsed(model: type[Model], body: bytes | bytearray) -> Model:
         raise invalid([FieldProblem(field="", message=message)])
     try:
         made = model.model_validate_json(body, context=SUBMITTED)
+        if model is JobSpec and (written := load_json(body)) != json.loads(body):  # pydantic has read 3.10 as 3.1
+            made = model.model_validate_json(json.dumps(written), context=SUBMITTED)
     except ValidationError as error:
         raise invalid(_problems(error, model)) from error
     if names := list(doubled(json.loads(body, object_pairs_hook=Pairs))):

@@ -1,4 +1,4 @@
-"""Parses the settings of `keepstep retry --set FIELD=VALUE`.
+"""Parses the settings of `--set FIELD=VALUE`.
 
 Values are YAML, read as the type of the field: `env.LR=1e-4` is text, `timeouts.grace_s=1e1` is a number.
 """
@@ -67,6 +67,8 @@ def _value(name: str, text: str) -> Any:
     if not name:
         raise ValueError(FORM)
     kind = str if name.startswith(("env.", "secrets.", "labels.")) else TEXT_FIELDS.get(name)
+    if name == "command" and not text.lstrip().startswith("["):
+        return text
     if kind is str and text != "null" and not QUOTED.fullmatch(text):
         return text
     try:

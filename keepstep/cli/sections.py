@@ -7,7 +7,7 @@ from typing import Any
 from typer.core import TyperGroup
 
 SECTIONS = {
-    "Jobs": ("submit", "plan", "ls", "wait", "cancel", "suspend", "resume", "retry", "delete", "usage", "study", "open"),
+    "Jobs": ("run", "submit", "plan", "ls", "wait", "cancel", "suspend", "resume", "retry", "delete", "usage", "study", "open"),
     "Look inside a job": (
         "get", "logs", "events", "metrics", "incidents", "checkpoints", "attempts", "ranks", "ledger", "profile", "drill",
     ),

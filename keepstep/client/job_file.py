@@ -23,6 +23,8 @@ from keepstep.client.upload_survey import Survey, survey
 from keepstep.client.yaml_text import Loader, explain
 
 LARGEST = 1024 * 1024  # characters of a job file; the server accepts as many bytes
+AS_WRITTEN = ("command", "env")  # their numbers become text, so that 0.10 and 007 stay what they are
+ENTRIES = ("env", "secrets", "labels")  # a change to null removes an entry
 
 
 class _AsWritten(Loader):
@@ -33,6 +35,14 @@ _AsWritten.add_constructor("tag:yaml.org,2002:map", lambda loader, node: Pairs(l
 _AsWritten.add_constructor("tag:yaml.org,2002:merge", lambda loader, node: node.value)
 
 
+class _NumbersAsText(Loader):
+    """Numbers and booleans as they are written."""
+
+
+for _tag in ("int", "float", "bool"):
+    _NumbersAsText.add_constructor(f"tag:yaml.org,2002:{_tag}", lambda loader, node: node.value)
+
+
 @dataclass(frozen=True)
 class JobFile:
     """``spec``: as the server takes it, without ``working_dir``. ``upload``: what of that folder the job gets; None: there is none."""
@@ -41,23 +51,43 @@ class JobFile:
     upload: Survey | None
 
 
-def read(source: Mapping[str, Any] | Path | str) -> JobFile:
+def read(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | None = None) -> JobFile:
     """Read a job spec: a dictionary, or the path of a file in YAML or JSON (``-``: standard input).
 
     ``working_dir`` is relative to the file, else to the current folder. A null in ``env`` or ``secrets`` takes its value from the
-    environment of this process. Raises BadInput with one line for each bad field.
+    environment of this process. ``changes``: see ``changed``. Raises BadInput with one line for each bad field.
     """
     if isinstance(source, Mapping):
         spec, base = dict(source), Path()
     else:
         path = Path(source)
         spec, base = _parsed(path), Path() if str(path) == "-" else path.parent
+    if changes:
+        spec, base = changed(spec, changes), Path() if "working_dir" in changes else base
     folder = spec.pop("working_dir", None)
     if folder is not None and spec.get("bundle") is not None:
         raise BadInput("working_dir: give either working_dir or bundle, not both")
     if wrong := [*_fill(spec, "env"), *_fill(spec, "secrets")]:
         raise BadInput(*wrong)
     return JobFile(spec, None if folder is None else look(folder, base))
+
+
+def changed(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``spec`` with new values by dotted name. As in a retry, a mapping changes only the entries that it names. Raises BadInput."""
+    new = dict(spec)
+    for name, value in changes.items():
+        section, dot, field = name.partition(".")
+        entries, old = {field: value} if dot else value, new.get(section)
+        if not isinstance(entries, dict):
+            new[section] = value
+            continue
+        if not isinstance(old, dict | None):
+            raise BadInput(f"{name}: cannot be set, because {section} is not a mapping")
+        removed = {key for key, entry in entries.items() if entry is None and section in ENTRIES}
+        if unknown := removed - set(old or ()):
+            raise BadInput(f"{_without_secrets(f'{section}.{unknown.pop()}')}: does not exist, so it cannot be removed")
+        new[section] = {key: entry for key, entry in ((old or {}) | entries).items() if key not in removed}
+    return new
 
 
 def look(folder: object, base: Path | None = None) -> Survey:
@@ -121,6 +151,15 @@ def _text(path: Path) -> str:
 def _loaded(text: str) -> tuple[Any, list[str]]:
     """The spec, and the names in it that occur twice. JSON by its own rules: YAML would not join the halves of an escaped emoji."""
     try:
-        return json.loads(text), list(doubled(json.loads(text, object_pairs_hook=Pairs)))
+        return load_json(text), list(doubled(json.loads(text, object_pairs_hook=Pairs)))
     except (ValueError, RecursionError):
-        return yaml.load(text, Loader), list(doubled(yaml.load(text, _AsWritten)))
+        return _with_text(yaml.load(text, Loader), yaml.load(text, _NumbersAsText)), list(doubled(yaml.load(text, _AsWritten)))
+
+
+def load_json(text: str | bytes | bytearray) -> Any:
+    """Parse a spec, and keep the numbers in ``command`` and ``env`` as they are written. Raises ValueError, RecursionError."""
+    return _with_text(json.loads(text), json.loads(text, parse_int=str, parse_float=str))
+
+
+def _with_text(spec: Any, written: Any) -> Any:
+    return spec | {name: written[name] for name in AS_WRITTEN if name in spec} if isinstance(spec, dict) else spec

@@ -15,7 +15,7 @@ from keepstep.client.exposed_secrets import exposed
 from keepstep.frameworks.registry import FRAMEWORKS, one_of, strategy_of
 from orchestrator.core.spec_runtime import Runtime
 from orchestrator.core.spec_sections import Checkpoint, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
-from orchestrator.core.spec_values import STORED, EnvName, EnvValue, LabelName, LabelValue, Secret, Visible, refuse
+from orchestrator.core.spec_values import STORED, Command, EnvName, EnvValue, LabelName, LabelValue, Secret, Visible, refuse
 from workers.contract.names import JOB
 
 JOB_ID = re.compile(JOB)
@@ -44,10 +44,9 @@ class JobSpec(Section):
     strategy: Strategy | None = Field(
         default=None, validate_default=True, description=f"How ranks work together; null: the framework's first. {BY_FRAMEWORK}."
     )
-    command: tuple[str, ...] = Field(
-        strict=False, min_length=1, max_length=1000,
-        description="Program and arguments: 1 to 1000 strings, the first not empty, no NUL, 128 KiB in all; passed on unchanged,"
-        " without a shell.",
+    command: Command = Field(
+        description="Program and arguments: a list of 1 to 1000 strings or numbers, the first not empty, no NUL, 128 KiB in all; passed on"
+        " unchanged, without a shell. Or one string, which is split into words. If it has shell syntax, bash runs it.",
     )  # fmt: skip
     working_dir: None = Field(
         default=None, exclude=True,
@@ -66,7 +65,7 @@ class JobSpec(Section):
     )  # fmt: skip
     env: dict[EnvName, EnvValue] = Field(
         default_factory=dict, max_length=1000,
-        description="Environment of each rank: at most 1000 names of letters, digits and _, string values without NUL, 128 KiB in all."
+        description="Environment of each rank: at most 1000 names of letters, digits and _, strings or numbers without NUL, 128 KiB in all."
         " Not the names that KeepStep sets, such as `RANK`, `MASTER_*`, `TORCHELASTIC_*`, `KEEPSTEP_*`, `RAY_*` and `TF_CONFIG`.",
     )  # fmt: skip
     secrets: dict[EnvName, Secret] = Field(

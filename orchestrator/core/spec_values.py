@@ -8,6 +8,7 @@ from typing import Annotated
 from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, StringConstraints, ValidationInfo
 from pydantic_core import PydanticCustomError
 
+from keepstep.client.commands import words
 from keepstep.client.invisible_characters import is_hidden
 from keepstep.frameworks.registry import FRAMEWORKS
 
@@ -57,13 +58,30 @@ def is_env_name(text: str) -> bool:
     return len(text) <= LONGEST_NAME and ENV_NAME.fullmatch(text) is not None
 
 
+def _number_as_text(value: object) -> object:
+    return repr(value) if type(value) in (int, float) else value
+
+
 def _given(value: object) -> object:
     if value is None:
         raise refuse(NO_VALUE)
-    return value
+    return _number_as_text(value)
 
 
-EnvValue = Annotated[str, BeforeValidator(_given)]
+EnvValue = Annotated[str, BeforeValidator(_given, json_schema_input_type=str | float)]
+
+
+def _split(value: object) -> object:
+    try:
+        return words(value) if isinstance(value, str) else list(map(_number_as_text, value)) if isinstance(value, list | tuple) else value
+    except ValueError as error:
+        raise refuse(str(error)) from None
+
+
+_Written = Annotated[list[str | float], Field(min_length=1, max_length=1000)] | Annotated[str, Field(min_length=1)]
+Command = Annotated[
+    tuple[str, ...], Field(strict=False, min_length=1, max_length=1000), BeforeValidator(_split, json_schema_input_type=_Written)
+]
 
 
 def _secret_can_be_set(value: SecretStr | None, info: ValidationInfo) -> SecretStr | None:

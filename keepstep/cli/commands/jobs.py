@@ -14,6 +14,7 @@ from keepstep.cli.commands import show
 from keepstep.cli.commands.follow import follow
 from keepstep.cli.commands.job_facts import job_facts
 from keepstep.cli.commands.options import AsJson, JobRef, SpecFile, StateDir, connect
+from keepstep.client import commands
 from keepstep.client.client import Client
 from keepstep.client.drills import FAULTS
 from keepstep.client.errors import BadInput
@@ -26,11 +27,23 @@ if TYPE_CHECKING:
     from keepstep.client.job_file import JobFile
     from keepstep.client.upload_survey import Survey
 
+Detach = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
+WaitFor = Annotated[bool, typer.Option("--wait", help="Wait until the job ends, without printing logs.")]
+Settings = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--set", metavar="FIELD=VALUE",
+        help="Change a field of the job spec, such as env.LR=1e-4 or checkpoint.every_steps=50. Repeat it for more fields. "
+        "env.NAME=null removes a variable. secrets.NAME without a value takes the value from your environment.",
+    ),
+]  # fmt: skip
+
 
 def submit(
     file: SpecFile,
-    detach: Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")] = False,
-    wait_for: Annotated[bool, typer.Option("--wait", help="Wait until the job ends, without printing logs.")] = False,
+    settings: Settings = None,
+    detach: Detach = False,
+    wait_for: WaitFor = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -38,9 +51,18 @@ def submit(
 
     Exit codes: 0 SUCCEEDED, or submitted with -d; 1 FAILED; 3 CANCELLED; 2 not accepted.
     """
+    send(_read(file, settings), detach, wait_for, as_json, state_dir)
+
+
+def _read(file: Path, settings: list[str] | None) -> JobFile:
+    from keepstep.cli import changes
     from keepstep.client import job_file
 
-    read = job_file.read(file)
+    return job_file.read(file, changes.read(settings or ()))
+
+
+def send(read: JobFile, detach: bool, wait_for: bool, as_json: bool, state_dir: Path | None) -> None:
+    """Submit a job, and continue as the options of `submit` say."""
     client = connect(state_dir)
     upload = _upload(read.upload, as_json)
     made = client.submit(read)
@@ -52,20 +74,13 @@ def retry(
     job: JobRef,
     command: Annotated[list[str] | None, typer.Argument(help="New command, after `--`. Default: the same command.")] = None,
     step: Annotated[int | None, typer.Option(min=1, help="Step of the checkpoint to start from. Default: the newest intact one.")] = None,
-    settings: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--set", metavar="FIELD=VALUE",
-            help="Change a field of the job spec, such as env.LR=1e-4 or checkpoint.every_steps=50. Repeat it for more fields. "
-            "env.NAME=null removes a variable. secrets.NAME without a value takes the value from your environment.",
-        ),
-    ] = None,
+    settings: Settings = None,
     working_dir: Annotated[Path | None, typer.Option(help="Upload this folder and run its code. Default: the same code.")] = None,
-    detach: Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")] = False,
-    wait_for: Annotated[bool, typer.Option("--wait", help="Wait until the job ends, without printing logs.")] = False,
+    detach: Detach = False,
+    wait_for: WaitFor = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
-) -> None:  # fmt: skip
+) -> None:
     """Run an ended job again from its newest checkpoint. This creates a new job, prints its id and follows its logs.
 
     The new job has the spec, code and secrets of the old one, except for what you change. Until the new job ends, repeating the
@@ -91,12 +106,15 @@ def retry(
 
 def _advise(read: JobFile) -> None:
     """Point out settings that are valid but usually mistakes."""
-    spec, command = read.spec, read.spec["command"]
+    spec, given = read.spec, read.spec["command"]
+    command = commands.words(given) if isinstance(given, str) else given
+    if tuple(command[:-1]) == commands.SHELL:
+        show.remark("command: has shell syntax, so bash runs it, and each restart repeats the script's imports. A plain command is faster")
     if names := exposed(spec.get("env", {})):
         show.remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
     if caveat := strategy_of(spec["framework"], spec.get("strategy")).caveat:
         show.remark(f"strategy: {caveat}")
-    if command[0] == "torchrun" or command[:2] == ["accelerate", "launch"] or "torch.distributed.run" in command[:4]:
+    if commands.starts_own_ranks(command):
         show.remark(
             "command: starts its own ranks, so KeepStep sees them as one and cannot connect nodes. "
             "Run the script with `python`, and set `resources.processes_per_node`"
@@ -137,11 +155,9 @@ def _print_and_follow(client: Client, job: Job, upload: dict[str, Any], detach: 
         raise typer.Exit(show.EXIT_CODES[follow(client, job, as_json=as_json)])
 
 
-def plan(file: SpecFile, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def plan(file: SpecFile, settings: Settings = None, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Check a job spec without submitting it. Shows where the job would run now, or why it would wait."""
-    from keepstep.client import job_file
-
-    read = job_file.read(file)
+    read = _read(file, settings)
     answer = connect(state_dir).plan(read)
     _advise(read)
     upload = _upload(read.upload, as_json)

@@ -175,7 +175,7 @@ def test_one_line_for_each_bad_field_and_nothing_uploaded(server: Running, tmp_p
         ("- a", "must be a mapping"),
         ("a: [", "not valid YAML"),
         ("", "must be a mapping"),
-        ("name: 2026-01-31\nframework: plain\ncommand: [true]", "command.0: must be a string; put it in quotes"),
+        ("name: 2026-01-31\nframework: plain\ncommand: [null]", "command.0: must be a string; put it in quotes"),
         ("name: x\nframework: plain\ncommand: [a]\nworking_dir: 7", "working_dir: must be a path"),
         ("name: x\nframework: plain\ncommand: [a]\nworking_dir: nowhere", "is not a folder"),
     ],

@@ -70,8 +70,9 @@ def test_a_command_is_kept_byte_for_byte() -> None:
         ([], "command", "1 to 1000"),
         ([""], "command", "first"),
         (["a", "b\0"], "command", "NUL"),
-        (["a", 1], "command.1", "string"),
-        ("python train.py", "command", "list"),
+        (["a", None], "command.1", "string"),
+        ("python 'train.py", "command", "not closed"),
+        (" ", "command", "1 to 1000"),
         (["a"] * 1001, "command", "1000"),
         (["a", "é" * 65536], "command", "131072"),
         (None, "command", "list"),
@@ -187,7 +188,7 @@ WITH_SECRETS = [
         *(({"checkpoint": {"storage": url}}, "checkpoint.storage", "put credentials into") for url in WITH_SECRETS),
         ({"env": {"A": None}}, "env.A", "has no value; give one"),
         ({"env": {"1A": "x"}}, "env.1A", "letters"),
-        ({"env": {"A": 1}}, "env.A", "quotes"),
+        ({"env": {"A": True}}, "env.A", "quotes"),
         ({"env": {"A": "\0"}}, "env", "NUL"),
         ({"labels": {"a=b": "x"}}, "labels.a=b", "letters"),
         ({"labels": {"team": "a\u202eb"}}, "labels.team", "contains the invisible character U+202E"),
@@ -222,7 +223,7 @@ def test_a_url_with_a_secret_in_the_environment_is_not_shown() -> None:
 
 
 def test_reserved_names_are_reported_along_with_bad_values() -> None:
-    assert sorted(errors_for(env={"A": 1, "RANK": "0", "MASTER_PORT": "1"})) == ["env.A", "env.MASTER_PORT", "env.RANK"]
+    assert sorted(errors_for(env={"A": [], "RANK": "0", "MASTER_PORT": "1"})) == ["env.A", "env.MASTER_PORT", "env.RANK"]
 
 
 def test_limits_are_in_the_schema() -> None:

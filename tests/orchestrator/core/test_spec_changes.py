@@ -63,7 +63,7 @@ def test_a_change_touches_what_it_names_only(changes: dict[str, Any], expected: 
         ({"resources.nodes": 0}, "resources.nodes", "1 to 1000"),
         ({"resources.nodes": "2"}, "resources.nodes", "must be a whole number"),
         ({"resources": None}, "resources", "must be a mapping"),
-        ({"env.LR": 1}, "env.LR", "must be a string"),
+        ({"env.LR": True}, "env.LR", "must be a string"),
         ({"env.RANK": "1"}, "env.RANK", "is set by KeepStep"),
         ({"env.LOST": None}, "env.LOST", "cannot be removed; env has LR, OLD"),
         ({"env.TOKEN": "x"}, "secrets", "TOKEN: also in env"),

@@ -1,0 +1,57 @@
+"""run: a job without a file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from keepstep.cli.commands import show
+from keepstep.cli.commands.jobs import Detach, Settings, WaitFor, send
+from keepstep.cli.commands.options import AsJson, StateDir
+from keepstep.client.errors import BadInput
+
+
+def run(
+    command: Annotated[list[str], typer.Argument(help="Program and arguments, after `--`.")],
+    nodes: Annotated[int, typer.Option(min=1, help="Number of nodes.")] = 1,
+    gpus: Annotated[str | None, typer.Option(metavar="[TYPE:]COUNT", help="GPUs on each node, such as 8 or H100:8.")] = None,
+    packages: Annotated[
+        list[str] | None, typer.Option("--with", metavar="PACKAGE", help="Add a package to the node's own. Repeat it for more.")
+    ] = None,
+    name: Annotated[str | None, typer.Option(help="Name of the job. Default: the script's.")] = None,
+    framework: Annotated[str | None, typer.Option(help="As in the job spec. Default: the one that the script imports.")] = None,
+    settings: Settings = None,
+    detach: Detach = False,
+    wait_for: WaitFor = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Run a command as a job, without a job file. This uploads the current folder, prints the job's id and follows its logs.
+
+    For example: keepstep run --nodes 2 --gpus H100:8 --with datasets -- python train.py --lr 0.001
+
+    Each GPU gets one rank, unless one process uses them all. Ctrl-C and exit codes work as for `submit`.
+    """
+    from keepstep.cli import changes, guesses
+    from keepstep.client import commands, job_file
+
+    try:
+        command = commands.words(command[0]) if len(command) == 1 else command
+    except ValueError as error:
+        raise BadInput(f"command: {error}") from None
+    if not command:
+        raise BadInput("command: is empty; name a program after `--`")
+    spec: dict[str, Any] = {"name": name, "framework": framework, "command": command, "working_dir": "."}
+    spec["resources"] = {"nodes": nodes} | ({} if gpus is None else guesses.gpus(gpus))
+    if packages:
+        spec["runtime"] = {"packages": packages, "inherit": True}
+    spec = job_file.changed(spec, changes.read(settings or ()))
+    chosen: dict[str, Any] = {"name": guesses.name_of(command)} if spec["name"] is None else {}
+    if spec["framework"] is None:
+        chosen["framework"] = guesses.framework_of(command, Path(spec["working_dir"] or ".").expanduser())
+    chosen |= guesses.layout(spec | chosen, command)
+    if chosen and not as_json:
+        show.remark(f"chose {', '.join(f'{field}={value}' for field, value in chosen.items())}; change that with --set FIELD=VALUE")
+    send(job_file.read(spec, chosen), detach, wait_for, as_json, state_dir)

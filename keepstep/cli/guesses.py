@@ -1,0 +1,100 @@
+"""Chooses what `keepstep run` was not given: the job's name, its framework, and the number of ranks."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from keepstep.client.commands import starts_own_ranks
+from keepstep.client.errors import BadInput
+from keepstep.frameworks.registry import FRAMEWORKS, one_of, strategy_of
+from keepstep.rank.program import parse_python
+
+OWN_MODULES = {row.module: name for name, row in FRAMEWORKS.items() if row.module}
+LIBRARIES = {  # they count only if the script imports no framework itself
+    **dict.fromkeys(("transformers", "lightning", "pytorch_lightning", "accelerate", "trl", "peft", "diffusers", "timm"), "pytorch"),
+    **dict.fromkeys(("keras", "tf_keras"), "tensorflow"),
+    **dict.fromkeys(("flax", "optax"), "jax"),
+}
+_GPUS = re.compile(r"(?:(?P<types>[^:]+):)?(?P<count>[0-9]{1,9})|(?P<only_types>[^:]*[A-Za-z][^:]*)")
+
+
+def name_of(command: Sequence[str]) -> str:
+    """Return the name of the script or module, else of the program."""
+    program = parse_python(list(command))
+    if program is not None and program.kind == "module":
+        return program.argv[0]
+    return Path(next((word for word in command if word.endswith((".py", ".sh"))), command[0])).stem or "job"
+
+
+def framework_of(command: Sequence[str], folder: Path) -> str:
+    """Return the framework that the script imports, directly or through modules in ``folder``. Raises BadInput if there are several."""
+    program = parse_python(list(command))
+    if program is not None and program.kind == "code":
+        imported = _imported([], folder, program.argv[0])
+    elif program is not None and program.kind == "module":
+        imported = _imported([], folder, f"import {program.argv[0]}.__main__")
+    else:
+        imported = _imported([folder / word for word in command if word.endswith(".py")][:1], folder)
+    for table in (OWN_MODULES, LIBRARIES):
+        found = sorted({table[module] for module in imported & table.keys()})
+        if len(found) > 1:
+            raise BadInput(f"--framework: is required, because the script imports several frameworks; use {one_of(found)}")
+        if found:
+            return found[0]
+    return "plain"
+
+
+def _imported(scripts: list[Path], folder: Path, code: str = "") -> set[str]:
+    """Return the top-level modules that ``scripts`` and ``code`` import, and those that their local modules import."""
+    roots, found = [folder, *(script.parent for script in scripts)], set[str]()
+    seen, sources = set(scripts), [(folder, code.encode()), *((file.parent, file.read_bytes()) for file in scripts if file.is_file())]
+    for here, source in sources:  # the list grows while we walk it
+        for level, parts in _imports(source):
+            found.update(() if level else parts[:1])
+            for root in [here.joinpath(*[".."] * (level - 1))] if level else roots:
+                stems = [root.joinpath(*parts[: depth + 1]).resolve() for depth in range(len(parts))]
+                for file in {file for stem in stems for file in (Path(f"{stem}.py"), stem / "__init__.py") if file.is_file()} - seen:
+                    seen.add(file)
+                    sources.append((file.parent, file.read_bytes()))
+    return found
+
+
+def _imports(source: bytes) -> Iterator[tuple[int, list[str]]]:
+    """Yield the number of leading dots and the parts of each imported name."""
+    try:
+        tree = ast.parse(source)
+    except (SyntaxError, ValueError):  # the job reports that, or has a newer Python
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from ((0, alias.name.split(".")) for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield from ((node.level, [*(node.module.split(".") if node.module else ()), alias.name]) for alias in node.names)
+
+
+def gpus(text: str) -> dict[str, Any]:
+    """Return the resources for `8`, `H100`, `H100:8` or `H100,H200:8`. Raises BadInput."""
+    found = _GPUS.fullmatch(text)
+    if found is None:
+        raise BadInput(f"--gpus: must be COUNT or TYPE:COUNT, such as 8 or H100:8, got {text!r}")
+    types = found["types"] or found["only_types"]
+    return {"gpus_per_node": int(found["count"] or 1)} | ({"gpu_type": [name.strip() for name in types.split(",")]} if types else {})
+
+
+def layout(spec: dict[str, Any], command: Sequence[str]) -> dict[str, Any]:
+    """Return the changes that make a job use all its nodes and GPUs, by dotted name. What ``spec`` sets stays."""
+    framework, resources = spec["framework"], spec.get("resources")
+    if framework not in list(FRAMEWORKS) or not isinstance(resources, dict) or "roles" in spec:
+        return {}
+    chosen: dict[str, Any] = {}
+    strategy = strategy_of(framework, spec.get("strategy"))
+    if strategy.one_process and resources.get("nodes", 1) != 1 and "strategy" not in spec:
+        strategy = next(other for other in FRAMEWORKS[framework].strategies if not other.one_process)
+        chosen["strategy"] = strategy.name
+    if resources.get("gpus_per_node") and "processes_per_node" not in resources:
+        chosen["resources.processes_per_node"] = 1 if strategy.one_process or starts_own_ranks(command) else resources["gpus_per_node"]
+    return chosen
