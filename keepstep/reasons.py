@@ -69,6 +69,7 @@ class EventReason(StrEnum):
     RESUME_REQUESTED = "ResumeRequested"  # you asked to resume the job
     DELETED = "Deleted"  # the job was deleted. Only the server's log shows this
     DRILL_INJECTED = "DrillInjected"  # `keepstep drill` caused a fault
+    EXEC_STARTED = "ExecStarted"  # `keepstep exec` ran a command or a shell inside the job
     PIN_CHANGED = "PinChanged"  # a checkpoint was pinned or unpinned
 
     # Failures and recovery

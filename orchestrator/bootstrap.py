@@ -30,6 +30,7 @@ from orchestrator.core.lease import Lease, foreign
 from orchestrator.core.model import Job
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.live import Live
 from orchestrator.jobs.profiles import Profiles
 from orchestrator.jobs.retention import Retention
 from orchestrator.jobs.secrets import JobSecrets
@@ -65,6 +66,7 @@ class Control:
     clock: Clock
     costs: Costs
     profiles: Profiles
+    groups: Groups
     cluster_problem: Callable[[], str | None] = lambda: None  # why this server is not connected to Ray; None: it is
     _leader_clock: RemoteClock = field(default_factory=RemoteClock)
 
@@ -73,7 +75,7 @@ class Control:
         return UseCases(
             principal, self.service.acting_for(principal), self.store.queries(principal), self.nodes.acting_for(principal),
             self.costs.acting_for(principal), self.profiles.acting_for(principal), self.bundles, self.roots, self.clock, self,
-            self.store.use_ticket,
+            self.store.use_ticket, Live(self.service.acting_for(principal), self.groups, self.clock),
         )  # fmt: skip
 
     def pass_age_s(self) -> float | None:
@@ -136,7 +138,7 @@ def assemble(
     )  # fmt: skip
     costs = costs or Costs(store, clock)
     profiles, node_service = Profiles(groups, clock, folder_of), NodeService(store.nodes, nodes, clock, wake)
-    return Control(service, node_service, reconciler, leadership, leases, store, bundles, places, clock, costs, profiles)
+    return Control(service, node_service, reconciler, leadership, leases, store, bundles, places, clock, costs, profiles, groups)
 
 
 @contextmanager

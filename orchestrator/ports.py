@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
 from orchestrator.core.actions import JobStep
 from orchestrator.core.lease import Lease
 from orchestrator.core.model import Attempt, GroupView, Job, Node
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord
+from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
 from workers.contract.messages import CheckpointRecord, Grant, Incident
@@ -56,6 +57,18 @@ class Groups(Protocol):
 
     def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
         """Start a profile. Its outcome appears in storage. Raises ValueError if it is not possible now."""
+        ...
+
+    def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
+        """Return what each rank does now. Raises ValueError if the group is not there."""
+        ...
+
+    def open_exec(self, job_id: str, attempt: int, order: ExecOrder) -> tuple[int, str]:
+        """Prepare a command. Return the index of its node, and its text with secrets masked. Raises ValueError if it is not possible."""
+        ...
+
+    def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
+        """Call ``read_exec``, ``write_exec`` or ``end_exec`` of a node's agent. Raises ValueError if the command is gone."""
         ...
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:

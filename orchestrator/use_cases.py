@@ -12,6 +12,7 @@ from orchestrator.adapters.storage.logs import LogStore
 from orchestrator.core.group_spec import Roots, storage_url
 from orchestrator.core.model import Job
 from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.live import Live
 from orchestrator.jobs.metric_history import MetricHistory
 from orchestrator.jobs.profiles import Profiles
 from orchestrator.jobs.service import Service
@@ -50,6 +51,7 @@ class UseCases:
     clock: Clock
     status: Status
     use_ticket: Callable[[str, float], bool]
+    live: Live
 
     def folder_of(self, job: Job) -> str:
         return storage_url(job.id, job.spec, self.roots)

@@ -14,7 +14,7 @@ from typing import Annotated
 import typer
 
 from keepstep.cli import terminal
-from keepstep.cli.commands import browser, checkpoints, costs, jobs, metrics, nodes, profiles, run, show, study, top, watch
+from keepstep.cli.commands import browser, checkpoints, costs, jobs, live, metrics, nodes, profiles, run, show, study, top, watch
 from keepstep.cli.sections import SectionedGroup
 from keepstep.client.errors import BadInput, ClientError, StillRunning
 
@@ -32,11 +32,12 @@ app = typer.Typer(
 COMMANDS: list[Callable[..., None]] = [
     jobs.submit, jobs.plan, jobs.ls, jobs.get, costs.ledger, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile,
     watch.incidents, checkpoints.checkpoints, watch.attempts, watch.ranks, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,
-    jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top, run.run,
+    jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top, run.run, live.stacks,
 ]  # fmt: skip
 SERVER_COMMANDS = ("up", "down", "api", "reconciler", "head", "worker", "doctor", "record", "demo", "db")
 for command in COMMANDS:
     app.command()(command)
+app.command("exec")(live.exec_command)
 app.command("open")(browser.open_pages)
 app.add_typer(nodes.node, name="node")
 app.add_typer(study.study, name="study")
@@ -55,7 +56,7 @@ def add_server_commands() -> bool:
 
 def _prepare(word: str) -> None:
     """Look for the server's commands only if the first word needs them, because that takes a tenth of a second."""
-    is_ours = word in ("open", "node", "study", *(command.__name__ for command in COMMANDS))
+    is_ours = word in ("exec", "open", "node", "study", *(command.__name__ for command in COMMANDS))
     if not is_ours and not add_server_commands() and word in SERVER_COMMANDS:
         raise BadInput(f"`keepstep {word}` needs the server, but this environment has only the client. Install keepstep[server]")
 

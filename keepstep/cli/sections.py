@@ -9,7 +9,7 @@ from typer.core import TyperGroup
 SECTIONS = {
     "Jobs": ("run", "submit", "plan", "ls", "wait", "cancel", "suspend", "resume", "retry", "delete", "usage", "study", "open"),
     "Look inside a job": (
-        "get", "logs", "events", "metrics", "incidents", "checkpoints", "attempts", "ranks", "ledger", "profile", "drill",
+        "get", "logs", "events", "metrics", "incidents", "checkpoints", "attempts", "ranks", "ledger", "profile", "stacks", "exec", "drill",
     ),
     "Nodes": ("nodes", "node", "top", "head", "worker", "record"),
     "Server": ("up", "down", "demo", "doctor", "api", "reconciler", "db"),

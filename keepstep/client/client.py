@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 from keepstep.client.base import PAGE
 from keepstep.client.errors import ApiError, BadInput, ServerDown, StillRunning
+from keepstep.client.execs import Exec
 from keepstep.client.nodes import NodeClient
 from keepstep.client.transport import StreamEvent
 
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
         Plan,
         Profile,
         Rank,
+        Stack,
         UsageReport,
     )
     from keepstep.client.exporting import Export
@@ -294,6 +296,18 @@ class Client(NodeClient):
         ``fault``: kill, stop, hang, oom, exit, agent or corrupt_checkpoint. ``rank``: the rank to hit.
         """
         return cast("Drill", self._server.post(_path(job, "drills"), {"fault": fault, "rank": rank}))
+
+    # Inside a running job
+
+    def stacks(self, job: str) -> Sequence[Stack]:
+        """Return what the ranks do now. Ranks with equal stacks share one item."""
+        return [*self._server.every(_path(job, "stacks"))]
+
+    def exec(self, job: str, command: Sequence[str] = (), rank: int = 0, terminal: Mapping[str, Any] | None = None) -> Exec:
+        """Return a command to run beside a rank, in a ``with`` block. ``command``: empty for a shell. ``terminal``: rows and columns."""
+        server = self._server
+        opened = server.post(_path(job, "execs"), {"rank": rank, "command": [*command], "terminal": terminal and dict(terminal)})
+        return Exec(server, _path(opened["job_id"], "execs", opened["id"]))
 
     # Checkpoints
 

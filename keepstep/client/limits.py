@@ -1,4 +1,4 @@
-"""What a code bundle may hold. A client checks it before it sends anything, the server when the bytes have come."""
+"""Limits that both sides know. A client checks a code bundle before it sends anything, the server when the bytes have come."""
 
 from __future__ import annotations
 
@@ -6,3 +6,5 @@ MAX_PACKED = 200 * 1024**2  # bytes
 MAX_UNPACKED = 1024**3  # bytes
 MAX_ENTRIES = 50_000
 MAX_NAME = 1024  # bytes of UTF-8
+
+EXEC_LEASE_S = 20.0  # a node kills a command of `keepstep exec` whose client is silent for so long

@@ -77,8 +77,8 @@ class Transport:
         tries = TRIES if key or idempotent else 1
         return _json(self._send("POST", path, content=content, headers=headers, tries=tries, **options))
 
-    def delete(self, path: str) -> None:
-        self._send("DELETE", path, tries=1, timeout=300.0)
+    def delete(self, path: str, timeout: float = 300.0) -> None:
+        self._send("DELETE", path, tries=1, timeout=timeout)
 
     def every(self, path: str, **params: Any) -> Iterator[Any]:
         """All items of a list, page by page."""

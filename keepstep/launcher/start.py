@@ -1,4 +1,5 @@
 """Start the launcher: ``python start.py <socket fd> <config file>``, or a warm launcher: ``python start.py warm <folder>``.
+With ``exec <socket fd>``, start the parent of a user's command.
 
 A job's PYTHONPATH may contain modules named like ours or like standard ones. While we import our own modules, we sort the path so that the
 right ones win. The framework and the ranks then use the original path.
@@ -16,6 +17,8 @@ def start() -> None:
     sys.path.sort(key=lambda entry: 0 if entry.startswith(standard_library) else 1 if entry == install_folder else 2)
     if sys.argv[1] == "warm":
         from keepstep.launcher.warm_launcher import main
+    elif sys.argv[1] == "exec":
+        from keepstep.launcher.exec_parent import main
     else:
         from keepstep.launcher.launcher import main
 

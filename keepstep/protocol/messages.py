@@ -168,6 +168,28 @@ class LauncherExited(Message):
     code: int
 
 
+# Between an agent and the parent of a command of `keepstep exec`
+
+
+@dataclass(frozen=True)
+class StartExec(Message):
+    """Comes with the command's input, output and error stream. ``command`` is empty for a shell."""
+
+    command: list[str] = field(repr=False)
+    cwd: str
+    env: dict[str, str] = field(repr=False)
+
+
+@dataclass(frozen=True)
+class Interrupt(Message):
+    """Send SIGINT to the command's process group."""
+
+
+@dataclass(frozen=True)
+class ExecExited(Message):
+    code: int  # as a shell reports it
+
+
 _KINDS = {kind.__name__: kind for kind in (*Message.__subclasses__(), *Order.__subclasses__(), *Report.__subclasses__())}
 M = TypeVar("M", bound=Message)
 

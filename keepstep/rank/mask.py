@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import is_dataclass, replace
 from functools import cache
 from itertools import repeat
+from os.path import commonprefix
 from types import NoneType
 from typing import Any, TypeVar, get_args, get_type_hints
 from urllib.parse import quote, quote_plus, unquote, urlsplit
@@ -105,6 +106,24 @@ class Stream:
     def end(self) -> bytes:
         rest, self._held = self.rest, b""
         return rest
+
+
+class EchoStream(Stream):
+    """For a terminal, where a typed key must appear at once. It holds back the start of a secret only from MIN_BYTES on."""
+
+    _shown = b""  # of the bytes that are held back
+
+    def feed(self, data: bytes) -> bytes:
+        done = super().feed(data)
+        early = self._held if len(self._held) < MIN_BYTES else self._shown[len(done) :] if self._shown.startswith(done) else b""
+        return self._new(done + early, early)
+
+    def end(self) -> bytes:
+        return self._new(super().end(), b"")
+
+    def _new(self, text: bytes, early: bytes) -> bytes:
+        known, self._shown = len(commonprefix([self._shown, text])), early  # noqa: RUF071 (these are not paths)
+        return text[known:]
 
 
 @cache

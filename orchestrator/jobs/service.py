@@ -219,7 +219,7 @@ class Service(OnBehalf):
     def _intend(self, ref: str, verb: Verb, reason: Reason | EventReason, wanted: Callable[[Job], tuple[Job, str]]) -> Job:
         """Save what a user wants. ``wanted`` returns the changed job and the text of its event."""
         for _ in range(_TRIES):
-            job = self._one(ref)
+            job = self.one(ref)
             check(verb, job)
             changed, text = wanted(job)
             if changed == job:
@@ -261,7 +261,7 @@ class Service(OnBehalf):
         except Unavailable as error:
             text = f"its folder cannot be removed: {error}; KeepStep tries again every 10 minutes"
             if job.deleting_at is None:  # else the event exists already
-                self._note(job, Event(job.id, self._clock.now(), str(Reason.NOT_REMOVED), text))
+                self.note(job, Event(job.id, self._clock.now(), str(Reason.NOT_REMOVED), text))
             raise Unavailable(f"job {job.id} is not deleted yet: {text}") from error
         self._store.delete_job(job.id)
         log_events(Event(job.id, self._clock.now(), str(EventReason.DELETED), f"{why}; its checkpoints, logs and history are gone"))
@@ -293,7 +293,7 @@ class Service(OnBehalf):
         self._store.save_check(known.job_id, CheckpointCheck(known.url, self._clock.now(), problem))
         if problem is not None and known.problem is None:
             text = f"the checkpoint of step {step} ({known.url}) is damaged: {problem}"
-            self._note(self.job(known.job_id), Event(known.job_id, self._clock.now(), str(EventReason.STATE_UNUSABLE), text))
+            self.note(self.job(known.job_id), Event(known.job_id, self._clock.now(), str(EventReason.STATE_UNUSABLE), text))
         return self.checkpoint(known.job_id, step)
 
     def pin_checkpoint(self, ref: str, step: int, pinned: bool) -> Checkpoint:
@@ -307,7 +307,7 @@ class Service(OnBehalf):
             now = self._clock.now()
             self._store.save_pin(known.job_id, known.url, now if pinned else None)
             text = "is pinned, so KeepStep will not remove it" if pinned else "is no longer pinned"
-            self._note(
+            self.note(
                 self.job(known.job_id), Event(known.job_id, now, str(EventReason.PIN_CHANGED), f"the checkpoint of step {step} {text}")
             )
         return self.checkpoint(known.job_id, step)
@@ -322,7 +322,7 @@ class Service(OnBehalf):
 
         Raises NotFound, Refused ``job_not_running``, ``rank_out_of_range``, ``drill_not_possible``, ``ambiguous_name``.
         """
-        job = self._one(ref)
+        job = self.one(ref)
         if job.state is not JobState.RUNNING or job.desired is not Desired.RUN:
             raise Refused("job_not_running", f"job {job.id} is {job.state}; a drill needs a job that is RUNNING")
         world_size = job.spec.resources.world_size
@@ -332,11 +332,11 @@ class Service(OnBehalf):
             done = self._groups.drill(job.id, job.attempt, fault, rank)
         except ValueError as error:
             raise Refused("drill_not_possible", str(error)) from error
-        self._note(job, Event(job.id, self._clock.now(), str(EventReason.DRILL_INJECTED), done, attempt=job.attempt, rank=rank))
+        self.note(job, Event(job.id, self._clock.now(), str(EventReason.DRILL_INJECTED), done, attempt=job.attempt, rank=rank))
         self._wake.set()
         return done
 
-    def _note(self, job: Job, event: Event) -> None:
+    def note(self, job: Job, event: Event) -> None:
         """Add an event to a job, even if the job changes at the same time."""
         for _ in range(_TRIES):
             try:
@@ -357,7 +357,7 @@ class Service(OnBehalf):
             text = f"{spec.bundle} was not uploaded; PUT /api/v1/bundles/{spec.bundle} first"
             raise Refused("bundle_not_found", text, "bundle")
 
-    def _one(self, ref: str) -> Job:
+    def one(self, ref: str) -> Job:
         """Return the job that an operation refers to. Raises Refused ``ambiguous_name`` if several active jobs share the name."""
         active = [] if JOB_ID.fullmatch(ref) else self._queries.active(ref)
         if len(active) > 1:

@@ -53,6 +53,15 @@ class NoCluster:
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         raise Unavailable("ray: no response")
 
+    def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
+        raise ValueError("there is no cluster")
+
+    def open_exec(self, job_id: str, attempt: int, order: object) -> tuple[int, str]:
+        raise ValueError("there is no cluster")
+
+    def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> object:
+        raise ValueError("there is no cluster")
+
     def profile(self, job_id: str, attempt: int, profile: object) -> None:
         raise ValueError("there is no cluster")
 

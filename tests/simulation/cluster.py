@@ -178,6 +178,15 @@ class SimCluster:
         self.groups.pop(key, None)
         self.on_call.discard(key)
 
+    def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
+        raise ValueError("simulated ranks have no processes")
+
+    def open_exec(self, job_id: str, attempt: int, order: object) -> tuple[int, str]:
+        raise ValueError("simulated ranks have no processes")
+
+    def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> object:
+        raise ValueError("simulated ranks have no processes")
+
     def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
         raise ValueError("simulated ranks have no profiler")
 

@@ -21,7 +21,9 @@ from keepstep.snapshot.slots import discard_newer, unpin
 from workers.agent.supervisor import Supervisor
 from workers.checkpoint.catalog import staged_name
 from workers.contract.agent_messages import AgentStatus, Fetch, LaunchOrder, Offer, RestoreTestResult
+from workers.contract.execs import ExecInput, ExecOrder, ExecOutput
 from workers.contract.profiles import Profile
+from workers.evidence.stacks import describe_ranks
 from workers.logs.retention import remove_old
 from workers.policy.actions import RestartRank
 from workers.policy.group import SavedGroup
@@ -230,6 +232,28 @@ class Agent(Supervisor):
         self.leader.accept(term)
         await self.profiling.accept(profile)
         self._run_in_background(self.profiling.take(profile))
+
+    async def show_stacks(self, term: int) -> dict[int, str]:
+        """Return what each running rank does now. Hang detection does not see it."""
+        self.leader.accept(term)
+        found = await in_thread(describe_ranks, self.ranks.pids())
+        return {rank: self.ranks.mask.text(text) for rank, text in found.items()}
+
+    async def open_exec(self, term: int, order: ExecOrder) -> str:
+        self.leader.accept(term)
+        self._make_folders()
+        return self.execs.open(order)
+
+    # calls from the server, so that the streams of a command do not burden the coordinator
+
+    async def write_exec(self, token: str, given: ExecInput) -> int:
+        return await self.execs.write(token, given)
+
+    async def read_exec(self, token: str, number: int) -> ExecOutput:
+        return await self.execs.read(token, number)
+
+    async def end_exec(self, token: str) -> None:
+        self.execs.end(token)
 
     # calls from other agents
 

@@ -20,6 +20,11 @@ from workers.system.processes import CLUSTER_MARK, MARK
 
 # With Ray's variables, a script's ray.init() would join our cluster. The others are Ray's defaults for workers, not the user's choice.
 _REMOVED_PREFIXES = ("RAY_", "PYTHONBREAKPOINT", "OMP_NUM_THREADS", "KEEPSTEP_")
+# With these, a process could write a rank's snapshots and status, or take its place in the group.
+_RANK_ONLY = frozenset({
+    "KEEPSTEP_SHM", "KEEPSTEP_RESTORE", "KEEPSTEP_STORE_SECRET", "KEEPSTEP_NEIGHBOR", "KEEPSTEP_TRIAL", "KEEPSTEP_ROLE", "MASTER_ADDR",
+    "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE", *(name for row in FRAMEWORKS.values() for name in row.reserved),
+})  # fmt: skip
 
 
 def node_environment(base: Mapping[str, str], runtime: Runtime = NODE_RUNTIME) -> dict[str, str]:
@@ -82,6 +87,11 @@ def rank_environment(
     if peer_variables := strategy_of(spec.framework, spec.strategy).peer_variables:
         env |= peer_variables(order.peers, rank, spec.roles)
     return env
+
+
+def exec_environment(of_rank: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of a rank that a command beside it gets."""
+    return {name: value for name, value in of_rank.items() if name not in _RANK_ONLY}
 
 
 def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder, shm: str, staged: str | None) -> RankConfig:

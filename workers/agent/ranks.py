@@ -76,6 +76,7 @@ class Ranks:
         self._changed = changed
         self._interface = interface
         self._ranks: dict[int, WatchedRank] = {}
+        self.variables: dict[int, dict[str, str]] = {}  # that each rank got at its newest start, in addition to the launcher's
         self._secrets = secrets
         self.mask = Mask(secrets.values.values(), [spec.env[name] for name in exposed(spec.env)])
         self._log_pump = LogPump(lambda rank, text: self.notes.append((rank, EventReason.RECORD_INCOMPLETE, text)), self.mask)
@@ -107,6 +108,7 @@ class Ranks:
         config = messages.LauncherConfig(self.spec.framework, list(self.spec.command), str(cwd), str(self.shm), list(self._secrets.values))
         env = launcher_environment(os.environ, self.spec, self.mark, self._interface, str(self.tmp), self.runtime)
         self._link.start(self.runtime, config, env, None if self._early_exits else self.warm)
+        self.cwd, self.launcher_variables = cwd, env
         self._never_forked = True
         self.saved = str(saved_folder(cwd))
         checkpoints, temporary = local_path(self.spec.storage_url), self.spec.env.get("TMPDIR") or str(self.tmp)
@@ -247,6 +249,7 @@ class Ranks:
         self._ranks[number] = WatchedRank(report, order, Window(report.recent_times), self.shm, self._folders)
         log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number))
         env = {**self._secrets.values, **rank_environment(self.spec, position, local_rank, order, str(self.shm), self.saved, staged)}
+        self.variables[number] = env
         try:
             self._link.send(
                 messages.StartRank(number, order.generation, env, list(self._secrets.values), list(exposed(self.spec.env))), (log,)

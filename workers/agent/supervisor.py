@@ -22,6 +22,7 @@ from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.launcher.process_tree import adopt_orphans
 from keepstep.rank.strangers import report_strangers_at
 from workers.agent.coordinator_state import StateKeeper
+from workers.agent.execs import Execs
 from workers.agent.inbox import Inbox
 from workers.agent.leader import Leader
 from workers.agent.links import PROBE_S, Links
@@ -103,6 +104,7 @@ class Supervisor:
         self.recorder = MetricRecorder(self.shm, spec.storage_url, spec.attempt, self.ranks.mask.text)
         self.recorder.start()
         self.profiling = Profiling(self.ranks)
+        self.execs = Execs(self.ranks)
         self.inbox = Inbox(address) if spec.resources.nodes > 1 else None
         self.links = Links(spec.timeouts.network_s)
         self._severed: Link | None = None  # the broken link for which we ended this generation
@@ -304,6 +306,7 @@ class Supervisor:
         self._closed = True
         self.links.connect(())
         await self.peer_transfer.end_fetch()
+        self.execs.close()
         left = self.ranks.close()
         self.preparation.close()
         self.recorder.close()

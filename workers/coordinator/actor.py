@@ -21,6 +21,7 @@ from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.agent.ray_settings import copy_parent_settings
 from workers.contract.agent_messages import LaunchOrder
+from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import TERM_NUMBERS, Grant, GroupPhase, GroupReport, SaveProgress, StaleServer
 from workers.contract.profiles import Profile
@@ -56,6 +57,7 @@ from workers.system.clock import StallDetector, SteadyClock
 
 _log = logging.getLogger(__name__)
 STALL_CHECK_S = 0.5  # interval of the check for stalls of this process
+SHOW_STACKS_S = 12.0  # for a node's answer; the server waits longer
 BOOKS_S = 60.0  # between saves, if only rank reports and books change
 
 
@@ -343,6 +345,23 @@ class Coordinator:
     async def profile(self, profile: Profile) -> None:
         """Start a profile. Raises ValueError if that is not possible now."""
         await self._ask_agent_of(profile.rank, "profile", profile)
+
+    async def stacks(self) -> dict[int, str]:
+        """Return what each rank does now, or why that is unknown."""
+        spec = self.group.spec
+
+        async def of_node(index: int) -> dict[int, str]:
+            try:
+                found: dict[int, str] = await asyncio.wait_for(self.agents.call_one(index, "show_stacks"), SHOW_STACKS_S)
+            except (RayActorError, TimeoutError, KeyError):
+                return dict.fromkeys(spec.processes_on(index), "  its node does not respond")
+            return dict.fromkeys(spec.processes_on(index), "  not running") | found
+
+        return {rank: text for node in await asyncio.gather(*map(of_node, spec.lineup)) for rank, text in node.items()}
+
+    async def open_exec(self, order: ExecOrder) -> tuple[int, str]:
+        """Return the node of the command's rank, and the command with secrets masked. Raises ValueError if it is not possible now."""
+        return await self._ask_agent_of(order.rank, "open_exec", order)
 
     async def _ask_agent_of(self, rank: int, order: str, *args: Any) -> tuple[int, Any]:
         """Return the index of the rank's node and its agent's answer. Raises ValueError."""

@@ -15,9 +15,11 @@ import re
 import subprocess
 import sys
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from textwrap import indent
 from typing import Any
 
 from keepstep.frameworks.pytorch.collectives import ANSWER_S, find_waiting_ranks
@@ -29,6 +31,7 @@ from workers.evidence.activity import Counters, read_counters, waits_for, waits_
 STACKS_S = 1.5  # time limit for py-spy
 WATCH_S = 2.0  # observation time; a working thread is scheduled several times in it, even on a busy machine
 PARALLEL_DUMPS = 16
+DESCRIBE_S, DESCRIBE_DUMPS, DESCRIBE_TRIES = 8.0, 4, 3  # for a user; few at once, because the ranks may need the cores
 MAX_CHILDREN = 32  # per rank, whose stacks are taken; all are observed
 # Outer frames of every script: ours, and those of the interpreter that runs it.
 _OUTER_FRAMES = (
@@ -89,6 +92,37 @@ def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStac
     still_pending = find_waiting_ranks(shm, pending) if shm is not None else {}
     pending = {rank: what for rank, what in pending.items() if still_pending.get(rank) == what}
     return tuple(_of_rank(rank, {pid: observed[pid] for pid in tree}, pending.get(rank)) for rank, tree in trees.items())
+
+
+def describe_ranks(pids: dict[int, int]) -> dict[int, str]:
+    """Return the stacks of each rank for a person. They have no process ids, so that ranks at the same place get the same text.
+
+    Unlike ``take_stacks``, this asks the ranks nothing, so it adds no activity and takes no answer from a check for hangs."""
+    trees = {rank: [pid, *descendants(pid)[:MAX_CHILDREN]] for rank, pid in pids.items()}
+    own_first, until = [*pids.values(), *(pid for tree in trees.values() for pid in tree[1:])], time.monotonic() + DESCRIBE_S
+    with ThreadPoolExecutor(DESCRIBE_DUMPS) as pool:
+        texts = dict(zip(own_first, pool.map(lambda pid: _describe(pid, until), own_first), strict=True))
+    described = {}
+    for rank, (own, *children) in trees.items():
+        kinds = sorted(Counter(texts[child] for child in children).items())
+        parts = [f"  {count} child process{'es' * (count > 1)}\n{indent(text, '  ')}" for text, count in kinds]
+        described[rank] = "\n".join([texts[own], *parts])
+    return described
+
+
+def _describe(pid: int, until: float) -> str:
+    for _ in range(DESCRIBE_TRIES):  # reading a stack fails if it changes meanwhile
+        threads, problem = _dump(pid, until)
+        if threads:
+            break
+    else:
+        with contextlib.suppress(OSError):
+            problem = f"{Path(f'/proc/{pid}/comm').read_text(errors='replace').strip()}: {problem}"
+    lines = ["  stopped by a signal"] if os_state(pid) == "T" else []
+    for thread in sorted(threads, key=lambda t: (t["os_thread_id"] != pid, t["thread_name"] or "")):
+        if not (thread["thread_name"] or "").startswith("keepstep"):
+            lines += [f"  {_name(pid, thread)}", *(f"    {_line(f)}" for f in _frames(thread))]
+    return "\n".join(lines if threads else [*lines, f"  no Python stack: {problem.splitlines()[0]}"])
 
 
 @dataclass(frozen=True)
@@ -195,7 +229,10 @@ def _short(filename: str) -> str:
 def _text(pid: int, threads: Threads, problem: str) -> str:
     lines = [f"process {pid} ({os_state(pid) or 'gone'}){f': no Python stack: {problem}' if problem else ''}"]
     for thread in sorted(threads, key=lambda t: t["os_thread_id"] != pid):
-        name = "main thread" if thread["os_thread_id"] == pid else f"thread {thread['thread_name'] or ''}".rstrip()
-        lines.append(f"  {name}{', holds the GIL' if thread['owns_gil'] else ''}")
+        lines.append(f"  {_name(pid, thread)}{', holds the GIL' if thread['owns_gil'] else ''}")
         lines += [f"    {_line(f)}" for f in _frames(thread)]
     return "\n".join(lines)
+
+
+def _name(pid: int, thread: dict[str, Any]) -> str:
+    return "main thread" if thread["os_thread_id"] == pid else f"thread {thread['thread_name'] or ''}".rstrip()

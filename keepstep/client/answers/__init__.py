@@ -35,6 +35,7 @@ from keepstep.client.answers.jobs import (
     RankState,
     StepShares,
 )
+from keepstep.client.answers.live import Exec, ExecInput, ExecOutput, Stack
 from keepstep.client.answers.nodes import (
     Alarm,
     Check,
@@ -72,6 +73,9 @@ __all__ = [
     "Cordon",
     "Drill",
     "Event",
+    "Exec",
+    "ExecInput",
+    "ExecOutput",
     "FailureClass",
     "FieldProblem",
     "GpuUsage",
@@ -98,6 +102,7 @@ __all__ = [
     "RankPhase",
     "RankState",
     "Source",
+    "Stack",
     "StepShares",
     "Totals",
     "Usage",

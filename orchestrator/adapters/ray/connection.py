@@ -18,6 +18,7 @@ from typing import Any, Protocol
 from orchestrator.adapters.ray.driver_client import ClusterAddress, Driver
 from orchestrator.core.model import GroupView, Node
 from orchestrator.errors import ClusterGone, Unavailable
+from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant
 from workers.contract.profiles import Profile
@@ -103,6 +104,15 @@ class RayCluster:
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         return self.call("drill", job_id, attempt, fault, rank)  # type: ignore[no-any-return]
+
+    def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
+        return self.call("stacks", job_id, attempt)  # type: ignore[no-any-return]
+
+    def open_exec(self, job_id: str, attempt: int, order: ExecOrder) -> tuple[int, str]:
+        return self.call("open_exec", job_id, attempt, order)  # type: ignore[no-any-return]
+
+    def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
+        return self.call("call_exec", job_id, attempt, node, method, *args)
 
     def nodes(self) -> tuple[Node, ...]:
         return self.call("nodes")  # type: ignore[no-any-return]

@@ -27,9 +27,10 @@ from orchestrator.adapters.ray.sweeps import Sweeps
 from orchestrator.core.model import GroupView, Presence
 from orchestrator.errors import LeaseLost, Unavailable
 from workers.agent.address import NodeGone
+from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, StaleServer
-from workers.contract.names import JOB, coordinator_name, group_key
+from workers.contract.names import JOB, agent_name, coordinator_name, group_key
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.actor import Coordinator
@@ -42,6 +43,7 @@ _log = logging.getLogger(__name__)
 
 REPORT_S = 2.0
 DRILL_S = 20.0  # one kind of drill reads and writes storage
+EXEC_S = 5.0
 CLOSE_S = 15.0
 SWEEP_S = 15.0  # then the call fails; the node continues, and the next call checks again
 KERNEL_S = 30.0  # how long to wait for killed processes that hang in the kernel
@@ -160,20 +162,42 @@ class RayGroups:
         answer(ask, REPORT_S + 2.0)
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
-        return self._request(job_id, attempt, "drill", fault, rank)
+        return str(self._request(job_id, attempt, "drill", fault, rank))
 
     def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
         self._request(job_id, attempt, "profile", profile)
 
-    def _request(self, job_id: str, attempt: int, method: str, *args: object) -> str:
+    def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
+        return dict(self._request(job_id, attempt, "stacks"))
+
+    def open_exec(self, job_id: str, attempt: int, order: ExecOrder) -> tuple[int, str]:
+        node, command = self._request(job_id, attempt, "open_exec", order)
+        return node, command
+
+    def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
+        def ask() -> Any:
+            try:
+                if (agent := _actor(agent_name(group_key(job_id, attempt), node))) is not None:
+                    return ray.get(getattr(agent, method).remote(*args), timeout=EXEC_S)
+            except ray.exceptions.RayTaskError as error:
+                raise ValueError(str(error.cause)) from None
+            except ray.exceptions.ActorDiedError:
+                pass
+            except ray.exceptions.RayError as error:
+                raise Unavailable(f"the command's node did not respond: {error}") from error
+            raise ValueError("the command was ended, because the job has stopped or left its node; `keepstep get` shows the job's state")
+
+        return answer(ask, EXEC_S + 2.0)
+
+    def _request(self, job_id: str, attempt: int, method: str, *args: object) -> Any:
         """Pass a user's request to the coordinator. Raises ValueError with its refusal."""
 
-        def ask() -> str:
+        def ask() -> Any:
             coordinator = _coordinator(group_key(job_id, attempt))
             if coordinator is None:
                 raise ValueError("the job has no running processes at the moment; try again when it trains")
             try:
-                return str(ray.get(getattr(coordinator, method).remote(*args), timeout=DRILL_S))
+                return ray.get(getattr(coordinator, method).remote(*args), timeout=DRILL_S)
             except ray.exceptions.RayTaskError as error:
                 raise ValueError(str(error.cause)) from None
             except ray.exceptions.RayError as error:

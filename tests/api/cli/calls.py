@@ -79,4 +79,5 @@ def server_commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]
         "incidents": [runs, "--stacks"], "checkpoints": [runs], "attempts": [ended], "ranks": [runs], "suspend": [runs], "resume": [runs],
         "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "nodes": [], "cancel": [runs], "delete": [ended],
         "top": ["--once"], "metrics": [runs], "ledger": [runs], "usage": [], "profile": [runs], "open": [runs, "--no-browser"],
+        "stacks": [runs], "exec": [runs, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
     }  # fmt: skip

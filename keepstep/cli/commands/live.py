@@ -1,0 +1,104 @@
+"""stacks, exec: a look into a running job."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import sys
+import threading
+from base64 import b64decode
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import groupby
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
+from keepstep.client.errors import ClientError
+
+if TYPE_CHECKING:
+    from keepstep.client.execs import Exec
+
+
+def stacks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Show what every rank does now, as Python stacks. Ranks with equal stacks appear together. The job does not pause."""
+    found = connect(state_dir).stacks(job)
+    if as_json:
+        show.items_as_json(found)
+    else:
+        print("\n\n".join(f"{_ranks(stack['ranks'])}\n{stack['text']}" for stack in found))
+
+
+def _ranks(numbers: list[int]) -> str:
+    """Return "ranks 0-2, 5"."""
+    runs = [[number for _, number in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0])]
+    return f"rank{'s' * (len(numbers) > 1)} " + ", ".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)
+
+
+def exec_command(
+    job: JobRef,
+    command: Annotated[list[str] | None, typer.Argument(help="Program and arguments, after `--`. Default: a shell.")] = None,
+    rank: Annotated[int, typer.Option(min=0, help="The rank whose node and variables the command gets.")] = 0,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Run a command or a shell inside a running job, with its Python, variables, GPUs and working directory.
+
+    The command gets a terminal if your input and output are one. Otherwise, Ctrl-C interrupts it, and a second Ctrl-C kills it. When it
+    ends or you leave, KeepStep kills all that it has started. The exit code is the command's, or 2 if KeepStep has an error.
+    """
+    terminal = _window() if os.isatty(0) and sys.stdout.isatty() and not as_json else None
+    if terminal and re.fullmatch(r"[A-Za-z0-9.+_-]{1,100}", os.environ.get("TERM", "")):
+        terminal["term"] = os.environ["TERM"]
+    with connect(state_dir).exec(job, command or (), rank, terminal) as running, _attached(running, terminal is not None):
+        threading.Thread(target=_send_input, args=(running,), daemon=True).start()
+        for piece in running.output():
+            if as_json:
+                show.as_json(piece)
+            else:
+                sys.stdout.buffer.write(b64decode(piece["stdout"]))
+                sys.stderr.buffer.write(b64decode(piece["stderr"]))
+            sys.stdout.flush()
+            sys.stderr.flush()
+    raise typer.Exit(piece["exit_code"] or 0)
+
+
+def _window() -> dict[str, Any]:
+    columns, rows = os.get_terminal_size(0)
+    return {"rows": rows, "columns": columns}
+
+
+def _send_input(running: Exec) -> None:
+    with suppress(ClientError):  # the reader of the output reports it
+        with suppress(OSError):
+            while data := os.read(0, 1 << 16):
+                running.write(data)
+        running.close_input()
+
+
+@contextmanager
+def _attached(running: Exec, has_terminal: bool) -> Iterator[None]:
+    """Pass keys, signals and the size of the window to the command."""
+
+    def interrupt(*_: object) -> None:
+        signal.signal(signal.SIGINT, leave)
+        running.interrupt()
+
+    def leave(number: int, _: object) -> None:
+        raise typer.Exit(128 + number)
+
+    handlers: dict[int, Any] = {signal.SIGINT: interrupt, signal.SIGTERM: leave}
+    with ExitStack() as undo:
+        if has_terminal:
+            import termios
+            import tty
+
+            handlers[signal.SIGWINCH] = lambda *_: running.resize(**_window())
+            undo.callback(termios.tcsetattr, 0, termios.TCSADRAIN, termios.tcgetattr(0))
+            tty.setraw(0, termios.TCSADRAIN)  # keeps what you have typed ahead
+        for number, handler in handlers.items():
+            undo.callback(signal.signal, number, signal.signal(number, handler))
+        yield

@@ -1,0 +1,94 @@
+"""The client's side of a command that runs beside a rank."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import queue
+import threading
+import time
+from base64 import b64encode
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Self
+
+from keepstep.client.errors import ClientError, ServerDown
+from keepstep.client.limits import EXEC_LEASE_S
+
+if TYPE_CHECKING:
+    from keepstep.client.answers import ExecOutput
+    from keepstep.client.transport import Transport
+
+CHUNK = 32 * 1024
+RETRY_S = 0.5
+
+
+class Exec:
+    """A command in a job. Use it in a ``with`` block: it runs from the start of the block, and is killed at the end.
+
+    One thread may write while another reads. ``interrupt`` and ``resize`` also work in signal handlers."""
+
+    def __init__(self, server: Transport, path: str) -> None:
+        self._server, self._path = server, path
+        self._sent = 0
+        self._controls = queue.SimpleQueue[dict[str, Any] | None]()
+
+    def __enter__(self) -> Self:
+        threading.Thread(target=self._stay_in_touch, name="keepstep-exec", daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._controls.put(None)
+        with contextlib.suppress(ClientError):  # then the node ends it, because its client is silent
+            self._server.delete(self._path, timeout=3.0)
+
+    def output(self) -> Iterator[ExecOutput]:
+        """Yield the output piece by piece. The last piece has the exit code."""
+        for number in itertools.count():
+            piece: ExecOutput = _patiently(self._server.get, f"{self._path}/output", number=number)
+            if piece["stdout"] or piece["stderr"] or piece["exit_code"] is not None:
+                yield piece
+            if piece["exit_code"] is not None:
+                return
+
+    def write(self, data: bytes) -> None:
+        """Send input, and wait until the command has accepted it."""
+        start = self._sent
+        while rest := data[self._sent - start :][:CHUNK]:
+            self._sent = self._send({"offset": self._sent, "data": b64encode(rest).decode()})
+
+    def close_input(self) -> None:
+        self._send({"offset": self._sent, "close": True})
+
+    def interrupt(self) -> None:
+        """Send SIGINT."""
+        self._controls.put({"interrupt": True})
+
+    def resize(self, rows: int, columns: int) -> None:
+        self._controls.put({"terminal": {"rows": rows, "columns": columns}})
+
+    def _send(self, body: dict[str, Any]) -> int:
+        return int(_patiently(self._server.post, f"{self._path}/input", body)["accepted"])
+
+    def _stay_in_touch(self) -> None:
+        """Send signals, and keep the command alive while its output is not read."""
+        with contextlib.suppress(ClientError):  # ``output`` reports it
+            while True:
+                try:
+                    body = self._controls.get(timeout=EXEC_LEASE_S / 5)
+                except queue.Empty:
+                    body = {}
+                if body is None:
+                    return
+                self._send(body)
+
+
+def _patiently(call: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    """Repeat a call while the server is away, as long as the command can still run."""
+    deadline = time.monotonic() + EXEC_LEASE_S
+    while True:
+        try:
+            return call(*arguments, **options)
+        except ServerDown as error:
+            if time.monotonic() > deadline:
+                raise ServerDown(f"{error.what}; the node kills the command after {EXEC_LEASE_S:g} s without contact", False) from error
+        time.sleep(RETRY_S)

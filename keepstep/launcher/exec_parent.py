@@ -1,0 +1,77 @@
+"""The parent of a command of `keepstep exec`, in the job's runtime: ``python start.py exec <socket fd>``.
+
+Invariant: when the command exits or the agent's socket closes, every process below this one ends, including daemons. Only then does the
+agent get the exit code.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import signal
+import socket
+import sys
+import termios
+import threading
+from pathlib import Path
+from typing import NoReturn
+
+from keepstep.launcher.process_tree import adopt_orphans, end_orphans
+from keepstep.protocol.messages import MESSAGE_BYTES, ExecExited, Interrupt, StartExec, decode, encode
+
+
+def main() -> None:
+    link = socket.socket(fileno=int(sys.argv[2]))
+    link.set_inheritable(False)
+    data, streams, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 3)
+    if not data:
+        return
+    order: StartExec = decode(data, StartExec)
+    adopt_orphans()
+    if (pid := os.fork()) == 0:
+        _become(order, streams)
+    for fd in streams:
+        os.close(fd)
+    threading.Thread(target=_obey, args=(link, pid), daemon=True).start()
+    while (ended := os.wait())[0] != pid:  # an adopted orphan
+        pass
+    end_orphans(())
+    code = os.waitstatus_to_exitcode(ended[1])
+    with contextlib.suppress(OSError):
+        link.send(encode(ExecExited(code if code >= 0 else 128 - code)))
+
+
+def _obey(link: socket.socket, pid: int) -> None:
+    """Pass on Ctrl-C, and kill the command when the agent closes the socket or dies."""
+    with contextlib.suppress(OSError):
+        while data := link.recv(MESSAGE_BYTES):
+            decode(data, Interrupt)
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGINT)
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
+
+
+def _become(order: StartExec, streams: list[int]) -> NoReturn:
+    command = order.command or [shutil.which("bash") or "sh"]
+    try:
+        os.setsid()
+        for number, fd in enumerate(streams):
+            os.dup2(fd, number)
+            os.close(fd)
+        if os.isatty(0):
+            fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+        for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
+            signal.signal(number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray blocks SIGINT in its workers
+        with contextlib.suppress(OSError):
+            Path("/proc/self/oom_score_adj").write_text("1000")  # if memory runs out, the kernel kills this process before a rank
+        os.chdir(order.cwd)
+        os.execvpe(sys.executable if command[0] in ("python", "python3") else command[0], command, os.environ | order.env)
+    except OSError as error:
+        os.write(2, f"keepstep: cannot run {command[0]!r} in {order.cwd}: {error.strerror}\n".encode())
+        os._exit(126 if isinstance(error, PermissionError) else 127)
+    finally:
+        os._exit(125)

@@ -1,0 +1,87 @@
+"""Looks into a running job: the stacks of its ranks, and commands beside them.
+
+The server keeps nothing about a command. Its id says where it runs, so that any server can pass on its input and output.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from keepstep.reasons import EventReason
+from orchestrator.core.model import Event, Job
+from orchestrator.core.states import JobState
+from orchestrator.errors import NotFound, Refused
+from orchestrator.jobs.service import Service
+from orchestrator.ports import Clock, Groups
+from workers.contract.execs import ExecInput, ExecOrder, ExecOutput, Terminal
+
+_EXEC_ID = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9a-f]{32})")  # attempt, node, token
+_WITH_RANKS = (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING)
+RECORDED = 2000  # characters of a command in its event
+
+
+class Live:
+    """Acts for the principal of ``service``. Calls about an open command raise NotFound ``exec_not_found``."""
+
+    def __init__(self, service: Service, groups: Groups, clock: Clock) -> None:
+        self._service, self._groups, self._clock = service, groups, clock
+
+    def stacks(self, ref: str) -> dict[str, list[int]]:
+        """Return each stack with the ranks that have it. Raises NotFound, Refused ``job_not_running``, ``ambiguous_name``."""
+        job, merged = self._running(ref), dict[str, list[int]]()
+        with _as(Refused, "job_not_running"):
+            for rank, text in sorted(self._groups.stacks(job.id, job.attempt).items()):
+                merged.setdefault(text, []).append(rank)
+        return merged
+
+    def open(self, ref: str, rank: int, command: Sequence[str], terminal: Terminal | None) -> tuple[Job, str]:
+        """Record a command, and return the job and the command's id. It starts with the first ``read`` or ``write``.
+
+        Raises like ``stacks``, and Refused ``rank_out_of_range``, ``exec_not_possible``."""
+        job, token = self._running(ref), secrets.token_hex(16)
+        if rank >= job.spec.resources.world_size:
+            raise Refused("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {job.spec.resources.world_size - 1}, not {rank}")
+        with _as(Refused, "exec_not_possible"):
+            node, masked = self._groups.open_exec(job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal))
+        what = f"ran a command beside rank {rank}: {masked[:RECORDED]}" if command else f"opened a shell beside rank {rank}"
+        text = f"a user {what}" + (f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else "")
+        self._service.note(job, Event(job.id, self._clock.now(), str(EventReason.EXEC_STARTED), text, attempt=job.attempt, rank=rank))
+        return job, f"{job.attempt}-{node}-{token}"
+
+    def write(self, ref: str, exec_id: str, given: ExecInput) -> int:
+        """Pass on input. Return how many bytes the command has accepted since its start."""
+        accepted: int = self._call(ref, exec_id, "write_exec", given)
+        return accepted
+
+    def read(self, ref: str, exec_id: str, number: int) -> ExecOutput:
+        output: ExecOutput = self._call(ref, exec_id, "read_exec", number)
+        return output
+
+    def end(self, ref: str, exec_id: str) -> None:
+        self._call(ref, exec_id, "end_exec")
+
+    def _call(self, ref: str, exec_id: str, method: str, *arguments: object) -> Any:
+        job, place = self._service.job(ref), _EXEC_ID.fullmatch(exec_id)
+        if place is None:
+            raise NotFound("exec_not_found", f"job {job.id} has no command with the id {exec_id!r}; use the id that you got at its start")
+        with _as(NotFound, "exec_not_found"):
+            return self._groups.call_exec(job.id, int(place[1]), int(place[2]), method, place[3], *arguments)
+
+    def _running(self, ref: str) -> Job:
+        job = self._service.one(ref)
+        if job.state not in _WITH_RANKS:
+            raise Refused("job_not_running", f"job {job.id} is {job.state}, so it has no running ranks; `keepstep get {job.id}` says why")
+        return job
+
+
+@contextmanager
+def _as(kind: type[Refused | NotFound], code: str) -> Iterator[None]:
+    """Turn the refusal of a group into the server's."""
+    try:
+        yield
+    except ValueError as error:
+        raise kind(code, str(error)) from error
