@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -33,7 +33,7 @@ class Live:
     def stacks(self, ref: str) -> dict[str, list[int]]:
         """Return each stack with the ranks that have it. Raises NotFound, Refused ``job_not_running``, ``ambiguous_name``."""
         job, merged = self._running(ref), dict[str, list[int]]()
-        with _as(Refused, "job_not_running"):
+        with _refusing(lambda why: Refused("job_not_running", why)):
             for rank, text in sorted(self._groups.stacks(job.id, job.attempt).items()):
                 merged.setdefault(text, []).append(rank)
         return merged
@@ -45,7 +45,7 @@ class Live:
         job, token = self._running(ref), secrets.token_hex(16)
         if rank >= job.spec.resources.world_size:
             raise Refused("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {job.spec.resources.world_size - 1}, not {rank}")
-        with _as(Refused, "exec_not_possible"):
+        with _refusing(lambda why: Refused("exec_not_possible", why)):
             node, masked = self._groups.open_exec(job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal))
         what = f"ran a command beside rank {rank}: {masked[:RECORDED]}" if command else f"opened a shell beside rank {rank}"
         text = f"a user {what}" + (f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else "")
@@ -68,7 +68,7 @@ class Live:
         job, place = self._service.job(ref), _EXEC_ID.fullmatch(exec_id)
         if place is None:
             raise NotFound("exec_not_found", f"job {job.id} has no command with the id {exec_id!r}; use the id that you got at its start")
-        with _as(NotFound, "exec_not_found"):
+        with _refusing(lambda why: NotFound("exec_not_found", why)):
             return self._groups.call_exec(job.id, int(place[1]), int(place[2]), method, place[3], *arguments)
 
     def _running(self, ref: str) -> Job:
@@ -79,9 +79,9 @@ class Live:
 
 
 @contextmanager
-def _as(kind: type[Refused | NotFound], code: str) -> Iterator[None]:
+def _refusing(refusal: Callable[[str], Exception]) -> Iterator[None]:
     """Turn the refusal of a group into the server's."""
     try:
         yield
     except ValueError as error:
-        raise kind(code, str(error)) from error
+        raise refusal(str(error)) from error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import termios
 from pathlib import Path
@@ -34,6 +35,18 @@ def assert_a_shell_works(command: list[str]) -> None:
     os.close(its)
 
 
+def assert_ctrl_c_interrupts_and_then_kills(command: list[str]) -> None:
+    stubborn = "trap 'echo interrupted' INT; echo $$; while :; do sleep 0.1; done"
+    with subprocess.Popen([*command, "--", "sh", "-c", stubborn], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as client:
+        assert client.stdout is not None
+        pid = int(client.stdout.readline())
+        client.send_signal(signal.SIGINT)
+        assert client.stdout.readline() == b"interrupted\n"
+        client.send_signal(signal.SIGINT)
+        assert client.wait() == 128 + signal.SIGINT
+    wait_for("the end of the command", lambda: os_state(pid) is None)
+
+
 def test_a_job_without_a_file_can_be_inspected(server: Server, tmp_path: Path) -> None:
     def keepstep(verb: str, *arguments: str) -> list[str]:
         return [str(KEEPSTEP), verb, "--state-dir", str(server.state_dir), *arguments]
@@ -52,6 +65,7 @@ def test_a_job_without_a_file_can_be_inspected(server: Server, tmp_path: Path) -
             "a user ran a command beside rank 1: sh -c 'cat; echo $RANK $KEY >&2; exit 7 # ***'",
             "a user opened a shell beside rank 0",
         ]
+        assert_ctrl_c_interrupts_and_then_kills(keepstep("exec", job))
         with pytest.raises(ApiError, match="has ranks 0 to 1"):
             client.exec(job, rank=2)
         assert client.incidents(job) == []

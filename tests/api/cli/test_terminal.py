@@ -38,6 +38,12 @@ class HostileCluster(NoCluster):
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         return EVIL
 
+    def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
+        return {0: EVIL}
+
+    def open_exec(self, job_id: str, attempt: int, order: object) -> tuple[int, str]:
+        raise ValueError(EVIL)
+
 
 @pytest.fixture
 def cluster() -> NoCluster:
@@ -92,10 +98,10 @@ def test_a_name_from_before_it_was_refused_is_shown_as_text(jobs: tuple[str, str
 
 
 def test_only_these_print_around_the_guard() -> None:
-    """``own`` is for output whose control characters all come from KeepStep. A download to stdout is raw on purpose."""
+    """``own`` is for output whose control characters all come from KeepStep. Downloads and the output of `exec` are raw on purpose."""
     around = re.compile(r"\bown\(|\.buffer\b|__stdout__|__stderr__|os\.write\(")
     found = {str(path.relative_to(top)) for top in CLI for path in top.rglob("*.py") if around.search(path.read_text())}
-    assert found == {"terminal.py", "commands/show.py", "commands/follow.py", "commands/checkpoints.py", "demo.py"}
+    assert found == {"terminal.py", "commands/show.py", "commands/follow.py", "commands/checkpoints.py", "commands/live.py", "demo.py"}
 
 
 def test_json_stays_exact(capsys: pytest.CaptureFixture[str]) -> None:
