@@ -36,6 +36,7 @@ MAX_CHILDREN = 32  # per rank, whose stacks are taken; all are observed
 # Outer frames of every script: ours, and those of the interpreter that runs it.
 _OUTER_FRAMES = (
     "keepstep/launcher/start.py",
+    "keepstep/launcher/warm_launcher.py",
     "keepstep/launcher/launcher.py",
     "keepstep/launcher/rank_process.py",
     "keepstep/rank/program.py",
