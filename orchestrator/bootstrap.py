@@ -23,6 +23,7 @@ from orchestrator.adapters.storage.access import close_storage
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.storage.home import require_home
+from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.adapters.webhook import Webhook
 from orchestrator.core.group_spec import Roots, bundle_url, roots, storage_url
@@ -30,6 +31,7 @@ from orchestrator.core.lease import Lease, foreign
 from orchestrator.core.model import Job
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.inputs import InputChecks
 from orchestrator.jobs.live import Live
 from orchestrator.jobs.profiles import Profiles
 from orchestrator.jobs.retention import Retention
@@ -130,6 +132,7 @@ def assemble(
         store, groups, nodes, clock, wake,
         secrets=secrets, bundle_exists=bundles.exists, stored=stored, inventory=inventory, folder_of=folder_of,
         bundle_url=lambda sha256: bundle_url(sha256, places),
+        inputs=InputChecks(places, one_machine=not ranks_may_outlive_ray),
     )  # fmt: skip
     leadership = Leadership(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)
     reconciler = Reconciler(
@@ -204,7 +207,9 @@ def at_work(control: Control, keep_days: float | None) -> Iterator[None]:
     with ExitStack() as stack:
         stack.callback(control.leadership.stop)
         control.leadership.start()
-        retention = Retention(control.service, control.store, control.bundles, control.clock, leads, keep_days)
+        retention = Retention(
+            control.service, control.store, control.bundles, Uploads(control.roots.uploads), control.clock, leads, keep_days
+        )
         stack.enter_context(retention.running(STOP_S))
         stack.callback(control.reconciler.stop, STOP_S)
         control.reconciler.start()

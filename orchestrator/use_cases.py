@@ -9,6 +9,7 @@ from typing import Protocol
 from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.adapters.storage.logs import LogStore
+from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.core.group_spec import Roots, storage_url
 from orchestrator.core.model import Job
 from orchestrator.jobs.costs import Costs
@@ -52,6 +53,10 @@ class UseCases:
     status: Status
     use_ticket: Callable[[str, float], bool]
     live: Live
+
+    @property
+    def uploads(self) -> Uploads:
+        return Uploads(self.roots.uploads)
 
     def folder_of(self, job: Job) -> str:
         return storage_url(job.id, job.spec, self.roots)

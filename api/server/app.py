@@ -24,6 +24,7 @@ from api.server.routes import (
     metrics,
     nodes,
     profiles,
+    uploads,
 )
 from api.server.security_headers import SecurityHeaders
 from orchestrator.bootstrap import Control
@@ -40,6 +41,7 @@ ROUTERS = (
     live.router,
     nodes.router,
     bundles.router,
+    uploads.router,
     login_links.router,
 )
 ABOUT = """KeepStep runs training jobs on a cluster and keeps them going when processes, GPUs and nodes fail.

@@ -19,6 +19,7 @@ from keepstep.client.errors import ApiError, BadInput, ServerDown, StillRunning
 from keepstep.client.execs import Exec
 from keepstep.client.nodes import NodeClient
 from keepstep.client.transport import StreamEvent
+from keepstep.client.uploads import UploadClient
 
 if TYPE_CHECKING:
     from keepstep.client.answers import (
@@ -48,7 +49,7 @@ POLL_S = 0.5
 RECONNECT_S = 1.0
 
 
-class Client(NodeClient):
+class Client(NodeClient, UploadClient):
     """Talks to a KeepStep server.
 
     ``Client()`` takes the server that KEEPSTEP_SERVER and KEEPSTEP_TOKEN name, else the one that runs on this machine.
@@ -94,8 +95,8 @@ class Client(NodeClient):
         """Run an ended job again, as a new job that starts from its newest checkpoint. While that one is active, the same call returns it.
 
         ``step``: the checkpoint to start from. ``changes``: new values for the spec by dotted name, such as ``{"env.LR": "1e-4"}``; None
-        removes an entry of env, secrets or labels. ``command``: the new command. ``working_dir``: a folder with changed code. Raises
-        BadInput.
+        removes an entry of env, secrets, labels or inputs. ``command``: the new command. ``working_dir``: a folder with changed code.
+        Raises BadInput.
         """
         changed = dict(changes or {})
         if working_dir is not None and changed.get("bundle") is not None:

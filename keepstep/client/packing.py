@@ -80,7 +80,7 @@ def _largest(files: tuple[Found, ...]) -> str:
             sizes[found.name] = found.size
     largest = sorted(sizes.items(), key=lambda item: -item[1])[:5]
     listed = ", ".join(f"{name} {_mib(size)}" for name, size in largest)
-    return f"Largest: {listed}. Leave what the job does not need out with .keepstepignore; read data from shared storage"
+    return f"Largest: {listed}. Leave what the job does not need out with .keepstepignore; send data with `keepstep upload`"
 
 
 def _mib(size: int) -> str:

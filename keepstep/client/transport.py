@@ -77,6 +77,16 @@ class Transport:
         tries = TRIES if key or idempotent else 1
         return _json(self._send("POST", path, content=content, headers=headers, tries=tries, **options))
 
+    def put(self, path: str, content: bytes) -> Any:
+        """Send bytes, once. Also raises ServerDown if they stall, or if a proxy cannot reach the server."""
+        headers = {"Content-Type": "application/octet-stream"}
+        try:
+            return _json(self._send("PUT", path, content=content, headers=headers, tries=1, timeout=httpx.Timeout(300.0, connect=5.0)))
+        except ApiError as error:
+            if error.problem["status"] in (408, 502, 504):
+                raise ServerDown(str(error), nothing_listens=False) from error
+            raise
+
     def delete(self, path: str, timeout: float = 300.0) -> None:
         self._send("DELETE", path, tries=1, timeout=timeout)
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, fields, replace
 from typing import TypeVar
 
+from keepstep.client.upload_manifest import SCHEME
 from keepstep.frameworks.trials import Trial
 from orchestrator.core.actions import CreateGroup
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_inputs import JobOutput
 from orchestrator.core.spec_sections import Section
-from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, RuntimeSpec, Success, Timeouts
+from workers.contract.group_spec import CheckpointPolicy, GroupSpec, InputSpec, Resources, RestartPolicy, RuntimeSpec, Success, Timeouts
 
 T = TypeVar("T")
 
@@ -21,6 +23,10 @@ class Roots:
 
     jobs: str
     bundles: str
+
+    @property
+    def uploads(self) -> str:
+        return f"{self.bundles.rpartition('/')[0]}/uploads"
 
 
 def roots(storage: str) -> Roots:
@@ -75,8 +81,17 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         follows_failure=bool(job.open_incidents),
         roles=spec.roles.by_rank if spec.roles else (),
         runtime=None if spec.runtime is None else _section(RuntimeSpec, spec.runtime),
+        inputs=tuple(_input(name, source, roots) for name, source in spec.inputs.items()),
         parent_url=None if job.parent is None else storage_url(job.parent, spec, roots),
     )
+
+
+def _input(name: str, source: str | JobOutput, roots: Roots) -> InputSpec:
+    if isinstance(source, JobOutput):
+        return InputSpec(name, f"{(source.storage or roots.jobs).rstrip('/')}/{source.job}/outputs/{source.output}", "output")
+    if source.startswith(SCHEME):
+        return InputSpec(name, f"{roots.uploads}/{source.removeprefix(SCHEME)}", "upload")
+    return InputSpec(name, source)
 
 
 def _trial(spec: JobSpec, first_step: int) -> Trial | None:

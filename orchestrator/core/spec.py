@@ -13,6 +13,7 @@ from pydantic import Field, SecretStr, StringConstraints, ValidationInfo, field_
 
 from keepstep.client.exposed_secrets import exposed
 from keepstep.frameworks.registry import FRAMEWORKS, one_of, strategy_of
+from orchestrator.core.spec_inputs import InputName, Source
 from orchestrator.core.spec_runtime import Runtime
 from orchestrator.core.spec_sections import Checkpoint, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
 from orchestrator.core.spec_values import STORED, Command, EnvName, EnvValue, LabelName, LabelValue, Secret, Visible, refuse
@@ -74,6 +75,11 @@ class JobSpec(Section):
         "both; string values of at least one character, without NUL, 16 KiB in all. A job shows null for each value.",
     )  # fmt: skip
     runtime: Runtime | None = Field(default=None, description="Python and packages of the ranks; null: the node's own.")
+    inputs: dict[InputName, Source] = Field(
+        default_factory=dict, max_length=64,
+        description="Data to read under `inputs/NAME`: at most 64 names of up to 100 letters, digits and . _ -, each with an absolute path,"
+        " a URL such as `s3://bucket/folder`, what `keepstep upload` printed, or `{job: id or name, output: name}`.",
+    )  # fmt: skip
     start_from: StartFrom | None = Field(
         default=None,
         description="A checkpoint to start from: {job: id or name, step: number} or {path: file or folder}; null: start from scratch.",

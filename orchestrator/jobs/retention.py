@@ -1,4 +1,4 @@
-"""Deletes ended jobs after ``keep_days``, and code bundles that no job uses. Also finishes deletions that were interrupted.
+"""Deletes ended jobs after ``keep_days``, code bundles that no job uses, and abandoned uploads. Also finishes interrupted deletions.
 
 - Only the leading server deletes. Whatever fails is tried again every ``INTERVAL_S``.
 - Jobs are deleted like with ``keepstep delete``, so a pinned checkpoint keeps its job.
@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.bundles import Bundles
+from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.errors import NotFound, Refused, Unavailable, Unreadable
 from orchestrator.jobs.service import Service
 from orchestrator.ports import Clock
@@ -24,6 +25,7 @@ _log = logging.getLogger(__name__)
 INTERVAL_S = 600.0
 UNUSED_S = 24 * 3600.0
 DAY = 24 * 3600.0
+ABANDONED_S = 7 * DAY  # for an incomplete upload
 BATCH = 500  # jobs deleted per run
 
 
@@ -31,10 +33,17 @@ class Retention:
     """``keep_days``: None keeps ended jobs forever. ``leads`` returns whether this server is the leader."""
 
     def __init__(
-        self, service: Service, store: SqlStore, bundles: Bundles, clock: Clock, leads: Callable[[], bool], keep_days: float | None
+        self,
+        service: Service,
+        store: SqlStore,
+        bundles: Bundles,
+        uploads: Uploads,
+        clock: Clock,
+        leads: Callable[[], bool],
+        keep_days: float | None,
     ) -> None:
         self._service, self._store, self._bundles, self._clock = service, store, bundles, clock
-        self._leads, self._keep_days = leads, keep_days
+        self._uploads, self._leads, self._keep_days = uploads, leads, keep_days
         self._stopping = threading.Event()
 
     def once(self) -> None:
@@ -52,6 +61,7 @@ class Retention:
             # Check again: a new job may use a bundle that could not be renewed.
             if sha not in self._store.bundles_in_use() and self._bundles.remove_older(sha, now - UNUSED_S):
                 _log.info("removed bundle %s, which no job uses", sha)
+        self._uploads.remove_incomplete(now - ABANDONED_S)
 
     def _delete_jobs(self, ids: list[str], why: str) -> None:
         for job_id in ids:

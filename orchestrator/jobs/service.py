@@ -30,6 +30,7 @@ from orchestrator.core.verbs import REFUSALS, Effect, Verb, effect
 from orchestrator.errors import Conflict, Gone, KeyReused, Locked, NotFound, Refused, Unavailable
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.event_log import log_events
+from orchestrator.jobs.inputs import InputChecks
 from orchestrator.jobs.known_nodes import KnownNodes
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.start_from import Origins, at_path, no_checkpoint
@@ -60,6 +61,7 @@ class Service(OnBehalf):
         stored: StoredCheckpoints,
         inventory: Inventory,
         folder_of: Callable[[Job], str],
+        inputs: InputChecks,
         new_id: Callable[[], str] | None = None,
     ) -> None:
         self._store, self._groups, self._clock, self._wake = store, groups, clock, wake
@@ -67,7 +69,7 @@ class Service(OnBehalf):
         self._secrets = secrets
         self._bundle_exists, self._bundle_url = bundle_exists, bundle_url
         self._stored, self._inventory = stored, inventory
-        self._folder_of = folder_of
+        self._folder_of, self._inputs = folder_of, inputs
         self._new_id = new_id or new_job_id
         self._planning = threading.Lock()
         self._known_nodes = KnownNodes(store, clock)
@@ -84,6 +86,7 @@ class Service(OnBehalf):
         """Create a job, or find the one that the same key created before. Return it and whether it is new. ``body_hash``: of the spec
         without secret values. Raises KeyReused, InvalidSpec, Refused ``bundle_not_found``, ``storage_unusable``, ``secrets_locked``."""
         self._check_storage(spec)
+        spec = self._inputs.resolved(spec, self._queries)
         origin, now = self.starts_from(spec, planning=False), self._clock.now()
         self._check_bundle(spec)  # last, because clients upload the code when nothing else is wrong
         spec, values = without_values(spec)
@@ -133,9 +136,10 @@ class Service(OnBehalf):
     def plan(self, spec: JobSpec) -> Placement | Waiting:
         """Return where a job would run if it were submitted now, or why it would wait. Changes nothing.
 
-        Raises Refused ``storage_unusable``.
+        Raises InvalidSpec, Refused ``storage_unusable``.
         """
         self._check_storage(spec)
+        self._inputs.resolved(spec, self._queries)
         world, now = self._observer.world(None), self._clock.now()
         world = apply_cordons(world, self._store.nodes.records(), now)
         new = Job("job-planned", spec.name, without_values(spec)[0], JobState.PENDING, str(Reason.SUBMITTED), "", now)
@@ -195,6 +199,7 @@ class Service(OnBehalf):
         spec, new = without_values(with_changes(parent.spec, changes)) if changes else (parent.spec, {})
         if spec.checkpoint.storage != parent.spec.checkpoint.storage:
             self._check_storage(spec)
+        spec = self._inputs.resolved(spec, self._queries)
         origin, now = self._origins.of_retry(parent, step), self._clock.now()
         if spec.bundle != parent.spec.bundle:
             self._check_bundle(spec)
@@ -239,7 +244,8 @@ class Service(OnBehalf):
 
         ``why`` goes to the server's log, the only record of the deletion.
 
-        Raises NotFound, Refused ``id_needed``, ``job_not_final``, ``job_not_removed``, ``checkpoint_pinned``, ``checkpoint_in_use``.
+        Raises NotFound, Refused ``id_needed``, ``job_not_final``, ``job_not_removed``, ``checkpoint_pinned``, ``checkpoint_in_use``,
+        ``input_in_use``.
         """
         if not JOB_ID.fullmatch(job_id):
             raise Refused("id_needed", f"{job_id!r} is not a job id; deletion is final, so it needs the id; run `keepstep ls` to see it")

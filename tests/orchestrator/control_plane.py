@@ -14,6 +14,7 @@ from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.model import Job
 from orchestrator.jobs.checkpoint_inventory import Inventory
+from orchestrator.jobs.inputs import InputChecks
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
 from orchestrator.loop.reconciler import Reconciler
@@ -46,6 +47,7 @@ class Place:
             stored=StoredCheckpoints(),
             inventory=self.inventory,
             folder_of=lambda job: str(folder / job.id),
+            inputs=InputChecks(ROOTS, one_machine=True),
         )
         self.lease = leading(SqlLeases(store._engine), self.wake)
         self.loop = self.reconciler()

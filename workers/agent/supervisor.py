@@ -21,6 +21,7 @@ from typing import Any
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.launcher.process_tree import adopt_orphans
 from keepstep.rank.strangers import report_strangers_at
+from keepstep.reasons import EventReason
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.execs import Execs
 from workers.agent.inbox import Inbox
@@ -44,7 +45,7 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import FailureClass, NodePlace
 from workers.contract.secrets import Secrets
 from workers.metrics.recorder import MetricRecorder
-from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
+from workers.preparation.context import CannotPrepare, ChangedInput, Preparation, UnusableJob
 from workers.preparation.node import prepare_node
 from workers.system.background import in_thread
 from workers.system.processes import MARK, SHM, end_group, make_folders, node_mark, remove_folders, temporary_folder
@@ -73,6 +74,7 @@ class Supervisor:
         self.shm, self.tmp = SHM / self.mark, temporary_folder(self.mark)
         self.problem: str | None = None
         self._problem_kind = FailureClass.UNKNOWN
+        self._input_changed = False  # ``problem`` is a ChangedInput
         self.fenced = spec.first_generation - 1  # newest generation with a stop order; it must never start again
         self.stuck: list[int] = []
         self._missing: tuple[str, ...] | None = None  # of ``success.files``
@@ -142,7 +144,9 @@ class Supervisor:
                 self._make_folders()
                 work = await in_thread(prepare, self.spec.storage_url, self.spec.job_id, self.spec.bundle_url)
                 if self.spec.prepares:
+                    self.preparation.work = work
                     self.ranks.runtime = await in_thread(prepare_node, self.preparation, self.index == self.spec.lineup[0])
+                    self.ranks.notes += [(0, EventReason.SETTINGS_CHANGED, text) for text in self.preparation.changed_inputs.values()]
                 if self.spec.warm:
                     self.ranks.warm = WarmLauncher(node_folder(), self.spec.framework, self.ranks.runtime)
                 self._make_folders()
@@ -152,6 +156,7 @@ class Supervisor:
             except Exception as error:  # storage libraries raise many types
                 user_error = isinstance(error, UnusableJob)
                 if user_error or pause is None:
+                    self._input_changed = isinstance(error, ChangedInput)
                     self._problem_kind = FailureClass.USER if user_error else FailureClass.INFRASTRUCTURE
                     self.problem = f"{type(error).__name__}: {error}" if not isinstance(error, CannotPrepare) else str(error)
                     break
@@ -270,6 +275,7 @@ class Supervisor:
             severed=self._severed,
             addresses=self.addresses,
             preparing=self.preparation.doing,
+            input_changed=self._input_changed,
         )
         return self.ranks.mask.message(status)
 

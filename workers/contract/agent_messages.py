@@ -125,6 +125,7 @@ class AgentStatus:
     severed: Link | None = None  # the link for which it ended the ranks of this generation
     addresses: tuple[Identifier, ...] = ()  # from which its ranks may connect to other nodes
     preparing: str = ""  # the long work that it does before it can get ready, or at which ``problem`` arose
+    input_changed: bool = False  # ``problem`` is that the job's data is not that of its first start
 
 
 @dataclass(frozen=True)

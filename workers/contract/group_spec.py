@@ -79,6 +79,13 @@ class RuntimeSpec:
 
 
 @dataclass(frozen=True)
+class InputSpec:
+    name: str
+    url: str  # fsspec URL or path
+    kind: Literal["place", "output", "upload"] = "place"
+
+
+@dataclass(frozen=True)
 class Success:
     steps: int | None = None
     files: tuple[str, ...] = ()
@@ -113,13 +120,14 @@ class GroupSpec:
     roles: tuple[str, ...] = ()  # by rank, the training ones first; empty: all ranks train
     warm: bool = False  # its launchers may be forks of warm launchers
     runtime: RuntimeSpec | None = None  # None: the node's own
+    inputs: tuple[InputSpec, ...] = ()
     parent_url: str | None = None  # folder of the job that this one retries
     schema: int = SCHEMA
 
     @property
     def prepares(self) -> bool:
         """Whether a node may have long work to do before it starts the launcher."""
-        return self.runtime is not None
+        return self.runtime is not None or bool(self.inputs)
 
     @property
     def ready_s(self) -> float:

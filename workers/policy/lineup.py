@@ -75,7 +75,7 @@ def _problem(group: Group, spare: Spare, agent: AgentSeen, now: float) -> str | 
     """Return why a spare is of no use, or None."""
     start_s = group.spec.timeouts.start_s
     if agent.status is not None and agent.status.problem:
-        return agent.status.problem
+        return None if agent.status.input_changed and group.roster.lost else agent.status.problem  # the former ends the job
     if spare.warming_since is not None and now - spare.warming_since > group.spec.ready_s:
         return f"it was not ready within timeouts.start_s = {start_s:g} s" + " and timeouts.prepare_s" * group.spec.prepares
     starting = agent.status is None and not agent.node_lost

@@ -18,7 +18,7 @@ from workers.policy.actions import Action, PauseRanks, StopRanks, TerminateRanks
 from workers.policy.checkpoint_schedule import common_pin, step_ahead
 from workers.policy.checkpointing import busy
 from workers.policy.ending import STOP_LIMIT_S, lose_group
-from workers.policy.failing import fail, lose_for, node_names, node_verdict
+from workers.policy.failing import fail, lose_for, node_names, node_verdict, not_ready
 from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, Recovery, Stage, Turn
 from workers.policy.incidents import SICK_NODE, amend, new_incident, put
 from workers.policy.lineup import Lineup, best_lineup, shun, sizes
@@ -79,6 +79,9 @@ def replace_nodes(group: Group, seen: Observation, now: float) -> Turn:
         return lose_group(group, now, Reason.NODE_LOST, f"these nodes did not confirm the end of their ranks: {node_names(group, running)}")
     if running:
         return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
+    if changed := next((a.status.problem for a in seen.others if a.status and a.status.input_changed), None):
+        evidence = f"the replacement node cannot prepare the job: {changed}"
+        return not_ready(group, seen, now, Verdict(FailureClass.USER, "cannot_prepare", None, evidence, "cannot_prepare", now))
     lineup = best_lineup(group, now)
     if lineup is not None and lineup != group.spec.nodes:
         for place in group.spec.nodes:

@@ -39,6 +39,10 @@ class UnusableJob(CannotPrepare):
     """The job's code or spec is at fault, so no other node can get ready either."""
 
 
+class ChangedInput(UnusableJob):
+    """An input differs from what the job has trained on."""
+
+
 class Preparation:
     """``env``: the node's variables, with the mark of the group. ``changed`` is called, from any thread, when ``doing`` has changed."""
 
@@ -46,7 +50,9 @@ class Preparation:
         self, spec: GroupSpec, node: str, tmp: Path, env: Mapping[str, str], secrets: Mapping[str, str], changed: Callable[[], object]
     ) -> None:
         self.spec, self.tmp, self.env, self.secrets = spec, tmp, env, secrets
+        self.work = tmp  # the working directory, once it exists
         self.doing = ""  # for users; empty until there is real work, and after it
+        self.changed_inputs: dict[str, str] = {}  # of a retry: a sentence for users, by name
         self._node, self._changed, self._mask = node, changed, Mask(secrets.values())
         self._deadline = time.monotonic() + spec.timeouts.prepare_s
         self._log, self._stored = b"", b""

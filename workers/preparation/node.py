@@ -14,11 +14,20 @@ def prepare_node(preparation: Preparation, is_first: bool) -> Runtime:
     Calling it again after a failure repeats only what is missing."""
     with preparation.working():
         try:
-            return _runtime(preparation, is_first)
+            runtime = _runtime(preparation, is_first)
+            _inputs(preparation, is_first)
+            return runtime
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise preparation.disk_full() from error
             raise
+
+
+def _inputs(preparation: Preparation, is_first: bool) -> None:
+    if preparation.spec.inputs:
+        from workers.preparation.inputs import prepare_inputs
+
+        prepare_inputs(preparation, is_first)
 
 
 def _runtime(preparation: Preparation, is_first: bool) -> Runtime:

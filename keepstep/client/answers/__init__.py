@@ -55,6 +55,7 @@ from keepstep.client.answers.nodes import (
     Wish,
 )
 from keepstep.client.answers.problems import FieldProblem, Problem
+from keepstep.client.answers.uploads import Upload, UploadProgress
 
 __all__ = [
     "Alarm",
@@ -105,6 +106,8 @@ __all__ = [
     "Stack",
     "StepShares",
     "Totals",
+    "Upload",
+    "UploadProgress",
     "Usage",
     "UsageGroup",
     "UsageReport",

@@ -7,11 +7,13 @@ from typing import Any, TypeVar
 
 from sqlalchemy import Engine, Executable, Table, Text, bindparam, case, func, select
 
+from keepstep.client.upload_manifest import SCHEME
 from keepstep.reasons import WARNINGS
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import reading
 from orchestrator.adapters.db.job_lists import matching, page_of_jobs
 from orchestrator.adapters.db.metrics import figures
+from orchestrator.adapters.db.origins import active_with
 from orchestrator.adapters.db.pages import named, readable, select_without
 from orchestrator.adapters.db.rows import clean, value
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOBS
@@ -56,6 +58,11 @@ class JobQueries:
         query = select(JOBS).where(JOBS.c.name == name, JOBS.c.state.in_(OPEN_STATES))
         query = query.order_by(JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(20)
         return [value(Job, JOBS, named(JOBS, columns)) for columns in self._rows(query)]
+
+    def reading_upload(self, upload_id: str) -> list[str]:
+        """Return ids of active jobs that have this upload as an input."""
+        with reading(self._engine) as connection:
+            return active_with(connection, f'"{SCHEME}{upload_id}"')
 
     def jobs(
         self, state: str | None, labels: dict[str, str], limit: int, after: str | None, text: str = "", active_first: bool = False

@@ -22,7 +22,7 @@ from orchestrator.adapters.db.ledger import SqlLedger, keep_labels, save_booking
 from orchestrator.adapters.db.metrics import archive
 from orchestrator.adapters.db.nodes import SqlNodes, SqlOutbox, add_notices
 from orchestrator.adapters.db.notifications import notify
-from orchestrator.adapters.db.origins import active_retry, lock_sources, waiting_for_checkpoint_of
+from orchestrator.adapters.db.origins import active_retry, active_with, lock_sources, waiting_for_checkpoint_of
 from orchestrator.adapters.db.pages import named
 from orchestrator.adapters.db.queries import FINAL_STATES, OPEN_STATES, JobQueries
 from orchestrator.adapters.db.rows import clean, row, value
@@ -33,7 +33,7 @@ from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Attempt, Event, Job
 from orchestrator.core.notices import about_job
 from orchestrator.core.states import AttemptState
-from orchestrator.errors import KeyReused, Unreadable
+from orchestrator.errors import KeyReused, Refused, Unreadable
 from orchestrator.principal import SERVER, Principal
 from workers.contract.messages import CheckpointCheck, CheckpointRecord
 
@@ -85,9 +85,14 @@ class SqlStore(JobQueries):
         return job, True
 
     def begin_delete(self, job_id: str, now: float) -> list[str]:
-        """Mark the job as being deleted. If active jobs still need its checkpoints, return their ids and change nothing."""
+        """Mark the job as being deleted. If active jobs still need its checkpoints, return their ids and change nothing.
+
+        Raises Refused ``input_in_use`` if they need its outputs."""
         with writing(self._engine) as connection:
             connection.execute(select(JOBS.c.id).where(JOBS.c.id == clean(job_id)).with_for_update())
+            if readers := active_with(connection, f'{{"job":"{job_id}","output":'):
+                text = f"an output of job {job_id} is an input of {', '.join(readers)}; try again when {readers[0]} has ended"
+                raise Refused("input_in_use", text)
             users = waiting_for_checkpoint_of(connection, job_id)
             if not users:
                 connection.execute(update(JOBS).where(JOBS.c.id == clean(job_id)).values(deleting_at=now))

@@ -10,7 +10,7 @@ from orchestrator.adapters.storage.home import MARKS
 from workers.checkpoint.storage import local_path
 from workers.system.private_files import STRANGERS, is_open, is_own_folder, restrict_storage_folder
 
-FOLDERS = ("jobs", "bundles", MARKS)
+FOLDERS = ("jobs", "bundles", "uploads", MARKS)
 
 
 def close_storage(url: str) -> None:

@@ -17,6 +17,7 @@ from sqlalchemy import func, select, update
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import EVENTS, JOBS
+from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.bootstrap import at_work
 from orchestrator.core.actions import JobStep
 from orchestrator.jobs import retention
@@ -38,7 +39,8 @@ class Yard:
 
     def look(self, keep_days: float | None) -> None:
         control = self.server.control
-        Retention(control.service, control.store, control.bundles, SteadyClock(), lambda: self.leads, keep_days).once()
+        uploads = Uploads(control.roots.uploads)
+        Retention(control.service, control.store, control.bundles, uploads, SteadyClock(), lambda: self.leads, keep_days).once()
 
     def ended_job(self, days_ago: float, **spec: object) -> str:
         job_id = str(self.server.submit(**spec)["id"])

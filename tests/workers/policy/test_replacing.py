@@ -139,6 +139,14 @@ def test_a_broken_link_between_responding_nodes_names_both_and_blames_none() -> 
     assert (apart.stage, apart.incidents) == (Stage.REPLACING, (incident,))
 
 
+def test_changed_data_on_a_replacement_ends_the_job_but_on_an_idle_spare_does_not() -> None:
+    spare = AgentSeen(2, status(2, ready=False, problem="'a.txt' is gone", input_changed=True))
+    end = decide_group(trained(Stage.REPLACING, recovery=recovery()), look(status(0), GONE, others=(spare,)), NOW).group
+    assert (end.reason, "'a.txt' is gone" in end.message) == ("UserError", True)
+    idle = decide_group(trained(Stage.TRAINING), look(status(0, rank(0)), status(1, rank(1)), others=(spare,)), NOW)
+    assert (idle.group.stage, said(idle)) == (Stage.TRAINING, ["NodesChanging"])
+
+
 def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None:
     before = trained(Stage.REPLACING, recovery=recovery())
     decision = decide_group(before, look(status(0), GONE, others=(AgentSeen(2, status(2, ready=False, problem="no torch")),)), NOW)

@@ -38,11 +38,12 @@ class Node:
         self.folder, self.cache = folder, NodeCache(folder / "cache", 1 << 40)
         self.env = {"PATH": os.environ["PATH"], "HOME": str(folder), "PIP_CONFIG_FILE": os.devnull, "UV_HTTP_RETRIES": "0", **env}
         self.preparations: list[Preparation] = []
+        self.work = folder / "work"
         self.done: list[str] = []
 
     def preparation(self, given: GroupSpec, **secrets: str) -> Preparation:
         new: Preparation = Preparation(given, "n0", self.folder / "tmp", self.env, secrets, lambda: self.done.append(new.doing))
-        new.cache = self.cache
+        new.cache, new.work = self.cache, self.work
         self.preparations.append(new)
         return new
 

@@ -1,0 +1,93 @@
+"""Uploads: folders of data that arrive in parts, for the ``inputs`` of jobs."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated, Any
+
+from fastapi import APIRouter, Path, Request
+from pydantic import BaseModel
+
+from api.server import threads
+from api.server.answers.times import utc
+from api.server.body import chunks_of
+from api.server.context import Cursor, Limit, ServerContext
+from api.server.errors import ApiProblem, documented
+from api.server.pagination import Page, page_of
+from keepstep.client import answers
+from keepstep.client.upload_manifest import CHECKSUM, MAX_MANIFEST, PART_BYTES, SCHEME, UPLOAD_ID
+from orchestrator.adapters.storage.uploads import Upload
+from orchestrator.errors import Refused
+
+router = APIRouter(prefix="/uploads", tags=["uploads"], route_class=threads.Route)
+UploadId = Annotated[
+    str,
+    Path(
+        pattern=f"^{UPLOAD_ID}$",
+        description="A name of 1 to 40 letters, digits, _ and -, then a dash and the first 16 hex digits of the manifest's SHA-256.",
+    ),
+]
+Checksum = Annotated[str, Path(pattern=f"^{CHECKSUM}$", description="XXH3-128 of the part, 32 lowercase hex digits.")]
+BYTES: dict[str, Any] = {
+    "requestBody": {"required": True, "content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}
+}
+STORE_S = 240.0  # the client gives up after 300 s
+_PARTS, _STORAGE = threads.Threads("upload-parts"), threads.Threads("upload-lists")
+
+
+class PartOut(BaseModel):
+    """The part that was stored."""
+
+    checksum: str
+
+
+@router.put(
+    "/{upload_id}", summary="Begin, continue or finish an upload", responses=documented(409, 413, 422), openapi_extra=BYTES,
+    description=f'The body is the manifest, JSON of at most {MAX_MANIFEST >> 20} MiB: `{{"files": {{PATH: BYTES}}, "part_bytes": N, '
+    f'"parts": [CHECKSUM]}}`. The parts are all files end to end, cut every N bytes; N is at most {PART_BYTES}. Send the `missing` parts, '
+    "then repeat this request. The upload is complete when none is missing.",
+)  # fmt: skip
+async def announce_upload(here: ServerContext, request: Request, upload_id: UploadId) -> answers.UploadProgress:
+    upload, missing = await _STORAGE.within(STORE_S, partial(here.uploads.announce, upload_id, await _body(request, MAX_MANIFEST)))
+    return {"upload": _answer(upload), "missing": missing}
+
+
+@router.put(
+    "/{upload_id}/parts/{checksum}", summary="Send a part of an upload", responses=documented(404, 409, 413, 422), openapi_extra=BYTES
+)
+async def put_part(here: ServerContext, request: Request, upload_id: UploadId, checksum: Checksum) -> PartOut:
+    """Stores the body if it has this checksum. Idempotent."""
+    await _PARTS.within(STORE_S, partial(here.uploads.put_part, upload_id, checksum, await _body(request, PART_BYTES)))
+    return PartOut(checksum=checksum)
+
+
+@router.get("", summary="List uploads")
+async def uploads(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Upload]:
+    """Newest first."""
+    found, following = page_of(await _STORAGE.ask(here.uploads.all), limit, cursor)
+    return Page[answers.Upload](items=[_answer(upload) for upload in found], next_cursor=following)
+
+
+@router.delete("/{upload_id}", summary="Delete an upload", status_code=204, responses=documented(404, 409, 422))
+async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
+    """Returns 409 while an active job has it as an input."""
+    await _STORAGE.ask(here.uploads.get, upload_id)
+    if users := await _STORAGE.run(here.queries.reading_upload, upload_id):
+        raise Refused("input_in_use", f"upload {upload_id} is an input of {', '.join(users)}; try again when {users[0]} has ended")
+    await _STORAGE.within(STORE_S, partial(here.uploads.remove, upload_id))
+
+
+async def _body(request: Request, limit: int) -> bytes:
+    body = bytearray()
+    async for chunk in chunks_of(request):
+        body += chunk
+        if len(body) > limit:
+            raise ApiProblem(413, "body_too_large", f"this body may have {limit} bytes")
+    return bytes(body)
+
+
+def _answer(upload: Upload) -> answers.Upload:
+    return answers.Upload(
+        id=upload.id, input=SCHEME + upload.id, complete=upload.complete, files=upload.files, bytes=upload.bytes,
+        updated_at=utc(upload.updated_at),
+    )  # fmt: skip

@@ -1,0 +1,28 @@
+"""Lists all files below a folder as a program that reads them would find them: through links."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+
+def walk(top: Path) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the relative path and the status of each regular file. If ``top`` is a file, yield its name. Raises OSError."""
+    if top.is_file():
+        yield top.name, top.stat()
+    else:
+        yield from _below(str(top), "", frozenset())
+
+
+def _below(folder: str, prefix: str, above: frozenset[tuple[int, int]]) -> Iterator[tuple[str, os.stat_result]]:
+    info = os.stat(folder)
+    if (identity := (info.st_dev, info.st_ino)) in above:  # a link leads back up
+        return
+    with os.scandir(folder) as listed:
+        entries = sorted(listed, key=lambda entry: entry.name)
+    for entry in entries:
+        if entry.is_dir():
+            yield from _below(entry.path, f"{prefix}{entry.name}/", above | {identity})
+        elif entry.is_file():
+            yield prefix + entry.name, entry.stat()

@@ -1,0 +1,99 @@
+"""Uploads in storage: ``<root>/<id>/`` has the manifest, the parts, and a summary that says whether all parts are there.
+
+A part under its final name is whole and verified. All state is in storage, so any server can continue any upload.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from dataclasses import asdict, dataclass
+
+from keepstep.client.upload_manifest import MANIFEST, PARTS, UPLOAD_ID, Manifest, belongs_to, checksum
+from orchestrator.errors import NotFound, Refused
+from workers.checkpoint.storage import LocalFolder, RemoteFolder, StorageFull, open_folder, read_small
+
+SUMMARY = "summary.json"
+
+
+@dataclass(frozen=True)
+class Upload:
+    """``updated_at``: Unix seconds. The defaults describe the remains of an upload whose deletion was interrupted."""
+
+    id: str
+    complete: bool = False
+    files: int = 0
+    bytes: int = 0
+    updated_at: float = 0.0
+
+
+class Uploads:
+    """Methods raise OSError. Ids must match UPLOAD_ID."""
+
+    def __init__(self, root: str) -> None:
+        self._root = root
+
+    def _folder(self, upload_id: str) -> LocalFolder | RemoteFolder:
+        return open_folder(self._root).child(upload_id)
+
+    def announce(self, upload_id: str, data: bytes) -> tuple[Upload, list[str]]:
+        """Begin, continue or finish the upload with this manifest. Return it and the parts that it lacks. Raises Refused."""
+        try:
+            manifest = Manifest.parse(data)
+            if not belongs_to(upload_id, data):
+                raise ValueError("the id must end with the first 16 hex digits of its SHA-256; send it again")
+        except ValueError as error:
+            raise Refused("bad_upload", str(error), "manifest") from error
+        folder = self._folder(upload_id)
+        stored = {file.name for file in folder.child(PARTS).files()}
+        missing = [part for part in dict.fromkeys(manifest.parts) if part not in stored]
+        if not missing:
+            _write(folder, MANIFEST, data)
+            for leftover in stored.difference(manifest.parts):  # of a server that was killed while it wrote
+                folder.child(PARTS).remove(leftover)
+        upload = Upload(upload_id, not missing, len(manifest.files), manifest.size, time.time())
+        _write(folder, SUMMARY, json.dumps(asdict(upload)).encode())
+        return upload, missing
+
+    def put_part(self, upload_id: str, name: str, data: bytes) -> None:
+        """Verify and store a part. Raises NotFound, Refused."""
+        if (found := checksum(data)) != name:
+            raise Refused("bad_upload", f"the data that arrived has the checksum {found}; send it again", "checksum")
+        if not self.get(upload_id).complete:
+            _write(self._folder(upload_id).child(PARTS), name, data)
+
+    def get(self, upload_id: str) -> Upload:
+        """Raises NotFound ``upload_not_found``."""
+        if (found := self._find(upload_id)) is None:
+            raise NotFound("upload_not_found", f"there is no upload {upload_id}; `keepstep upload --list` shows them")
+        return found
+
+    def _find(self, upload_id: str) -> Upload | None:
+        try:
+            return Upload(**json.loads(read_small(self._folder(upload_id), SUMMARY)))
+        except FileNotFoundError:
+            return Upload(upload_id) if self._folder(upload_id).exists() else None
+
+    def all(self) -> list[Upload]:
+        """Return all uploads, newest first."""
+        found = (self._find(name) for name in open_folder(self._root).folders() if re.fullmatch(UPLOAD_ID, name))
+        return sorted(filter(None, found), key=lambda upload: -upload.updated_at)
+
+    def remove(self, upload_id: str) -> None:
+        folder = self._folder(upload_id)
+        folder.remove(SUMMARY)  # first, so that no job can start on the rest
+        folder.remove_all()
+
+    def remove_incomplete(self, moment: float) -> None:
+        """Remove incomplete uploads that no client has continued since ``moment`` (Unix seconds)."""
+        for upload in self.all():
+            if not upload.complete and upload.updated_at < moment:
+                self.remove(upload.id)
+
+
+def _write(folder: LocalFolder | RemoteFolder, name: str, data: bytes) -> None:
+    try:
+        folder.write(name, [data])
+    except StorageFull as error:
+        raise Refused("storage_full", "the server's storage is full; free some space, then upload again to continue") from error

@@ -1,0 +1,230 @@
+"""Nodes get inputs from real folders and a real S3 server. Each test is a way in which a job could train on the wrong data."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import resource
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import fsspec
+import pytest
+import xxhash
+
+from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
+from tests.workers.local_agents import led, led_spec
+from tests.workers.preparation.nodes import Node, job
+from workers.contract.group_spec import GroupSpec, InputSpec
+from workers.contract.messages import FailureClass
+from workers.preparation import inputs
+from workers.preparation.context import CannotPrepare, ChangedInput, UnusableJob
+from workers.preparation.node import prepare_node
+
+FILES = {"a.txt": b"first", "empty": b"", "deep/er/b [1]*.bin": bytes(range(256)) * 999}
+
+
+@pytest.fixture
+def new_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], Node]]:
+    monkeypatch.setattr(inputs, "LINKS", tmp_path / "links")
+    nodes: list[Node] = []
+
+    def make() -> Node:
+        nodes.append(Node(tmp_path / f"node-{len(nodes)}"))
+        return nodes[-1]
+
+    yield make
+    for node in nodes:
+        node.close()
+
+
+@pytest.fixture
+def bucket(s3_url: str) -> str:  # noqa: F811
+    return fill("s3://bucket/data")
+
+
+@pytest.fixture(params=["disk", "bucket"])
+def place(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    return str(request.getfixturevalue("bucket")) if request.param == "bucket" else fill(str(tmp_path / "data"))
+
+
+def fill(url: str, files: dict[str, bytes] = FILES) -> str:
+    filesystem, top = fsspec.url_to_fs(url)
+    for path, data in files.items():
+        filesystem.makedirs(f"{top}/{path}".rpartition("/")[0], exist_ok=True)
+        filesystem.pipe_file(f"{top}/{path}", data)
+    return url
+
+
+def reading(folder: Path, url: str, kind: Any = "place", **changes: Any) -> GroupSpec:
+    return job(folder, changes={"inputs": (InputSpec("data", url, kind),), **changes})
+
+
+def seen(node: Node) -> dict[str, bytes]:
+    top = node.work / "inputs/data"
+    return {str(file.relative_to(top)): file.read_bytes() for file in top.rglob("*") if file.is_file()}
+
+
+def copies(node: Node) -> int:
+    return sum(doing.startswith("copying inputs/data: 0.0 MiB of") for doing in node.done)
+
+
+def test_jobs_that_start_together_share_one_read_only_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    fill(bucket, {"other/x": b"x"})
+    fill("s3://bucket/data2", {"neighbor": b"x"})
+    fsspec.filesystem("s3").call_s3("put_object", Bucket="bucket", Key="data/deep/", Body=b"")  # as consoles mark a folder
+    node = new_node()
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(node.prepare, [reading(tmp_path, bucket) for _ in range(3)]))
+    assert (seen(node), copies(node)) == (FILES | {"other/x": b"x"}, 1)
+    copy = (node.work / "inputs/data").resolve()
+    assert not [path for path in (copy, *copy.rglob("*")) if path.stat().st_mode & 0o222]
+
+    (copy / "a.txt").chmod(0o600)
+    (copy / "a.txt").write_bytes(b"worse")
+    node.prepare(reading(tmp_path, bucket))
+    assert (seen(node)["a.txt"], copies(node)) == (b"first", 2)
+
+
+def test_a_shared_working_directory_leads_each_node_to_its_own_cache(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    given, first, second = reading(tmp_path, bucket), new_node(), new_node()
+    second.work = first.work
+    first.prepare(given)
+    target = (first.work / "inputs/data").readlink()
+    shutil.rmtree(inputs.LINKS)  # another machine
+    second.prepare(given, is_first=False)
+    assert (first.work / "inputs/data").readlink() == target
+    assert target.resolve().is_relative_to(second.cache.root)
+
+
+def test_a_path_is_used_in_place_and_through_its_links(new_node: Callable[[], Node], tmp_path: Path) -> None:
+    data, node = Path(fill(str(tmp_path / "data"))), new_node()
+    (data / "linked").symlink_to(fill(str(tmp_path / "elsewhere"), {"c": b"c"}))
+    (data / "deep/loop").symlink_to(data)
+    node.prepare(given := reading(tmp_path, str(data)))
+    assert (node.work / "inputs/data").resolve() == data
+    assert not node.cache.root.exists()
+    (tmp_path / "elsewhere/c").write_text("more")
+    with pytest.raises(ChangedInput, match=r"'linked/c' has 4 bytes instead of 1\. "):
+        node.prepare(given)
+
+
+def test_a_single_file_appears_in_a_folder(place: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    (node := new_node()).prepare(reading(tmp_path, f"{place}/a.txt"))
+    assert seen(node) == {"a.txt": b"first"}
+
+
+def test_a_job_does_not_resume_on_other_data_but_its_retry_does(place: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    (node := new_node()).prepare(given := reading(tmp_path, place))
+    later = replace(given, attempt=2, first_generation=3)
+    new_node().prepare(later)
+    fill(place, {"a.txt": b"other"})  # the same size
+    if "://" not in place:
+        os.utime(f"{place}/a.txt", (1, 1))
+    for one in (node, new_node()):
+        with pytest.raises(ChangedInput, match=r"inputs\.data: .* 'a\.txt' has the version .* `keepstep retry`"):
+            one.prepare(later)
+    fill(place, {"0": b"new"})
+    node.prepare(reading(tmp_path, place, parent_url=given.storage_url))
+    assert seen(node) == FILES | {"a.txt": b"other", "0": b"new"}
+    assert "'0' is new, and 1 more file differs. This retry uses the new data" in node.preparations[-1].changed_inputs["data"]
+
+
+def test_data_that_changes_during_the_copy_is_never_cached(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    preparation = (node := new_node()).preparation(reading(tmp_path, bucket))
+    preparation._changed = lambda: preparation.doing.startswith("copying") and fill(bucket, {"a.txt": b"other"})
+    with pytest.raises(ChangedInput, match=r"'a\.txt'"):
+        prepare_node(preparation, True)
+    assert not list(node.cache.root.glob("*.complete"))
+
+
+def test_a_failed_write_leaves_no_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    node, given, limits = new_node(), reading(tmp_path, bucket), resource.getrlimit(resource.RLIMIT_FSIZE)
+    preparation = node.preparation(given)
+    preparation._changed = lambda: preparation.doing.startswith("copying") and resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, -1))
+    try:
+        with pytest.raises(CannotPrepare, match=r"inputs\.data: .* too large"):
+            prepare_node(preparation, True)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert not [path for path in node.cache.root.iterdir() if path.is_dir()]
+    node.prepare(given)
+    assert seen(node) == FILES
+
+
+KILLED = """
+import os, pathlib, sys
+from tests.workers.preparation.nodes import Node, job
+from workers.contract.group_spec import InputSpec
+from workers.preparation.node import prepare_node
+folder = pathlib.Path(sys.argv[1])
+preparation = Node(folder).preparation(job(folder, changes={"inputs": (InputSpec("data", sys.argv[2]),)}))
+preparation._changed = lambda: preparation.doing.startswith("copying") and os.kill(os.getpid(), 9)
+prepare_node(preparation, True)
+"""
+
+
+def test_the_copy_of_a_killed_agent_is_made_again(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    node = new_node()
+    assert subprocess.run([sys.executable, "-c", KILLED, node.folder, bucket], cwd=Path(__file__).parents[3]).returncode == -9
+    assert list(node.cache.root.rglob("a.txt"))
+    node.prepare(reading(tmp_path, bucket))
+    assert (seen(node), len(list(node.cache.root.rglob("a.txt")))) == (FILES, 1)
+
+
+def test_an_object_cannot_leave_the_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    fsspec.filesystem("s3").call_s3("put_object", Bucket="bucket", Key="data/x/../../../../out", Body=b"x")
+    with pytest.raises(UnusableJob, match="cannot be the name of a file"):
+        new_node().prepare(reading(tmp_path, bucket))
+
+
+def test_an_output_is_checked_against_its_manifest(place: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    files = [{"path": path, "bytes": len(data), "xxh3": xxhash.xxh3_64_hexdigest(data)} for path, data in FILES.items()]
+    fill(place.rpartition("/")[0], {"data.json": json.dumps({"files": files}).encode()})
+    (node := new_node()).prepare(reading(tmp_path, place, "output"))
+    assert seen(node) == FILES
+    fill(place, {"a.txt": b"other"})
+    with pytest.raises(UnusableJob, match=r"'a\.txt' in .* differs from what its job stored"):
+        new_node().prepare(reading(tmp_path, place, "output"))
+
+
+def test_a_missing_path_is_the_users_error_unless_another_node_has_seen_it(new_node: Callable[[], Node], tmp_path: Path) -> None:
+    given = reading(tmp_path, str(tmp_path / "data"))
+    with pytest.raises(UnusableJob, match=r"inputs\.data: .* does not exist"):
+        new_node().prepare(given)
+    fill(str(tmp_path / "data"))
+    new_node().prepare(given)
+    shutil.rmtree(tmp_path / "data")
+    with pytest.raises(CannotPrepare, match="mount it") as raised:
+        new_node().prepare(given)
+    assert not isinstance(raised.value, UnusableJob)
+
+
+def test_an_input_never_replaces_the_jobs_own_files(new_node: Callable[[], Node], tmp_path: Path) -> None:
+    fill(str((node := new_node()).work / "inputs/data"), {"mine": b"x"})
+    with pytest.raises(UnusableJob, match="the job's code has its own inputs/data"):
+        node.prepare(reading(tmp_path, fill(str(tmp_path / "data"))))
+
+
+def test_an_agent_reports_changed_data(tmp_path: Path) -> None:
+    fields = {"inputs": (InputSpec("data", fill(str(tmp_path / "data"))),)}
+
+    async def status(given: GroupSpec) -> Any:
+        async with led(given) as group:
+            await group.until(lambda: group.agents[0].ranks.ready or group.agents[0].problem, look=False)
+            return group.agents[0].status()
+
+    assert asyncio.run(status(led_spec(tmp_path / "job", **fields))).ready
+    assert (tmp_path / "job/work/inputs/data/a.txt").read_bytes() == b"first"
+    (tmp_path / "data/empty").unlink()
+    refused = asyncio.run(status(led_spec(tmp_path / "job", **fields)))
+    assert (refused.problem_kind, refused.input_changed, "'empty' is gone" in refused.problem) == (FailureClass.USER, True, True)
+    retry = asyncio.run(status(led_spec(tmp_path / "retry", parent_url=str(tmp_path / "job"), **fields)))
+    assert [reason for _, reason, text in retry.notes if "'empty' is gone" in text] == ["SettingsChanged"]
