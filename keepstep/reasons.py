@@ -111,7 +111,7 @@ class EventReason(StrEnum):
     ENDING = "Ending"  # how KeepStep ended the ranks, and which of them did not save
     STRANGER_CONNECTED = "StrangerConnected"  # another user or machine connected to a port of the ranks
     STORE_UNPROTECTED = "StoreUnprotected"  # the kernel cannot keep other users of the node away from the rendezvous store
-    RECORD_INCOMPLETE = "RecordIncomplete"  # output, values of curves or events were left out
+    RECORD_INCOMPLETE = "RecordIncomplete"  # output, files, values of curves or events were left out, or may be incomplete
 
 
 class Affects(Enum):

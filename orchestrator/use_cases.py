@@ -13,6 +13,7 @@ from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.core.group_spec import Roots, storage_url
 from orchestrator.core.model import Job
 from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.files import JobFiles
 from orchestrator.jobs.live import Live
 from orchestrator.jobs.metric_history import MetricHistory
 from orchestrator.jobs.profiles import Profiles
@@ -63,6 +64,9 @@ class UseCases:
 
     def metrics_of(self, job: Job) -> MetricHistory:
         return MetricHistory(self.folder_of(job))
+
+    def files_of(self, job: Job) -> JobFiles:
+        return JobFiles(job.id, self.folder_of(job), job.spec.outputs)
 
     def logs_of(self, job: Job) -> LogStore:
         return LogStore(self.folder_of(job))

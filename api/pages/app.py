@@ -5,10 +5,11 @@ from __future__ import annotations
 from fastapi import APIRouter, Depends, FastAPI
 
 from api.pages import assets, error_pages, forms, polling, rendering, time_zone
-from api.pages.routes import job, job_actions, job_list, log, login, nodes, submit
+from api.pages.routes import files, job, job_actions, job_list, log, login, nodes, submit
 
 ROUTERS: tuple[APIRouter, ...] = (
     job.router,
+    files.router,
     login.router,
     job_list.router,
     nodes.router,

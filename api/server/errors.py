@@ -28,7 +28,8 @@ RETRY_AFTER_S = 2
 NAMED = 20  # bad fields in a sentence
 TITLES = {
     400: "Bad request", 401: "Not authenticated", 403: "Forbidden", 404: "Not found", 405: "Method not allowed", 408: "Request timeout",
-    409: "Conflict", 413: "Content too large", 422: "Invalid input", 500: "Internal error", 503: "Not available now",
+    409: "Conflict", 413: "Content too large", 416: "Range not satisfiable", 422: "Invalid input",
+    500: "Internal error", 503: "Not available now",
 }  # fmt: skip
 CODES = {401: "not_authenticated", 404: "no_such_route", 405: "method_not_allowed"}
 

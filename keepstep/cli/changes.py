@@ -22,7 +22,7 @@ NUMBER = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+")  # PyYAML reads such a numb
 TEXT_FIELDS: dict[str, type] = {
     **dict.fromkeys(("name", "working_dir", "bundle", "start_from.job", "start_from.path", "checkpoint.storage", "runtime.python"), str),
     **dict.fromkeys(("command", "success.files", "trial.pauses", "resources.gpu_type", "runtime.packages", "runtime.setup"), list),
-    **dict.fromkeys(("left_out", "env", "secrets", "labels", "inputs", "resources.node_labels"), dict),
+    **dict.fromkeys(("left_out", "env", "secrets", "labels", "inputs", "outputs", "resources.node_labels"), dict),
 }
 QUOTED = re.compile(r"""(["']).*\1""", re.DOTALL)
 

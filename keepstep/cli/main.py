@@ -14,7 +14,23 @@ from typing import Annotated
 import typer
 
 from keepstep.cli import terminal
-from keepstep.cli.commands import browser, checkpoints, costs, jobs, live, metrics, nodes, profiles, run, show, study, top, uploads, watch
+from keepstep.cli.commands import (
+    browser,
+    checkpoints,
+    costs,
+    files,
+    jobs,
+    live,
+    metrics,
+    nodes,
+    profiles,
+    run,
+    show,
+    study,
+    top,
+    uploads,
+    watch,
+)
 from keepstep.cli.sections import SectionedGroup
 from keepstep.client.errors import BadInput, ClientError, StillRunning
 
@@ -32,7 +48,7 @@ app = typer.Typer(
 COMMANDS: list[Callable[..., None]] = [
     jobs.submit, jobs.plan, jobs.ls, jobs.get, costs.ledger, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile,
     watch.incidents, checkpoints.checkpoints, watch.attempts, watch.ranks, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,
-    jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top, run.run, live.stacks, uploads.upload,
+    jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top, run.run, live.stacks, uploads.upload, files.files, files.download,
 ]  # fmt: skip
 SERVER_COMMANDS = ("up", "down", "api", "reconciler", "head", "worker", "doctor", "record", "demo", "db")
 for command in COMMANDS:

@@ -11,7 +11,7 @@ SECTIONS = {
     "Look inside a job": (
         "get", "logs", "events", "metrics", "incidents", "checkpoints", "attempts", "ranks", "ledger", "profile", "stacks", "exec", "drill",
     ),
-    "Data and results": ("upload",),
+    "Data and results": ("upload", "files", "download"),
     "Nodes": ("nodes", "node", "top", "head", "worker", "record"),
     "Server": ("up", "down", "demo", "doctor", "api", "reconciler", "db"),
 }  # fmt: skip

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from keepstep.client.errors import ApiError, BadInput, ClientError, ServerDown, SettingsError, StillRunning
+from keepstep.client.errors import ApiError, BadInput, ClientError, DownloadDamaged, ServerDown, SettingsError, StillRunning
 
 if TYPE_CHECKING:
     from keepstep.client.client import Client
     from keepstep.client.transport import StreamEvent
 
-__all__ = ["ApiError", "BadInput", "Client", "ClientError", "ServerDown", "SettingsError", "StillRunning", "StreamEvent"]
+__all__ = ["ApiError", "BadInput", "Client", "ClientError", "DownloadDamaged", "ServerDown", "SettingsError", "StillRunning", "StreamEvent"]
 
 
 def __getattr__(name: str) -> Any:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
         Checkpoint,
         Drill,
         Event,
+        File,
         Incident,
         IncidentCost,
         Job,
@@ -95,7 +96,7 @@ class Client(NodeClient, UploadClient):
         """Run an ended job again, as a new job that starts from its newest checkpoint. While that one is active, the same call returns it.
 
         ``step``: the checkpoint to start from. ``changes``: new values for the spec by dotted name, such as ``{"env.LR": "1e-4"}``; None
-        removes an entry of env, secrets, labels or inputs. ``command``: the new command. ``working_dir``: a folder with changed code.
+        removes an entry of env, secrets, labels, inputs or outputs. ``command``: the new command. ``working_dir``: a folder with changed code.
         Raises BadInput.
         """
         changed = dict(changes or {})
@@ -392,6 +393,25 @@ class Client(NodeClient, UploadClient):
             page = self._server.get("/usage", limit=min(left, PAGE), cursor=report["next_cursor"], **query)
             report = page | {"items": report["items"] + page["items"]}
         return cast("UsageReport", report)
+
+    # Files
+
+    def files(self, job: str, path: str = "") -> Sequence[File]:
+        """Return a job's outputs and the files that it has saved, sorted by path. ``path``: only this file or folder."""
+        return [*self._server.every(_path(job, "files"), path=path, limit=5000)]
+
+    def download(
+        self, job: str, what: str | None, folder: Path | str, progress: Callable[[int, int], object] = lambda done, total: None
+    ) -> dict[Path, File]:
+        """Download and verify files into ``folder``, and return them by their new path. ``what``: the name of an output, a path from
+        ``files``, or None for all outputs. Call it again to continue after an interruption. ``progress`` gets bytes."""
+        from keepstep.client.downloading import Download, choose
+
+        found = self.get(job)
+        chosen = choose(found["id"], what, [*found["spec"].get("outputs", ())], lambda top: self.files(found["id"], top))
+        total = sum(file["bytes"] for file in chosen.values())
+        download = Download(lambda: self._server, _path(found["id"], "files"), lambda done: progress(done, total))
+        return {Path(folder, path): download.fetch(file, Path(folder, path)) for path, file in chosen.items()}
 
     # Profiles
 

@@ -60,6 +60,12 @@ class ServerDown(ClientError):
         self.after_s = after_s
 
 
+class DownloadDamaged(ClientError):
+    """A downloaded file did not match its checksum, and was removed."""
+
+    _STATUS, _TITLE, _CODE = 409, "Conflict", "files_damaged"
+
+
 class StillRunning(ClientError, TimeoutError):
     """``Client.wait`` reached its timeout. ``job`` is the job as last seen."""
 

@@ -64,8 +64,11 @@ class Transport:
     def close(self) -> None:
         self._http.close()
 
-    def get(self, path: str, **params: Any) -> Any:
+    def get(self, path: str, /, **params: Any) -> Any:
         return _json(self._send("GET", path, params=_given(params)))
+
+    def get_within(self, route: str, timeout: httpx.Timeout, **params: Any) -> Any:
+        return _json(self._send("GET", route, params=params, timeout=timeout))
 
     def post(self, path: str, body: dict[str, Any] | None = None, key: str | None = None, idempotent: bool = False, **options: Any) -> Any:
         """``key``: the Idempotency-Key; without one the call is repeated only where it is ``idempotent`` by itself."""
@@ -90,7 +93,7 @@ class Transport:
     def delete(self, path: str, timeout: float = 300.0) -> None:
         self._send("DELETE", path, tries=1, timeout=timeout)
 
-    def every(self, path: str, **params: Any) -> Iterator[Any]:
+    def every(self, path: str, /, **params: Any) -> Iterator[Any]:
         """All items of a list, page by page."""
         cursor = None
         while True:
@@ -128,6 +131,14 @@ class Transport:
         with self._stream(path, timeout=PATIENT) as response:
             for chunk in response.iter_bytes():
                 into.write(chunk)
+
+    def byte_range(self, route: str, start: int, end: int, **params: Any) -> Iterator[bytes]:
+        """Yield the bytes from ``start`` up to ``end``. Raises ServerDown where they break off."""
+        with self._stream(route, params=params, headers={"Range": f"bytes={start}-{end - 1}"}) as response:
+            skip = 0 if response.status_code == 206 else start  # a proxy may have dropped the header
+            for chunk in response.iter_bytes():
+                yield chunk[skip:]
+                skip = max(0, skip - len(chunk))
 
     def follow(self, path: str, since: str | None, **params: Any) -> Iterator[StreamEvent]:
         """Events of a log or of a history from behind ``since`` on. Raises ServerDown when the stream breaks before its end."""

@@ -21,4 +21,5 @@ def trial_spec(spec: Mapping[str, Any], variant: str, **trial: Any) -> dict[str,
         "checkpoint": {"every_steps": None, "snapshot_every_steps": 1 if trial.get("fingerprints") else "auto"},
         "restart": {**restart, "stop_on_nan": False, "max_infrastructure": max(restart.get("max_infrastructure", 0), RESTARTS)},
         "success": {},
+        "outputs": {},
     }

@@ -71,6 +71,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         restart=_section(RestartPolicy, spec.restart),
         timeouts=_section(Timeouts, spec.timeouts),
         success=_section(Success, spec.success),
+        outputs=dict(spec.outputs),
         trial=_trial(spec, first_step),
         first_generation=attempt.first_generation,
         prior_failures=job.failures,

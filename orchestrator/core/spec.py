@@ -14,6 +14,7 @@ from pydantic import Field, SecretStr, StringConstraints, ValidationInfo, field_
 from keepstep.client.exposed_secrets import exposed
 from keepstep.frameworks.registry import FRAMEWORKS, one_of, strategy_of
 from orchestrator.core.spec_inputs import InputName, Source
+from orchestrator.core.spec_outputs import OutputName, OutputPath
 from orchestrator.core.spec_runtime import Runtime
 from orchestrator.core.spec_sections import Checkpoint, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
 from orchestrator.core.spec_values import STORED, Command, EnvName, EnvValue, LabelName, LabelValue, Secret, Visible, refuse
@@ -96,6 +97,11 @@ class JobSpec(Section):
     restart: Restart = Field(default_factory=Restart, description="Restart budgets.")
     timeouts: Timeouts = Field(default_factory=Timeouts, description="Time limits.")
     success: Success = Field(default_factory=Success, description="Conditions for success, besides exit code 0 of every rank.")
+    outputs: dict[OutputName, OutputPath] = Field(
+        default_factory=dict, max_length=100,
+        description="Results that are stored before the job succeeds, such as {model: out/model}: at most 100 names of 1 to 63 letters,"
+        " digits, _ and -, each with a file or folder inside the working directory. A missing one is the error `Incomplete`.",
+    )  # fmt: skip
     trial: Trial | None = Field(default=None, description="{steps, ...}: run only the first steps, for a study; null: run the whole job.")
     priority: int = Field(default=50, ge=0, le=100, description="0 to 100; higher starts first. Running jobs are not interrupted.")
     labels: dict[LabelName, LabelValue] = Field(

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from orchestrator.core.spec import JobSpec, dump
 from orchestrator.core.spec_errors import FieldError, InvalidSpec, problems, section_of
 
-ENTRIES = frozenset({"env", "secrets", "labels", "inputs"})
+ENTRIES = frozenset({"env", "secrets", "labels", "inputs", "outputs"})
 BELONGS_TO = {"strategy": "framework", "left_out": "bundle"}  # reset the first field if only the second one changes
 TWICE = "is changed twice; give one value"
 NOT_OF_A_RETRY = "a retry always starts from a checkpoint of its own job; choose it with `step`, or submit a new job"
@@ -28,7 +28,7 @@ def path(name: str) -> tuple[str, ...]:
 def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
     """Return ``spec`` with new values by dotted name. Raises InvalidSpec.
 
-    A mapping changes only the entries that it names. Null removes an entry of env, secrets, labels or inputs.
+    A mapping changes only the entries that it names. Null removes an entry of env, secrets, labels, inputs or outputs.
     """
     whole = dump(spec)
     if spec.roles is not None:

@@ -20,7 +20,7 @@ from keepstep.snapshot.format import NodeShare
 from keepstep.snapshot.slots import discard_newer, unpin
 from workers.agent.supervisor import Supervisor
 from workers.checkpoint.catalog import staged_name
-from workers.contract.agent_messages import AgentStatus, Fetch, LaunchOrder, Offer, RestoreTestResult
+from workers.contract.agent_messages import AgentStatus, Fetch, LaunchOrder, Offer, OutputsResult, RestoreTestResult
 from workers.contract.execs import ExecInput, ExecOrder, ExecOutput
 from workers.contract.profiles import Profile
 from workers.evidence.stacks import describe_ranks
@@ -30,6 +30,7 @@ from workers.policy.group import SavedGroup
 from workers.system.background import in_thread
 
 HEARTBEAT_S = 0.5  # a poll answers after this time even if nothing has changed
+FILES_WAIT_S = 20.0  # a launch waits this long for the job's files; then the coordinator repeats it
 
 
 class Agent(Supervisor):
@@ -82,10 +83,14 @@ class Agent(Supervisor):
         self.leader.accept(term)
         self.keeper.update(state)
         await self.peer_transfer.end_fetch()
-        async with self._order:
-            if order.generation > max(self.ranks.generation, self.fenced) and self.ranks.ready:
-                self._launch(order)
+        if self._may_launch(order) and await self.files.arrived(order.generation, FILES_WAIT_S):
+            async with self._order:
+                if self._may_launch(order):
+                    self._launch(order)
         return self.status()
+
+    def _may_launch(self, order: LaunchOrder) -> bool:
+        return order.generation > max(self.ranks.generation, self.fenced) and self.ranks.ready
 
     def _launch(self, order: LaunchOrder) -> None:
         if self.survey.generation < self.ranks.generation or self.ranks.living:
@@ -207,6 +212,17 @@ class Agent(Supervisor):
         """Test whether this node's ranks could restore a checkpoint. Returns None if the test was cut short."""
         self.leader.accept(term)
         return await self.ranks.restore_tester.run(url, step, self.ranks.numbers, self.spec.world_size)
+
+    async def share_files(self, term: int, generation: int) -> OutputsResult:
+        self.leader.accept(term)
+        return await self.files.share(generation) if self._has_run(generation) else OutputsResult(generation, "an agent was replaced")
+
+    async def store_outputs(self, term: int, generation: int) -> OutputsResult:
+        self.leader.accept(term)
+        return await self.files.store(generation) if self._has_run(generation) else OutputsResult(generation, "an agent was replaced")
+
+    def _has_run(self, generation: int) -> bool:
+        return self.ranks.generation == generation > self.fenced
 
     async def unpin(self, term: int, step: int) -> None:
         self.leader.accept(term)

@@ -42,6 +42,7 @@ from workers.contract.messages import RankReport, RankState
 from workers.contract.secrets import Secrets
 from workers.evidence.stacks import Evidence
 from workers.logs.capture import LogPump, log_name
+from workers.logs.remote import RemoteLogs
 from workers.preparation.runtime import NODE_RUNTIME
 from workers.system.processes import end_group
 
@@ -79,7 +80,10 @@ class Ranks:
         self.variables: dict[int, dict[str, str]] = {}  # that each rank got at its newest start, in addition to the launcher's
         self._secrets = secrets
         self.mask = Mask(secrets.values.values(), [spec.env[name] for name in exposed(spec.env)])
-        self._log_pump = LogPump(lambda rank, text: self.notes.append((rank, EventReason.RECORD_INCOMPLETE, text)), self.mask)
+        self.remote_logs = None if local_path(spec.storage_url) else RemoteLogs(spec.storage_url, logs)
+        self._log_pump = LogPump(
+            lambda rank, text: self.notes.append((rank, EventReason.RECORD_INCOMPLETE, text)), self.mask, self.remote_logs
+        )
         self._link = LauncherLink(self._on_report, self._on_launcher_exit)
         self.runtime = NODE_RUNTIME
         self.warm: WarmLauncher | None = None  # None: launchers start cold

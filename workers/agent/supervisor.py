@@ -25,6 +25,7 @@ from keepstep.reasons import EventReason
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.execs import Execs
 from workers.agent.inbox import Inbox
+from workers.agent.job_files import JobFiles
 from workers.agent.leader import Leader
 from workers.agent.links import PROBE_S, Links
 from workers.agent.network_interface import addresses_of, interface_of
@@ -32,7 +33,7 @@ from workers.agent.peer_transfer import PeerTransfer
 from workers.agent.peers import PeerAgent
 from workers.agent.profiling import Profiling
 from workers.agent.rank_environment import node_environment
-from workers.agent.ranks import Ranks
+from workers.agent.ranks import LOG_FLUSH_S, Ranks
 from workers.agent.ray_settings import copy_parent_settings
 from workers.agent.share_writer import ShareWriter
 from workers.agent.snapshot_survey import SnapshotSurvey
@@ -107,6 +108,7 @@ class Supervisor:
         self.recorder.start()
         self.profiling = Profiling(self.ranks)
         self.execs = Execs(self.ranks)
+        self.files = JobFiles(self.ranks, self._changed)
         self.inbox = Inbox(address) if spec.resources.nodes > 1 else None
         self.links = Links(spec.timeouts.network_s)
         self._severed: Link | None = None  # the broken link for which we ended this generation
@@ -259,6 +261,7 @@ class Supervisor:
             idle=self.ranks.idle(),
             quiet=self.ranks.quiet(),
             missing_files=self._missing,
+            copying=self.files.copying,
             stacks_of=self.ranks.evidence.asked_at,
             stacks=self.ranks.evidence.stacks,
             notes=tuple(self.ranks.notes),
@@ -295,9 +298,12 @@ class Supervisor:
                 self.stuck = await self.ranks.stop(generation)
                 if self.ranks.all_succeeded and self.recorder.check.pending:  # the job ends, so later warnings would reach no user
                     await asyncio.to_thread(self.recorder.finish_check)
+                self.files.stopped(generation)  # before the survey, which makes this node count as stopped
                 if not self.stuck:
                     await self._survey()
                 self._changed()
+            elif self.ranks.generation <= generation:  # an earlier agent may have left files
+                self.files.stopped(generation)
 
     async def _survey(self) -> None:
         generation, saving = self.ranks.generation, self.shares.progress
@@ -316,7 +322,9 @@ class Supervisor:
         left = self.ranks.close()
         self.preparation.close()
         self.recorder.close()
+        self.files.close()
         await asyncio.to_thread(remove_folders, f"{self.spec.key}.{self.index}")  # first, because this process may be killed at any moment
         await asyncio.to_thread(self.ranks.settle)
+        await self.files.settle(LOG_FLUSH_S)
         await asyncio.to_thread(self.recorder.settle)
         return left

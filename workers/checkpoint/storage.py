@@ -121,18 +121,25 @@ class LocalFolder:
 
     def files(self) -> list[File]:
         """Return its plain files; empty if it does not exist."""
-        found = []
+        return [File(name, info.st_size, info.st_ino) for name, info in self.entries().items() if stat.S_ISREG(info.st_mode)]
+
+    def entries(self) -> dict[str, os.stat_result]:
+        """Return all that it contains, without following links; empty if it does not exist."""
+        found = {}
         with contextlib.suppress(FileNotFoundError), self._opened() as folder, os.scandir(folder) as entries:
             for entry in entries:
                 with contextlib.suppress(FileNotFoundError):  # renamed since it was listed
-                    info = entry.stat(follow_symlinks=False)
-                    found += [File(entry.name, info.st_size, info.st_ino)] if stat.S_ISREG(info.st_mode) else []
+                    found[entry.name] = entry.stat(follow_symlinks=False)
         return found
 
     def size(self, name: str) -> int | None:
         """Return the size of a file, or of a link itself; None if the name does not exist."""
+        return None if (info := self.stat(name)) is None else info.st_size
+
+    def stat(self, name: str) -> os.stat_result | None:
+        """Return the facts of a file, or of a link itself; None if the name does not exist."""
         with contextlib.suppress(FileNotFoundError, NotADirectoryError), self._opened() as folder:
-            return os.stat(name, dir_fd=folder, follow_symlinks=False).st_size
+            return os.stat(name, dir_fd=folder, follow_symlinks=False)
         return None
 
     def open(self, name: str, mode: str = "rb") -> FileIO:
@@ -174,7 +181,7 @@ class LocalFolder:
 
         Raises StorageFull, OSError. The old file, if any, is then unchanged, and no partial file remains."""
         is_new = not self._path.exists()
-        part_name = f".{name}.{uuid.uuid4().hex}.part"
+        part_name = f".{name[:50]}.{uuid.uuid4().hex}.part"  # names end at 255 bytes
         digest, size = xxhash.xxh3_64(), 0
         try:
             self.make()
@@ -281,6 +288,10 @@ class RemoteFolder:
         self._fs.invalidate_cache()
         file: BinaryIO = self._fs.open(f"{self._path}/{name}", "rb", block_size=CHUNK)
         return file
+
+    def read_at_once(self, name: str) -> bytes:
+        """Return a small file with one request, so that it may be replaced meanwhile."""
+        return bytes(self._fs.cat_file(f"{self._path}/{name}"))
 
     def read(self, name: str) -> Iterator[bytes]:
         with self.open(name) as file:

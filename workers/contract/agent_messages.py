@@ -126,6 +126,16 @@ class AgentStatus:
     addresses: tuple[Identifier, ...] = ()  # from which its ranks may connect to other nodes
     preparing: str = ""  # the long work that it does before it can get ready, or at which ``problem`` arose
     input_changed: bool = False  # ``problem`` is that the job's data is not that of its first start
+    copying: bool = False  # the script's files or its logs are on their way to or from an object store
+
+
+@dataclass(frozen=True)
+class OutputsResult:
+    """``problem``: why the outputs of ``generation`` are not stored; ``kind``: who is to blame for it."""
+
+    generation: int
+    problem: str | None = None
+    kind: FailureClass = FailureClass.INFRASTRUCTURE
 
 
 @dataclass(frozen=True)

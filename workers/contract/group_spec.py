@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from keepstep.frameworks.trials import Trial
@@ -109,6 +109,7 @@ class GroupSpec:
     restart: RestartPolicy
     timeouts: Timeouts
     success: Success = Success()
+    outputs: dict[str, str] = field(default_factory=dict)  # name -> path in the working directory
     trial: Trial | None = None
     first_generation: int = 0  # generations are numbered across all attempts of a job
     prior_failures: tuple[Failure, ...] = ()  # failures of earlier attempts, which count towards budgets

@@ -20,7 +20,7 @@ from keepstep.frameworks.registry import strategy_of
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.agent.ray_settings import copy_parent_settings
-from workers.contract.agent_messages import LaunchOrder
+from workers.contract.agent_messages import LaunchOrder, OutputsResult
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import TERM_NUMBERS, Grant, GroupPhase, GroupReport, SaveProgress, StaleServer
@@ -43,6 +43,7 @@ from workers.policy.actions import (
     RestartRank,
     StageCheckpoint,
     StopRanks,
+    StoreOutputs,
     TakeStacks,
     TerminateRanks,
     Unstage,
@@ -79,6 +80,7 @@ class Coordinator:
         self.listing = Listing(spec, lambda: self.group)
         self.end_request: EndRequest | None = None
         self._grant: Grant | None = None
+        self._outputs: OutputsResult | None = None
         self._fence = fence
         self._notes: list[Note] = []
         self._lapse_s = 0.0  # stalls that no decision has accounted for yet
@@ -166,6 +168,7 @@ class Coordinator:
             fence=self._fence,
             others=members[size:],
             grant=self._grant,
+            outputs=self._outputs,
             released=frozenset(self.agents.released),
         )
 
@@ -230,6 +233,8 @@ class Coordinator:
                     await self.agents.call("fetch", step, fetches, gather)
                 case RequestCheckpoint(step):
                     await self.agents.call("request_checkpoint", step)
+                case StoreOutputs(generation):
+                    await self._store_outputs(generation)
                 case Unpin(steps):
                     for step in steps:
                         await self.agents.call("unpin", step)
@@ -258,6 +263,13 @@ class Coordinator:
             for at in range(len(spec.nodes))
         ]
         await asyncio.gather(*(self.agents.call_one(index, "launch", own, state) for index, own in zip(spec.lineup, orders, strict=True)))
+
+    async def _store_outputs(self, generation: int) -> None:
+        shared = await self.agents.call("share_files", generation)
+        failed = next((result for result in shared.values() if result.problem), None)
+        result = failed or await self.agents.call_one(self.group.spec.lineup[0], "store_outputs", generation)
+        if generation == self.group.generation:
+            self._outputs = result
 
     # called by the server
 

@@ -38,7 +38,8 @@ CLOSE_S = 15.0  # for the agent of a retired node to clean up
 RETURN_CHECK_S = 15.0  # between checks whether a lost machine is back
 TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
 FIND_S = 60.0  # the same for a new group
-LONG_ORDERS = frozenset({"write_share", "stage", "copy_slots", "guard_copies", "try_restore"})  # take as long as their data needs
+# These take as long as their data needs.
+LONG_ORDERS = frozenset({"write_share", "stage", "copy_slots", "guard_copies", "try_restore", "share_files", "store_outputs"})
 
 Answer = tuple[AgentStatus, int, SavedGroup | None]  # see Agent.follow
 

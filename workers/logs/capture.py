@@ -23,6 +23,7 @@ from pathlib import Path
 from keepstep.rank.mask import Mask, Stream
 from workers.logs.parts import LogParts
 from workers.logs.progress_bars import folded_lines, without_overwritten
+from workers.logs.remote import RemoteLogs, RemoteParts
 
 CHUNK = 1 << 18
 PIPE_BYTES = 1 << 20
@@ -45,7 +46,7 @@ class _RankStream:
     rank: int
     fd: int
     path: Path
-    parts: LogParts
+    parts: LogParts | RemoteParts
     masked: Stream
     lock: threading.Lock = field(default_factory=threading.Lock)
     tail: bytearray = field(default_factory=bytearray)
@@ -60,7 +61,8 @@ class _RankStream:
 class LogPump:
     """Moves output from the ranks' pipes to files. Calls ``problem`` once for each log that cannot be written. ``mask`` hides secrets."""
 
-    def __init__(self, problem: Callable[[int, str], None], mask: Mask) -> None:
+    def __init__(self, problem: Callable[[int, str], None], mask: Mask, remote: RemoteLogs | None = None) -> None:
+        self._parts = remote.parts if remote else LogParts
         self._problem = problem
         self._mask = mask
         self._streams: dict[int, _RankStream] = {}  # by rank
@@ -79,7 +81,7 @@ class LogPump:
         os.set_blocking(read_end, False)
         with contextlib.suppress(OSError):  # a larger pipe needs fewer wake-ups
             fcntl.fcntl(read_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
-        stream = _RankStream(rank, read_end, path, LogParts(path), Stream(self._mask))
+        stream = _RankStream(rank, read_end, path, self._parts(path), Stream(self._mask))
         self._enqueue(stream, b"")  # creates the file even if the rank prints nothing
         self._streams[rank] = self._by_fd[read_end] = stream
         self._notify_writer(stream)

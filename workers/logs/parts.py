@@ -21,6 +21,10 @@ MIN_PART_BYTES = 1 << 20  # per part, however small the disk is
 _FLAGS = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
 
 
+def gap_mark(skipped: int) -> bytes:
+    return f"\n[keepstep: storage accepted no data, {skipped} bytes are missing here]\n".encode()
+
+
 class LogParts:
     """Opens its file at the first write. Storage may hang, so use it only from a thread that may block."""
 
@@ -40,7 +44,7 @@ class LogParts:
         try:
             self._make_room(len(data))
             if self._skipped:
-                mark = memoryview(f"\n[keepstep: storage accepted no data, {self._skipped} bytes are missing here]\n".encode())
+                mark = memoryview(gap_mark(self._skipped))
                 while mark:
                     mark = mark[self._write(mark, at) :]
                 self._skipped = 0

@@ -98,5 +98,12 @@ class FetchPeers:
     gather: bool = False
 
 
+@dataclass(frozen=True)
+class StoreOutputs:
+    """Copy the outputs that the ranks of ``generation`` have left to storage."""
+
+    generation: int
+
+
 RankAction = StopRanks | TerminateRanks | RestartRank | PauseRanks | TakeStacks | Launch
-Action = RankAction | Regroup | Release | ReadCatalog | StageCheckpoint | Unstage | FetchPeers | Order | Task
+Action = RankAction | Regroup | Release | ReadCatalog | StageCheckpoint | Unstage | FetchPeers | StoreOutputs | Order | Task

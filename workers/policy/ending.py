@@ -14,7 +14,7 @@ from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FollowUp, Outcome, RankReport
 from workers.policy.actions import Action, StopRanks, TerminateRanks
 from workers.policy.checkpointing import save_last
-from workers.policy.group import AGENT_RETURN_S, REPEAT_S, Decision, Group, Observation, Stage, gone_agents, ranks_of
+from workers.policy.group import AGENT_RETURN_S, REPEAT_S, Decision, Group, Observation, Stage, copying, gone_agents, ranks_of
 from workers.policy.incidents import put
 
 FINAL_SAVE_S = 900.0  # for the final checkpoint; KeepStep gives up sooner if storage accepts no data
@@ -29,7 +29,8 @@ def finish(group: Group, seen: Observation, now: float) -> Decision:
     if last is not None:
         message = f"all ranks exited with code 0, but the final checkpoint could not be written: {last}"
         return close_group(_unsaved(group, now, last), now, Outcome.SUCCEEDED, Reason.COMPLETED, message)
-    if group.best_step is None and not group.checkpoints and group.spec.success.steps is None and not group.spec.success.files:
+    checked = group.spec.success.steps or group.spec.success.files or group.spec.outputs
+    if group.best_step is None and not group.checkpoints and not checked:
         text = (
             "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. Set `success` in the spec to check results"
         )
@@ -162,6 +163,8 @@ def close_group(group: Group, now: float, outcome: Outcome, reason: Reason, mess
 def closing(group: Group, seen: Observation, now: float) -> Decision:
     present = [a for a in seen.agents if a.status is not None and a not in gone_agents(seen, now)]
     patient = now - group.since <= AGENT_RETURN_S and group.unsaved is None  # else the final checkpoint has waited already
+    if copying(seen) and now - group.since <= FINAL_SAVE_S:
+        return Decision(group, (StopRanks(group.generation),), "CopyingFiles", now + REPEAT_S)
     late = now - group.since > STOP_LIMIT_S
     if late or all(a.status and (a.status.stopped or (a.status.stuck and not patient)) for a in present):
         assert group.outcome is not None

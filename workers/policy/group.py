@@ -11,7 +11,7 @@ from typing import Any
 
 from keepstep.protocol.report import StepTimes
 from keepstep.reasons import WARNINGS, Affects, EventReason, Reason
-from workers.contract.agent_messages import AgentStatus, CheckpointFound, RestoreOrder
+from workers.contract.agent_messages import AgentStatus, CheckpointFound, OutputsResult, RestoreOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import (
     CheckpointCheck,
@@ -295,6 +295,8 @@ class Group:
         if self.stage == Stage.REPLACING and not self.roster.spares:
             return GroupPhase.RECOVERING, f"waiting for a free node, at most timeouts.replace_s = {self.spec.timeouts.replace_s:g} s"
         if self.stage == Stage.TRAINING:
+            if self.training and self.spec.outputs and self.ranks and all(r.exit_code == 0 for r in self.ranks):
+                return GroupPhase.RUNNING, "storing the outputs; all ranks exited with code 0"
             if self.training:
                 return GroupPhase.RUNNING, self._training_text()
             phase = GroupPhase.STARTING if first else GroupPhase.RECOVERING
@@ -382,6 +384,7 @@ class Observation:
     others: tuple[AgentSeen, ...] = ()  # agents of spares and leaving nodes
     grant: Grant | None = None  # the newest one
     released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
+    outputs: OutputsResult | None = None
     # since the last decision
     results: tuple[Result, ...] = ()  # of checkpoint tasks
     notes: tuple[Note, ...] = ()
@@ -419,6 +422,11 @@ def _silent(agent: AgentSeen, now: float) -> bool:
 def all_stopped(seen: Observation) -> bool:
     """Return whether no rank runs on any node."""
     return all(a.status and a.status.stopped for a in seen.agents)
+
+
+def copying(seen: Observation) -> bool:
+    """Return whether a node that responds is copying the script's files or logs."""
+    return any(a.status and a.status.copying and a.missing_since is None and not a.node_lost for a in seen.agents)
 
 
 def ranks_of(group: Group, seen: Observation, serving: bool = False) -> tuple[RankReport, ...]:

@@ -36,6 +36,7 @@ from workers.policy.group import (
     Stage,
     Turn,
     all_stopped,
+    copying,
     gone_agents,
     ranks_of,
 )
@@ -43,6 +44,7 @@ from workers.policy.hang_check import check_hang
 from workers.policy.incidents import now_training
 from workers.policy.lineup import keep_roster
 from workers.policy.lost_nodes import breaks
+from workers.policy.outputs import await_outputs
 from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
 from workers.policy.restoring import fetch, locate, stage
 from workers.policy.serving import needed, restart_after, tend_restarts
@@ -157,7 +159,7 @@ def _launch(group: Group, seen: Observation, now: float) -> Turn:
     problem = start_problem(group, seen, now)
     if problem is not None:
         return fail(group, now, problem)
-    if now - group.since > LAUNCH_S:
+    if now - group.since > LAUNCH_S + group.spec.timeouts.prepare_s * copying(seen):
         return fail(group, now, launch_timeout(now))
     await_step = max(group.best_step or 0, group.restore.step) + 1
     return Decision(group, (Launch(group.generation, group.restore, await_step),), "Launching", now + REPEAT_S)
@@ -217,7 +219,7 @@ def _cause_known_at(seen: Observation, failed_at: float) -> float:
 
 
 def _all_exited(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn:
-    """All ranks exited with code 0. Check the conditions in ``success``."""
+    """All ranks exited with code 0. Check the conditions in ``success``, and store the outputs."""
     spec = group.spec
     looked = [a.status.missing_files for a in seen.agents if a.status and a.status.missing_files is not None]
     missing = tuple(f for f in spec.success.files if all(f in names for names in looked))
@@ -229,7 +231,7 @@ def _all_exited(group: Group, seen: Observation, ranks: tuple[RankReport, ...], 
         return fail(group, now, unfinished)
     if not group.training:
         group = now_training(group, ranks, now)
-    return group.go(Stage.FINISHING, now)
+    return await_outputs(group, seen, now) or group.go(Stage.FINISHING, now)
 
 
 def _stop(group: Group, seen: Observation, now: float) -> Turn:
@@ -244,6 +246,8 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
         if stuck and now - group.since > AGENT_RETURN_S:
             return lose_group(group, now, Reason.PROCESSES_STUCK, f"processes {stuck} survived SIGKILL. Restart their node")
         return stop_ranks(group, seen, now)
+    if copying(seen):  # agents give up by themselves if storage stalls
+        return Decision(group, (), "CopyingFiles", now + REPEAT_S)
     if breaks(seen, now) and now - group.since < AGENT_RETURN_S:  # it heals, or one of its nodes soon counts as lost
         return Decision(group, (), "WaitingForNetwork", now + REPEAT_S)
     if needs_new_lineup(group, now):

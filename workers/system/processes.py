@@ -12,6 +12,7 @@ import os
 import re
 import shutil
 import signal
+import stat
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -71,6 +72,18 @@ def _marks() -> Iterator[tuple[int, str]]:
                     yield int(pid), item.removeprefix(_MARKED).decode(errors="replace")
 
 
+def inodes_being_written(pids: Sequence[int]) -> set[int]:
+    """Return the inodes of the files that these processes have open for writing."""
+    inodes = set()
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            for link in Path(f"/proc/{pid}/fd").iterdir():
+                with contextlib.suppress(OSError):
+                    if link.lstat().st_mode & stat.S_IWUSR and stat.S_ISREG((info := link.stat()).st_mode):
+                        inodes.add(info.st_ino)
+    return inodes
+
+
 def end_group(key: str, wait_s: float = 5.0) -> list[int]:
     """Send SIGKILL to all processes of a group until none is left. Returns the pids that are still alive after ``wait_s`` seconds."""
     deadline = time.monotonic() + wait_s
@@ -108,6 +121,14 @@ def remove_folders(key: str) -> None:
         if time.monotonic() > deadline:
             break
         time.sleep(0.005)
+    if not any(any(root.glob(f"{job}.*")) for root in roots):
+        remove_home(job)
+
+
+def remove_home(key: str) -> None:
+    """Remove the working directory of a job with an object store. All its nodes on this machine share it. ``key`` begins with its id."""
+    if re.fullmatch(JOB, job := key.partition(".")[0]) and is_own_folder(USERS_TMP):
+        remove_own(USERS_TMP / job)
 
 
 def _roots() -> list[Path]:

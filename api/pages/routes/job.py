@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -23,8 +24,10 @@ from api.server.context import Cursor, Number, Ref, ServerContext
 from api.server.pagination import page_of
 from orchestrator.core import job_warnings
 from orchestrator.core.model import Event, Job
-from orchestrator.errors import Unavailable
+from orchestrator.core.states import JobState
+from orchestrator.errors import Refused, Unavailable
 from orchestrator.jobs.costs import Ledger
+from orchestrator.jobs.files import JobFile
 from orchestrator.jobs.metric_history import MetricHistory
 from orchestrator.use_cases import UseCases
 from workers.contract.messages import Incident
@@ -53,7 +56,14 @@ async def job_page(
             curve = await threads.metrics(job.spec.checkpoint.storage).within(wait_s, read)
         except Unavailable as error:
             curve = Curve(problem=str(error))
-    return await _THREADS.run(_overview, request, here, job, ledger, incidents, curve, offered, span)
+    return await _THREADS.run(_overview, request, here, job, ledger, incidents, curve, offered, span, await _outputs(here, job))
+
+
+async def _outputs(here: UseCases, job: Job) -> list[JobFile]:
+    if job.spec.outputs and job.state is JobState.SUCCEEDED:
+        with suppress(Unavailable, Refused):  # the list of all files shows the error
+            return await threads.metrics(job.spec.checkpoint.storage).within(POLL_WAIT_S, lambda: here.files_of(job).below("outputs"))
+    return []
 
 
 @router.get("/incidents")
@@ -135,6 +145,7 @@ def _overview(
     curve: Curve,
     offered: dict[str, tuple[str, Scale]],
     span: str,
+    outputs: list[JobFile],
 ) -> Response:
     now, attempts = here.clock.now(), [attempt for attempt, _ in ledger.attempts]
     reports = ledger.newest.ranks if ledger.newest else ()
@@ -150,7 +161,7 @@ def _overview(
         incidents=incidents, latest=_views(here, job, incidents, warnings, FEW, None)[0], warnings=job_warnings.distinct(warnings),
         frequent_node=frequent_node(incidents), longest=longest(incidents),
         ranks=ranks, deviations={row.report.rank: row.deviation for row in ranks if row.deviation is not None},
-        checkpoints=checkpoints, events=events,
+        checkpoints=checkpoints, events=events, outputs=outputs,
     )  # fmt: skip
 
 

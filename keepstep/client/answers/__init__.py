@@ -7,6 +7,7 @@ Fields may be added, but never renamed or removed. On Python 3.11, pydantic acce
 from keepstep.client.answers.costs import AttemptTotals, Ledger, Totals, UsageGroup, UsageReport, Verdict
 from keepstep.client.answers.history import (
     Checkpoint,
+    File,
     Incident,
     IncidentCost,
     LogLine,
@@ -79,6 +80,7 @@ __all__ = [
     "ExecOutput",
     "FailureClass",
     "FieldProblem",
+    "File",
     "GpuUsage",
     "Incident",
     "IncidentCost",

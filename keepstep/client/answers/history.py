@@ -1,4 +1,4 @@
-"""Answers about a job's history: incidents, metrics, checkpoints, profiles and logs."""
+"""Answers about a job's history: incidents, metrics, checkpoints, files, profiles and logs."""
 
 from __future__ import annotations
 
@@ -101,6 +101,16 @@ class Checkpoint(TypedDict):
     """false if metrics were NaN or infinite in the last three reports before this checkpoint."""
     ruined: bool
     """true if NaN has spread through the saved arrays. A retry skips it, unless you name its step."""
+
+
+class File(TypedDict):
+    """A file of a job."""
+
+    path: str
+    """Begins with outputs/NAME/, with work/ for the working directory, or with saved/ for KEEPSTEP_CHECKPOINT_DIR."""
+    bytes: int
+    xxh3: str | None
+    """Its XXH3 checksum of 64 bits, in hex. null in a list if the file lies where the script wrote it."""
 
 
 class Profile(TypedDict):

@@ -30,7 +30,7 @@ from orchestrator.busy import busy
 from orchestrator.errors import Unavailable
 from workers.preparation import cache
 from workers.system.private_files import make_private, private_file, remove_own
-from workers.system.processes import CLUSTER_MARK, SHM_ROOT, TMP_ROOT
+from workers.system.processes import CLUSTER_MARK, SHM_ROOT, TMP_ROOT, remove_home
 
 _log = logging.getLogger(__name__)
 TRIES = 3  # on a busy machine; within START_S seconds
@@ -199,6 +199,8 @@ def stop(state_dir: Path) -> bool:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         psutil.wait_procs(living, timeout=KILL_INTERVAL_S)
+    for mark in temporary_files(cluster.id).glob("job-*"):
+        remove_home(mark.name)
     for folder in folders(cluster):
         remove_own(folder)
     if cluster.address:  # it did start, so its size is worth remembering

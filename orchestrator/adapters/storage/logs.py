@@ -9,17 +9,19 @@ A part may have a file of times beside it.
 
 from __future__ import annotations
 
+import io
 import os
 import re
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import IO, TypeVar
 
 from workers.checkpoint.storage import File, LocalFolder, RemoteFolder, open_folder
 from workers.logs.progress_bars import without_overwritten
+from workers.logs.remote import SMALL_PART_BYTES
 from workers.logs.times import SUFFIX, read_times
 
 ATTEMPT = re.compile(r"a(\d{1,9})")
@@ -59,10 +61,21 @@ class Part:
         return self._read(self.times, partial(read_times, offsets=offsets), unknown) if offsets and self.times else unknown
 
     def _read(self, listed: File, read: Callable[[IO[bytes]], T], if_moved: T) -> T:
-        with suppress(FileNotFoundError), self.folder.open(listed.name) as file:
+        with suppress(FileNotFoundError), self._open(listed) as file:
             if listed.inode is None or listed.inode == os.fstat(file.fileno()).st_ino:
                 return read(file)
         return if_moved
+
+    def _open(self, listed: File) -> IO[bytes]:
+        if isinstance(self.folder, RemoteFolder) and listed.size <= 2 * SMALL_PART_BYTES:  # its agent may rewrite it at any time
+            return io.BytesIO(_fetched(self.folder, listed))
+        return self.folder.open(listed.name)
+
+
+@lru_cache(maxsize=16)
+def _fetched(folder: RemoteFolder, listed: File) -> bytes:
+    """Each listing has its own ``folder``, so a later one never gets old bytes."""
+    return folder.read_at_once(listed.name)
 
 
 @dataclass(frozen=True)

@@ -78,7 +78,7 @@ def ugly_pages(server: Running) -> dict[str, str]:
     failed = trained(server, state=JobState.FAILED, message=LONG, ended_at=server.control.clock.now()).id
     return {
         **{name: f"/{name}" for name in ("jobs", "nodes", "submit")},
-        **{name: f"/jobs/{job}/{name}" for name in ("incidents", "attempts", "ranks", "checkpoints", "events", "logs")},
+        **{name: f"/jobs/{job}/{name}" for name in ("incidents", "attempts", "ranks", "checkpoints", "events", "logs", "files")},
         "node": f"/nodes/{LONG}",
         "job": f"/jobs/{job}?metric={LONG}",
         "incident": f"/jobs/{job}/incidents/1/1",

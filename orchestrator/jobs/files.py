@@ -1,0 +1,96 @@
+"""The files of a job that users can list and download: ``outputs/``, ``work/`` and ``saved/``.
+
+A job can write to its folder. So we offer only plain files with plain paths, and follow no links.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Generator, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+
+import xxhash
+
+from keepstep.client.file_paths import is_plain_path
+from keepstep.snapshot.tree import StateError
+from orchestrator.errors import NotFound, Refused
+from workers.checkpoint.storage import LocalFolder, open_folder
+from workers.files import index, outputs
+from workers.files.tree import is_below, locate, walk
+
+CHUNK = 1 << 20
+MAX_LISTED = 200_000
+
+
+@dataclass(frozen=True)
+class JobFile:
+    """``xxh3``: None if the file lies where the script wrote it. ``stored_at``: its path in the job's folder."""
+
+    path: str
+    bytes: int
+    xxh3: str | None
+    stored_at: str
+
+
+class JobFiles:
+    """``names``: of the job's outputs. All methods raise OSError if storage fails."""
+
+    def __init__(self, job_id: str, storage_url: str, names: Iterable[str]) -> None:
+        self._job_id, self._url, self._names = job_id, storage_url, tuple(names)
+        self._root = open_folder(storage_url)
+
+    def below(self, top: str = "") -> list[JobFile]:
+        """Return the files at or below ``top``, sorted by path. Raises Refused ``files_damaged``, ``too_many_files``."""
+        if top and not is_plain_path(top):
+            return []
+        try:
+            found = list(islice((file for file in self._candidates(top) if not top or is_below(file.path, top)), MAX_LISTED + 1))
+        except StateError as error:
+            raise Refused("files_damaged", f"the files of job {self._job_id} cannot be listed: {error}") from error
+        if len(found) > MAX_LISTED:
+            raise Refused("too_many_files", f"job {self._job_id} has more than {MAX_LISTED} such files; name a folder with fewer")
+        return sorted(found, key=lambda file: file.path)
+
+    def _candidates(self, top: str) -> Iterator[JobFile]:
+        for name in self._names:
+            folder = f"{outputs.FOLDER}/{name}"
+            if not top or is_below(top, folder) or is_below(folder, top):
+                for file in outputs.read_output(self._url, name):
+                    yield JobFile(f"{folder}/{file.path}", file.bytes, file.xxh3, f"{folder}/{file.path}")
+        tops = [top or one for one in index.TOPS if not top or is_below(top, one)]
+        if isinstance(root := self._root, LocalFolder):
+            for path, info in (found for one in tops for found in walk(root, one)):
+                if stat.S_ISREG(info.st_mode) and is_plain_path(path):
+                    yield JobFile(path, info.st_size, None, path)
+        elif tops:
+            for path, version in index.newest(index.read_indexes(index.files_folder(self._url))).items():
+                if version.data is not None:
+                    yield JobFile(path, version.bytes, version.xxh3, f"{index.FOLDER}/{index.DATA}/{version.data}")
+
+    def get(self, path: str) -> JobFile:
+        """Raises NotFound ``file_not_found``, and like ``below``."""
+        if found := next((file for file in self.below(path) if file.path == path), None):
+            return found
+        raise NotFound("file_not_found", f"job {self._job_id} has no file {path!r}; `keepstep files {self._job_id}` lists its files")
+
+    def check(self, file: JobFile) -> None:
+        """Raise Refused ``files_damaged`` if a file that KeepStep has stored is missing or has another size."""
+        folder, name = locate(self._root, file.stored_at)
+        if file.xxh3 is not None and folder.size(name) != file.bytes:
+            raise Refused("files_damaged", f"{file.path} was changed or removed in storage. If the job is running, try again")
+
+    def read(self, file: JobFile, start: int, end: int, verify: bool = False) -> Generator[bytes]:
+        """Yield the bytes from ``start`` up to ``end``. ``verify``: raise OSError before the last ones if the checksum is wrong."""
+        folder, name = locate(self._root, file.stored_at)
+        digest = xxhash.xxh3_64()
+        with folder.open(name) as opened:
+            opened.seek(start)
+            while start < end:
+                if not (chunk := opened.read(min(CHUNK, end - start))):
+                    raise OSError(f"{file.path} of job {self._job_id} has become shorter")
+                start += len(chunk)
+                digest.update(chunk)
+                if verify and start == end and file.xxh3 not in (None, digest.hexdigest()):
+                    raise OSError(f"{file.path} of job {self._job_id} does not match its checksum")
+                yield chunk

@@ -1,0 +1,117 @@
+"""`keepstep files` and `keepstep download`, and the routes behind them."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import tracemalloc
+from pathlib import Path
+
+import httpx
+import pytest
+
+from keepstep.client import downloading
+from keepstep.client.client import Client
+from keepstep.client.errors import BadInput
+from tests.api.cli.calls import keepstep
+from tests.api.conftest import Running
+from tests.api.job_files import job_with_outputs
+
+FILES = {"config.json": b"{}", "deep/a b?#%é\n.bin": b"0123456789", "empty": b""}
+
+
+def tree(folder: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_an_output_a_path_or_all_outputs_are_downloaded(server: Running, tmp_path: Path) -> None:
+    job = job_with_outputs(server, FILES).name
+    cases = {"model": FILES, "work/out/": FILES, "out/config.json": {"config.json": b"{}"}}
+    for number, (what, expected) in enumerate([*cases.items(), ("--json", {f"model/{name}": data for name, data in FILES.items()})]):
+        done = keepstep("download", job, what, "-o", str(tmp_path / str(number)))
+        assert (done.returncode, tree(tmp_path / str(number))) == (0, expected), done.stderr
+    assert len(json.loads(done.stdout)["items"]) == 3
+    assert "outputs/model/config.json" in keepstep("files", job).stdout
+    assert "has no output or path 'modle'" in keepstep("download", job, "modle").stderr
+    assert "has not stored its outputs" in keepstep("download", server.submit(outputs={"a": "b"})["id"]).stderr
+    first = server.http.get(f"/api/v1/jobs/{job}/files?limit=4").json()
+    rest = server.http.get(f"/api/v1/jobs/{job}/files?cursor={first['next_cursor']}").json()
+    assert [file["path"] for file in first["items"] + rest["items"]] == [
+        f"{top}/{n}" for top in ("outputs/model", "work/out") for n in FILES
+    ]
+
+
+@pytest.mark.parametrize(
+    ("headers", "status", "body"),
+    [
+        ({"Range": "bytes=7-"}, 206, b"789"),
+        ({"Range": "bytes=2-3"}, 206, b"23"),
+        ({"Range": "bytes=-2"}, 206, b"89"),
+        ({"Range": "bytes=7-", "If-Range": '"other"'}, 200, b"0123456789"),
+        ({"Range": "bytes=10-"}, 416, b"range_not_satisfiable"),
+    ],
+)
+def test_ranges(server: Running, headers: dict[str, str], status: int, body: bytes) -> None:
+    job = job_with_outputs(server, {"w": b"0123456789"}).name
+    answer = server.http.get(f"/api/v1/jobs/{job}/files/download?path=outputs/model/w", headers=headers)
+    assert (answer.status_code, answer.json()["code"].encode() if status == 416 else answer.content) == (status, body)
+
+
+def test_a_download_continues_where_it_broke_off_with_little_memory(server: Running, tmp_path: Path) -> None:
+    data = random.Random(0).randbytes(1 << 20) * 48
+    job, target, seen = job_with_outputs(server, {"w": data}).name, tmp_path / "model", list[int]()
+
+    def interrupt(done: int, total: int) -> None:
+        if done > total // 4:
+            raise KeyboardInterrupt
+
+    with Client() as client:
+        with pytest.raises(KeyboardInterrupt):
+            client.download(job, "model", target, interrupt)
+        assert not (target / "w").exists()
+        tracemalloc.start()
+        client.download(job, "model", target, lambda done, total: seen.append(done))
+        peak = tracemalloc.get_traced_memory()[1]  # of the server too
+        tracemalloc.stop()
+    assert (min(seen) > len(data) // 4, max(seen), peak < len(data) // 3) == (True, len(data), True)
+    assert tree(target) == {"w": data}
+
+
+def test_a_damaged_file_never_gets_its_name(server: Running, tmp_path: Path) -> None:
+    home = job_with_outputs(server, {"w": b"right"})
+    (home / "outputs/model/w").write_bytes(b"wrong")
+    done = keepstep("download", home.name, "model", "-o", str(tmp_path / "model"))
+    assert (done.returncode, "does not match its checksum" in done.stderr, tree(tmp_path / "model")) == (2, True, {})
+    with pytest.raises(httpx.RemoteProtocolError):  # a browser sees that too
+        server.http.get(f"/api/v1/jobs/{home.name}/files/download?path=outputs/model/w")
+
+
+def test_a_job_cannot_lead_server_or_client_out_of_its_folder(server: Running) -> None:
+    home = job_with_outputs(server, {"w": b"x"})
+    (home / "work/inputs").symlink_to("/etc")
+    (home / "work/link").symlink_to("/etc/passwd")
+    (home / "saved").symlink_to("/etc")
+    os.mkfifo(home / "work/pipe")
+    (home / "work/caf\udce9").touch()
+    route = f"/api/v1/jobs/{home.name}/files"
+    assert [file["path"] for file in server.http.get(route).json()["items"]] == ["outputs/model/w", "work/out/w"]
+    for path in (
+        "work/inputs/passwd",
+        "work/link",
+        "saved/passwd",
+        "work/pipe",
+        "work/../../../../keepstep.db",
+        "/etc/passwd",
+        "work/" + "x" * 300,
+    ):
+        assert server.http.get(f"{route}/download", params={"path": path}).status_code == 404, path
+    (home / "outputs/model.json").write_text(json.dumps({"files": [{"path": "../../x", "bytes": 1, "xxh3": "0" * 16}]}))
+    assert server.http.get(route).json()["code"] == "files_damaged"
+    with pytest.raises(BadInput, match="would leave the folder"):
+        downloading.choose("a", "work", [], lambda top: [{"path": "work/../x", "bytes": 1, "xxh3": None}])
+
+
+@pytest.mark.parametrize("outputs", [{"a": "../x"}, {"a": "/x"}, {"a": "."}, {"a.json": "x"}])
+def test_a_bad_output_is_refused_at_submit(server: Running, outputs: dict[str, str]) -> None:
+    assert server.http.post("/api/v1/jobs", json=server.spec(outputs=outputs)).json()["errors"][0]["field"].startswith("outputs")

@@ -1,0 +1,180 @@
+"""With a real S3 server and no shared disk, logs are kept, and a script's files follow the job to other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import signal
+import string
+import uuid
+import zipfile
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from keepstep.snapshot.tree import StateError
+from orchestrator.adapters.storage import logs
+from orchestrator.jobs.files import JobFiles
+from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
+from tests.workers import make
+from tests.workers.local_agents import NO_SECRETS, led_spec
+from tests.workers.local_group import Actor, Group
+from workers.agent import job_files, working_dir
+from workers.agent.actor import Agent
+from workers.checkpoint.storage import open_folder
+from workers.contract.messages import Outcome
+from workers.files.mirror import Mirror
+from workers.logs import remote
+from workers.policy.group import Stage
+from workers.policy.restart import decide_group
+from workers.system import processes
+
+pytest.importorskip("s3fs", reason="needs keepstep[s3]")
+SCRIPT = """
+import os, pathlib, time
+rank, saved = os.environ["KEEPSTEP_RANK"], pathlib.Path(os.environ["KEEPSTEP_CHECKPOINT_DIR"])
+if os.environ["KEEPSTEP_GENERATION"] == "0":
+    if rank == "0":
+        half = open("half.pt", "wb", buffering=0)
+        half.write(b"hal")
+        (saved / "step").write_text("7")
+    print("waiting")
+    time.sleep(600)
+os.makedirs("out", exist_ok=True)
+pathlib.Path(f"out/shard-{rank}").write_text((saved / "step").read_text())
+print("done", end="")
+"""
+
+
+def tick() -> None:
+    pass
+
+
+class Node:
+    """The folders of a node that has begun generation 0."""
+
+    def __init__(self, home: Path, url: str) -> None:
+        self.work, self.said = home / "work", list[str]()
+        self.work.mkdir(parents=True)
+        (self.work / "train.py").write_text("from the bundle")
+        self.mirror = Mirror(home, url, self.said.append)
+        self.mirror.begin((1, 0), tick)
+
+    def files(self) -> dict[str, str]:
+        return {str(path.relative_to(self.work)): path.read_text() for path in self.work.rglob("*") if path.is_file()}
+
+
+@pytest.fixture
+def node(tmp_path: Path, s3_url: str) -> Callable[[], Node]:
+    return lambda: Node(tmp_path / uuid.uuid4().hex, s3_url)
+
+
+def test_new_changed_and_deleted_files_reach_other_nodes(node: Callable[[], Node], s3_url: str) -> None:
+    first, second = node(), node()
+    (first.work / "step-1").mkdir()
+    (first.work / "step-1/w").write_text("1")
+    (first.work / "inputs").mkdir()
+    (first.work / "inputs/data").symlink_to("/etc")
+    os.mkfifo(first.work / "pipe")
+    first.mirror.push((1, 0), tick)
+    second.mirror.begin((1, 1), tick)
+    assert sorted(os.listdir(second.work)) == ["step-1", "train.py"]
+    (first.work / "step-1").rename(first.work / "step-2")
+    (first.work / "latest").symlink_to("step-2/w")
+    first.mirror.push((1, 1), tick)
+    second.mirror.begin((1, 2), tick)
+    assert second.files() == {"train.py": "from the bundle", "step-2/w": "1", "latest": "1"}
+    assert not (second.work / "step-1").exists()
+    assert len(open_folder(s3_url).child("files/data").files()) == 1, "neither the bundle nor replaced versions take space"
+    (second.work / "step-2/w").write_text("newer")
+    second.mirror.push((2, 0), tick)
+    (first.work / "step-2/w").write_text("from a node that was cut off")
+    first.mirror.push((1, 1), tick)
+    assert node().files()["step-2/w"] == "newer"
+    assert first.said == second.said == []
+
+
+def test_a_half_written_file_is_never_restored_in_silence(node: Callable[[], Node], s3_url: str) -> None:
+    first = node()
+    (file := first.work / "last.pt").write_text("whole")
+    first.mirror.push((1, 0), tick)
+    with file.open("w") as opened:
+        print("ha", end="", file=opened, flush=True)
+        first.mirror.push((1, 0), tick, lambda: processes.inodes_being_written([os.getpid()]))
+    assert first.mirror.push((1, 0), lambda: file.write_text("half") and None) == ["work/last.pt"]  # type: ignore[arg-type]
+    after_loss = node()
+    assert after_loss.files()["last.pt"] == "whole"
+    assert "older or missing" in after_loss.said[0]
+    first.mirror.begin((1, 1), tick)  # as a new agent does
+    after_kill = node()
+    assert after_kill.files()["last.pt"] == "half"
+    assert [("may be incomplete" in text, "work/last.pt" in text) for text in after_kill.said] == [(True, True)]
+    data = open_folder(s3_url).child("files/data")
+    data.write(data.files()[0].name, [b"hale"])
+    with pytest.raises(StateError, match="does not match its checksum"):
+        node()
+
+
+def test_a_log_is_followed_across_parts_and_keeps_its_end(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(remote, "SMALL_PART_BYTES", 60)
+    monkeypatch.setattr(remote, "KEPT_PARTS", 2)
+    log, position, followed = remote.RemoteParts(s3_url, Path("logs/a1/g0/rank-0.log")), None, b""
+    for number in range(8):
+        log.write(b"line %d\n" % number, 0, number + 1)
+        log.upload(tick)
+        chunk = logs.read(parts := logs.LogStore(s3_url).ranks(1, 0)[0], position, 1000)
+        position, followed = chunk.position(len(chunk.data)), followed + chunk.data
+        assert logs.times(parts, [logs.size(parts)]) == [number + 1]
+    assert followed == b"".join(b"line %d\n" % number for number in range(8))
+    assert logs.read(parts, None, 1000).data == remote.DROPPED + followed[-4 * 7 :]
+
+
+def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("LOGS_S", "FILES_S"):
+        monkeypatch.setattr(job_files, name, 0.2)
+    with zipfile.ZipFile(bundle := tmp_path / "code.zip", "w") as packed:
+        packed.writestr("train.py", SCRIPT)
+    job = "job-" + "".join(random.choices(string.ascii_lowercase, k=12))
+    given = led_spec(tmp_path, 2, job_id=job, storage_url=s3_url, bundle_url=str(bundle), outputs={"model": "out"})
+    files = JobFiles(job, s3_url, given.outputs)
+
+    def printed(generation: int) -> list[bytes]:
+        return [logs.read(parts, None, 1000).data for parts in logs.LogStore(s3_url).ranks(1, generation).values()]
+
+    async def run() -> None:
+        group = Group(given, monkeypatch)
+        group.placed.clear()
+        try:
+            for place in given.nodes:
+                monkeypatch.setattr(working_dir, "USERS_TMP", tmp_path / place.node_id)
+                group.actors[place.index] = Actor(Agent(given, place, "127.0.0.1", False, NO_SECRETS, "tests"))
+                await group.until(lambda: all(actor.agent.ranks.ready for actor in group.actors.values()))
+            group.placed.set()
+            await group.until(lambda: files.below("saved") and printed(0) == [b"waiting\n"] * 2)
+            assert files.below("work") == []
+            os.kill(group.actors[0].agent.ranks.pids()[0], signal.SIGKILL)
+            await group.until(lambda: group.coordinator.group.stage is Stage.ENDED)
+            assert group.coordinator.group.outcome is Outcome.SUCCEEDED
+            assert any("may be incomplete" in event.message and "half.pt" in event.message for event in group.coordinator.group.events)
+            assert printed(1) == [b"done"] * 2
+        finally:
+            monkeypatch.setattr(processes, "USERS_TMP", tmp_path / "n0")
+            group.kill()
+            await group.lose_agents()
+
+    asyncio.run(run())
+    stored = {file.path: b"".join(files.read(file, 0, file.bytes)) for file in files.below("outputs")}
+    assert stored == {"outputs/model/shard-0": b"7", "outputs/model/shard-1": b"7"}
+    assert os.listdir(tmp_path / "n0") == []
+
+
+@pytest.mark.parametrize(
+    ("stage", "reason"), [(Stage.STOPPING, "CopyingFiles"), (Stage.CLOSING, "CopyingFiles"), (Stage.LAUNCHING, "Launching")]
+)
+def test_a_group_waits_for_a_long_copy(stage: Stage, reason: str) -> None:
+    before = make.group(stage, make.NOW - 600, outcome=Outcome.FAILED if stage is Stage.CLOSING else None, restore=make.NOTHING)
+    for copying in (True, False):
+        seen = make.look(*(make.status(n, stopped=True, generation=2, copying=copying and n == 1) for n in (0, 1)))
+        assert (decide_group(before, seen, make.NOW).reason == reason) is copying

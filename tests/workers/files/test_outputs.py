@@ -1,0 +1,137 @@
+"""A group succeeds only with its outputs in storage, whatever dies while they are stored."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import xxhash
+
+from tests.workers.local_agents import led_spec
+from tests.workers.local_group import coordinated
+from tests.workers.make import END, GENERATION, NOW, ended, group, ranks_seen, spec
+from workers.agent import job_files
+from workers.checkpoint.owner import Fenced, FolderOwner, claim
+from workers.checkpoint.storage import LocalFolder
+from workers.contract.agent_messages import OutputsResult
+from workers.contract.messages import FailureClass, Outcome
+from workers.files.outputs import BadOutput, read_output, store_outputs
+from workers.files.tree import Changed
+from workers.policy.group import Stage
+from workers.policy.restart import decide_group
+
+OUTPUTS = {"model": "out/model"}
+TRAINS = group(Stage.TRAINING, training=True, started_at=NOW - 15, given=spec(outputs=OUTPUTS))
+EXITED = ranks_seen(ended(0), ended(1))
+WRITES = "import os; os.makedirs('out/model', exist_ok=True); open('out/model/w', 'w').write(os.environ['KEEPSTEP_GENERATION'])"
+
+
+@pytest.mark.parametrize(
+    ("result", "reason", "outcome"),
+    [
+        (None, "StoringOutputs", None),
+        (OutputsResult(GENERATION - 1), "StoringOutputs", None),
+        (OutputsResult(GENERATION), "WritingFinalCheckpoint", None),
+        (OutputsResult(GENERATION, "it is missing", FailureClass.USER), "Incomplete", Outcome.FAILED),
+        (OutputsResult(GENERATION, "storage is down"), "Failure", None),
+    ],
+)
+def test_success_waits_for_the_outputs_of_this_generation(result: OutputsResult | None, reason: str, outcome: Outcome | None) -> None:
+    decision = decide_group(TRAINS, replace(EXITED, outputs=result), NOW)
+    assert (decision.reason, decision.group.outcome) == (reason, outcome)
+
+
+def test_a_job_that_is_stopped_while_it_stores_does_not_succeed() -> None:
+    assert decide_group(TRAINS, replace(EXITED, end=replace(END, save=False)), NOW).group.outcome is Outcome.STOPPED
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Path:
+    (folder := tmp_path / "work/out/model").mkdir(parents=True)
+    return folder
+
+
+def store(home: Path, tick: Callable[[], object] = lambda: None, **outputs: str) -> None:
+    store_outputs(spec(storage_url=str(home), outputs=outputs or OUTPUTS), 0, LocalFolder(home / "work", home), tick)  # type: ignore[arg-type]
+
+
+def test_an_output_is_a_folder_or_a_file_and_replaces_the_one_before(tmp_path: Path, model: Path) -> None:
+    (model / "old").touch()
+    store(tmp_path)
+    (model / "old").unlink()
+    (model / "deep").mkdir()
+    (model / "deep" / (name := "x" * 255)).write_text("weights")
+    store(tmp_path, model="out/model", one=f"out/model/deep/{name}")
+    facts = {"bytes": 7, "xxh3": xxhash.xxh3_64_hexdigest(b"weights")}
+    assert json.loads((tmp_path / "outputs/model.json").read_text()) == {"files": [{"path": f"deep/{name}", **facts}]}
+    assert json.loads((tmp_path / "outputs/one.json").read_text()) == {"files": [{"path": name, **facts}]}
+    assert os.listdir(tmp_path / "outputs/model") == ["deep"]
+
+
+@pytest.mark.parametrize(
+    ("make", "said"),
+    [
+        (lambda model: None, "missing, empty"),
+        (lambda model: (model / "link").symlink_to("/etc/passwd"), "is a link"),
+        (lambda model: os.mkfifo(model / "pipe"), "a pipe"),
+        (lambda model: (model / "caf\udce9").touch(), "invalid UTF-8"),
+        (lambda model: ((model / "w").touch(), model.parent.rename(model.parents[1] / "x"), model.parent.symlink_to("x")), "behind a link"),
+    ],
+)
+def test_a_bad_output_is_refused(tmp_path: Path, model: Path, make: Callable[[Path], object], said: str) -> None:
+    make(model)
+    with pytest.raises(BadOutput, match=f"outputs.model: .*{said}"):
+        store(tmp_path)
+
+
+def test_a_file_that_changes_or_an_old_attempt_leaves_no_manifest(tmp_path: Path, model: Path) -> None:
+    (model / "w").write_text("a")
+    store(tmp_path)
+    with pytest.raises(Changed):
+        store(tmp_path, lambda: (model / "w").write_text("longer"))
+    with pytest.raises(Fenced):
+        store(tmp_path, lambda: claim(str(tmp_path), FolderOwner("job-x", 2, 5)))
+    assert read_output(str(tmp_path), "model") == []
+
+
+@pytest.mark.parametrize(("victim", "generation"), [("coordinator", "0"), ("agent", "1")])
+def test_a_kill_while_outputs_are_stored_only_delays_success(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, victim: str, generation: str
+) -> None:
+    monkeypatch.setattr(job_files, "STORE_PAUSES_S", (0.05,) * 2000)
+    (tmp_path / "outputs").symlink_to("/tmp")  # so that storing cannot end
+
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path, outputs=OUTPUTS), monkeypatch, WRITES) as running:
+            await running.until(lambda: running.actors and ("store", 0) in running.actors[0].agent.files._tasks)
+            assert "storing the outputs" in (await running.coordinator.report()).message
+            if victim == "agent":
+                dying = running.actors[0]
+                dying.died = True
+                await dying.agent._close()
+            else:
+                running.kill()
+                running.lead()
+            (tmp_path / "outputs").unlink()
+            assert await running.until(lambda: running.coordinator.group.outcome) is Outcome.SUCCEEDED
+            assert [file.path for file in read_output(str(tmp_path), "model")] == ["w"]
+
+    asyncio.run(run())
+    assert (tmp_path / "outputs/model/w").read_text() == generation
+
+
+def test_outputs_that_cannot_be_stored_fail_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_files, "STORE_PAUSES_S", ())
+    (tmp_path / "outputs").touch()
+
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path, outputs=OUTPUTS, max_infrastructure=0), monkeypatch, WRITES) as running:
+            assert await running.until(lambda: running.coordinator.group.outcome) is Outcome.FAILED
+            assert "its outputs were not stored" in running.coordinator.group.message
+
+    asyncio.run(run())

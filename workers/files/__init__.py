@@ -1,0 +1,1 @@
+"""The files that a job writes itself: its outputs, and copies of its folders in an object store."""

@@ -1,0 +1,80 @@
+"""The format of ``files/`` in an object store, which holds what a job's scripts wrote to ``work/`` and ``saved/`` on their nodes.
+
+Each version of a file is an object of its own in ``files/data/``. Each node writes one index, ``files/<id>.json``, after the objects that
+it names. So nodes never overwrite each other, and an interrupted upload is never visible. The newest version of a path counts.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass, field
+from typing import Annotated
+
+from pydantic import Field, TypeAdapter
+
+from keepstep.client.file_paths import is_plain_path
+from keepstep.snapshot.tree import StateError
+from workers.checkpoint.storage import RemoteFolder, open_folder
+
+FOLDER, DATA = "files", "data"
+TOPS = ("work", "saved")
+INDEX_BYTES = 256 << 20
+Generation = tuple[int, int]  # (attempt, generation): an attempt may repeat numbers that the server never learned of
+NEVER = (0, -1)
+
+
+@dataclass(frozen=True)
+class Version:
+    """A file, a link, or, with neither ``data`` nor ``link``, the fact that the path was deleted."""
+
+    generation: Generation
+    written_ns: int  # decides between nodes in one generation, as on a shared disk
+    data: Annotated[str, Field(pattern="^[0-9a-f]{32}$")] | None = None  # name of its object
+    bytes: Annotated[int, Field(ge=0, lt=2**53)] = 0
+    xxh3: str = ""
+    mode: int = 0
+    link: str | None = None
+    whole: bool = True  # False: its writer may have been killed half-way
+
+    @property
+    def age_key(self) -> tuple[Generation, int, str]:
+        return self.generation, self.written_ns, self.data or ""
+
+
+@dataclass
+class Index:
+    """``unfinished``: paths whose newest content could not be copied in ``generation``, because a process was writing them."""
+
+    generation: Generation = NEVER
+    versions: dict[str, Version] = field(default_factory=dict)
+    unfinished: list[str] = field(default_factory=list)
+
+    def dumps(self) -> bytes:
+        return json.dumps(asdict(self)).encode()
+
+
+_INDEX = TypeAdapter(Index)
+
+
+def files_folder(storage_url: str) -> RemoteFolder:
+    folder = open_folder(storage_url).child(FOLDER)
+    assert isinstance(folder, RemoteFolder), "on a shared disk, scripts write to the job's folder itself"
+    return folder
+
+
+def read_indexes(files: RemoteFolder) -> list[Index]:
+    """Raises StateError if an index is damaged, and the errors of storage."""
+    indexes = []
+    for file in (file for file in files.files() if file.name.endswith(".json")):
+        try:
+            indexes.append(_INDEX.validate_json(files.read_at_once(file.name) if file.size <= INDEX_BYTES else b""))
+        except ValueError:
+            raise StateError(f"{files.url}/{file.name} is damaged") from None
+    return indexes
+
+
+def newest(indexes: Iterable[Index]) -> dict[str, Version]:
+    """Return the newest version of each path. Ignores paths outside of TOPS, because a job can write to its storage."""
+    pairs = [pair for index in indexes for pair in index.versions.items() if is_plain_path(pair[0]) and pair[0].split("/")[0] in TOPS]
+    return dict(sorted(pairs, key=lambda pair: pair[1].age_key))

@@ -1,0 +1,207 @@
+"""Keeps a node's ``work/`` and ``saved/`` in step with an object store, so that each generation starts as if nodes shared a disk.
+
+- While ranks run, a file is copied only if no process has it open for writing, and it does not change meanwhile.
+- After ranks were killed, the rest is copied too, but marked. A node that gets a marked file says so.
+- The mirror's own state lies beside the folders, under a lock. So it survives an agent, and agents on one machine share it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import stat
+import time
+import uuid
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from keepstep.client.file_paths import is_plain_path
+from keepstep.snapshot.tree import StateError
+from workers.checkpoint.storage import LocalFolder
+from workers.files.index import DATA, FOLDER, NEVER, TOPS, Generation, Index, Version, files_folder, newest, read_indexes
+from workers.files.tree import Changed, Tick, is_below, locate, read_unchanged, stamp, walk
+
+STATE = "mirror.json"
+INPUTS = "work/inputs"  # each node makes its own links there
+Writing = Callable[[], Collection[int] | None]  # returns the inodes that are open for writing; None: copy nothing now
+
+
+@dataclass
+class _State:
+    name: str = field(default_factory=lambda: f"{uuid.uuid4().hex}.json")  # of this node's index
+    generation: Generation = NEVER  # the newest one that began here
+    index: Index = field(default_factory=Index)
+    stamps: dict[str, tuple[int, int, int]] = field(default_factory=dict)  # of the files here that came from the bundle or storage has
+    versions: dict[str, Version] = field(default_factory=dict)  # that these files have in storage
+    doubtful: dict[str, tuple[int, int, int]] = field(default_factory=dict)  # stamps of files whose writer may have been killed
+
+
+_STATE = TypeAdapter(_State)
+
+
+class Mirror:
+    """All methods block, and raise the errors of disk and storage. ``say`` gets warnings for the user."""
+
+    def __init__(self, home: Path, storage_url: str, say: Callable[[str], None]) -> None:
+        self._home, self._root, self._url, self._say = home, LocalFolder(home, home), storage_url, say
+
+    def begin(self, generation: Generation, tick: Tick) -> None:
+        """Bring the folders up to date before ``generation`` starts. Raises StateError too."""
+        with self._locked() as state:
+            if state.generation < generation:  # else another agent on this machine was faster, and its ranks may run
+                self._push(state, state.generation, tick, tuple, killed=True)  # what an agent left when it died
+                self._pull(state, tick, TOPS)
+                state.generation = generation
+                self._save(state)
+
+    def push(self, generation: Generation | None, tick: Tick, writing: Writing = tuple, killed: bool = False) -> list[str]:
+        """Copy what has changed to storage, and return the paths that are still being written. ``generation``: the one that wrote
+        them; None: the last that began here. ``killed``: its ranks did not all exit with code 0."""
+        if not (self._home / STATE).exists():  # no rank has run here
+            return []
+        with self._locked() as state:
+            return self._push(state, state.generation if generation is None else generation, tick, writing, killed)
+
+    def pull(self, tick: Tick, tops: Collection[str]) -> None:
+        """Get the newest versions of all files at or below ``tops``. Call it only while no rank runs. Raises StateError too."""
+        with self._locked() as state:
+            self._pull(state, tick, tops)
+
+    def _push(self, state: _State, generation: Generation, tick: Tick, writing: Writing, killed: bool) -> list[str]:
+        found = self._scan()
+        changed = {path: info for path, info in found.items() if stamp(info) != state.stamps.get(path)}
+        deleted = state.stamps.keys() - found.keys()
+        if not (changed or deleted or state.index.unfinished) or (busy := writing()) is None:
+            return []
+        if killed:  # saved first, because storage may accept these files only later
+            state.doubtful = {path: stamp(info) for path, info in changed.items()}
+            self._save(state)
+        new, unfinished = {}, [path for path, info in changed.items() if info.st_ino in busy]
+        for path in changed.keys() - unfinished:
+            try:
+                new[path] = self._upload(path, changed[path], generation, state.doubtful.get(path) != stamp(changed[path]), tick)
+            except Changed:
+                unfinished.append(path)
+                deleted = set()  # the script may have deleted an old checkpoint in favor of this one
+        new |= dict.fromkeys(deleted, Version(generation, time.time_ns()))
+        index = Index(generation, state.index.versions | new, sorted(unfinished))
+        if index != state.index:
+            self._commit(state, index, {path: changed.get(path) for path in new})
+        return unfinished
+
+    def _upload(self, path: str, info: os.stat_result, generation: Generation, whole: bool, tick: Tick) -> Version:
+        if stat.S_ISLNK(info.st_mode):
+            return Version(generation, info.st_ctime_ns, link=os.readlink(self._home / path))
+        data, name = files_folder(self._url).child(DATA), uuid.uuid4().hex
+        try:
+            size, xxh3 = data.write(name, read_unchanged(self._root, path, info, tick))
+        except Changed:
+            data.remove(name)
+            raise
+        return Version(generation, info.st_ctime_ns, name, size, xxh3, info.st_mode & 0o777, whole=whole)
+
+    def _commit(self, state: _State, index: Index, copied: dict[str, os.stat_result | None]) -> None:
+        """Make new versions visible, then remove this node's older ones."""
+        files = files_folder(self._url)
+        files.write(state.name, [index.dumps()])
+        replaced = [old.data for path in copied if (old := state.index.versions.get(path)) and old.data]
+        state.index = index
+        for path, info in copied.items():
+            _note(state, path, index.versions[path], info)
+        self._save(state)
+        for name in replaced:
+            files.child(DATA).remove(name)
+
+    def _pull(self, state: _State, tick: Tick, tops: Collection[str]) -> None:
+        indexes = read_indexes(files_folder(self._url))
+        latest = newest(indexes)
+        wanted = {p: version for p, version in latest.items() if version != state.versions.get(p) and any(is_below(p, top) for top in tops)}
+        if cut := [path for path, version in wanted.items() if not version.whole]:
+            self._say(f"these files may be incomplete, because ranks were killed while or just after they wrote them: {_some(cut)}")
+        if lost := {p for one in indexes for p in one.unfinished if p not in latest or latest[p].generation <= one.generation}:
+            self._say(f"these files are older or missing, because their node was lost while they were being written: {_some(lost)}")
+        try:
+            for path in sorted(wanted, key=lambda path: bool(wanted[path].data or wanted[path].link)):  # deletions first
+                tick()
+                _note(state, path, wanted[path], self._restore(path, wanted[path], tick))
+        finally:
+            self._save(state)
+
+    def _restore(self, path: str, version: Version, tick: Tick) -> os.stat_result | None:
+        folder, name = locate(self._root, path)
+        target = self._home / path
+        if version.data is None and version.link is None:
+            if any(found == path for found, _ in walk(self._root, path)):
+                folder.remove(name)
+                self._remove_empty(target.parent)
+            return None
+        folder.make()  # refuses links on the way
+        fresh = self._home / "incoming"
+        fresh.unlink(missing_ok=True)
+        if version.link is not None:
+            fresh.symlink_to(version.link)
+        else:
+            chunks = files_folder(self._url).child(DATA).read(str(version.data))
+            if self._root.write(fresh.name, _ticking(chunks, tick)) != (version.bytes, version.xxh3):
+                raise StateError(f"the copy of {path} in {self._url}/{FOLDER}/{DATA}/{version.data} does not match its checksum")
+            fresh.chmod(version.mode & 0o777 | 0o600)
+            os.utime(fresh, ns=(version.written_ns, version.written_ns))  # scripts choose their newest checkpoint by it
+        tick()
+        if target.is_dir() and not target.is_symlink():
+            shutil.rmtree(target)
+        fresh.replace(target)
+        return target.lstat()
+
+    def _remove_empty(self, folder: Path) -> None:
+        """An empty folder of a deleted checkpoint would look like a checkpoint."""
+        with contextlib.suppress(OSError):
+            while folder.parent != self._home and folder != self._home:
+                folder.rmdir()
+                folder = folder.parent
+
+    def _scan(self) -> dict[str, os.stat_result]:
+        found = {path: info for top in TOPS for path, info in walk(self._root, top) if "/__pycache__/" not in path}
+        if odd := [path for path in found if not is_plain_path(path)]:
+            self._say(f"these files stay on their node, because their names have a backslash or invalid UTF-8: {_some(map(repr, odd))}")
+        return {
+            path: info
+            for path, info in found.items()
+            if path not in odd and (stat.S_ISREG(info.st_mode) or (stat.S_ISLNK(info.st_mode) and not is_below(path, INPUTS)))
+        }
+
+    @contextlib.contextmanager
+    def _locked(self) -> Iterator[_State]:
+        with open(self._home / "mirror.lock", "ab") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not (self._home / STATE).exists():  # all files so far come from the bundle
+                self._save(_State(stamps={path: stamp(info) for path, info in self._scan().items()}))
+            yield _STATE.validate_json((self._home / STATE).read_bytes())
+
+    def _save(self, state: _State) -> None:
+        fresh = self._home / f"{STATE}.new"  # not with LocalFolder, which would bring back a folder that the job's end has removed
+        fresh.write_bytes(_STATE.dump_json(state))
+        fresh.replace(self._home / STATE)
+
+
+def _note(state: _State, path: str, version: Version, info: os.stat_result | None) -> None:
+    state.versions[path] = version
+    if info is None:
+        state.stamps.pop(path, None)
+    else:
+        state.stamps[path] = stamp(info)
+
+
+def _ticking(chunks: Iterator[bytes], tick: Tick) -> Iterator[bytes]:
+    for chunk in chunks:
+        tick()
+        yield chunk
+
+
+def _some(paths: Collection[str] | Iterator[str]) -> str:
+    names = sorted(paths)
+    return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")

@@ -1,0 +1,74 @@
+"""Walk and read a job's own folders without following links. Paths are relative, with forward slashes."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+from workers.checkpoint.storage import LocalFolder, RemoteFolder, Untrusted
+
+Folder = TypeVar("Folder", bound=LocalFolder | RemoteFolder)
+Tick = Callable[[], None]  # called after each piece of work; it raises to cancel the rest
+
+
+def is_below(path: str, top: str) -> bool:
+    return f"{path}/".startswith(f"{top}/")
+
+
+def locate(root: Folder, path: str) -> tuple[Folder, str]:
+    """Return the folder that holds ``path``, and its name there."""
+    above, _, name = path.rpartition("/")
+    return root.child(above) if above else root, name  # type: ignore[return-value]
+
+
+def walk(root: LocalFolder, top: str) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield everything at or below ``top`` except folders. Yields nothing if a link or a file is on the way to it. Raises OSError."""
+    folder, name = locate(root, top)
+    try:
+        waiting = [(top, found)] if (found := folder.stat(name)) else []
+    except OSError as error:
+        if isinstance(error, Untrusted) or error.errno == errno.ENAMETOOLONG:
+            return
+        raise
+    while waiting:
+        path, info = waiting.pop()
+        if stat.S_ISDIR(info.st_mode):
+            waiting += [(f"{path}/{name}", below) for name, below in _entries(root.child(path)).items()]
+        else:
+            yield path, info
+
+
+def _entries(folder: LocalFolder) -> dict[str, os.stat_result]:
+    try:
+        return folder.entries()
+    except (Untrusted, NotADirectoryError):
+        return {}
+
+
+def stamp(info: os.stat_result) -> tuple[int, int, int]:
+    """Return a value that changes when a file is written or replaced."""
+    return info.st_ino, info.st_size, info.st_mtime_ns
+
+
+class Changed(OSError):
+    """A file is no longer the one that was listed."""
+
+
+def read_unchanged(root: LocalFolder, path: str, listed: os.stat_result, tick: Tick) -> Iterator[bytes]:
+    """Yield a file in chunks. Raises Changed if it differs from when it was ``listed``, OSError."""
+    folder, name = locate(root, path)
+    try:
+        with folder.open(name) as file:
+            while True:
+                tick()
+                chunk = file.read(min(listed.st_size + 1, 8 << 20))
+                if stamp(os.fstat(file.fileno())) != stamp(listed):
+                    raise Changed(f"{path} changed while it was copied")
+                if not chunk:
+                    return
+                yield chunk
+    except FileNotFoundError:
+        raise Changed(f"{path} was removed while it was copied") from None

@@ -1,0 +1,29 @@
+"""PURE: holds back the success of a group until its outputs are stored.
+
+The group stays in TRAINING meanwhile. So the loss of an agent or a node is a failure like any other, and the ranks run again.
+"""
+
+from __future__ import annotations
+
+from workers.contract.messages import FailureClass
+from workers.policy.actions import StoreOutputs
+from workers.policy.failing import fail
+from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn
+from workers.policy.verdict import Verdict
+
+
+def await_outputs(group: Group, seen: Observation, now: float) -> Turn | None:
+    """Decide for a group whose ranks have all exited with code 0. None: it may succeed."""
+    if not group.spec.outputs:
+        return None
+    result = seen.outputs
+    if result is None or result.generation != group.generation:
+        if group.end is not None:
+            return group.go(Stage.ENDING, now)
+        return Decision(group, (StoreOutputs(group.generation),), "StoringOutputs", now + REPEAT_S)
+    if result.problem is None:
+        return None
+    cause, what = (
+        ("incomplete", "the job is incomplete") if result.kind is FailureClass.USER else ("outputs", "its outputs were not stored")
+    )
+    return fail(group, now, Verdict(result.kind, cause, None, f"all ranks exited with code 0, but {what}: {result.problem}", cause, now))
