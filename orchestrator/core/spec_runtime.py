@@ -15,6 +15,7 @@ from orchestrator.core.spec_values import refuse
 
 Line = Annotated[str, StringConstraints(pattern=r"^[^\x00-\x1f]+$", max_length=1000)]
 _PATH_OR_URL = re.compile(r"(-e +)?\.(/|\[|$)|(git\+)?[a-z]+://")
+_IMAGE = re.compile(r"/.*\.sif|([a-z0-9][a-z0-9.-]*(:[0-9]+)?/)?[a-z0-9][a-z0-9._/-]*(:\w[\w.-]{0,127})?(@sha256:[0-9a-f]{64})?", re.ASCII)
 
 
 def _requirement(text: str) -> str:
@@ -33,6 +34,14 @@ def _below_working_dir(path: str) -> str:
     if posixpath.normpath(path).partition("/")[0] in ("", ".."):
         raise refuse("must be a relative path inside working_dir, because the nodes get only that folder")
     return posixpath.normpath(path)
+
+
+def _image(name: str) -> str:
+    if not _IMAGE.fullmatch(name):
+        raise refuse(
+            "must be an image such as pytorch/pytorch:2.6.0 or NAME@sha256:DIGEST, without docker://, or a path such as /images/a.sif"
+        )
+    return name
 
 
 CodePath = Annotated[Line, AfterValidator(_below_working_dir)]
@@ -55,6 +64,11 @@ class Runtime(Section):
     venv: Annotated[Line, StringConstraints(pattern=r"^/[^\x00-\x1f]*$")] | None = Field(
         default=None, description="Absolute path of a virtual or conda environment on all nodes to build on. KeepStep does not change it."
     )
+    image: Annotated[Line, AfterValidator(_image)] | None = Field(
+        default=None,
+        description="Container image with Python 3.11 or newer to build on, or the absolute path of a .sif file. With it, `venv` is a path"
+        " in the image.",
+    )
     setup: tuple[Annotated[str, StringConstraints(pattern=r"^[^\x00]*$", max_length=10_000)], ...] = Field(
         default=(), strict=False, max_length=100,
         description="Command that finishes the environment, once on each node: at most 100 strings, or one for bash. It sees the job's"
@@ -75,6 +89,7 @@ class Runtime(Section):
 
     @model_validator(mode="after")
     def _one_base(self) -> Runtime:
-        if self.inherit and self.venv is not None:
-            raise refuse("cannot build on both the node's packages and runtime.venv; remove one", "runtime.inherit")
+        for name in ("venv", "image") if self.inherit else ():
+            if getattr(self, name) is not None:
+                raise refuse(f"cannot build on both the node's packages and runtime.{name}; remove one", "runtime.inherit")
         return self

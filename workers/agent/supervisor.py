@@ -99,7 +99,7 @@ class Supervisor:
             interface_of(address),
             secrets,
         )
-        if adopts:
+        if adopts and not spec.in_container:  # a container ends its own orphans, and its engine must live to remove it
             self.ranks.own_children = adopt_orphans()
         env = node_environment(os.environ) | {MARK: self.mark, "TMPDIR": str(self.tmp)}
         changed = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
@@ -149,7 +149,7 @@ class Supervisor:
                     self.preparation.work = work
                     self.ranks.runtime = await in_thread(prepare_node, self.preparation, self.index == self.spec.lineup[0])
                     self.ranks.notes += [(0, EventReason.SETTINGS_CHANGED, text) for text in self.preparation.changed_inputs.values()]
-                if self.spec.warm:
+                if self.spec.warm and not self.spec.in_container:  # a container belongs to one job
                     self.ranks.warm = WarmLauncher(node_folder(), self.spec.framework, self.ranks.runtime)
                 self._make_folders()
                 self.ranks.start_launcher(work)

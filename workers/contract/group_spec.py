@@ -66,11 +66,12 @@ class RuntimeSpec:
     inherit: bool = False
     venv: str | None = None
     setup: tuple[str, ...] = ()
+    image: str | None = None
 
     @property
     def inherits(self) -> bool:
         """Whether the environment sees the packages of its interpreter."""
-        return self.inherit or self.venv is not None
+        return self.inherit or self.venv is not None or self.image is not None
 
     @property
     def reads_code(self) -> bool:
@@ -129,6 +130,10 @@ class GroupSpec:
     def prepares(self) -> bool:
         """Whether a node may have long work to do before it starts the launcher."""
         return self.runtime is not None or bool(self.inputs)
+
+    @property
+    def in_container(self) -> bool:
+        return self.runtime is not None and self.runtime.image is not None
 
     @property
     def ready_s(self) -> float:

@@ -136,10 +136,13 @@ class Preparation:
         self.cache.evict(math.inf)
         return CannotPrepare(f"the disk of {self.cache.root} is full; free some space, or set {ROOT} on the node to a larger disk")
 
-    def run(self, command: Sequence[str], cwd: Path, env: Mapping[str, str], *, quiet: bool = False) -> tuple[int, str]:
+    def run(
+        self, command: Sequence[str], cwd: Path, env: Mapping[str, str], *, quiet: bool = False, prefix: Sequence[str] = ()
+    ) -> tuple[int, str]:
         """Run a program, and return its exit code and the end of its output. ``quiet``: don't log. Raises like ``check``, OSError."""
         if not quiet:
             self.log(f"$ {shlex.join([os.path.basename(command[0]), *command[1:]])}")
+        command = [*prefix, *command]
         process = subprocess.Popen(
             command, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True
         )

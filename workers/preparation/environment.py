@@ -27,6 +27,7 @@ from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import bundle, lock
 from workers.preparation.cache import set_writable
 from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
+from workers.preparation.image import ImagePython, open_image
 from workers.preparation.interpreter import Interpreter
 from workers.preparation.lock import Lock
 from workers.preparation.resolving import lock_of_job
@@ -41,8 +42,10 @@ READ_ONLY = shlex.quote("keepstep: other jobs share this environment; add packag
 
 def prepare_runtime(preparation: Preparation, runtime: RuntimeSpec, is_first: bool) -> Runtime:
     """Return the job's runtime on this node. ``is_first``: of the nodes. Raises CannotPrepare, OSError, errors of storage."""
-    uv = Uv(preparation)
-    locked, interpreter = lock_of_job(preparation, uv, runtime, is_first)
+    image = None if runtime.image is None else open_image(preparation, runtime)
+    # A package that uv has compiled in one image may not run in another.
+    uv = Uv(preparation) if image is None else Uv(preparation, image.prefix, f"uv-{image.described.name}")
+    locked, interpreter = lock_of_job(preparation, uv, runtime, is_first, image)
     for warning in locked.warnings:
         preparation.log(warning)
     key, build = _key(preparation, uv, runtime, locked, interpreter), partial(_build, preparation, uv, runtime, locked, interpreter)
@@ -55,7 +58,7 @@ def prepare_runtime(preparation: Preparation, runtime: RuntimeSpec, is_first: bo
     if runtime.setup:
         _require_same_packages(preparation, (folder / PACKAGES).read_text())
     preparation.log(f"the runtime is {folder / 'venv'}")
-    return Runtime(python=str(folder / "venv/bin/python"), env=_variables(preparation, folder / "venv", runtime, interpreter))
+    return Runtime(uv.prefix, str(folder / "venv/bin/python"), _variables(preparation, folder / "venv", runtime, interpreter))
 
 
 def _key(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock, interpreter: Interpreter) -> str:
@@ -88,7 +91,8 @@ def _require_same_packages(preparation: Preparation, here: str) -> None:
 
 def _variables(preparation: Preparation, venv: Path, runtime: RuntimeSpec, base: Interpreter) -> dict[str, str]:
     """Return the variables of the activated environment. If it inherits, the programs of ``base`` are on the path too."""
-    folders = [str(venv / "bin"), *([os.path.dirname(base.path)] if runtime.inherits else []), preparation.env.get("PATH", os.defpath)]
+    search_path = base.search_path if isinstance(base, ImagePython) else preparation.env.get("PATH", os.defpath)
+    folders = [str(venv / "bin"), *([os.path.dirname(base.path)] if runtime.inherits else []), search_path]
     return {"VIRTUAL_ENV": str(venv), "PATH": os.pathsep.join(folders)} | ({} if runtime.inherits else {"PYTHONPATH": ""})
 
 
@@ -142,8 +146,8 @@ def _check_inherited(locked: Lock, interpreter: Interpreter) -> None:
 
 def _add_scripts(venv: Path, base: Interpreter) -> None:
     """Make inherited scripts such as ``torchrun`` run in this environment, and not in the one that they come from."""
-    for script in Path(base.path).parent.iterdir():
-        if _is_python_script(script, script.parent) and not os.path.lexists(venv / "bin" / script.name):
+    for script in base.scripts():
+        if not os.path.lexists(venv / "bin" / script.name):
             _write_program(venv / "bin" / script.name, f'exec {shlex.join([str(venv / "bin/python"), str(script)])} "$@"')
 
 
@@ -157,14 +161,6 @@ def _write_program(file: Path, command: str) -> None:
     file.unlink(missing_ok=True)
     file.write_text(f"#!/bin/sh\n{command}\n")
     file.chmod(0o755)
-
-
-def _is_python_script(file: Path, folder: Path) -> bool:
-    if not (file.is_file() and os.access(file, os.R_OK | os.X_OK)):
-        return False
-    with file.open("rb") as content:
-        head = content.read(512)
-    return head.startswith(b"#!") and os.fsencode(folder / "python") in b"\n".join(head.split(b"\n")[:2])
 
 
 def _set_up(

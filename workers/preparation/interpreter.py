@@ -56,6 +56,18 @@ class Interpreter:
                 continue
         return found
 
+    def scripts(self) -> list[Path]:
+        """Return the programs that it runs, such as ``torchrun``."""
+        return [file for file in Path(self.path).parent.iterdir() if _is_python_script(file, file.parent)]
+
+
+def _is_python_script(file: Path, folder: Path) -> bool:
+    if not (file.is_file() and os.access(file, os.R_OK | os.X_OK)):
+        return False
+    with file.open("rb") as content:
+        head = content.read(512)
+    return head.startswith(b"#!") and os.fsencode(folder / "python") in b"\n".join(head.split(b"\n")[:2])
+
 
 def find_interpreter(preparation: Preparation, uv: Uv, version: str | None) -> Interpreter:
     """Return the one of ``runtime.venv``, else the node's own if it has ``version``, else another. Raises CannotPrepare."""

@@ -32,14 +32,18 @@ REUSE_S = 600.0  # equal jobs share a resolution for at most this long
 OF_KEEPSTEP = ("numpy>=1.23", "xxhash>=3")  # what a rank imports; it gets the node's own KeepStep
 
 
-def lock_of_job(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, is_first: bool) -> tuple[Lock, Interpreter]:
+def lock_of_job(
+    preparation: Preparation, uv: Uv, runtime: RuntimeSpec, is_first: bool, of_image: Interpreter | None
+) -> tuple[Lock, Interpreter]:
     """Return the job's lock and this node's interpreter for it. ``is_first``: of the nodes. Raises CannotPrepare, errors of storage."""
-    url, interpreter = preparation.spec.storage_url, None
+    url, interpreter = preparation.spec.storage_url, of_image
     if (found := _stored(url) or (None if is_first else _wait_for_lock(preparation))) is None:
-        interpreter = find_interpreter(preparation, uv, runtime.python)
+        interpreter = of_image or find_interpreter(preparation, uv, runtime.python)
         open_folder(url).create(lock.NAME, _recent_or_new(preparation, uv, runtime, interpreter).text.encode())
         found = _stored(url)
         assert found is not None
+    if of_image is not None and of_image.minor != found.python:
+        raise UnusableJob(f"runtime.image: its Python is no longer {found.python}, for which the job chose its packages; retry the job")
     if interpreter is None or interpreter.minor != found.python:
         interpreter = find_interpreter(preparation, uv, runtime.python or found.python)
     return found, interpreter

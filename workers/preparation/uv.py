@@ -12,6 +12,7 @@ from pathlib import Path
 
 from uv import find_uv_bin
 
+from keepstep.launcher.container import NOT_STARTED
 from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
 
 SHOWN = 1500  # characters of the output in an error
@@ -25,7 +26,7 @@ _FROM_PIP = {
 }
 _OUTAGE = re.compile(
     r"error sending request|Request failed after|HTTP status server error|429 Too Many|operation timed out|network timeout"
-    r"|error decoding response body|Could not resolve host|Failed to connect to|Distribution not found at|Hash mismatch"
+    rf"|{NOT_STARTED}|error decoding response body|Could not resolve host|Failed to connect to|Distribution not found at|Hash mismatch"
 )
 _DISK_FULL = re.compile(r"No space left on device|Disk quota exceeded")
 
@@ -73,10 +74,10 @@ def end_search_at(folder: Path) -> None:
 
 
 class Uv:
-    """``variables``: those that decide which packages it finds."""
+    """``variables``: those that decide which packages it finds. ``prefix``: runs it in a container. ``cache``: name of its own."""
 
-    def __init__(self, preparation: Preparation) -> None:
-        self._preparation, self.program = preparation, find_uv_bin()
+    def __init__(self, preparation: Preparation, prefix: tuple[str, ...] = (), cache: str = "uv") -> None:
+        self._preparation, self.prefix, self._cache, self.program = preparation, prefix, cache, find_uv_bin()
         self.secrets = dict(sorted(preparation.secrets.items()))
         self.variables = index_variables(preparation.env, {**preparation.spec.env, **preparation.secrets})
 
@@ -92,11 +93,13 @@ class Uv:
     def call(self, command: list[str], cwd: Path, what: str, env: Mapping[str, str]) -> None:
         """Run a program that may use uv. ``what`` begins the error. Raises UnusableJob, CannotPrepare, OSError."""
         preparation = self._preparation
-        downloads = preparation.entry("uv", "uv's cache", lambda _: None)
+        downloads = preparation.entry(self._cache, "uv's cache", lambda _: None)
         with contextlib.closing(downloads), preparation.cache.changing(downloads):
             node = {name: value for name, value in preparation.env.items() if not name.startswith(("UV_", "VIRTUAL_ENV", "CONDA_PREFIX"))}
             ours = {"UV_CACHE_DIR": str(downloads.path), "UV_NO_PROGRESS": "1", "NO_COLOR": "1", "UV_SYSTEM_PYTHON": "0"}
-            code, output = preparation.run(command, cwd, node | dict(preparation.secrets) | self.variables | ours | dict(env))
+            code, output = preparation.run(
+                command, cwd, node | dict(preparation.secrets) | self.variables | ours | dict(env), prefix=self.prefix
+            )
         if code == 0:
             return
         if _DISK_FULL.search(output):

@@ -28,7 +28,7 @@ from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.session import START_S, ray_environment
 from orchestrator.busy import busy
 from orchestrator.errors import Unavailable
-from workers.preparation import cache
+from workers.preparation import cache, engines
 from workers.system.private_files import make_private, private_file, remove_own
 from workers.system.processes import CLUSTER_MARK, SHM_ROOT, TMP_ROOT, remove_home
 
@@ -276,7 +276,7 @@ def _environment(state_dir: Path, cluster: Cluster) -> dict[str, str]:
     own = {
         CLUSTER_MARK: cluster.id,
         cache.ROOT: os.environ.get(cache.ROOT) or str(state_dir.absolute() / "cache"),
-        cache.LIMIT: os.environ.get(cache.LIMIT, ""),
+        **{name: os.environ.get(name, "") for name in (cache.LIMIT, engines.ENGINE, engines.OPTIONS)},
         "SPT_NOENV": "1",  # else Ray overwrites the environment, and CLUSTER_MARK in it, with process titles
         "RAY_USAGE_STATS_ENABLED": "0",
         "RAY_raylet_start_wait_time_s": "5",  # limit of one check for a registered raylet; the starter repeats it

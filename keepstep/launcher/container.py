@@ -1,0 +1,149 @@
+"""Makes a command in a container behave like a child process, with every engine.
+
+    caller -> ``outside`` -> engine ... ``inside`` -> command
+
+The two halves share a Unix socket. Command, variables and open files cross it, so none of them shows in the engine's command line or
+records. When ``outside`` dies, the socket closes, and ``inside`` ends all processes of the container. The engine and ``inside`` lack the
+job's mark, so no sweep kills them before they have removed the container.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn
+
+from keepstep.launcher.process_tree import adopt_orphans, end_orphans
+
+NOT_STARTED = "the container did not start"
+POLL_S = 0.05
+MOST_FILES = 253  # Linux's limit for one message
+_CALL = f"import sys; sys.path.append({str(Path(__file__).parents[2])!r}); from keepstep.launcher.container import {{0}}; {{0}}()"
+
+
+@dataclass(frozen=True)
+class Container:
+    """``command``: starts the image's Python with the arguments that follow. ``env``: for the engine.
+
+    ``hidden``: the command does not get these variables while they have these values."""
+
+    command: list[str]
+    env: dict[str, str]
+    hidden: dict[str, str]
+
+    def prefix(self, file: Path) -> tuple[str, ...]:
+        """Return a command that runs the rest of the line in a new container. It needs ``file``, in a private folder that both see."""
+        file.touch(mode=0o600)
+        file.write_text(json.dumps(vars(self)))
+        return (sys.executable, *_arguments("outside"), str(file))
+
+
+def _arguments(function: str) -> tuple[str, ...]:
+    return ("-I", "-S", "-c", _CALL.replace("{0}", function))
+
+
+def outside() -> NoReturn:
+    file, *command = sys.argv[1:]
+    container, files = Container(**json.loads(Path(file).read_text())), _inherited_files()
+    env = {name: value for name, value in os.environ.items() if container.hidden.get(name) != value}
+    request = {"command": command, "env": env, "cwd": os.getcwd(), "umask": os.umask(0o077), "files": files}
+    connection = _start(container, Path(file).with_name(f"container-{os.getpid()}.socket"))
+    socket.send_fds(connection, [b"."], files)
+    connection.sendall(json.dumps(request).encode() + b"\n")
+    code = -signal.SIGKILL.value
+    with contextlib.suppress(OSError, ValueError):
+        code = int(connection.recv(16))
+    if code < 0:
+        with contextlib.suppress(OSError):  # SIGKILL has no handler
+            signal.signal(-code, signal.SIG_DFL)
+        os.kill(os.getpid(), -code)
+    os._exit(code)
+
+
+def _inherited_files() -> list[int]:
+    return [number for number in map(int, os.listdir("/proc/self/fd")) if os.path.lexists(f"/proc/self/fd/{number}")]
+
+
+def _start(container: Container, address: Path) -> socket.socket:
+    """Start the engine, and return the connection to ``inside``. Exits if the engine ends first."""
+    os.chdir(address.parent)  # the whole path may be too long for a socket
+    with socket.socket(socket.AF_UNIX) as listener, tempfile.TemporaryFile(dir=".") as output:
+        address.unlink(missing_ok=True)
+        listener.bind(address.name)
+        listener.listen()
+        command = [*container.command, *_arguments("inside"), str(address)]
+        engine = subprocess.Popen(
+            command, cwd="/", env=container.env, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True, umask=0o022
+        )
+        try:
+            while not select.select([listener], [], [], POLL_S)[0]:
+                if engine.poll() is not None:
+                    output.seek(0)
+                    sys.exit(f"{NOT_STARTED}: {output.read().decode(errors='replace').strip() or f'exit code {engine.returncode}'}")
+            return listener.accept()[0]
+        finally:
+            address.unlink()
+
+
+def inside() -> NoReturn:
+    folder, name = os.path.split(sys.argv[1])
+    os.chdir(folder)
+    connection = socket.socket(socket.AF_UNIX)
+    connection.connect(name)
+    files = socket.recv_fds(connection, 1, MOST_FILES)[1]
+    request = json.loads(connection.makefile("rb").readline())
+    adopt_orphans()
+    wake, woken = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    signal.set_wakeup_fd(woken, warn_on_full_buffer=False)
+    if (child := os.fork()) == 0:
+        os.umask(request["umask"])
+        _execute(request["command"], os.environ | request["env"], request["cwd"], dict(zip(files, request["files"], strict=True)))
+    code = None
+    while code is None and connection.fileno() not in select.select([connection.fileno(), wake], [], [])[0]:
+        os.read(wake, 4096)
+        code = _reap(child)
+    end_orphans(())
+    with contextlib.suppress(OSError):
+        connection.send(str(code).encode())
+    os._exit(0)
+
+
+def _reap(child: int) -> int | None:
+    """Reap all children that have ended. Return the exit code of ``child`` if it is one of them."""
+    while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+        if ended[0] == child:
+            return os.waitstatus_to_exitcode(ended[1])
+    return None
+
+
+def _execute(command: list[str], env: dict[str, str], cwd: str, files: dict[int, int]) -> NoReturn:
+    """``files``: for each descriptor, the number that it had outside."""
+    try:
+        os.setsid()
+        above = max(*files, *files.values()) + 1
+        copies = {fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, above): number for file, number in files.items()}
+        for file in files:
+            os.close(file)
+        for copy, number in copies.items():
+            os.dup2(copy, number)
+        for ignored in (signal.SIGPIPE, signal.SIGXFSZ):  # by Python
+            signal.signal(ignored, signal.SIG_DFL)
+        if not os.access(env.get("HOME", ""), os.W_OK):  # libraries keep their caches there
+            env["HOME"] = env.get("TMPDIR", "/tmp")
+        os.chdir(cwd)
+        os.execvpe(command[0], command, env)
+    except OSError as error:
+        print(f"cannot execute {command[0]!r} in the container: {error}", file=sys.stderr, flush=True)
+    finally:
+        os._exit(127)

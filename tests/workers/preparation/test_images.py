@@ -1,0 +1,234 @@
+"""Real engines run jobs in an image that has nothing of KeepStep."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import pickle
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from keepstep.launcher.process_tree import os_state
+from tests.workers.local_agents import led, led_spec
+from tests.workers.local_group import coordinated
+from tests.workers.preparation.images import PREFIX, Podman, pack_python, serving_registry
+from tests.workers.preparation.index import serving_index
+from tests.workers.preparation.nodes import Node, job, output
+from workers.contract.group_spec import GroupSpec, RuntimeSpec
+from workers.contract.secrets import Secrets
+from workers.evidence.stacks import take_stacks
+from workers.preparation import cache
+from workers.preparation.context import CannotPrepare, UnusableJob
+from workers.preparation.engines import ENGINE, PODMAN, Engine
+from workers.preparation.pulling import Images
+from workers.system.processes import sweep
+
+pytestmark = pytest.mark.slow
+
+IMAGE = "localhost/trainer:1"
+SCRIPT = """
+import json, os, subprocess, sys, time
+import numpy, keepstep, tool
+run = keepstep.start()
+state = run.restore(state={"w": numpy.zeros(9)}).state
+variables = [os.environ.get(name) for name in ("OF_IMAGE", "OF_NODE", "OF_ALL", "NODE_FOLDER", "TOKEN")]
+daemon = subprocess.Popen(["/bin/sleep", "600"], env={}, start_new_session=True).pid
+forked = b"launcher/start.py" in open("/proc/self/cmdline", "rb").read()
+json.dump([sys.base_prefix, variables, forked, daemon], open("facts.json", "w"))
+print("resumed at", state["w"][0])
+def train_forever(state):
+    while True:
+        state = {"w": state["w"] + 1}
+        run.step(state=state)
+        time.sleep(0.02)
+train_forever(state)
+"""
+AGENT = """
+import asyncio, pickle, sys
+from tests.workers.local_agents import led
+async def main(spec, script):
+    async with led(spec, script) as group:
+        await group.until(lambda: group.agents[0].ranks.ready, within=90)
+        await group.launch()
+        await group.until(group.steps)
+        print(group.agents[0].ranks.pids()[0], flush=True)
+        await asyncio.sleep(600)
+asyncio.run(main(*pickle.load(sys.stdin.buffer)))
+"""
+
+
+@pytest.fixture(scope="module")
+def with_image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
+    with contextlib.closing(Podman(tmp_path_factory.mktemp("podman"))) as made, serving_index() as index:
+        made.add_python(IMAGE)
+        index.publish("tool", "1.0", ["numpy"])
+        made.env |= {"PIP_INDEX_URL": index.url, "PIP_CONFIG_FILE": os.devnull}
+        yield made
+
+
+@pytest.fixture
+def podman(with_image: Podman, monkeypatch: pytest.MonkeyPatch) -> Podman:
+    """Make this process a node with Podman and a package index."""
+    of_node = {"OF_IMAGE": "node", "OF_NODE": "node", "OF_ALL": "node", "NODE_FOLDER": "/srv/of-node"}
+    for name, value in (with_image.env | of_node | {cache.ROOT: str(with_image.folder / "cache"), ENGINE: PODMAN}).items():
+        monkeypatch.setenv(name, value)
+    return with_image
+
+
+@pytest.fixture
+def node(podman: Podman, tmp_path: Path) -> Iterator[Node]:
+    with contextlib.closing(Node(tmp_path / "node", **podman.env)) as made:
+        made.cache = cache.NodeCache.of_this_node()
+        yield made
+
+
+def in_image(folder: Path, image: str = IMAGE) -> GroupSpec:
+    return led_spec(folder / "job", runtime=RuntimeSpec(image=image, packages=("tool",)), env={"OF_ALL": "job"})
+
+
+def facts(folder: Path) -> list:
+    return json.loads((folder / "job/work/facts.json").read_text())
+
+
+def eventually(holds: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def have_ended(*pids: int) -> bool:
+    return all(os_state(pid) in (None, "Z") for pid in pids)
+
+
+def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run() -> list[int]:
+        async with coordinated(in_image(tmp_path), monkeypatch, SCRIPT) as group:
+            await group.until(lambda: group.coordinator.group.training or group.coordinator.group.outcome, within=90)
+            assert group.coordinator.group.training, group.coordinator.group
+            ranks = group.actors[0].agent.ranks
+            await group.until(lambda: ranks.all_training)
+            assert facts(tmp_path)[:3] == [PREFIX, ["image", "node", "job", None, None], True]
+            assert "train_forever (train.py:" in (await asyncio.to_thread(take_stacks, ranks.pids()))[0].text
+            for generation, victim in enumerate(("rank", "launcher", "the engine's client"), 1):
+                (container,), rank, daemon = podman.containers()[-1:], ranks.pids()[0], facts(tmp_path)[3]
+                os.kill({"rank": rank, "launcher": psutil.Process(rank).ppid()}.get(victim, ranks.launcher_pid), signal.SIGKILL)
+                await group.until(lambda: ranks.generation == generation and ranks.all_training and group.coordinator.group.training, 60)  # noqa: B023
+                assert have_ended(rank, daemon), victim
+                await group.until(lambda: len(podman.containers()) == 1)
+                assert (podman.containers() == [container]) == (victim == "rank")
+            logs = [file.read_text() for file in sorted((tmp_path / "job").rglob("*.log")) if "resumed at" in file.read_text()]
+            assert ["resumed at 0.0" in log for log in logs] == [True, False, False, False]
+            return [ranks.pids()[0], facts(tmp_path)[3]]
+
+    pids = asyncio.run(run())
+    eventually(lambda: have_ended(*pids) and not podman.containers())
+
+
+def test_no_command_line_and_no_record_of_the_engine_has_a_secret(podman: Podman, tmp_path: Path) -> None:
+    secret = f"secret-{time.time_ns()}"
+
+    async def run() -> None:
+        given = led_spec(tmp_path / "job", runtime=in_image(tmp_path).runtime, env={"OF_ALL": f"{secret}-variable"})
+        async with led(given, SCRIPT, Secrets({"TOKEN": secret})) as group:
+            await group.launch()
+            await group.until(group.steps)
+            assert facts(tmp_path)[1][2:] == [f"{secret}-variable", None, secret]
+            assert secret not in str([process.info for process in psutil.process_iter(["cmdline"])])
+            assert secret.encode() not in podman.run("inspect", "--latest").stdout
+
+    asyncio.run(run())
+    eventually(lambda: not podman.containers())
+
+
+@pytest.mark.parametrize("engine", ["podman", "apptainer"])
+def test_a_killed_agent_leaves_no_container_even_if_its_launcher_is_frozen(podman: Podman, tmp_path: Path, engine: str) -> None:
+    given = in_image(tmp_path, IMAGE if engine == "podman" else sif(tmp_path))
+    with subprocess.Popen([sys.executable, "-c", AGENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as agent:
+        try:
+            agent.stdin.write(pickle.dumps((given, SCRIPT)))
+            agent.stdin.close()
+            rank = int(agent.stdout.readline())
+            assert facts(tmp_path)[0] == PREFIX
+            assert "train_forever (train.py:" in take_stacks({0: rank})[0].text
+            os.kill(launcher := psutil.Process(rank).ppid(), signal.SIGSTOP)
+        finally:
+            agent.kill()
+            agent.wait()
+            assert sweep(given.key) == []
+    eventually(lambda: have_ended(launcher, rank, facts(tmp_path)[3]) and not podman.containers())
+
+
+def sif(folder: Path) -> str:
+    if shutil.which("apptainer") is None:
+        pytest.skip("needs apptainer")
+    pack_python(folder / "image.tar")
+    with tarfile.open(folder / "image.tar") as archive:
+        archive.extractall(folder / "root", filter="tar")
+    (folder / "image.def").write_text(f"Bootstrap: localimage\nFrom: {folder}/root\n%environment\nexport PATH={PREFIX}/bin:/bin\n")
+    subprocess.run(["apptainer", "--silent", "build", folder / "image.sif", folder / "image.def"], check=True)
+    return str(folder / "image.sif")
+
+
+def test_the_scripts_of_an_image_use_the_environment_and_setup_cannot_change_the_image(node: Node, tmp_path: Path) -> None:
+    runtime = node.prepare(job(tmp_path, image=IMAGE, packages=("tool",)))
+    assert output(runtime, *runtime.prefix, "show-prefix") == runtime.env["VIRTUAL_ENV"]
+    with pytest.raises(UnusableJob, match=r"runtime\.setup failed.*Read-only file system"):
+        node.prepare(job(tmp_path, image=IMAGE, packages=("tool",), setup=("sh", "-c", f"echo > {PREFIX}/lost")))
+
+
+def test_an_unusable_image_is_the_users_error(podman: Podman, node: Node, tmp_path: Path) -> None:
+    podman.add_empty("localhost/empty:1")
+    for runtime, said in (
+        ({"image": "localhost/typo:1"}, "this node has no image localhost/typo:1"),
+        ({"image": "localhost/empty:1"}, "the image has no python3"),
+        ({"image": IMAGE, "python": "3.99"}, "the job needs 3.99, but the image has"),
+    ):
+        with pytest.raises(UnusableJob, match=said):
+            node.prepare(job(tmp_path, **runtime))
+
+
+def test_a_broken_engine_is_not_the_users_error(node: Node, tmp_path: Path) -> None:
+    (tmp_path / "broken.conf").write_text("[")
+    node.env["CONTAINERS_CONF"] = str(tmp_path / "broken.conf")
+    with pytest.raises(CannotPrepare, match=r"podman does not work on this node: .*broken\.conf") as caught:
+        node.prepare(job(tmp_path, image=IMAGE))
+    assert not isinstance(caught.value, UnusableJob)
+
+
+def test_a_job_keeps_its_image_when_the_tag_moves(podman: Podman, node: Node, tmp_path: Path) -> None:
+    def get(given: GroupSpec, name: str) -> str:
+        return Images(node.preparation(given), Engine(PODMAN, "podman", (), (), ()), node.env).of_job(name)[0]
+
+    def publish(name: str) -> str:
+        content = podman.add_empty(name)
+        podman.run("push", name)
+        podman.run("rmi", content)
+        return content
+
+    first = job(tmp_path)
+    with serving_registry(tmp_path) as registry:
+        old = publish(name := f"{registry}/team/trainer:latest")
+        assert get(first, name) == old
+        assert "pulling its image" in node.done
+        podman.run("rmi", old)  # as on another node
+        new = publish(name)
+        retry = job(tmp_path, changes={"parent_url": first.storage_url})
+        assert [get(given, name) for given in (first, retry, job(tmp_path))] == [old, old, new]
+        with pytest.raises(UnusableJob, match=r"cannot pull .*manifest unknown"):
+            get(job(tmp_path), f"{registry}/team/trainer:typo")
+    assert get(first, name) == old
+    with pytest.raises(CannotPrepare, match="connection refused") as caught:
+        get(job(tmp_path), f"{registry}/team/other")
+    assert not isinstance(caught.value, UnusableJob)

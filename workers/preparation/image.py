@@ -1,0 +1,159 @@
+"""Prepares the containers of ``runtime.image``. The job's environment builds on the image's Python, so the image needs nothing of ours.
+
+<cache>/image-<key>/python.json    what the image's Python says about itself
+<cache>/image-<key>/packages       the metadata of its packages
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import resource
+import shlex
+import shutil
+from dataclasses import dataclass, field, replace
+from functools import partial
+from importlib.metadata import Distribution
+from pathlib import Path
+
+from uv import find_uv_bin
+
+import keepstep
+from keepstep.launcher.container import NOT_STARTED, Container
+from workers.checkpoint.storage import local_path
+from workers.contract.group_spec import RuntimeSpec
+from workers.preparation import engines
+from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
+from workers.preparation.engines import APPTAINER, ENGINE, ENGINES, OPTIONS, Engine
+from workers.preparation.interpreter import OLDEST, Interpreter
+from workers.preparation.pulling import Images
+from workers.preparation.uv import index_variables
+from workers.system.processes import SHM, USERS_TMP
+
+_NO_PROGRAM = re.compile(r"executable file.* not found|(exec|stat)\b.*python3?\b.*no such file or directory", re.IGNORECASE)
+# Old versions of Python must get far enough to name their version.
+_DESCRIBE = """
+import glob, json, os, shutil, sys
+sites, scripts = [p for p in sys.path if p.endswith("-packages") and os.path.isdir(p)], {}
+for number, site in enumerate(sites):
+    for info in glob.glob(site + "/*-info"):
+        copy = os.path.join(sys.argv[1], "packages", str(number), os.path.basename(info))
+        os.makedirs(copy)
+        for file in [info] + [os.path.join(info, name) for name in ("METADATA", "PKG-INFO", "requires.txt")]:
+            if os.path.isfile(file):
+                shutil.copyfile(file, os.path.join(copy, "PKG-INFO" if file == info else os.path.basename(file)))
+search_path, own = os.environ.get("PATH", os.defpath), os.path.dirname(sys.executable)
+for folder in [own] + search_path.split(":"):
+    for file in glob.glob(folder + "/*"):
+        if os.path.isfile(file) and os.access(file, os.R_OK | os.X_OK):
+            with open(file, "rb") as content:
+                head = content.read(512).split(b"\\n")[:2]
+            if head[0].startswith(b"#!") and (own + "/python").encode() in b" ".join(head):
+                scripts.setdefault(os.path.basename(file), file)
+with open(os.path.join(sys.argv[1], "python.json"), "w") as result:
+    json.dump([sys.executable, sys.version_info[:3], sites, sorted(scripts.values()), search_path, sorted(os.environ)], result)
+"""
+
+
+@dataclass(frozen=True)
+class ImagePython(Interpreter):
+    """The node cannot see its files. ``described``: the folder of the cache that stands in for them. Its name covers the image's content.
+
+    ``prefix``: runs the rest of the line in a new container."""
+
+    described: Path
+    search_path: str = field(repr=False)
+    programs: tuple[str, ...] = field(repr=False)
+    prefix: tuple[str, ...] = field(default=(), repr=False)
+
+    def listing(self) -> list[str]:
+        return []  # an image never changes
+
+    def packages(self) -> dict[str, Distribution]:
+        copies = tuple(str(self.described / f"packages/{number}") for number in range(len(self.sites)))
+        return Interpreter(self.path, self.version, copies).packages()
+
+    def scripts(self) -> list[Path]:
+        return [Path(program) for program in self.programs]
+
+
+def open_image(preparation: Preparation, runtime: RuntimeSpec) -> ImagePython:
+    """Get the job's image, and return its Python. Raises CannotPrepare, OSError, errors of storage."""
+    assert runtime.image is not None
+    engine = _engine(preparation, runtime.image)
+    # The engine outlives the job's mark and its folder for temporary files.
+    env = {name: value for name, value in preparation.env.items() if not name.startswith("KEEPSTEP_") and name != "TMPDIR"}
+    env |= {"TMPDIR": os.environ["TMPDIR"]} if "TMPDIR" in os.environ else {}
+    images = Images(preparation, engine, env)
+    image, content = images.of_job(runtime.image)
+    name = f"image-{hashlib.sha256(repr((content, engine.name, engine.options, runtime.venv)).encode()).hexdigest()[:32]}"
+    described = preparation.keep(preparation.entry(name, "its image", partial(_describe, images, runtime, image)))
+    path, version, sites, scripts, search_path, variables = json.loads((described / "python.json").read_text())
+    python = ImagePython(path, tuple(version), tuple(sites), described, search_path, tuple(scripts))
+    if python.version < OLDEST:
+        raise UnusableJob(f"runtime.image: {path} in the image is Python {python.minor}, but KeepStep needs 3.11 or newer")
+    if runtime.python is not None and not python.has_version(runtime.python):
+        raise UnusableJob(f"runtime.python: the job needs {runtime.python}, but the image has {python.minor}; remove runtime.python")
+    mounts = _mounts(preparation)
+    hidden = engines.hidden_variables(preparation.env, variables, [*preparation.spec.env, *preparation.secrets], mounts)
+    container = Container(engine.command(image, path, mounts, _devices(preparation)), env, hidden)
+    return replace(python, prefix=container.prefix(preparation.tmp / ".container.json"))
+
+
+def _mounts(preparation: Preparation) -> dict[str, bool]:
+    """Return all paths of the node that the job's containers see, and whether each is writable."""
+    spec, of_node = preparation.spec, index_variables(preparation.env, {})
+    writable = [preparation.cache.root, local_path(spec.storage_url) or USERS_TMP / spec.job_id, preparation.tmp, SHM]
+    of_indexes = [word for name in ("SSL_CERT_FILE", "UV_CONFIG_FILE", "UV_FIND_LINKS") for word in of_node.get(name, "").split(",")]
+    read_only = [Path(keepstep.__file__).parent, find_uv_bin(), "/etc/uv", *of_indexes]
+    found = dict.fromkeys(map(str, read_only), False) | dict.fromkeys(map(str, writable), True)
+    mounts = {form: mode for path, mode in found.items() if os.path.isabs(path) and os.path.exists(path) for form in _forms(path)}
+    if odd := [path for path in mounts if set(path) & set(":,")]:
+        raise CannotPrepare(f"runtime.image: no container can mount {odd[0]}, because that path has a colon or a comma")
+    return mounts
+
+
+def _forms(path: str) -> set[str]:
+    """Programs may name a path with or without its symbolic links."""
+    return {os.path.normpath(path), os.path.realpath(path)}
+
+
+def _engine(preparation: Preparation, image: str) -> Engine:
+    if (chosen := os.environ.get(ENGINE)) and os.path.basename(chosen) not in ENGINES:
+        raise CannotPrepare(f"{ENGINE} on the node must be {', '.join(ENGINES)} or a path to one of them, not {chosen!r}")
+    allowed = (APPTAINER,) if image.startswith("/") else ENGINES
+    wanted = [chosen] if chosen and os.path.basename(chosen) in allowed else allowed
+    for name in wanted:
+        if program := shutil.which(name, path=preparation.env.get("PATH")):
+            user = (os.geteuid(), os.getegid(), *os.getgroups())
+            return Engine(os.path.basename(name), program, shlex.split(os.environ.get(OPTIONS, "")), user, _limits())
+    raise CannotPrepare(f"runtime.image: this node has no {' or '.join(wanted)} on its PATH; install it, or set {ENGINE} on the node")
+
+
+def _limits() -> list[str]:
+    """Return this process's limits. An engine's defaults lock too little memory for InfiniBand, or exceed what the node allows."""
+    limits = {name: resource.getrlimit(getattr(resource, f"RLIMIT_{name.upper()}")) for name in ("nofile", "memlock", "stack", "nproc")}
+    pids = int(Path("/proc/sys/kernel/pid_max").read_text())  # Podman lowers its own limit to this
+    soft, hard = (pids if limit == resource.RLIM_INFINITY else min(limit, pids) for limit in limits["nproc"])
+    return [f"{name}={pair[0]}:{pair[1]}" for name, pair in (limits | {"nproc": (soft, hard)}).items()]
+
+
+def _devices(preparation: Preparation) -> list[str]:
+    gpus = engines.AMD if os.path.exists("/dev/kfd") and not os.path.exists("/dev/nvidiactl") else engines.NVIDIA
+    return [gpus] * bool(preparation.spec.resources.gpus_per_node) + [engines.INFINIBAND] * os.path.isdir("/dev/infiniband")
+
+
+def _describe(images: Images, runtime: RuntimeSpec, image: str, folder: Path) -> None:
+    preparation = images.preparation
+    preparation.begin("reading its image")
+    candidates = ("python3", "python") if runtime.venv is None else (f"{runtime.venv}/bin/python",)
+    for python in candidates:
+        command = images.engine.command(image, python, {str(folder): True}, ())
+        code, output = preparation.run([*command, "-c", _DESCRIBE, str(folder)], preparation.tmp, images.env, quiet=True)
+        if code == 0:
+            return
+        if not _NO_PROGRAM.search(output):
+            raise CannotPrepare(f"runtime.image: {NOT_STARTED}: {' '.join(output.split())[-1000:] or f'exit code {code}'}")
+    raise UnusableJob(f"runtime.image: the image has no {candidates[0]}; add Python 3.11 or newer, or name its folder in runtime.venv")
