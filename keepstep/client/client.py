@@ -96,8 +96,8 @@ class Client(NodeClient, UploadClient):
         """Run an ended job again, as a new job that starts from its newest checkpoint. While that one is active, the same call returns it.
 
         ``step``: the checkpoint to start from. ``changes``: new values for the spec by dotted name, such as ``{"env.LR": "1e-4"}``; None
-        removes an entry of env, secrets, labels, inputs or outputs. ``command``: the new command. ``working_dir``: a folder with changed code.
-        Raises BadInput.
+        removes an entry of env, secrets, labels, inputs or outputs. ``command``: the new command. ``working_dir``: a folder with changed
+        code. Raises BadInput.
         """
         changed = dict(changes or {})
         if working_dir is not None and changed.get("bundle") is not None:

@@ -27,9 +27,11 @@ from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import engines
 from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
 from workers.preparation.engines import APPTAINER, ENGINE, ENGINES, OPTIONS, Engine
+from workers.preparation.inputs import LINKS
 from workers.preparation.interpreter import OLDEST, Interpreter
 from workers.preparation.pulling import Images
 from workers.preparation.uv import index_variables
+from workers.system.private_files import make_private
 from workers.system.processes import SHM, USERS_TMP
 
 _NO_PROGRAM = re.compile(r"executable file.* not found|(exec|stat)\b.*python3?\b.*no such file or directory", re.IGNORECASE)
@@ -108,6 +110,9 @@ def _mounts(preparation: Preparation) -> dict[str, bool]:
     writable = [preparation.cache.root, local_path(spec.storage_url) or USERS_TMP / spec.job_id, preparation.tmp, SHM]
     of_indexes = [word for name in ("SSL_CERT_FILE", "UV_CONFIG_FILE", "UV_FIND_LINKS") for word in of_node.get(name, "").split(",")]
     read_only = [Path(keepstep.__file__).parent, find_uv_bin(), "/etc/uv", *of_indexes]
+    if spec.inputs:  # they are prepared later, but only a path that exists can be mounted
+        make_private(LINKS)
+        read_only += [LINKS, *filter(None, (local_path(given.url) for given in spec.inputs))]
     found = dict.fromkeys(map(str, read_only), False) | dict.fromkeys(map(str, writable), True)
     mounts = {form: mode for path, mode in found.items() if os.path.isabs(path) and os.path.exists(path) for form in _forms(path)}
     if odd := [path for path in mounts if set(path) & set(":,")]:

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import fsspec
 import psutil
 import pytest
 
@@ -25,7 +26,8 @@ from tests.workers.local_group import coordinated
 from tests.workers.preparation.images import PREFIX, Podman, pack_python, serving_registry
 from tests.workers.preparation.index import serving_index
 from tests.workers.preparation.nodes import Node, job, output
-from workers.contract.group_spec import GroupSpec, RuntimeSpec
+from workers.contract.execs import ExecOrder
+from workers.contract.group_spec import GroupSpec, InputSpec, RuntimeSpec
 from workers.contract.secrets import Secrets
 from workers.evidence.stacks import take_stacks
 from workers.preparation import cache
@@ -136,7 +138,7 @@ def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_
     eventually(lambda: have_ended(*pids) and not podman.containers())
 
 
-def test_no_command_line_and_no_record_of_the_engine_has_a_secret(podman: Podman, tmp_path: Path) -> None:
+def test_secrets_stay_out_of_command_lines_and_exec_runs_in_the_image(podman: Podman, tmp_path: Path) -> None:
     secret = f"secret-{time.time_ns()}"
 
     async def run() -> None:
@@ -147,9 +149,26 @@ def test_no_command_line_and_no_record_of_the_engine_has_a_secret(podman: Podman
             assert facts(tmp_path)[1][2:] == [f"{secret}-variable", None, secret]
             assert secret not in str([process.info for process in psutil.process_iter(["cmdline"])])
             assert secret.encode() not in podman.run("inspect", "--latest").stdout
+            agent, pieces = group.agents[0], []
+            agent.execs.open(ExecOrder("t", 0, ("python", "-c", "import sys; print(sys.base_prefix); sys.exit(3)"), None))
+            while not pieces or pieces[-1].exit_code is None:
+                pieces.append(await agent.read_exec("t", len(pieces)))
+            assert (b"".join(piece.stdout for piece in pieces).decode(), pieces[-1].exit_code) == (f"{PREFIX}\n", 3)
 
     asyncio.run(run())
     eventually(lambda: not podman.containers())
+
+
+def test_a_container_reads_its_inputs_and_cannot_change_a_shared_one(node: Node, tmp_path: Path) -> None:
+    (shared := tmp_path / "shared").mkdir()
+    (shared / "a").write_text("in place")
+    fsspec.filesystem("memory").pipe_file(f"{tmp_path}/b", b"copied")
+    inputs = (InputSpec("shared", str(shared)), InputSpec("bucket", f"memory://{tmp_path}"))
+    given = job(tmp_path, changes={"inputs": inputs}, image=IMAGE)
+    node.work = Path(given.storage_url, "work")
+    runtime = node.prepare(given)
+    read = f"import os; os.chdir({str(node.work / 'inputs')!r}); print(*open('shared/a'), *open('bucket/b'), os.access('shared/a', os.W_OK))"
+    assert output(runtime, *runtime.command("-c", read)) == "in place copied False"
 
 
 @pytest.mark.parametrize("engine", ["podman", "apptainer"])
