@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One worker more than cores, because many tests mostly wait.
 PARALLEL := -n 3 --dist worksteal
 
-.PHONY: setup demo test coverage constraints slow gpu test-hosts ci sim check audit docs reference bench bench-recovery bench-runtime bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages release clean
+.PHONY: setup demo test coverage constraints slow gpu test-hosts ci sim check audit docs reference bench bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -77,13 +77,16 @@ docs: $(VENV)/.all  ## the documentation site in build/site; fails on a broken l
 reference: $(VENV)/.all  ## writes what the code says about the job spec, states, commands and REST API into docs/reference
 	$(BIN)/python -m docs.generate
 
-bench: bench-recovery bench-runtime bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
+bench: bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
 
 bench-recovery: $(VENV)/.bench  ## submit to the first step and kill -9 to the next, beside torchrun and Ray Train; of a whole node: ARGS="--fault node --ranks 2"
 	$(BIN)/python benchmarks/recovery.py $(ARGS)
 
 bench-runtime: $(VENV)/.bench  ## a new runtime beside uv, and a cached one beside none and Ray's; a quick look: ARGS="--count 1 --pause 2"
 	$(BIN)/python benchmarks/runtime.py $(ARGS)
+
+bench-inputs: $(VENV)/.all  ## an input's copy from a local S3 server beside a plain parallel copy; a quick look: ARGS="--rounds 1"
+	$(BIN)/python benchmarks/inputs.py $(ARGS)
 
 bench-frameworks: $(VENV)/.all  ## kills of a rank, an agent and a node in each framework, beside its own checkpoints; one row: ARGS="--only jax"
 	$(BIN)/python benchmarks/frameworks.py $(ARGS)

@@ -167,7 +167,9 @@ def test_a_container_reads_its_inputs_and_cannot_change_a_shared_one(node: Node,
     given = job(tmp_path, changes={"inputs": inputs}, image=IMAGE)
     node.work = Path(given.storage_url, "work")
     runtime = node.prepare(given)
-    read = f"import os; os.chdir({str(node.work / 'inputs')!r}); print(*open('shared/a'), *open('bucket/b'), os.access('shared/a', os.W_OK))"
+    read = (
+        f"import os; os.chdir({str(node.work / 'inputs')!r}); print(*open('shared/a'), *open('bucket/b'), os.access('shared/a', os.W_OK))"
+    )
     assert output(runtime, *runtime.command("-c", read)) == "in place copied False"
 
 
