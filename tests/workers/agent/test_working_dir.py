@@ -95,14 +95,14 @@ def test_it_is_unpacked_once(storage: Path, code: str) -> None:
 
 def test_the_node_that_is_second_takes_the_directory_of_the_first(storage: Path, code: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Both found none and unpacked; only one rename can win."""
-    unpack = working_dir._unpack
+    unpack = working_dir.unpack
 
     def another_is_faster(url: str, into: Path) -> None:
         unpack(url, into)
         (storage / "work").mkdir()
         (storage / "work" / "output.txt").write_text("of the first node")
 
-    monkeypatch.setattr(working_dir, "_unpack", another_is_faster)
+    monkeypatch.setattr(working_dir, "unpack", another_is_faster)
     work = prepare(str(storage), "job-x", code)
     assert tree(work) == ["output.txt"]
     assert sorted(p.name for p in storage.iterdir()) == ["saved", "work"]
