@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 
-import torch
 from datasets import load_dataset
 from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer, DataCollatorForLanguageModeling, Trainer, TrainingArguments, set_seed
@@ -26,7 +25,6 @@ def main() -> None:
     model = get_peft_model(AutoModelForCausalLM.from_pretrained(args.model), LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear"))
     arguments = TrainingArguments(
         "out",
-        use_cpu=not torch.cuda.is_available(),
         max_steps=args.steps,
         per_device_train_batch_size=4,
         learning_rate=3e-3,

@@ -56,6 +56,9 @@ def export(tree: Any, read: Read, target: Path, format: str) -> None:
     with scratch_beside(target) as scratch:
         WRITERS[format](tree, read, scratch / "result")
         os.replace(scratch / "result", target)
+    if adapter := next((name for name, _ in flat(tree) if name.startswith("base_model.model.")), None):
+        text = f"this is a PEFT model, with names such as {adapter}. from_pretrained cannot read it; use load_state_dict of a PeftModel"
+        warnings.warn(text, CheckpointWarning, stacklevel=1)
 
 
 def flat(tree: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[str, Any]]:

@@ -37,7 +37,7 @@ def _why(incident: Incident, job: Job) -> str | None:
                 return f"{path} was not uploaded: {rule}; {REMEDY}"
     if incident.kind is FailureClass.USER and (module := _MODULE.search(incident.evidence)):
         more = "" if job.spec.runtime else ", with `inherit: true` to keep the node's packages"
-        return f"if {module[1]} is not your own code, add its package to `runtime.packages` in the job spec{more}"
+        return f"if {module[1]} is not your own code, add its package to `runtime.packages`{more}; for `keepstep run`, use --with"
     return None
 
 

@@ -104,7 +104,7 @@ def accelerate(server: Server, script: str, **spec: Any) -> Job:
     """Run one of accelerate's own scripts, unmodified."""
     command = ["python", "-m", f"accelerate.test_utils.scripts.{script}"]
     resources = {"nodes": 1, "processes_per_node": 2}
-    return server.submit({"empty": ""}, command=command, env={"ACCELERATE_USE_CPU": "true"}, resources=resources, checkpoint={}, **spec)
+    return server.submit({"empty": ""}, command=command, resources=resources, checkpoint={}, **spec)
 
 
 @pytest.mark.parametrize(

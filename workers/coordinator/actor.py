@@ -387,6 +387,8 @@ class Coordinator:
             raise ValueError(str(error.cause)) from None
         except TimeoutError:
             raise ValueError(f"the node of rank {rank} did not respond; try again") from None
+        except KeyError:
+            raise ValueError(f"the node of rank {rank} is not ready yet; try again when the job runs") from None
 
     async def close(self, fence: int) -> bool:
         """End all agents with their processes, and free their memory. Return whether all succeeded. The caller removes this actor."""

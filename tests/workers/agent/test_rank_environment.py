@@ -66,6 +66,11 @@ def test_a_job_sees_only_its_own_gpus(node: dict[str, str], gpus: int, cuda: str
     assert (env.get("CUDA_VISIBLE_DEVICES"), env.get("HIP_VISIBLE_DEVICES")) == (cuda, hip)
 
 
+def test_accelerate_joins_the_ranks_of_a_job_without_gpus() -> None:
+    jobs = (of_rank(), of_rank(gpus_per_node=2), of_rank(env={"ACCELERATE_USE_CPU": "false"}))
+    assert [env.get("ACCELERATE_USE_CPU") for env in jobs] == ["true", None, "false"]
+
+
 def test_a_store_is_only_announced_where_one_is_served() -> None:
     """With the variable but no store behind it, ranks wait forever."""
     env = of_rank(agent_store=False)
