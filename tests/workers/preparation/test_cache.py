@@ -86,6 +86,16 @@ def test_users_always_find_a_whole_folder_while_others_evict(cache: NodeCache) -
         list(pool.map(work, range(4)))
 
 
+def test_each_user_has_a_cache_outside_of_the_home_folder(cache: NodeCache, monkeypatch: pytest.MonkeyPatch) -> None:
+    use(cache, "a").close()
+    other = os.geteuid() + 1
+    monkeypatch.setattr(os, "geteuid", lambda: other)
+    monkeypatch.delenv("KEEPSTEP_NODE_CACHE", raising=False)
+    assert NodeCache.of_this_node().root == Path(f"/var/tmp/keepstep-{other}")
+    with pytest.raises(PermissionError, match="belongs to user"):
+        use(cache, "a")
+
+
 def test_a_wrong_limit_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_NODE_CACHE_GB", "lots")
     with pytest.raises(ValueError, match="KEEPSTEP_NODE_CACHE_GB on the node must be a number of GiB, not 'lots'"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -17,9 +18,14 @@ from typing import Any
 import pytest
 from uv import find_uv_bin
 
+from tests.workers.local_agents import NO_SECRETS, led, led_spec
 from tests.workers.preparation.index import Index, serving_index, wheel
 from tests.workers.preparation.nodes import Node, job, output, version
+from workers.agent.actor import Agent
+from workers.contract.group_spec import InputSpec, RuntimeSpec
+from workers.contract.messages import NodePlace
 from workers.preparation import resolving
+from workers.preparation.cache import NodeCache
 from workers.preparation.context import CannotPrepare, UnusableJob
 from workers.preparation.lock import Lock
 from workers.preparation.uv import index_variables
@@ -113,6 +119,35 @@ def test_ten_jobs_that_start_together_build_once(node: Node, index: Index, tmp_p
     index.status = 503
     node.prepare(job(tmp_path, packages=("tool",)))
     assert node.done == []
+
+
+def test_downloads_share_the_disk_of_the_environments(new_node: Callable[..., Node], tmp_path: Path) -> None:
+    node = new_node(UV_CACHE_DIR=str(tmp_path / "nfs"))
+    node.prepare(job(tmp_path, packages=("base",)))
+    places = [file.relative_to(node.cache.root).parts[0].partition("-")[0] for file in tmp_path.rglob("base.py")]
+    assert set(places) == {"env", "uv"}
+
+
+@pytest.mark.slow
+def test_a_spare_prepares_before_it_gets_any_order(index: Index, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KEEPSTEP_NODE_CACHE", str(tmp_path / "cache"))
+    (data := tmp_path / "data.txt").write_text("x")
+    runtime, inputs = RuntimeSpec(packages=("tool",), inherit=True), (InputSpec("data", str(data)),)
+    given = led_spec(tmp_path / "job", runtime=runtime, inputs=inputs, env={"UV_DEFAULT_INDEX": index.url, "UV_NO_CONFIG": "1"})
+
+    async def prepare_spare() -> Agent:
+        async with led(given) as group:
+            spare = Agent(given, NodePlace(1, "n1"), "127.0.0.1", adopts=False, secrets=NO_SECRETS, owner="tests")
+            spare.preparation.cache = NodeCache(tmp_path / "spare", 1 << 40)
+            group.agents.append(spare)
+            await group.until(lambda: spare.ranks.ready or any(agent.problem for agent in group.agents), within=60, look=False)
+            assert spare.ranks.ready, [agent.problem for agent in group.agents]
+            return spare
+
+    spare = asyncio.run(prepare_spare())
+    assert Path(spare.ranks.runtime.python).is_relative_to(tmp_path / "spare")
+    assert version(spare.ranks.runtime, "tool") == "1.0"
+    assert b"inputs/data has 1 files" in spare.preparation._log
 
 
 @pytest.mark.parametrize(
