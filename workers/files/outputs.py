@@ -15,7 +15,7 @@ from pydantic import Field, TypeAdapter
 from keepstep.client.file_paths import is_plain_path
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.owner import FolderOwner, check
-from workers.checkpoint.storage import LocalFolder, open_folder, read_small
+from workers.checkpoint.storage import LocalFolder, Readable, open_folder, read_small
 from workers.contract.group_spec import GroupSpec
 from workers.files.tree import Tick, locate, read_unchanged, walk
 
@@ -77,8 +77,13 @@ def _files_of(work: LocalFolder, name: str, top: str) -> dict[str, os.stat_resul
 
 def read_output(storage_url: str, name: str) -> list[OutputFile]:
     """Return the files of an output; empty if it is not stored. Raises StateError if its manifest is damaged, OSError."""
+    return read_manifest(open_folder(storage_url).child(FOLDER), name)
+
+
+def read_manifest(outputs: Readable, name: str) -> list[OutputFile]:
+    """Do the same as ``read_output``, given the folder that holds the job's outputs."""
     try:
-        files = _MANIFEST.validate_json(read_small(open_folder(storage_url).child(FOLDER), f"{name}.json", MANIFEST_BYTES))["files"]
+        files = _MANIFEST.validate_json(read_small(outputs, f"{name}.json", MANIFEST_BYTES))["files"]
         if all(is_plain_path(file.path) for file in files):
             return files
     except FileNotFoundError:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -15,8 +14,10 @@ import xxhash
 
 from keepstep.client import upload_manifest
 from keepstep.client.folder_walk import walk
+from keepstep.snapshot.tree import StateError
 from workers.checkpoint.storage import CHUNK, local_path, open_folder, read_small
 from workers.contract.group_spec import InputSpec
+from workers.files.outputs import read_manifest
 from workers.preparation.context import UnusableJob
 from workers.preparation.listing import Listing
 
@@ -99,10 +100,11 @@ class _Output(_Place):
     def listing(self) -> Listing:
         above, _, name = self._url.rpartition("/")
         try:
-            manifest = json.loads(read_small(open_folder(above), f"{name}.json", upload_manifest.MAX_MANIFEST))
-        except FileNotFoundError:
+            stored = {file.path: (file.bytes, file.xxh3) for file in read_manifest(open_folder(above), name)}
+        except StateError as error:
+            raise UnusableJob(f"cannot list {self._url}: {error}; restore that file, or run that job again") from error
+        if not stored:
             return {}
-        stored = {file["path"]: (file["bytes"], file["xxh3"]) for file in manifest["files"]}
         found = super().listing()
         written_at = os.stat(f"{self.in_place}.json").st_mtime if self.in_place else 0.0
         for path in sorted(stored.keys() | (found.keys() if self.in_place else ())):

@@ -193,6 +193,9 @@ def test_an_output_is_checked_against_its_manifest(place: str, new_node: Callabl
     fill(place, {"a.txt": b"other"})
     with pytest.raises(UnusableJob, match=r"'a\.txt' in .* differs from what its job stored"):
         new_node().prepare(reading(tmp_path, place, "output"))
+    fill(place.rpartition("/")[0], {"data.json": b'{"files": [{}]}'})
+    with pytest.raises(UnusableJob, match=r"data\.json is damaged; restore"):
+        new_node().prepare(reading(tmp_path, place, "output"))
 
 
 def test_a_missing_path_is_the_users_error_unless_another_node_has_seen_it(new_node: Callable[[], Node], tmp_path: Path) -> None:
