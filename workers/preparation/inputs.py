@@ -75,7 +75,8 @@ def _checked_listing(preparation: Preparation, given: InputSpec, source: Source)
     url = preparation.spec.storage_url
     _wait(preparation, [call := start_thread(source.listing)])
     if isinstance(error := call.exception(), PermissionError):
-        raise UnusableJob(f"cannot read {given.url}: {error}; give the nodes access to it") from error
+        kind = UnusableJob if _record(url, given) is None else CannotPrepare  # another node has read it, so this one may lack a login
+        raise kind(f"cannot read {given.url}: {error}; give the nodes access to it") from error
     listing, recorded = call.result(), _record(url, given)
     if not listing and recorded is None:
         raise UnusableJob(f"{given.url} does not exist or has no files; correct it, or make it available on all nodes")

@@ -18,6 +18,7 @@ from typing import Any
 import fsspec
 import pytest
 import xxhash
+from fsspec.implementations.memory import MemoryFileSystem
 
 from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
 from tests.workers.local_agents import led, led_spec
@@ -208,6 +209,21 @@ def test_a_missing_path_is_the_users_error_unless_another_node_has_seen_it(new_n
     with pytest.raises(CannotPrepare, match="mount it") as raised:
         new_node().prepare(given)
     assert not isinstance(raised.value, UnusableJob)
+
+
+def test_a_refusal_is_the_users_error_unless_another_node_has_read_the_data(
+    new_node: Callable[[], Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise PermissionError("Access Denied")
+
+    url = fill(f"memory://{tmp_path.name}")
+    new_node().prepare(started := reading(tmp_path, url))
+    monkeypatch.setattr(MemoryFileSystem, "find", refuse)
+    for given, is_users in ((reading(tmp_path, url), True), (started, False)):
+        with pytest.raises(CannotPrepare, match="Access Denied; give the nodes access") as raised:
+            new_node().prepare(given)
+        assert isinstance(raised.value, UnusableJob) == is_users
 
 
 def test_an_input_never_replaces_the_jobs_own_files(new_node: Callable[[], Node], tmp_path: Path) -> None:
