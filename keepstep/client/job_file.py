@@ -24,7 +24,7 @@ from keepstep.client.yaml_text import Loader, explain
 
 LARGEST = 1024 * 1024  # characters of a job file; the server accepts as many bytes
 AS_WRITTEN = ("command", "env")  # their numbers become text, so that 0.10 and 007 stay what they are
-ENTRIES = ("env", "secrets", "labels")  # a change to null removes an entry
+ENTRIES = ("env", "secrets", "labels", "inputs", "outputs")  # a change to null removes an entry
 
 
 class _AsWritten(Loader):

@@ -53,11 +53,13 @@ def test_numbers_stay_as_written(server: Running, tmp_path: Path) -> None:
 
 
 def test_set_changes_only_what_it_names(server: Running, tmp_path: Path) -> None:
-    file = str(job_file(tmp_path, env={"OLD": None, "KEPT": "1"}, resources={"nodes": 2}))
+    file = str(job_file(tmp_path, env={"OLD": None, "KEPT": "1"}, resources={"nodes": 2}, inputs={"a": "/x"}, outputs={"b": "y"}))
     settings = ["env.LR=1e-4", "env.OLD=null", "resources={memory_gb: 3}", "checkpoint.every_steps=5", "command=echo 'a: #b' 0.10"]
+    settings += ["inputs.a=null", "outputs.b=null"]
     spec, _ = submitted(server, "submit", "-f", file, *(f"--set={setting}" for setting in settings))
     assert (spec["env"], spec["command"]) == ({"KEPT": "1", "LR": "1e-4"}, ["echo", "a: #b", "0.10"])
     assert (spec["resources"]["nodes"], spec["resources"]["memory_gb"], spec["checkpoint"]["every_steps"]) == (2, 3, 5)
+    assert spec["inputs"] == spec["outputs"] == {}
     assert "env.NEW: does not exist" in keepstep("submit", "-f", file, "--set", "env.NEW=null").stderr
     assert "name.x: cannot be set" in keepstep("plan", "-f", file, "--set", "name.x=1").stderr
 
