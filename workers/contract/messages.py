@@ -1,6 +1,6 @@
 """Messages between server, coordinator and agents: frozen dataclasses of JSON values, so that Ray, files and SQL can hold them.
 
-Increase ``SCHEMA`` when a field changes its meaning. Readers refuse newer schemas.
+Increase ``SCHEMA`` when a field changes its meaning, or when a reader must not ignore a new one. Readers refuse newer schemas.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from keepstep.reasons import Reason
 from workers.contract.names import short_id
 from workers.contract.timesheet import Timesheet
 
-SCHEMA = 1
+SCHEMA = 2  # a node of schema 1 would ignore a job's runtime, inputs and outputs
 
 
 class StaleServer(Exception):

@@ -22,6 +22,7 @@ TITLES = {
     "hang": "{who} hung",
     "non_finite": "Metrics stayed NaN or infinite",
     "incomplete": "The script ended before its goal",
+    "outputs": "The outputs could not be stored",
     "files_unseen": "The result files could not be checked",
     "agent_lost": "KeepStep's agent died",
     "launcher_lost": "KeepStep's launcher died",

@@ -10,6 +10,7 @@ import typer
 
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
+from keepstep.cli.terminal import own
 
 
 def files(
@@ -51,7 +52,9 @@ def download(
     job = client.get(job)["id"]
     folder = output or Path(job)
     columns = progress.BarColumn(), progress.DownloadColumn(), progress.TransferSpeedColumn(), progress.TimeRemainingColumn()
-    with progress.Progress(*columns, console=Console(stderr=True), transient=True, disable=as_json or not sys.stderr.isatty()) as bar:
+    with progress.Progress(
+        *columns, console=Console(file=own(sys.stderr)), transient=True, disable=as_json or not sys.stderr.isatty()
+    ) as bar:
         task = bar.add_task("")
         saved = client.download(job, what, folder, lambda done, total: bar.update(task, completed=done, total=total))
     if as_json:

@@ -59,7 +59,7 @@ def jobs(server: Running) -> tuple[str, str]:
 
 def test_every_command_fits_and_breaks_nothing_that_is_copied(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
     calls = server_commands(tmp_path, *jobs)
-    del calls["delete"], calls["retry"], calls["submit"]  # their output differs between two runs
+    del calls["delete"], calls["retry"], calls["submit"], calls["run"]  # their output differs between two runs
     del calls["open"]  # its link is new each time, and must stay on one line
     for name, arguments in calls.items():
         plain = keepstep(name, *arguments)
@@ -98,7 +98,7 @@ def test_columns_that_do_not_fit_follow_below() -> None:
 
 def test_the_help_lists_every_command_once_by_subject() -> None:
     lines = ("Jobs:" + CliRunner().invoke(app, ["--help"]).output.partition("\nJobs:")[2]).splitlines()
-    assert [line for line in lines if line[:1].strip()] == ["Jobs:", "Look inside a job:", "Nodes:", "Server:"]
+    assert [line for line in lines if line[:1].strip()] == ["Jobs:", "Look inside a job:", "Data and results:", "Nodes:", "Server:"]
     listed = [line.split()[0] for line in lines if line.startswith(" ")]
     assert sorted(listed) == sorted(get_command(app).commands)  # type: ignore[attr-defined]
     assert max(map(len, lines)) <= 80

@@ -72,6 +72,8 @@ def jobs(server: Running) -> tuple[str, str]:
             checks=tuple(replace(check, problem=EVIL) for check in step.checks),
         )
         server.control.store.save_step(hostile, server.control.leadership.require())
+        (work := server.state_dir / "storage/jobs" / job.id / "work").mkdir(parents=True)
+        (work / TITLE).touch()
         ids.append(job.id)
     return ids[0], ids[1]
 
@@ -101,7 +103,8 @@ def test_only_these_print_around_the_guard() -> None:
     """``own`` is for output whose control characters all come from KeepStep. Downloads and the output of `exec` are raw on purpose."""
     around = re.compile(r"\bown\(|\.buffer\b|__stdout__|__stderr__|os\.write\(")
     found = {str(path.relative_to(top)) for top in CLI for path in top.rglob("*.py") if around.search(path.read_text())}
-    assert found == {"terminal.py", "commands/show.py", "commands/follow.py", "commands/checkpoints.py", "commands/live.py", "demo.py"}
+    commands = ("show", "follow", "checkpoints", "live", "uploads", "files")
+    assert found == {"terminal.py", "demo.py", *(f"commands/{name}.py" for name in commands)}
 
 
 def test_json_stays_exact(capsys: pytest.CaptureFixture[str]) -> None:
