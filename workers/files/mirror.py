@@ -12,7 +12,6 @@ import fcntl
 import os
 import shutil
 import stat
-import time
 import uuid
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
@@ -88,7 +87,7 @@ class Mirror:
             except Changed:
                 unfinished.append(path)
                 deleted = set()  # the script may have deleted an old checkpoint in favor of this one
-        new |= dict.fromkeys(deleted, Version(generation, time.time_ns()))
+        new |= dict.fromkeys(deleted, Version(generation, 0))  # its time is unknown, so another node's write in this generation wins
         index = Index(generation, state.index.versions | new, sorted(unfinished))
         if index != state.index:
             self._commit(state, index, {path: changed.get(path) for path in new})

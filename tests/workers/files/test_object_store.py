@@ -96,6 +96,20 @@ def test_new_changed_and_deleted_files_reach_other_nodes(node: Callable[[], Node
     assert first.said == second.said == []
 
 
+def test_a_node_that_cleans_up_does_not_delete_what_another_writes_afterwards(node: Callable[[], Node]) -> None:
+    first, second = node(), node()
+    (first.work / "w").write_text("old")
+    first.mirror.push((1, 0), tick)
+    for one in (first, second):
+        one.mirror.begin((1, 1), tick)
+        (one.work / "w").unlink()
+    (first.work / "w").write_text("new")
+    for one in (first, second):
+        one.mirror.push((1, 1), tick)
+    first.mirror.pull(tick, ["work/w"])
+    assert first.files().get("w") == "new"
+
+
 def test_a_half_written_file_is_never_restored_in_silence(node: Callable[[], Node], s3_url: str) -> None:
     first = node()
     (file := first.work / "last.pt").write_text("whole")
