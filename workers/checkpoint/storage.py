@@ -278,10 +278,16 @@ class RemoteFolder:
         digest, size = xxhash.xxh3_64(), 0
         self.make()
         with self._fs.open(f"{self._path}/{name}", "wb", block_size=CHUNK) as file:
-            for chunk in chunks:
-                file.write(chunk)
-                digest.update(chunk)
-                size += len(chunk)
+            try:
+                for chunk in chunks:
+                    file.write(chunk)
+                    digest.update(chunk)
+                    size += len(chunk)
+            except BaseException:
+                with contextlib.suppress(Exception):
+                    file.closed = True  # closing would publish the part that was written
+                    file.discard()
+                raise
         return size, digest.hexdigest()
 
     def open(self, name: str) -> BinaryIO:

@@ -96,12 +96,8 @@ class Mirror:
     def _upload(self, path: str, info: os.stat_result, generation: Generation, whole: bool, tick: Tick) -> Version:
         if stat.S_ISLNK(info.st_mode):
             return Version(generation, info.st_ctime_ns, link=os.readlink(self._home / path))
-        data, name = files_folder(self._url).child(DATA), uuid.uuid4().hex
-        try:
-            size, xxh3 = data.write(name, read_unchanged(self._root, path, info, tick))
-        except Changed:
-            data.remove(name)
-            raise
+        name = uuid.uuid4().hex
+        size, xxh3 = files_folder(self._url).child(DATA).write(name, read_unchanged(self._root, path, info, tick))
         return Version(generation, info.st_ctime_ns, name, size, xxh3, info.st_mode & 0o777, whole=whole)
 
     def _commit(self, state: _State, index: Index, copied: dict[str, os.stat_result | None]) -> None:

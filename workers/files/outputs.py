@@ -46,7 +46,9 @@ def store_outputs(spec: GroupSpec, generation: int, work: LocalFolder, tick: Tic
     outputs, owner = open_folder(spec.storage_url).child(FOLDER), FolderOwner(spec.job_id, spec.attempt, generation)
     for name, files in found.items():
         check(spec.storage_url, owner)
+        tick()  # if storage has stalled, a later try may have stored it all
         outputs.remove(f"{name}.json")
+        tick()
         outputs.child(name).remove_all()
         stored = []
         for path, info in sorted(files.items()):

@@ -9,7 +9,7 @@ import signal
 import string
 import uuid
 import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -129,6 +129,18 @@ def test_a_half_written_file_is_never_restored_in_silence(node: Callable[[], Nod
     data.write(data.files()[0].name, [b"hale"])
     with pytest.raises(StateError, match="does not match its checksum"):
         node()
+
+
+@pytest.mark.parametrize("size", [1, 9 << 20])
+def test_an_abandoned_write_leaves_the_object_as_it_was(s3_url: str, size: int) -> None:
+    def abandoned() -> Iterator[bytes]:
+        yield bytes(size)
+        raise InterruptedError
+
+    (folder := open_folder(s3_url)).write("w", [b"whole"])
+    with pytest.raises(InterruptedError):
+        folder.write("w", abandoned())
+    assert folder.size("w") == len(b"whole")
 
 
 def test_a_log_is_followed_across_parts_and_keeps_its_end(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
