@@ -144,7 +144,7 @@ class Supervisor:
         for pause in (*PREPARE_PAUSES_S, None):
             try:
                 self._make_folders()
-                work = await in_thread(prepare, self.spec.storage_url, self.spec.job_id, self.spec.bundle_url)
+                work = await in_thread(prepare, self.spec.storage_url, self.spec.job_id, self.spec.bundle_url, self.spec.outputs.values())
                 if self.spec.prepares:
                     self.preparation.work = work
                     self.ranks.runtime = await in_thread(prepare_node, self.preparation, self.index == self.spec.lineup[0])

@@ -9,14 +9,17 @@ from __future__ import annotations
 import os
 import shutil
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from workers.checkpoint.storage import local_path
+from workers.checkpoint.storage import LocalFolder, local_path
+from workers.files.tree import walk
 from workers.preparation.bundle import unpack
 from workers.preparation.context import CannotPrepare, UnusableJob
 from workers.system.private_files import make_private, make_storage_folder
 from workers.system.processes import USERS_TMP
+
+PLACEHOLDERS = (".gitkeep", ".gitignore", ".keep")  # they only make git keep a folder
 
 
 def home_of(storage_url: str, job_id: str) -> Path:
@@ -24,8 +27,8 @@ def home_of(storage_url: str, job_id: str) -> Path:
     return local_path(storage_url) or USERS_TMP / job_id
 
 
-def prepare(storage_url: str, job_id: str, bundle_url: str | None) -> Path:
-    """Create or find the working directory. Raises CannotPrepare, UnusableJob."""
+def prepare(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iterable[str] = ()) -> Path:
+    """Create or find the working directory. ``outputs``: their paths. Raises CannotPrepare, UnusableJob."""
     home = home_of(storage_url, job_id)
     work = home / "work"
     try:
@@ -37,6 +40,7 @@ def prepare(storage_url: str, job_id: str, bundle_url: str | None) -> Path:
             new.mkdir()
             try:
                 unpack(bundle_url, new)
+                _clear_outputs(new, outputs)
                 new.rename(work)
             except OSError:
                 if not work.is_dir():  # another node may have been faster
@@ -50,6 +54,14 @@ def prepare(storage_url: str, job_id: str, bundle_url: str | None) -> Path:
         if (work / name).exists():
             raise UnusableJob(f"the bundle holds {name!r}, which would hide the package that scripts import; rename it")
     return work
+
+
+def _clear_outputs(code: Path, outputs: Iterable[str]) -> None:
+    """Make sure that no file of the code can pass for a result."""
+    for path in [path for top in outputs for path, _ in walk(LocalFolder(code, code), top)]:
+        if os.path.basename(path) not in PLACEHOLDERS:
+            raise UnusableJob(f"outputs: the job's code already has {path}, which would pass for a result; list it in .keepstepignore")
+        (code / path).unlink(missing_ok=True)
 
 
 def saved_folder(work: Path) -> Path:

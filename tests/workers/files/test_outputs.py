@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import zipfile
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +14,7 @@ import pytest
 import xxhash
 
 from tests.workers.local_agents import led_spec
-from tests.workers.local_group import coordinated
+from tests.workers.local_group import Group, coordinated
 from tests.workers.make import END, GENERATION, NOW, ended, group, ranks_seen, spec
 from workers.agent import job_files
 from workers.checkpoint.owner import Fenced, FolderOwner, claim
@@ -123,6 +124,24 @@ def test_a_kill_while_outputs_are_stored_only_delays_success(
 
     asyncio.run(run())
     assert (tmp_path / "outputs/model/w").read_text() == generation
+
+
+@pytest.mark.parametrize(("name", "said"), [("w", "already has out/model/w"), (".gitkeep", "is missing, empty")])
+def test_a_file_of_the_code_is_no_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, said: str) -> None:
+    with zipfile.ZipFile(bundle := tmp_path / "code.zip", "w") as packed:
+        packed.writestr("train.py", "import os; os.listdir('out/model')")
+        packed.writestr(f"out/model/{name}", "from last week")
+
+    async def run() -> None:
+        running = Group(led_spec(tmp_path / "job", bundle_url=str(bundle), outputs=OUTPUTS), monkeypatch)
+        try:
+            assert await running.until(lambda: running.coordinator.group.outcome) is Outcome.FAILED
+            assert said in running.coordinator.group.message
+        finally:
+            running.kill()
+            await running.lose_agents()
+
+    asyncio.run(run())
 
 
 def test_outputs_that_cannot_be_stored_fail_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
