@@ -221,6 +221,13 @@ class JobSpec(Section):
         return self
 
     @model_validator(mode="after")
+    def _outputs_are_no_inputs(self) -> JobSpec:
+        for name, path in self.outputs.items():
+            if any(path == "inputs" or f"{path}/".startswith(f"inputs/{given}/") for given in self.inputs):
+                raise refuse(f"{path} belongs to an input, which is read-only; use another path, such as out/{name}", f"outputs.{name}")
+        return self
+
+    @model_validator(mode="after")
     def _a_trial_can_succeed(self, info: ValidationInfo) -> JobSpec:
         if self.trial and self.start_from is None and (self.success.steps or 0) > self.trial.steps and info.context != STORED:
             raise refuse(f"{self.success.steps} is more than trial.steps = {self.trial.steps}; lower it or leave it out", "success.steps")

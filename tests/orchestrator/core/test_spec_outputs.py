@@ -1,0 +1,19 @@
+"""An output that can never be stored is refused at the submit, and not after the training."""
+
+from __future__ import annotations
+
+import pytest
+from pydantic import ValidationError
+
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_errors import problems
+
+BASE = {"name": "a", "framework": "plain", "command": ["true"], "inputs": {"base": "/data"}}
+
+
+@pytest.mark.parametrize("path", ["inputs", "inputs/base", "./inputs/base/tuned"])
+def test_an_output_cannot_be_in_an_input(path: str) -> None:
+    JobSpec.model_validate(BASE | {"outputs": {"model": "inputs/base-tuned"}})
+    with pytest.raises(ValidationError) as caught:
+        JobSpec.model_validate(BASE | {"outputs": {"model": path}})
+    assert [problem.field for problem in problems(caught.value)] == ["outputs.model"]
