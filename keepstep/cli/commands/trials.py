@@ -41,6 +41,8 @@ class Trials:
             raise KeyboardInterrupt
         if (origin := job["origin"]) and origin["job_id"]:  # the other job may write newer checkpoints meanwhile
             self._file = replace(self._file, spec={**self._file.spec, "start_from": {"job": origin["job_id"], "step": origin["step"]}})
+        if inputs := job["spec"].get("inputs"):  # a newer job may take the name of the one whose output it reads
+            self._file = replace(self._file, spec={**self._file.spec, "inputs": inputs})
         return job
 
     def interrupt(self) -> None:
