@@ -53,7 +53,7 @@ def send(server: Callable[[], Transport], path: Path, progress: Progress) -> Upl
 
 
 def _manifest(path: Path, folder: Path, progress: Progress) -> Manifest:
-    files = {name: info.st_size for name, info in walk(path)} if path.exists() else {}
+    files = {name: info.st_size for name, info in walk(path, _refuse_link)} if path.exists() else {}
     if not files:
         raise BadInput(f"{path} {'has no files' if path.exists() else 'does not exist'}; name a folder or a file with your data")
     parts, total = [], sum(files.values())
@@ -61,6 +61,10 @@ def _manifest(path: Path, folder: Path, progress: Progress) -> Manifest:
         parts.append(checksum(_read(folder, spans)))
         progress("reading", min(total, len(parts) * PART_BYTES), total)
     return Manifest(files, PART_BYTES, parts)
+
+
+def _refuse_link(link: str) -> None:
+    raise BadInput(f"{link} is a link to nothing, so the upload would lack its data; restore its target, or remove the link")
 
 
 def _send_part(server: Transport, route: str, folder: Path, spans: dict[str, list[Span]], part: str) -> int:

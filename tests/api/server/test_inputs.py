@@ -132,6 +132,12 @@ def test_an_upload_outlives_its_server(data: Path, upgraded: Path, monkeypatch: 
     assert stages.count("sending") < 162 + 10
 
 
+def test_a_broken_link_is_not_left_out_in_silence(server: Running, data: Path) -> None:
+    (data / "deep/shard").symlink_to("unmounted")
+    with pytest.raises(BadInput, match="deep/shard is a link to nothing"):
+        Client().upload(data)
+
+
 def test_a_file_that_changes_during_the_upload_is_named(server: Running, data: Path) -> None:
     with pytest.raises(BadInput, match="deep/large changed during the upload"):
         Client().upload(data, lambda doing, *_: doing == "sending" and (data / "deep/large").write_bytes(b"x") and None)  # type: ignore[arg-type]
