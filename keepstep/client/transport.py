@@ -81,12 +81,12 @@ class Transport:
         return _json(self._send("POST", path, content=content, headers=headers, tries=tries, **options))
 
     def put(self, path: str, content: bytes) -> Any:
-        """Send bytes, once. Also raises ServerDown if they stall, or if a proxy cannot reach the server."""
+        """Send bytes, once. Also raises ServerDown if they stall."""
         headers = {"Content-Type": "application/octet-stream"}
         try:
             return _json(self._send("PUT", path, content=content, headers=headers, tries=1, timeout=httpx.Timeout(300.0, connect=5.0)))
         except ApiError as error:
-            if error.problem["status"] in (408, 502, 504):
+            if error.problem["status"] == 408:
                 raise ServerDown(str(error), nothing_listens=False) from error
             raise
 
@@ -197,7 +197,7 @@ class Transport:
         except (ValueError, RecursionError, AttributeError, LookupError, TypeError):  # something else than KeepStep has answered
             detail = f"HTTP {response.status_code}: {response.text[:200]}"
             refused = ApiError({"status": response.status_code, "code": "refused", "detail": detail})
-        if response.status_code != 503:
+        if response.status_code not in (502, 503, 504):  # a proxy sends 502 or 504 while the server is away
             raise refused
         after = response.headers.get("Retry-After", "")
         raise ServerDown(str(refused), nothing_listens=False, after_s=float(after) if after.isdecimal() else 1.0)

@@ -42,7 +42,7 @@ from workers.agent.warm_launchers import WarmLauncher, node_folder
 from workers.agent.working_dir import home_of, missing, prepare
 from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import AgentStatus, Link
-from workers.contract.group_spec import GroupSpec
+from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import FailureClass, NodePlace
 from workers.contract.secrets import Secrets
 from workers.metrics.recorder import MetricRecorder
@@ -65,6 +65,7 @@ class Supervisor:
     def __init__(self, spec: GroupSpec, place: NodePlace, address: str, adopts: bool, secrets: Secrets, owner: str) -> None:
         """``adopts``: this process runs only the agent, so it may end all orphans below it. ``secrets``: passed to the ranks, never
         reported. ``owner``: the KeepStep installation that runs the group."""
+        check_schema(spec)
         index = self.index = place.index
         self.address, self.addresses = address, addresses_of(address)
         self.incarnation = uuid.uuid4().hex

@@ -46,6 +46,12 @@ class Entry:
             os.utime(f"{self.path}.complete")  # the time of its last use
         os.close(self.lock)
 
+    def discard(self) -> None:
+        """Close it, and make it the first to go when the cache needs room."""
+        self.close()
+        with contextlib.suppress(OSError):
+            os.utime(f"{self.path}.complete", (0, 0))
+
 
 class NodeCache:
     """Safe to use from many processes and threads of one user. Methods raise OSError."""

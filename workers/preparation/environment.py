@@ -53,7 +53,7 @@ def prepare_runtime(preparation: Preparation, runtime: RuntimeSpec, is_first: bo
         entry = preparation.entry(f"env-{key}-{number}", "its runtime", build)
         if _is_intact(entry.path):
             break
-        entry.close()
+        entry.discard()
     folder = preparation.keep(entry)
     if runtime.setup:
         _require_same_packages(preparation, (folder / PACKAGES).read_text())

@@ -71,7 +71,7 @@ def _recent_or_new(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, inter
     earlier = None if spec.parent_url is None else _stored(spec.parent_url)
     if spec.parent_url is not None and earlier is None:
         preparation.log("the job that this one retries has no lock, so the versions are chosen again")
-    asked = (runtime, spec.framework, (spec.bundle_url, uv.secrets) if runtime.reads_code else None, sorted(uv.variables.items()), earlier)
+    asked = (runtime, spec.framework, spec.bundle_url if runtime.reads_code else None, uv.secrets, sorted(uv.variables.items()), earlier)
     given = (interpreter, interpreter.listing() if runtime.inherits else None, time.time() // REUSE_S)
 
     def make(folder: Path) -> None:

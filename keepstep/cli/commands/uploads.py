@@ -44,7 +44,7 @@ def upload(
     else:
         sent = _send(client, path)
         show.remark(f"Stored {sent['files']} file{'s' * (sent['files'] != 1)}, {show.size(sent['bytes'])}. Add this to your job file:")
-        print(f'inputs: {{{sent["id"].rpartition("-")[0]}: "{sent["input"]}"}}')
+        print(f'inputs: {{"{sent["id"].rpartition("-")[0]}": "{sent["input"]}"}}')
 
 
 def _send(client: Client, path: Path) -> Upload:

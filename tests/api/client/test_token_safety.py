@@ -12,7 +12,7 @@ import pytest
 
 from api import server_record
 from keepstep.cli.commands.options import connect
-from keepstep.client import ServerDown, SettingsError, finding
+from keepstep.client import Client, ServerDown, SettingsError, finding
 from tests.api.cli.calls import keepstep
 
 TOKEN = "the-token-of-the-local-server"
@@ -116,6 +116,13 @@ def test_an_error_from_a_foreign_server_is_reported(body: bytes) -> None:
         done = keepstep("get", "a", KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1)
     assert done.stderr.startswith("error: HTTP 500: ")
+
+
+@pytest.mark.parametrize("status", [502, 504])
+def test_a_proxy_without_its_server_counts_as_an_outage(status: int) -> None:
+    """So downloads, uploads and `exec` wait for the server."""
+    with listening(status) as (address, _), pytest.raises(ServerDown):
+        Client(address, TOKEN).get("a")
 
 
 def test_a_token_in_clear_text_causes_a_warning(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:

@@ -83,7 +83,7 @@ def interrupted(data: Path) -> str:
 def test_an_upload_reaches_a_job_and_stays_while_the_job_needs_it(server: Running, data: Path) -> None:
     line = CliRunner().invoke(app, ["upload", str(data)], catch_exceptions=False).stdout
     (upload,) = Client().uploads()
-    assert line == f'inputs: {{my-data: "upload://{upload["id"]}"}}\n'
+    assert line == f'inputs: {{"my-data": "upload://{upload["id"]}"}}\n'
     assert upload["input"] in CliRunner().invoke(app, ["upload", "--list"]).stdout
     job_id = server.submit(inputs={"data": upload["input"]})["id"]
     assert on_a_node(server, job_id) == FILES

@@ -297,6 +297,12 @@ def test_a_token_in_a_requirement_is_stored_nowhere(new_node: Callable[..., Node
     assert not [file for file in tmp_path.rglob("pylock*") if "hunter2" in file.read_text()]
 
 
+def test_a_job_does_not_get_the_placeholders_of_another_jobs_secrets(node: Node, index: Index, tmp_path: Path) -> None:
+    node.prepare(job(tmp_path, packages=("base",)), HOST=index.url.split("/")[2])
+    node.prepare(other := job(tmp_path, packages=("base",)))
+    assert "HOST" not in Path(other.storage_url, "pylock.toml").read_text()
+
+
 def test_the_users_own_hashes_count(node: Node, tmp_path: Path) -> None:
     with pytest.raises(UnusableJob, match="no file of base with a hash that your requirements allow"):
         node.prepare(job(tmp_path, {"r.txt": f"base==1.0 \\\n  --hash=sha256:{'0' * 64}"}, requirements="r.txt"))
