@@ -21,9 +21,16 @@ def order(server: Server, verb: str, name: str) -> None:
 
 def kill_everything(job: Job, rank: int) -> None:
     """Kill all processes of a rank's node at once."""
-    raylet = psutil.Process(raylet_of(job.pid(rank)))
-    launcher = psutil.Process(job.pid(rank)).parent()
-    processes = [raylet, *raylet.children(recursive=True), launcher, *launcher.children(recursive=True)]
+    _kill_trees(psutil.Process(raylet_of(job.pid(rank))), psutil.Process(job.pid(rank)).parent())
+
+
+def kill_node(agent: int) -> None:
+    """Kill the node of an agent that has no ranks yet."""
+    _kill_trees(psutil.Process(agent).parent())
+
+
+def _kill_trees(*roots: psutil.Process) -> None:
+    processes = [process for root in roots for process in (root, *root.children(recursive=True))]
     for send in (psutil.Process.suspend, psutil.Process.kill):
         for process in processes:
             with suppress(psutil.NoSuchProcess):

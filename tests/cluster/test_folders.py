@@ -54,6 +54,7 @@ def test_another_user_can_neither_read_nor_write_what_a_running_cluster_has(serv
     used = in_use(cluster)
     own = (server.state_dir, *server.state_dir.iterdir(), *embedded_cluster.folders(cluster))  # pytest's folder would hide the first ones
     paths = {path for root in own for path in below(root)} | used
+    paths -= {path for path in below(server.state_dir / "cache") if path.is_symlink()}  # runtimes link to Python and to our code
     reached = {path for path in paths if opened(path)} | set(open_to_nobody(paths) if os.geteuid() == 0 else ())
     readable = {path.name for path in own if path.stat().st_mode & OTHERS}
     job.let_finish()

@@ -204,7 +204,8 @@ def stop(state_dir: Path) -> bool:
     for folder in folders(cluster):
         remove_own(folder)
     if cluster.address:  # it did start, so its size is worth remembering
-        _file(state_dir).replace(state_dir / LAST_CLUSTER)
+        with suppress(FileNotFoundError):  # a server that lost the cluster may stop it too
+            _file(state_dir).replace(state_dir / LAST_CLUSTER)
     _file(state_dir).unlink(missing_ok=True)
     return True
 
