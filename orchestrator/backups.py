@@ -36,7 +36,7 @@ def back_up(settings: Settings, file: Path) -> int:
     if os.path.lexists(file):
         raise exists
     if not maintenance.database_exists(settings):
-        raise SettingsError(f"there is no database at {settings.database_url}; check --state-dir and KEEPSTEP_DATABASE_URL")
+        raise SettingsError(f"no database found at {settings.database_url}; check --state-dir and KEEPSTEP_DATABASE_URL")
     with maintenance.database(settings.database_url) as source, _temporary(file) as partial:
         try:
             with backup_file(partial, "rw") as target:

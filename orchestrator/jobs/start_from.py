@@ -88,7 +88,7 @@ def at_path(spec: JobSpec, bundle_url: str | None, stored: StoredCheckpoints) ->
     try:
         return Origin("", url, stored.inspect(url, None if spec.roles else spec.resources.world_size))
     except FileNotFoundError:
-        raise _refusal("path", f"there is no checkpoint at {path}. Name a .tar file, or a folder with a manifest.json. {remedy}") from None
+        raise _refusal("path", f"no checkpoint found at {path}. Name a .tar file, or a folder with a manifest.json. {remedy}") from None
     except ValueError as error:
         raise _refusal("path", f"cannot start from {path}: {error}") from error
 

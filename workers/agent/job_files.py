@@ -168,7 +168,7 @@ class JobFiles:
 
         def tick() -> None:
             if abandoned:
-                raise InterruptedError("this copy is no longer needed")
+                raise InterruptedError("the copy was cancelled")
             self._progress_at = time.monotonic()
 
         call = asyncio.wrap_future(start_thread(work, tick))

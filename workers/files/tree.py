@@ -54,7 +54,7 @@ def stamp(info: os.stat_result) -> tuple[int, int, int]:
 
 
 class Changed(OSError):
-    """A file is no longer the one that was listed."""
+    """A file changed after it was listed."""
 
 
 def read_unchanged(root: LocalFolder, path: str, listed: os.stat_result, tick: Tick) -> Iterator[bytes]:

@@ -43,7 +43,7 @@ def lock_of_job(
         found = _stored(url)
         assert found is not None
     if of_image is not None and of_image.minor != found.python:
-        raise UnusableJob(f"runtime.image: its Python is no longer {found.python}, for which the job chose its packages; retry the job")
+        raise UnusableJob(f"runtime.image: it has Python {of_image.minor}, but the job's packages are for {found.python}; retry the job")
     if interpreter is None or interpreter.minor != found.python:
         interpreter = find_interpreter(preparation, uv, runtime.python or found.python)
     return found, interpreter

@@ -66,7 +66,7 @@ class Uploads:
     def get(self, upload_id: str) -> Upload:
         """Raises NotFound ``upload_not_found``."""
         if (found := self._find(upload_id)) is None:
-            raise NotFound("upload_not_found", f"there is no upload {upload_id}; `keepstep upload --list` shows them")
+            raise NotFound("upload_not_found", f"upload {upload_id} does not exist; `keepstep upload --list` shows all uploads")
         return found
 
     def _find(self, upload_id: str) -> Upload | None:

@@ -111,9 +111,9 @@ def test_a_bad_path_is_refused_at_submit(server: Running, code: Path) -> None:
     shutil.copytree(code / "from/step", code / "cut")
     (code / "cut/shared-0.safetensors").write_text("cut")
     for fields, words in (
-        ({"path": "from"}, "path: there is no checkpoint at from. .* no ignore rule"),
-        ({"path": "/nowhere.tar"}, "path: there is no checkpoint at /nowhere.tar. .* all nodes"),
-        ({"path": f"{code}/cut/manifest.json"}, "path: there is no checkpoint"),
+        ({"path": "from"}, "path: no checkpoint found at from. .* no ignore rule"),
+        ({"path": "/nowhere.tar"}, "path: no checkpoint found at /nowhere.tar. .* all nodes"),
+        ({"path": f"{code}/cut/manifest.json"}, "path: no checkpoint found"),
         ({"path": "text.tar"}, "path: .* not a complete tar file"),
         ({"path": "cut"}, "path: .* has 3 bytes instead of"),
         ({"path": "../step"}, "path: must be a path inside working_dir"),

@@ -186,7 +186,7 @@ def test_a_bad_input_is_refused_at_submit(server: Running, s3_url: str) -> None:
         ("data", "keepstep upload"),
         ("nosuch://x", "Protocol not known"),
         ("s3://me:secret@bucket/x", "must not contain a password"),
-        ("upload://x-0123456789abcdef", "there is no upload"),
+        ("upload://x-0123456789abcdef", "upload x-0123456789abcdef does not exist"),
         ({"job": "a"}, "{job: NAME, output: NAME}"),
         ({"job": "nobody", "output": "model"}, "no job has the id or name"),
         ({"job": "waits", "output": "model"}, "is PENDING"),

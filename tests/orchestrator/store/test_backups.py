@@ -234,7 +234,7 @@ def test_a_backup_that_fails_leaves_no_file_and_overwrites_none(url: str, engine
         back_up(settings(tmp_path, url), folder / "older.db")
     with pytest.raises(SettingsError, match=r"cannot write .*No such file"):
         back_up(settings(tmp_path, url), folder / "missing/new.db")
-    with pytest.raises(SettingsError, match="there is no database"):
+    with pytest.raises(SettingsError, match="no database found"):
         back_up(settings(tmp_path), folder / "new.db")
     with writing(engine) as connection:
         connection.execute(text(f"DROP TABLE {EVENTS.name}"))
