@@ -6,6 +6,9 @@ PYTHON ?= $(firstword $(foreach name,python3.11 python3.12 python3.13 python3,$(
 VENV := .venv
 FOR_TESTS := torch,lightning,transformers,tensorflow,jax,postgres,s3,tensorboard,dev,docs
 SERVER := ./deploy/server-package
+CUDA_VENV := $(VENV)-cuda
+# The second package has headers that the stand-in needs.
+CUDA_TORCH := torch==2.14.1 "nvidia-cuda-crt==13.0.*"
 BIN := $(VENV)/bin
 # Two cores must do for tests; libraries that take all of them only slow each other down.
 export OMP_NUM_THREADS ?= 1
@@ -14,7 +17,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One worker more than cores, because many tests mostly wait.
 PARALLEL := -n 3 --dist worksteal
 
-.PHONY: setup demo test coverage constraints slow gpu test-hosts ci sim check audit docs reference bench bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages release clean
+.PHONY: setup demo test coverage constraints slow gpu test-cuda test-hosts ci sim check audit docs reference bench bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -34,6 +37,9 @@ slow: $(VENV)/.all  ## the tests that take minutes, random schedules and long so
 
 gpu: $(VENV)/.all  ## the PyTorch, TensorFlow and JAX examples on a GPU, with a kill each; says why it skips one
 	$(BIN)/python -m pytest tests/cluster/test_gpu.py -k cuda -rs $(ARGS)
+
+test-cuda: $(CUDA_VENV)/.all  ## the CUDA build of torch, with NCCL's watchdog and flight recorder, on a stand-in for the GPU. Installs 6 GB
+	$(CUDA_VENV)/bin/python -m pytest tests/accelerators/cuda $(ARGS)
 
 test-hosts: $(VENV)/.all  ## several machines made of Linux namespaces: systemd, a lost machine, Slurm. Needs root
 	$(BIN)/python -m pytest tests/cluster/test_hosts.py tests/cluster/test_slurm.py $(ARGS)
@@ -124,7 +130,7 @@ release: $(VENV)/.all  ## both wheels, source archive and notes in dist/, after 
 	@ls -l dist
 
 clean:
-	rm -rf $(VENV) .coverage dist build .cache .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) $(CUDA_VENV) .coverage dist build .cache .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
 # Says what is installed and how long it takes, then shows in one line what pip does, if there is a terminal.
 # pip would compile on one core, and the tests of all libraries too. A few files are for other Pythons, so they do not compile.
@@ -148,6 +154,14 @@ $(VENV)/.demo: pyproject.toml $(SERVER)/pyproject.toml constraints.txt | $(BIN)/
 $(VENV)/.all: pyproject.toml $(SERVER)/pyproject.toml constraints.txt | $(BIN)/python
 	$(call install,$(FOR_TESTS),KeepStep with all that tests need)
 	@touch $@ $(VENV)/.demo
+
+# Only torch is its own. It finds all other packages in $(VENV).
+$(CUDA_VENV)/.all: | $(VENV)/.all
+	$(PYTHON) -m venv --without-pip $(CUDA_VENV)
+	$(PYTHON) -m pip --python $(CUDA_VENV)/bin/python install -q --no-compile $(CUDA_TORCH)
+	echo "import site; site.addsitedir('$$($(BIN)/python -c '$(PACKAGES)')')" > "$$($(CUDA_VENV)/bin/python -c '$(PACKAGES)')/rest.pth"
+	@touch $@
+PACKAGES = import site; print(site.getsitepackages()[0])
 
 $(VENV)/.bench: $(VENV)/.all
 	$(call install,bench,what benchmarks need)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
+from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.launcher.cold_start import READ_AT_IMPORT
 
 THREADS = "OMP_NUM_THREADS"
@@ -13,8 +14,6 @@ READ_EARLY = (
     *("CUDA_", "XLA_", "TPU_", "GRPC_", "GLOG_", "KINETO_", "GOTO_"),
     *READ_AT_IMPORT,
 )
-# The variables that list a process's GPUs, with the value for none. AMD's runtime treats an empty one as unset.
-NO_GPUS = {"CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": "-1"}
 # A fork applies the first two itself. A GPU runtime reads the others when it starts, which is never before a fork.
 MAY_DIFFER = (THREADS, "TMPDIR", *NO_GPUS)
 MOST_OF_RUNTIMES = 4  # on a node, besides those of its own Python

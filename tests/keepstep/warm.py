@@ -25,7 +25,8 @@ from workers.preparation.runtime import NODE_RUNTIME
 class Warm:
     """A launcher for all programs that take their arguments from ``sys.argv`` or the variable ARGS."""
 
-    def __init__(self, home: Path, script: str = "chosen.py", framework: str = "pytorch") -> None:
+    def __init__(self, home: Path, script: str = "chosen.py", framework: str = "pytorch", **variables: str) -> None:
+        """``variables``: of the launcher, and so of all ranks."""
         self.home, self.framework = home, framework
         self._ports = ReservedPorts()
         self.link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -35,7 +36,7 @@ class Warm:
         config.write_bytes(encode(LauncherConfig(framework, command, str(home), str(home))))
         arguments = NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), config))
         self.tmp = tempfile.TemporaryDirectory(prefix="keepstep-test-")  # a short path, for sockets
-        env = CLEAN | QUIET | {"TMPDIR": self.tmp.name}
+        env = CLEAN | QUIET | {"TMPDIR": self.tmp.name} | variables
         self.process = subprocess.Popen(arguments, pass_fds=[theirs.fileno()], cwd=home, env=env, start_new_session=True)
         theirs.close()
         assert decode(self.link.recv(MESSAGE_BYTES), Ready).problem is None

@@ -6,8 +6,8 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
+from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
-from keepstep.launcher.warm_rules import NO_GPUS
 from keepstep.protocol.rank_config import RankConfig, RestoreFrom
 from keepstep.protocol.report import Source
 from keepstep.rank.roles import serves

@@ -18,11 +18,12 @@ from pathlib import Path
 
 import psutil
 
+from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.launcher.launcher import START_SCRIPT
 from keepstep.launcher.process_tree import not_adopting
 from keepstep.launcher.warm_imports import MARK_ROOM, MARK_ROOM_BYTES
 from keepstep.launcher.warm_launcher import LOCK, RAYLETS, SOCKET, is_same_user, socket_path
-from keepstep.launcher.warm_rules import NO_GPUS, THREADS, refusal, runtimes_to_end
+from keepstep.launcher.warm_rules import THREADS, refusal, runtimes_to_end
 from keepstep.protocol import VersionMismatch
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePath
 
-from keepstep.launcher.warm_rules import NO_GPUS
+from keepstep.accelerators.vendors import NO_GPUS
 
 PODMAN, DOCKER, APPTAINER = ENGINES = ("podman", "docker", "apptainer")
 ENGINE, OPTIONS = "KEEPSTEP_CONTAINER_ENGINE", "KEEPSTEP_CONTAINER_OPTIONS"  # variables of the node

@@ -36,6 +36,7 @@ from keepstep.frameworks.pytorch.accumulation import Windows, ranks_may_drift, r
 from keepstep.frameworks.pytorch.buckets import BucketOrder, bucket_orders
 from keepstep.frameworks.pytorch.changing import Form, Trainable, form_of_module, form_of_optimizer
 from keepstep.frameworks.pytorch.collectives import BUFFER, BUFFER_SIZE, answer_questions
+from keepstep.frameworks.pytorch.device import choose_device, device_random_state, set_device_random_state
 from keepstep.frameworks.pytorch.profiling import profiled
 from keepstep.frameworks.pytorch.settings import TorchSettings
 from keepstep.frameworks.pytorch.sharded import (
@@ -69,10 +70,7 @@ class Torch:
 
     def __init__(self, place: RankPosition, launched: bool) -> None:
         self._alone, self._world_size = place.world_size == 1, place.world_size
-        self.device = torch.device("cpu")
-        if torch.cuda.is_available():
-            self.device = torch.device("cuda", place.local_rank % torch.cuda.device_count())
-            torch.cuda.set_device(self.device)
+        self.device = choose_device(place.local_rank)
         self.store: Store | None = None
         self._joined = False
         # Set at the first capture. Parameters added later count as the rank's own, which is always correct.
@@ -96,7 +94,7 @@ class Torch:
         return cls(environment.place, environment.launched)
 
     def _join(self, place: RankPosition, launched: bool) -> Store:
-        backend = "gloo" if self.device.type == "cpu" else "nccl"
+        backend = dist.get_default_backend_for_device(self.device)
         if launched and "MASTER_ADDR" in os.environ:
             store, rank, world_size = next(dist.rendezvous("env://"))
         else:
@@ -202,8 +200,8 @@ class Torch:
         derive_random(names, rank)
         if "torch" in names:
             torch.default_generator.manual_seed(seed_from(int(torch.randint(2**62, (1,))), rank))
-        if "cuda" in names and self.device.type == "cuda":
-            torch.cuda.manual_seed(seed_from(int(torch.randint(2**62, (1,), device=self.device)), rank))
+        if self.device.type in names and self.device.type != "cpu":
+            torch.get_device_module(self.device).manual_seed(seed_from(int(torch.randint(2**62, (1,), device=self.device)), rank))
         derive_generators(names, parts, rank)
 
     def ranks_may_drift(self, parts: dict[str, Any]) -> bool:
@@ -233,16 +231,12 @@ class Torch:
         return frozenset(name for name, param in named if not isinstance(param, DTensor) and id(param) not in ignored)
 
     def _random_state(self) -> dict[str, Any]:
-        state = random_state() | {"torch": torch.get_rng_state()}
-        if self.device.type == "cuda":
-            state["cuda"] = torch.cuda.get_rng_state(self.device)
-        return state
+        return random_state() | {"torch": torch.get_rng_state()} | device_random_state(self.device)
 
     def _set_random_state(self, state: dict[str, Any]) -> None:
         set_random_state(state)
         torch.set_rng_state(state["torch"])
-        if self.device.type == "cuda" and "cuda" in state:
-            torch.cuda.set_rng_state(state["cuda"], self.device)
+        set_device_random_state(self.device, state)
 
 
 def _clear_store(store: Any, world_size: int) -> None:

@@ -1,0 +1,23 @@
+"""The table of GPU vendors: whatever depends on a vendor stands in its row.
+
+An accelerator without a row, such as Intel's XPU, still gets its device, its backend and its random state, because PyTorch provides those.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Vendor:
+    """A row."""
+
+    build: str  # the attribute of ``torch.version`` that PyTorch sets when it is built for this vendor
+    visible: str  # the variable that lists a process's GPUs
+    none_visible: str  # its value for no GPU
+
+
+NVIDIA = Vendor(build="cuda", visible="CUDA_VISIBLE_DEVICES", none_visible="")
+AMD = Vendor(build="hip", visible="HIP_VISIBLE_DEVICES", none_visible="-1")  # its runtime treats an empty value as unset
+VENDORS = (NVIDIA, AMD)
+NO_GPUS = {vendor.visible: vendor.none_visible for vendor in VENDORS}

@@ -1,0 +1,30 @@
+"""The rank's device, for any accelerator that PyTorch knows."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+CPU = torch.device("cpu")
+
+
+def choose_device(local_rank: int) -> torch.device:
+    """Make the rank's accelerator the current one and return it. Return the CPU if there is none."""
+    kind = torch.accelerator.current_accelerator(check_available=True)
+    if kind is None:
+        return CPU
+    device = torch.device(kind.type, local_rank % torch.accelerator.device_count())
+    torch.accelerator.set_device_index(device)
+    return device
+
+
+def device_random_state(device: torch.device) -> dict[str, Any]:
+    """Return the state of the accelerator's generator under the device's type, such as "cuda". Empty for the CPU."""
+    return {} if device.type == "cpu" else {device.type: torch.get_device_module(device).get_rng_state(device)}
+
+
+def set_device_random_state(device: torch.device, state: dict[str, Any]) -> None:
+    """Restore the generator from ``state``, unless that comes from another type of device."""
+    if device.type in state:
+        torch.get_device_module(device).set_rng_state(state[device.type], device)

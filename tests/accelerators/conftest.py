@@ -1,0 +1,20 @@
+"""Launchers whose ranks have the simulated device."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from tests.accelerators.devices import FOUR_GPUS, SIMULATED
+from tests.keepstep.conftest import shm  # noqa: F401
+from tests.keepstep.warm import Warm
+
+collect_ignore = ["cuda"]  # `make test-cuda` names that folder
+
+
+@pytest.fixture(scope="session")
+def simulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+    with closing(Warm(tmp_path_factory.mktemp("simulated"), **SIMULATED, **FOUR_GPUS)) as made:
+        yield made

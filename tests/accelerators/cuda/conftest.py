@@ -1,0 +1,24 @@
+"""Launchers whose ranks run the CUDA build of PyTorch on the stand-in."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from tests.accelerators.cuda.stand_in import build
+from tests.accelerators.devices import FOUR_GPUS
+from tests.keepstep.warm import Warm
+
+
+@pytest.fixture(scope="session")
+def stand_in(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The variables that give a process the stand-in."""
+    return {"LD_PRELOAD": str(build(tmp_path_factory.mktemp("stand-in")))}
+
+
+@pytest.fixture(scope="session")
+def cuda(tmp_path_factory: pytest.TempPathFactory, stand_in: dict[str, str]) -> Iterator[Warm]:
+    with closing(Warm(tmp_path_factory.mktemp("cuda"), **stand_in, **FOUR_GPUS)) as made:
+        yield made

@@ -1,0 +1,14 @@
+"""Makes one step with DDP, and prints the device and the backend."""
+
+import torch
+import torch.distributed as dist
+
+import keepstep
+
+run = keepstep.start()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4).to(run.device))
+run.restore(model=model)
+model(torch.ones(2, 4, device=run.device)).sum().backward()
+run.step()
+print(f"device= {run.device}")
+print(f"backend= {dist.get_backend_config()}")
