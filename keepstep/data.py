@@ -233,5 +233,8 @@ def _pick(data: Any, samples: Any) -> Any:
     if is_torch(data):
         import torch
 
-        return data[torch.from_numpy(samples)]
+        index = torch.from_numpy(samples)
+        if not data.is_cpu and data.device.type == getattr(torch.accelerator.current_accelerator(), "type", None):
+            index = index.pin_memory().to(data.device, non_blocking=True)  # torch's own copy would wait for the device
+        return data[index]
     return data[samples]

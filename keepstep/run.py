@@ -118,7 +118,7 @@ class Run:
         stage.count_step(fresh)
         snapshots.agree_on_interval()
         if session.stop.requested:
-            session.agreement.agree_on_stop(stage.job_steps, self._step_seconds)
+            session.agreement.agree_on_stop(stage.job_steps, self._step_seconds + snapshots.interval.backlog_s)
         if reporter.board:
             publishes = values or not stage.calls_noted  # the first step marks where the history continues
             reporter.step_finished(stage.job_steps, self._with_stage(values) if publishes else None)

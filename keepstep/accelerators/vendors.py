@@ -5,7 +5,10 @@ An accelerator without a row, such as Intel's XPU, still gets its device, its ba
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+
+from keepstep.accelerators import cudart
 
 
 @dataclass(frozen=True)
@@ -15,6 +18,9 @@ class Vendor:
     build: str  # the attribute of ``torch.version`` that PyTorch sets when it is built for this vendor
     visible: str  # the variable that lists a process's GPUs
     none_visible: str  # its value for no GPU
+    # Page-lock host memory, given its address and size in bytes. Raises RuntimeError. On ROCm, PyTorch maps these calls to HIP.
+    lock_pages: Callable[[int, int], None] = cudart.lock_pages
+    unlock_pages: Callable[[int], None] = cudart.unlock_pages
 
 
 NVIDIA = Vendor(build="cuda", visible="CUDA_VISIBLE_DEVICES", none_visible="")

@@ -238,6 +238,33 @@ class Asynchronous(Protocol):
         Each ``step`` calls this first. ``passed`` names its arguments."""
 
 
+class LateValue(Protocol):
+    """A metric on its way from a device. Convert it only after it has arrived."""
+
+    def has_arrived(self) -> bool: ...
+
+    def wait(self) -> None: ...
+
+    def __float__(self) -> float: ...
+
+
+class DeviceQueue(Protocol):
+    """The work that a device has not done yet."""
+
+    def drain(self) -> None:
+        """Called before a snapshot. Wait until the device is idle."""
+
+    def read_later(self, value: Any) -> LateValue | None:
+        """Called for each metric. Start to copy its current value without waiting, or return None to have it read at once."""
+
+
+@runtime_checkable
+class Queues(Protocol):
+    """Optional for an ``Adapter`` that lets the host run ahead of its device."""
+
+    queue: DeviceQueue | None  # None on the CPU
+
+
 @runtime_checkable
 class WatchesOptimizers(Protocol):
     """Optional for an ``Adapter``."""

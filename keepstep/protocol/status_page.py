@@ -72,6 +72,15 @@ class StatusView:
     progress: int = 0  # grows with each batch
 
 
+def metrics_fit(values: dict[str, float], nonfinite: dict[str, int]) -> bool:
+    """Whether ``StatusPage.metrics`` has room for these."""
+    return len(_metrics_text(values, nonfinite)) <= _METRICS_ROOM
+
+
+def _metrics_text(values: dict[str, float], nonfinite: dict[str, int]) -> bytes:
+    return json.dumps([values, nonfinite], ensure_ascii=False).encode("utf-8", "replace")  # names may contain lone surrogates
+
+
 class StatusPage:
     def __init__(self, memory: mmap.mmap) -> None:
         self._memory = memory
@@ -148,7 +157,7 @@ class StatusPage:
 
     def metrics(self, values: dict[str, float], nonfinite: dict[str, int] | None = None, since: int = 0) -> None:
         """Publish the newest metrics. Raises ValueError if they do not fit."""
-        text = json.dumps([values, nonfinite or {}], ensure_ascii=False).encode("utf-8", "replace")  # names may contain lone surrogates
+        text = _metrics_text(values, nonfinite or {})
         self._put(_AT_NONFINITE, since)
         if len(text) > _METRICS_ROOM:
             raise ValueError(f"metrics: {len(text)} bytes as JSON, but the limit is {_METRICS_ROOM}. Pass fewer values to run.step")

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from keepstep.frameworks.registry import Adapter
+from keepstep.frameworks.registry import Adapter, DeviceQueue, Queues
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig
@@ -32,6 +32,7 @@ class Reporter:
         self.earlier = self.board.read() if self.board else None  # an earlier process of this rank may have run a stage
         self.metrics: Metrics | None = None
         self.tracer: Tracer | None = None
+        self.queue: DeviceQueue | None = None
         self.current_phase = RankPhase.START
         self._phases_s = 0.0  # time in announced phases since the last step
         self._reported_restore = bool(self.earlier and self.earlier.restored_at)
@@ -42,7 +43,9 @@ class Reporter:
         shm, place = self._environment.shm, self._environment.place
         if self.board and shm:
             warn = partial(self.warn, EventReason.RECORD_INCOMPLETE)
-            self.metrics = Metrics(self.board, MetricBuffer(shm, place.generation, warn, job_steps > 0) if place.rank == 0 else None)
+            history = MetricBuffer(shm, place.generation, warn, job_steps > 0) if place.rank == 0 else None
+            self.queue = framework.queue if isinstance(framework, Queues) else None
+            self.metrics = Metrics(self.board, history, self.queue)
             self.tracer = Tracer(framework, self.board, NodeFiles(shm).trace(place.rank))
         STOPWATCH.reset(self.earlier.times if self.earlier else None)
         PROGRESS.attach(self.board)
@@ -68,12 +71,20 @@ class Reporter:
             self.set_phase(RankPhase.STEP)
         if self.metrics and metrics is not None:
             self.metrics.publish(job_steps, metrics)
+        elif self.metrics and self.queue:
+            self.metrics.publish_arrived()
         self.board.times(job_steps, STOPWATCH.finish_step())
         self.board.finish_step(job_steps, unix_time(), self._phases_s)
         self._phases_s = 0.0
 
+    def settle_metrics(self) -> None:
+        """Wait for the metrics that are still on the device, and publish them."""
+        if self.board and self.metrics:  # a fork has no board
+            self.metrics.settle()
+
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[None]:
+        self.settle_metrics()  # the next step may be hours away
         before, begun = self.current_phase, time.perf_counter()
         self.set_phase(RankPhase(name))
         try:

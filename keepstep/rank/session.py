@@ -86,6 +86,7 @@ class Session:
 
     def end_stage(self) -> None:
         """End the current stage, if there is one. ``keepstep.start`` and ``run.restore`` call it."""
+        self.reporter.settle_metrics()
         if not self.stage.restored:
             return
         if not self.stage.weights.changed_since_step():
@@ -141,7 +142,10 @@ class Session:
         if self.reporter.tracer:
             self.reporter.tracer.stop()
         if self._failed:
+            if self.reporter.board and self.reporter.metrics:
+                self.reporter.metrics.salvage()  # NaN in the last steps decides where a restart resumes
             return
+        self.reporter.settle_metrics()
         saved, snapshots = True, self.snapshots
         self.save_last_step(is_regular=False)
         if snapshots.writer is not None:  # None if the snapshot has just failed

@@ -67,14 +67,23 @@ class Snapshots:
             self.overdue = False
             self.take(pin)
 
-    @partial(STOPWATCH.timed, CHECKPOINT)
     def take(self, pin: bool, is_regular: bool = True) -> None:
         """Take a snapshot now. ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step."""
+        assert self.writer is not None
+        if not self.writer.takes(pin):
+            return
+        if queue := self._reporter.queue:  # the device still trains, so this wait is no cost of the snapshot
+            begun = time.perf_counter()
+            queue.drain()
+            self.interval.observe_backlog(time.perf_counter() - begun)
+            self._reporter.settle_metrics()  # a restart from this snapshot never reports these steps again
+        self._write(pin, is_regular)
+
+    @partial(STOPWATCH.timed, CHECKPOINT)
+    def _write(self, pin: bool, is_regular: bool) -> None:
         stage, writer, shm, metrics = self._stage, self.writer, self._environment.shm, self._reporter.metrics
         assert writer is not None
         assert shm is not None
-        if not writer.takes(pin):
-            return
         begun = time.perf_counter()
         try:
             shared, own = stage.capture()

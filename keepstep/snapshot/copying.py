@@ -41,7 +41,9 @@ class _LargeArray:
 
 
 class Copier:
-    """Writes a safetensors image of ``size`` bytes at offset ``base`` of ``memory``. ``copy`` takes arrays in the order of ``specs``."""
+    """Writes a safetensors image of ``size`` bytes at offset ``base`` of ``memory``. ``copy`` takes arrays in the order of ``specs``.
+
+    ``targets`` has the view that each array goes to, by index. Pass that view instead of an array that is already there."""
 
     def __init__(self, memory: mmap.mmap, base: int, size: int, specs: Sequence[LeafSpec], layout: Layout) -> None:
         self._memory = memory
@@ -50,6 +52,7 @@ class Copier:
         self._begin = len(layout.prefix)
         self._view[: self._begin] = layout.prefix
         self._view[layout.size :] = bytes(size - layout.size)  # zero the padding, so that equal arrays give equal images
+        self.targets: dict[int, Any] = {}
         self._work = self._batches(base, specs, layout)
 
     def _batches(self, base: int, specs: Sequence[LeafSpec], layout: Layout) -> list[_SmallArrays | _LargeArray]:
@@ -57,7 +60,7 @@ class Copier:
         for i in sorted((i for i, s in enumerate(specs) if s.size), key=lambda i: layout.offsets[i]):
             spec, start = specs[i], layout.offsets[i]
             end = start + spec.size
-            view = (_torch_view if spec.kind == "torch" else _numpy_view)(self._memory, spec, base + start)
+            view = self.targets[i] = (_torch_view if spec.kind == "torch" else _numpy_view)(self._memory, spec, base + start)
             if spec.size >= LARGE:
                 work.append(_LargeArray(start, end, i, view))
                 continue
@@ -91,8 +94,8 @@ class Copier:
         return digest
 
     def _copy_large(self, batch: _LargeArray, array: Any, digest: Any) -> None:
-        source = _plain_address(array)
-        if source is None:
+        source = None if array is batch.view else _plain_address(array)
+        if source is None and array is not batch.view:
             _assign(batch.view, array)
         for start in range(batch.start, batch.end, CHUNK):
             end = min(start + CHUNK, batch.end)

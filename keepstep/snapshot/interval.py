@@ -26,9 +26,19 @@ class SnapshotInterval:
         self.auto = every is None
         self._steps: deque[float] = deque(maxlen=WINDOW)
         self._stalls: deque[float] = deque(maxlen=WINDOW // 4)
+        self._queued = 0  # steps since the last backlog
+        self.backlog_s = 0.0  # per step
 
     def observe_step(self, seconds: float) -> None:
         self._steps.append(seconds)
+        self._queued += 1
+
+    def observe_backlog(self, seconds: float) -> None:
+        """Add the time that a device still needed to the steps since the last call. The host only saw how long it took to queue them."""
+        self.backlog_s = seconds / max(1, self._queued)
+        for i in range(1, min(self._queued, WINDOW) + 1):
+            self._steps[-i] += self.backlog_s
+        self._queued = 0
 
     def observe_stall(self, seconds: float) -> None:
         self._stalls.append(seconds)

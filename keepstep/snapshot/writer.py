@@ -18,6 +18,7 @@ from typing import Any
 
 from keepstep.snapshot.admission import slots_that_fit
 from keepstep.snapshot.copying import Copier
+from keepstep.snapshot.download import PageLock, devices_of, download
 from keepstep.snapshot.layout import ALIGN, Layout, lay_out, partition, spec_json
 from keepstep.snapshot.neighbor import MAX_BYTES, InboxAddress, Neighbor
 from keepstep.snapshot.outline import Outline
@@ -53,7 +54,7 @@ class RankPosition:
 
 @dataclass(frozen=True)
 class Written:
-    """``cold`` means that memory had to be reserved, so the duration is not typical."""
+    """``cold`` means that memory had to be reserved or page-locked, so the duration is not typical."""
 
     pinned: bool
     cold: bool
@@ -93,6 +94,7 @@ class _Slot:
         self.header = read_header(path) or NOTHING
         self._plan: _Plan | None = None
         self._copiers: tuple[Copier, Copier] | None = None
+        self._page_lock: PageLock | None = None
 
     @property
     def exists(self) -> bool:
@@ -107,13 +109,17 @@ class _Slot:
         elif self.exists:
             self.header = read_header(self.path) or NOTHING
 
-    def reserve(self, size: int, plan: _Plan) -> bool:
-        """Map at least ``size`` bytes with the layout ``plan``. Return True if that took new memory. Raises OSError if there is none."""
+    def reserve(self, size: int, plan: _Plan, devices: set[Any]) -> bool:
+        """Map at least ``size`` bytes with the layout ``plan``, for copies from ``devices``. Return True if that took or locked memory.
+
+        Raises OSError if there is none."""
         cold = False
         if self.memory is None or self.capacity < size:
             cold = self._map(size)
+        assert self.memory is not None
+        if devices and self._page_lock is None:
+            self._page_lock, cold = PageLock(self.memory, next(iter(devices))), True
         if self._plan is not plan:
-            assert self.memory is not None
             _WORD.pack_into(self.memory, AT_STATE, WRITING)
             shared, own = plan.sizes
             self._copiers = (
@@ -125,10 +131,11 @@ class _Slot:
 
     def drop(self) -> None:
         self.path.unlink(missing_ok=True)
+        self._page_lock = None
         self._plan, self._copiers, self.memory, self.capacity, self.header = None, None, None, 0, NOTHING
 
     def _map(self, size: int) -> bool:
-        self._plan, self._copiers, self.memory = None, None, None  # releases the old mapping
+        self._page_lock, self._plan, self._copiers, self.memory = None, None, None, None  # releases the old mapping
         fd = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             before = os.fstat(fd).st_size
@@ -140,11 +147,13 @@ class _Slot:
             os.close(fd)
         return self.capacity > before
 
-    def fill(self, header: Header, arrays: tuple[Sequence[Any], Sequence[Any]], texts: tuple[bytes, bytes]) -> None:
+    def fill(self, header: Header, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes], devices: set[Any]) -> None:
         memory, copiers = self.memory, self._copiers
         assert memory is not None
         assert copiers is not None
         _put_header(memory, replace(header, state=WRITING, pinned=False))
+        if devices and self._page_lock:
+            arrays = download(zip(arrays, (copier.targets for copier in copiers), strict=True), devices, self._page_lock.is_locked)
         sums = []
         for copier, part, text, (_, place) in zip(copiers, arrays, texts, (header.shared_sections(), header.own_sections()), strict=True):
             digest = copier.copy(part)
@@ -204,8 +213,9 @@ class SnapshotWriter:
         pin = pin and not self._pinned()
         counts = (self._place.rank, self._place.world_size, step, self._place.generation, self._sequence)
         header = Header(COMPLETE, pin, *counts, *plan.sizes, len(texts[0]), len(texts[1]), 0, 0)
-        cold = slot.reserve(header.end, plan)
-        slot.fill(header, arrays, texts)
+        devices = devices_of(arrays)
+        cold = slot.reserve(header.end, plan, devices)
+        slot.fill(header, arrays, texts, devices)
         if self._neighbor is not None and header.own_bytes <= MAX_BYTES:
             self._neighbor.send(slot.own_message())
         self.newest = step

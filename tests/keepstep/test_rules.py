@@ -105,6 +105,12 @@ def test_cadence_keeps_a_given_interval_and_what_it_cannot_judge() -> None:
     assert SnapshotInterval(None).decide() == 1
 
 
+def test_the_backlog_of_a_device_counts_for_the_steps_that_caused_it() -> None:
+    found = cadence(0.125, 0.025)
+    found.observe_backlog(20 * 0.875)
+    assert (found.decide(), found.backlog_s) == (3, 0.875)
+
+
 def test_one_slow_step_does_not_change_the_interval() -> None:
     found = cadence(1.0, 0.02)
     found.observe_step(600.0)

@@ -37,6 +37,7 @@ from keepstep.frameworks.pytorch.buckets import BucketOrder, bucket_orders
 from keepstep.frameworks.pytorch.changing import Form, Trainable, form_of_module, form_of_optimizer
 from keepstep.frameworks.pytorch.collectives import BUFFER, BUFFER_SIZE, answer_questions
 from keepstep.frameworks.pytorch.device import choose_device, device_random_state, set_device_random_state
+from keepstep.frameworks.pytorch.device_queue import TorchQueue
 from keepstep.frameworks.pytorch.profiling import profiled
 from keepstep.frameworks.pytorch.settings import TorchSettings
 from keepstep.frameworks.pytorch.sharded import (
@@ -78,6 +79,7 @@ class Torch:
         self._replicated: set[int] = set()
         self._sharded: set[str] = set()
         self._lead: list[str] = []
+        self.queue = None if self.device.type == "cpu" else TorchQueue(self.device)
         self._windows = Windows()
         self._trainable = Trainable({})
         self._orders: dict[str, BucketOrder] = {}

@@ -44,10 +44,11 @@ class HostTimer:
             STOPWATCH.add(COMMUNICATION, perf_counter() - begun)
 
 
-class CudaTimer:
-    """Times communication on a GPU, where a collective blocks only the stream. A wait counts once the GPU has passed it."""
+class DeviceTimer:
+    """Times communication on an accelerator, where a collective blocks only the stream. A wait counts once the device has passed it."""
 
-    def __init__(self) -> None:
+    def __init__(self, device: torch.device) -> None:
+        self._is_capturing = getattr(torch.get_device_module(device), "is_current_stream_capturing", lambda: False)
         self._begun: Any = None
         self._pending: deque[tuple[Any, Any]] = deque(maxlen=MAX_PENDING)
 
@@ -66,8 +67,9 @@ class CudaTimer:
 
     def _record(self) -> Any:
         with contextlib.suppress(RuntimeError):  # the script's own next call reports a broken GPU
-            if not torch.cuda.is_current_stream_capturing():  # events in a CUDA graph have no times
-                return torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True))
+            if not self._is_capturing():  # events in a captured graph have no times
+                stream = torch.accelerator.current_stream()
+                return stream.record_event(torch.Event(stream.device, enable_timing=True))
         return None
 
 
@@ -75,7 +77,7 @@ class Timing:
     """Owns the hooks."""
 
     def __init__(self, device: torch.device) -> None:
-        self._timer = CudaTimer() if device.type == "cuda" else HostTimer()
+        self._timer = HostTimer() if device.type == "cpu" else DeviceTimer(device)
         self._hooks = contextlib.ExitStack()
 
     def watch(self, parts: dict[str, Any]) -> None:

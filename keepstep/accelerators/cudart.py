@@ -1,0 +1,17 @@
+"""Calls of the CUDA or HIP runtime that PyTorch has no device-neutral function for. Only ranks make them, so torch is loaded by then."""
+
+from __future__ import annotations
+
+import sys
+
+PORTABLE = 1  # cudaHostRegisterPortable and hipHostRegisterPortable: locked for all GPUs of the process
+
+
+def lock_pages(address: int, size: int) -> None:
+    cuda = sys.modules["torch"].cuda
+    if code := int(cuda.cudart().cudaHostRegister(address, size, PORTABLE)):
+        raise RuntimeError(f"cudaHostRegister failed with error {code}")
+
+
+def unlock_pages(address: int) -> None:
+    sys.modules["torch"].cuda.cudart().cudaHostUnregister(address)

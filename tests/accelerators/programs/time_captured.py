@@ -1,0 +1,17 @@
+"""Times one wait while the stream captures a CUDA graph, and one afterwards."""
+
+import torch
+
+import keepstep
+from keepstep.frameworks.pytorch.timing import DeviceTimer
+from keepstep.rank.stopwatch import COMMUNICATION, STOPWATCH
+from tests.accelerators.counters import switch
+
+timer = DeviceTimer(keepstep.start().device)
+torch.ones(1, device="cuda")
+STOPWATCH.finish_step()
+for capturing in (1, 0):
+    switch("capturing", capturing)
+    timer.start()
+    timer.stop()
+    print(f"capturing={capturing}", STOPWATCH.finish_step()[COMMUNICATION] > 0)

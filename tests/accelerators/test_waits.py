@@ -1,0 +1,81 @@
+"""The host waits for the simulated device only for a snapshot, and still no metric is lost or read early."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.status_page import StatusPage
+from keepstep.rank.metric_buffer import HEADER, NAME, VALUE, VALUES_AT
+from keepstep.snapshot.reader import read_snapshot
+from tests.accelerators.devices import PROGRAMS
+from tests.accelerators.waits import check_download, check_steps_do_not_wait, check_trace
+from tests.keepstep.warm import Warm
+
+KILLED = -9
+
+
+def report(simulated: Warm, shm: Path, case: str, code: int, every: int = 100) -> dict[str, str]:
+    return simulated.run(shm, 1, f"{PROGRAMS}/late_metrics.py {case}", [code], KEEPSTEP_SNAPSHOT_EVERY=str(every))[0]
+
+
+def history(simulated: Warm, shm: Path) -> list[tuple[float, str, float, float]]:
+    """Return (step, name, value, time) of all values in the last run's buffer."""
+    data = NodeFiles(shm).metrics(simulated.generation).read_bytes()
+    names = [name.decode() for (name,) in NAME.iter_unpack(data[HEADER.size : VALUES_AT])]
+    rows = VALUE.iter_unpack(data[VALUES_AT : VALUES_AT + HEADER.unpack_from(data)[2] * VALUE.size])
+    return [(step, names[int(name)], value, at) for step, at, name, value in rows]
+
+
+def test_only_steps_with_a_snapshot_wait(simulated: Warm, shm: Path) -> None:
+    check_steps_do_not_wait(simulated, shm, 3)  # with three ranks, KeepStep also records the order of buckets
+
+
+def test_a_snapshot_sees_side_streams_and_waits_once_for_its_copies(simulated: Warm, shm: Path) -> None:
+    check_download(simulated, shm)
+
+
+def test_a_trace_works_on_the_device(simulated: Warm, shm: Path) -> None:
+    check_trace(simulated, shm)
+
+
+def test_all_kinds_of_metrics_keep_their_step_and_time(simulated: Warm, shm: Path) -> None:
+    between = float(report(simulated, shm, "kinds", 0)["between="])
+    second = {"graph": 9, "half": 0.25, "whole": 2**40 + 1, "flag": 1, "partial": 7, "host": 5, "rate": 0.5}
+    expected = [*((2, name, value, True) for name, value in second.items()), (3, "rate", 0.25, False), (4, "side", 8, False)]
+    assert [(*row, at <= between) for *row, at in history(simulated, shm)] == expected
+
+
+def test_bad_metrics_raise_at_the_call(simulated: Warm, shm: Path) -> None:
+    report(simulated, shm, "errors", 0)
+
+
+@pytest.mark.parametrize(
+    ("case", "code", "every"),
+    [
+        ("catches_up", KILLED, 100),
+        ("exits", 0, 100),
+        ("fails", 1, 100),
+        ("evaluates", KILLED, 100),
+        ("ends_stage", KILLED, 100),
+        ("pauses", KILLED, 100),
+        ("is_killed", KILLED, 5),
+    ],
+)
+def test_the_history_has_no_gap(simulated: Warm, shm: Path, case: str, code: int, every: int) -> None:
+    report(simulated, shm, case, code, every)
+    found = [(step, value) for step, _, value, _ in history(simulated, shm)]
+    assert found == [(step, step) for step in range(1, 6)]
+
+
+def test_a_failed_script_does_not_wait_for_a_stuck_device(simulated: Warm, shm: Path) -> None:
+    report(simulated, shm, "fails_on_a_stuck_device", 1)
+    assert StatusPage.open(NodeFiles(shm).status_page(0)).read().metrics == {}
+
+
+def test_a_snapshot_knows_that_its_last_steps_were_not_finite(simulated: Warm, shm: Path) -> None:
+    report(simulated, shm, "diverges", KILLED, every=5)
+    assert read_snapshot(shm, 0, [0], 5).own["nonfinite_since"] == 3
+    assert StatusPage.open(NodeFiles(shm).status_page(0)).read().nonfinite_since == 3

@@ -1,0 +1,29 @@
+"""Checks that both devices must pass: how often the host waits, snapshots into page-locked memory, and traces."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from keepstep.protocol.node_files import NodeFiles
+from tests.accelerators.devices import PROGRAMS
+from tests.keepstep.warm import Warm
+
+
+def check_steps_do_not_wait(launcher: Warm, shm: Path, world_size: int) -> None:
+    for rank in launcher.run(shm, world_size, f"{PROGRAMS}/count_waits.py 12", [0] * world_size, KEEPSTEP_SNAPSHOT_EVERY="6"):
+        assert rank["waited="] == "1 6 12", rank  # in the first step, KeepStep samples the script's tensors
+        assert float(rank["communication="]) > 0
+
+
+def check_download(launcher: Warm, shm: Path) -> None:
+    (rank,) = launcher.run(shm, 1, f"{PROGRAMS}/download_state.py", [0])
+    assert rank["waits="] == "3"  # for 20 tensors: for the step, for other streams and devices, and for the copies
+    assert (rank["locked="], rank["left="]) == ("True True", "0 0"), rank
+
+
+def check_trace(launcher: Warm, shm: Path) -> None:
+    launcher.run(shm, 1, f"{PROGRAMS}/trace_device.py", [0])
+    folder = NodeFiles(shm).trace(0)
+    assert json.loads((folder / "result").read_text()) == [5, None]
+    assert "aten::sum" in (folder / "rank.pt.trace.json").read_text()
