@@ -9,6 +9,8 @@ SERVER := ./deploy/server-package
 CUDA_VENV := $(VENV)-cuda
 # The second package has headers that the stand-in needs.
 CUDA_TORCH := torch==2.14.1 "nvidia-cuda-crt==13.0.*"
+# With those of its dependencies that $(VENV) lacks.
+DEEPSPEED := deepspeed==0.20.3 einops==0.8.2 hjson==3.1.0 ninja==1.13.2 py-cpuinfo==9.0.0
 BIN := $(VENV)/bin
 # Two cores must do for tests; libraries that take all of them only slow each other down.
 export OMP_NUM_THREADS ?= 1
@@ -155,11 +157,12 @@ $(VENV)/.all: pyproject.toml $(SERVER)/pyproject.toml constraints.txt | $(BIN)/p
 	$(call install,$(FOR_TESTS),KeepStep with all that tests need)
 	@touch $@ $(VENV)/.demo
 
-# Only torch is its own. It finds all other packages in $(VENV).
+# Only torch and DeepSpeed are its own. It finds all other packages in $(VENV).
 $(CUDA_VENV)/.all: | $(VENV)/.all
 	$(PYTHON) -m venv --without-pip $(CUDA_VENV)
 	$(PYTHON) -m pip --python $(CUDA_VENV)/bin/python install -q --no-compile $(CUDA_TORCH)
 	echo "import site; site.addsitedir('$$($(BIN)/python -c '$(PACKAGES)')')" > "$$($(CUDA_VENV)/bin/python -c '$(PACKAGES)')/rest.pth"
+	$(PYTHON) -m pip --python $(CUDA_VENV)/bin/python install -q --no-compile --no-deps --no-build-isolation $(DEEPSPEED)
 	@touch $@
 PACKAGES = import site; print(site.getsitepackages()[0])
 

@@ -105,7 +105,7 @@ class Run:
         """Mark a step as finished. Call it last in the loop: a restart resumes right after it and may skip work that comes later.
 
         ``values`` are metrics (numbers or one-element tensors), or new trees for parts passed to ``restore``. Raises StateError naming the
-        path of a value that cannot be saved, and ValueError for a metric that is not a number.
+        path of a value that cannot be saved, or if no snapshot fits into memory. Raises ValueError for a metric that is not a number.
         """
         session = self._session
         stage, snapshots, reporter = session.stage, session.snapshots, session.reporter

@@ -1,4 +1,4 @@
-# Two images: `server` for the control plane, `worker` for nodes that train. Build from the repository's root; see README.md.
+# Images: `server` for the control plane, `worker` for nodes that train, `gpu` for those with GPUs. Build from the repository's root.
 FROM python:3.11.15-slim-trixie AS base
 ENV KEEPSTEP_STATE_DIR=/var/lib/keepstep RAY_USAGE_STATS_ENABLED=0 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
 RUN useradd --uid 1000 --create-home keepstep \
@@ -27,3 +27,13 @@ RUN --mount=type=bind,from=package,source=/dist,target=/dist \
 USER 1000
 WORKDIR /home/keepstep
 CMD ["keepstep", "up"]
+
+# NCCL silently falls back to TCP without the verbs libraries, and torch.compile needs a compiler.
+FROM worker AS gpu
+USER root
+RUN python -c "import torch; assert torch.version.cuda or torch.version.hip, 'PyTorch is a CPU build. Unset PIP_EXTRA_INDEX_URL'"
+RUN apt-get update && apt-get install -y --no-install-recommends g++ ibverbs-providers ibverbs-utils libibverbs1 \
+ && rm -rf /var/lib/apt/lists/*
+# Some clusters, such as GKE, mount the driver into this folder.
+ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility LD_LIBRARY_PATH=/usr/local/nvidia/lib64
+USER 1000

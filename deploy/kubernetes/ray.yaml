@@ -62,7 +62,7 @@ spec:
               image: keepstep-worker
               resources:
                 requests: {cpu: "4", memory: 16Gi}
-                limits: {memory: 16Gi} # add nvidia.com/gpu here
+                limits: {memory: 16Gi} # for GPUs, see gpu/
               securityContext: *unprivileged
               volumeMounts: *mounts
           volumes:

@@ -21,9 +21,17 @@ class Vendor:
     # Page-lock host memory, given its address and size in bytes. Raises RuntimeError. On ROCm, PyTorch maps these calls to HIP.
     lock_pages: Callable[[int, int], None] = cudart.lock_pages
     unlock_pages: Callable[[int], None] = cudart.unlock_pages
+    # Signs that a process has started the runtime. Looking at them must not start it.
+    driver_query: tuple[str, str] | None = None  # a library and its ``int function(int*)``, which returns 0 only after the start
+    runtime_file: str | None = None  # only a started runtime keeps it open. NVIDIA has none: NVML opens its device files too
 
 
-NVIDIA = Vendor(build="cuda", visible="CUDA_VISIBLE_DEVICES", none_visible="")
-AMD = Vendor(build="hip", visible="HIP_VISIBLE_DEVICES", none_visible="-1")  # its runtime treats an empty value as unset
+NVIDIA = Vendor(build="cuda", visible="CUDA_VISIBLE_DEVICES", none_visible="", driver_query=("libcuda.so.1", "cuDeviceGetCount"))
+AMD = Vendor(
+    build="hip",
+    visible="HIP_VISIBLE_DEVICES",
+    none_visible="-1",  # its runtime treats an empty value as unset
+    runtime_file="/dev/kfd",
+)
 VENDORS = (NVIDIA, AMD)
 NO_GPUS = {vendor.visible: vendor.none_visible for vendor in VENDORS}

@@ -97,7 +97,7 @@ FRAMEWORKS = {
         after_fork="keepstep.frameworks.pytorch.adapter:after_fork",
         rendezvous_store=True,
         read_at_import={"torch": ("TORCH", "PYTORCH_", "ATEN_")},
-        read_later=("TORCH_HOME",),
+        read_later=("TORCH_HOME", "PYTORCH_NVML_BASED_CUDA_CHECK"),
         waits=(
             "(torch/distributed/distributed_c10d.py",
             "(torch/distributed/_functional_collectives.py",

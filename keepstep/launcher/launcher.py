@@ -1,6 +1,6 @@
 """The launcher: a warm interpreter that forks ranks. Start it with ``launcher_arguments``.
 
-- It has one thread and no Ray, CUDA, OpenMP or autograd threads, so forks are safe.
+- It has one thread and no Ray, CUDA, OpenMP or autograd threads, so forks are safe. If a device has started anyway, ranks start cold.
 - It adopts all orphans of its ranks, so ``end_all`` can end every process that a rank ever started.
 - When its socket to the agent closes, it ends its children and itself. Nothing outlives the agent.
 - For each running rank it keeps a standby, which becomes a rank of the next generation. That saves a large part of a restart.
@@ -21,12 +21,14 @@ import sys
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NoReturn
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.launcher.libraries import preload_libraries
 from keepstep.launcher.process_tree import adopt_orphans, children, os_state, send_signal
 from keepstep.launcher.rank_process import reset_signals, run_rank  # imported here because it would cost each rank 15 ms
 from keepstep.launcher.standby import prefault, wait_for_order
+from keepstep.launcher.started_device import started_device
 from keepstep.launcher.termination import Termination
 from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
 from keepstep.protocol.messages import (
@@ -315,12 +317,19 @@ def preload(framework: str) -> str | None:
     return None
 
 
+def unsafe_preload(framework: str) -> str | None:
+    """Return why forks cannot use a device after ``preload``, as part of a sentence; None if they can."""
+    if (started := started_device()) is None:
+        return None
+    return f"a plugin or site hook starts {started} while {framework} loads, which a fork cannot inherit"
+
+
 def main() -> None:
-    run_launcher(int(sys.argv[1]), Path(sys.argv[2]))
+    run_launcher(int(sys.argv[1]), Path(sys.argv[2]), *sys.argv[3:])
 
 
-def run_launcher(link_fd: int, config_file: Path) -> None:
-    """Serve an agent, in a new interpreter or in a fork of a warm launcher."""
+def run_launcher(link_fd: int, config_file: Path, cold: str | None = None) -> None:
+    """Serve an agent, in a new interpreter or in a fork of a warm launcher. ``cold``: why ranks start cold, if that is known already."""
     link = socket.socket(fileno=link_fd)
     link.set_inheritable(False)
     launcher = Launcher(link)
@@ -329,8 +338,10 @@ def run_launcher(link_fd: int, config_file: Path) -> None:
     reset_signals()
     gc.disable()  # garbage collection would add a fifth to the import time
     problem = preload(config.framework)
-    program = parse_python(config.command)
-    cold = None if program is None else preload_libraries(program, config.secrets)
+    program, environment = parse_python(config.command), dict(os.environ)
+    cold = cold or unsafe_preload(config.framework)
+    if cold is None and program is not None and (cold := preload_libraries(program, config.secrets)) and started_device():
+        _start_over(link, config_file, environment, cold)
     sys.stdout.flush()  # keep the imports' output out of the ranks' logs
     gc.collect()
     gc.freeze()  # keep the collector from writing to pages that forks share
@@ -344,6 +355,12 @@ def run_launcher(link_fd: int, config_file: Path) -> None:
     link.close()
     die_with_parent(parent)
     _run_child(child, config, cold)
+
+
+def _start_over(link: socket.socket, config_file: Path, environment: dict[str, str], cold: str) -> NoReturn:
+    """Become a launcher without libraries. That frees the device, whose memory the ranks need."""
+    link.set_inheritable(True)
+    os.execve(sys.executable, [sys.executable, *launcher_arguments(link.fileno(), config_file), cold], environment)
 
 
 def _read_config(file: Path, launcher: Launcher) -> LauncherConfig:

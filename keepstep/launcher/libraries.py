@@ -6,16 +6,15 @@ its environment or its module path. The rank imports the others itself.
 
 from __future__ import annotations
 
-import contextlib
 import importlib
 import importlib.util
 import os
 import sys
 import threading
 from collections.abc import Collection, Mapping
-from pathlib import Path
 
 from keepstep.launcher.cold_start import READ_LATER, cold_start_reason, early_acts, own_folders
+from keepstep.launcher.started_device import started_device
 from keepstep.rank.program import Program
 
 # A loaded framework -> a name that a program imports -> the module to preload. It must start no thread and open no device.
@@ -68,18 +67,10 @@ def preload_libraries(program: Program, secrets: Collection[str]) -> str | None:
             importlib.import_module(module)
         except Exception as error:  # a fork would inherit the half-imported library
             return f"importing {module} in advance failed with {type(error).__name__}"
-        if threading.active_count() > threads or _uses_cuda():  # through an optional package that it found installed
-            return f"importing {module} starts a thread or CUDA, which a fork cannot inherit"
+        # It may do so through an optional package that it found installed.
+        if started := started_device() or (threading.active_count() > threads and "a thread"):
+            return f"importing {module} starts {started}, which a fork cannot inherit"
     return _missed_secret(secrets) or cold_start_reason(program, sys.modules, os.environ)  # more modules are loaded now
-
-
-def _uses_cuda() -> bool:
-    """Whether CUDA's driver has started its threads in this process."""
-    for name in Path("/proc/self/task").glob("*/comm"):
-        with contextlib.suppress(OSError):
-            if name.read_text().startswith("cuda"):
-                return True
-    return False
 
 
 def _missed_secret(names: Collection[str]) -> str | None:

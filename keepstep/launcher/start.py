@@ -1,5 +1,5 @@
-"""Start the launcher: ``python start.py <socket fd> <config file>``, or a warm launcher: ``python start.py warm <folder>``.
-With ``exec <socket fd>``, start the parent of a user's command.
+"""Start the launcher: ``python start.py <socket fd> <config file> [why ranks start cold]``.
+With ``warm <folder>``, start a warm launcher. With ``exec <socket fd>``, start the parent of a user's command.
 
 A job's PYTHONPATH may contain modules named like ours or like standard ones. While we import our own modules, we sort the path so that the
 right ones win. The framework and the ranks then use the original path.

@@ -4,6 +4,7 @@
 
 - It forks before it reads a request, so it never holds anything of a job.
 - Its forks do not need it. It can die, freeze or be replaced while they run.
+- If its import starts a device or looks at the visible GPUs, it leaves the reason in its folder and exits. It is not started again.
 - The reaper does what an agent does for a launcher of its own: it collects the exit code and ends all orphans.
 
 On each connection, the agent sends StartLauncher. It gets LauncherRefused or LauncherForked, sends the launcher's socket, and at last gets
@@ -26,11 +27,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NoReturn
 
-from keepstep.launcher.launcher import run_launcher
+from keepstep.launcher.launcher import run_launcher, unsafe_preload
 from keepstep.launcher.process_tree import adopt_orphans, end_orphans, os_state
 from keepstep.launcher.rank_process import reset_signals
 from keepstep.launcher.warm_imports import WarmImports
-from keepstep.launcher.warm_rules import refusal
+from keepstep.launcher.warm_rules import refusal, unusable
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
     LauncherExited,
@@ -41,8 +42,10 @@ from keepstep.protocol.messages import (
     decode,
     encode,
 )
+from keepstep.protocol.node_files import write_whole
 
 LOCK, SOCKET, RAYLETS = "lock", "socket", "raylets"  # in its folder; the last has an empty file named after each raylet's pid
+UNUSABLE = "unusable"  # in its folder, if no job can use it; holds the reason
 NODE_CHECK_S = 0.5
 PACKAGE_CHECK_S = 300.0  # and before each fork
 OUTDATED = "packages on the node have changed since its warm launcher imported them"
@@ -66,12 +69,15 @@ def is_same_user(connection: socket.socket) -> bool:
 def main() -> None:
     """Run the warm launcher of the framework that its folder is named after."""
     home = Path(sys.argv[2])
+    by_site_hook = unsafe_preload(home.name)  # the fork below would hide it
     lock = _detach(home)
+    _give_up_if(by_site_hook, home)
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")  # when memory runs out, it goes before any rank
     reset_signals()
     gc.disable()
     imports = WarmImports(home.name)
+    _give_up_if(unsafe_preload(home.name) or unusable(home.name, imports.read), home)
     sys.stdout.flush()
     gc.collect()
     gc.freeze()
@@ -90,6 +96,12 @@ def main() -> None:
     if not fds:
         os._exit(0)
     run_launcher(fds[0], Path(request.config))
+
+
+def _give_up_if(reason: str | None, home: Path) -> None:
+    if reason is not None:
+        write_whole(home / UNUSABLE, reason.encode())
+        os._exit(0)
 
 
 def _detach(home: Path) -> int:

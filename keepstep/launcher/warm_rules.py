@@ -14,7 +14,7 @@ READ_EARLY = (
     *("CUDA_", "XLA_", "TPU_", "GRPC_", "GLOG_", "KINETO_", "GOTO_"),
     *READ_AT_IMPORT,
 )
-# A fork applies the first two itself. A GPU runtime reads the others when it starts, which is never before a fork.
+# A fork applies the first two itself. A GPU runtime reads the others when it starts, which is never before a fork: see ``unusable``.
 MAY_DIFFER = (THREADS, "TMPDIR", *NO_GPUS)
 MOST_OF_RUNTIMES = 4  # on a node, besides those of its own Python
 STUCK_S = 600.0  # for an import
@@ -35,6 +35,14 @@ def refusal(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[st
     if job.get("PYTHONPATH") and not all(folder.startswith("/") for folder in job["PYTHONPATH"].split(":")):
         return "the node's PYTHONPATH has a relative or empty entry, which depends on the job's folder"
     return None
+
+
+def unusable(framework: str, read: Collection[str]) -> str | None:
+    """Return why no job can use a warm launcher whose imports have ``read`` these variables; None if jobs can.
+
+    It sees all GPUs of its node, so a number of GPUs that it remembers would be wrong for a job."""
+    name = next((name for name in NO_GPUS if name in read), None)
+    return name and f"a plugin reads {name} while {framework} loads, and each job has other GPUs"
 
 
 def to_end(wanted: Collection[str], importing_s: Mapping[str, float], memory_percent: float) -> list[str]:

@@ -49,6 +49,7 @@ class RankConfig:
     full_world_size: int = 0  # of a job that has shrunk, when it has all its nodes
     master: tuple[str, int] | None = None  # host and port of the store, from torchrun's variables
     role: str | None = None  # a key of ROLES
+    unprotected: bool = False  # the job asks for no checkpoints, so it may train without room for a snapshot
 
     @property
     def launched(self) -> bool:
@@ -129,4 +130,5 @@ _VARIABLES = {  # by field of RankConfig
     "neighbor": _Variable("KEEPSTEP_NEIGHBOR", lambda text: InboxAddress(**json.loads(text))),
     "full_world_size": _Variable("KEEPSTEP_FULL_WORLD_SIZE", _whole, _WHOLE, default=0),
     "role": _Variable("KEEPSTEP_ROLE"),
+    "unprotected": _Variable("KEEPSTEP_UNPROTECTED", lambda text: text == "True", default=False),
 }

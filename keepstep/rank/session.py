@@ -148,7 +148,7 @@ class Session:
         self.reporter.settle_metrics()
         saved, snapshots = True, self.snapshots
         self.save_last_step(is_regular=False)
-        if snapshots.writer is not None:  # None if the snapshot has just failed
+        if snapshots.writer is not None:
             snapshots.writer.pin_newest()
             saved = snapshots.writer.newest >= self.stage.job_steps or self.stages.is_replayed
         snapshots.writer = None

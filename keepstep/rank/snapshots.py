@@ -1,9 +1,11 @@
-"""Decides when a stage takes a snapshot, and takes it. A snapshot that fails never ends training."""
+"""Decides when a stage takes a snapshot, and takes it. Little memory costs snapshots. Too little for one ends the rank."""
 
 from __future__ import annotations
 
 import time
 from functools import partial
+from pathlib import Path
+from typing import Any
 
 from keepstep.frameworks.registry import Adapter
 from keepstep.protocol.rank_config import RankConfig
@@ -12,16 +14,16 @@ from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.reporter import Reporter
 from keepstep.rank.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.reasons import EventReason
-from keepstep.snapshot.admission import shortage_warning
+from keepstep.snapshot.admission import NoRoomForSnapshots, no_room, shortage_warning
 from keepstep.snapshot.interval import SnapshotInterval, decides_at
 from keepstep.snapshot.slots import SLOTS
-from keepstep.snapshot.writer import SnapshotWriter
+from keepstep.snapshot.writer import SnapshotWriter, Written
 from keepstep.stages.sequence import Stages
 from keepstep.stages.stage import Stage
 
 
 class Snapshots:
-    """The snapshots of one stage. ``writer`` is None outside a job, before ``run.restore``, and after a snapshot has failed."""
+    """The snapshots of one stage. ``writer`` is None outside a job, and before ``run.restore``."""
 
     def __init__(
         self, environment: RankConfig, framework: Adapter, stages: Stages, stage: Stage, agreement: Agreement, reporter: Reporter
@@ -49,7 +51,7 @@ class Snapshots:
                 self.interval.every, self._undecided_step = every, None
 
     def take_if_due(self) -> None:
-        """Call it after each step."""
+        """Call it after each step. Raises NoRoomForSnapshots."""
         if self.writer is None:
             return
         stage, board, every = self._stage, self._reporter.board, self._environment.every_steps
@@ -65,10 +67,38 @@ class Snapshots:
         due = self.overdue and not self._framework.ranks_may_drift(stage.parts) and not stage.feeds.may_clear_up()
         if pin or self._agreement.stop_at == step or due:
             self.overdue = False
-            self.take(pin)
+            is_staged = self._is_staged()
+            try:
+                self._take(pin, is_regular=True)
+            except NoRoomForSnapshots as error:
+                if self._environment.unprotected:
+                    self._give_up(error)
+                    return
+                self.overdue = True
+                if not is_staged:
+                    raise
+
+    def _is_staged(self) -> bool:
+        """Whether the restored checkpoint still takes memory. The agent frees that soon after the first step."""
+        restore, shm = self._environment.restore, self._environment.shm
+        return bool(shm and restore and restore.staged and (shm / restore.staged).exists())
 
     def take(self, pin: bool, is_regular: bool = True) -> None:
-        """Take a snapshot now. ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step."""
+        """Take a snapshot after the last step before a pause or the end. Without room, only warn: an error would save nothing.
+
+        ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step."""
+        try:
+            self._take(pin, is_regular)
+        except NoRoomForSnapshots as error:
+            self._give_up(error)
+
+    def _give_up(self, error: NoRoomForSnapshots) -> None:
+        assert self.writer is not None
+        self.writer.limit = 0
+        text = f"{str(error).splitlines()[0]} Until the next restart, the job continues without snapshots and checkpoints"
+        self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
+
+    def _take(self, pin: bool, is_regular: bool) -> None:
         assert self.writer is not None
         if not self.writer.takes(pin):
             return
@@ -77,24 +107,17 @@ class Snapshots:
             queue.drain()
             self.interval.observe_backlog(time.perf_counter() - begun)
             self._reporter.settle_metrics()  # a restart from this snapshot never reports these steps again
-        self._write(pin, is_regular)
+        self._save(pin, is_regular)
 
     @partial(STOPWATCH.timed, CHECKPOINT)
-    def _write(self, pin: bool, is_regular: bool) -> None:
+    def _save(self, pin: bool, is_regular: bool) -> None:
         stage, writer, shm, metrics = self._stage, self.writer, self._environment.shm, self._reporter.metrics
         assert writer is not None
         assert shm is not None
         begun = time.perf_counter()
-        try:
-            shared, own = stage.capture()
-            own.nonfinite_since = metrics.nonfinite_since if metrics else 0
-            written = writer.write(stage.job_steps, *self._stages.pack(shared, own, stage.steps), pin)
-        except OSError as error:
-            self.writer, self._slots = None, 0
-            text = f"Cannot write a snapshot to {shm} ({error.strerror}). Training continues without snapshots and "
-            text += "checkpoints, so the next failure loses all steps from here on. Enlarge shared memory; a restart tries again"
-            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
-            return
+        shared, own = stage.capture()
+        own.nonfinite_since = metrics.nonfinite_since if metrics else 0
+        written = self._write(writer, shm, self._stages.pack(shared, own, stage.steps), pin)
         if writer.shape_changes != self._shape_changes:
             self._shape_changes = writer.shape_changes
             stage.warn_if_structure_changed()
@@ -108,3 +131,16 @@ class Snapshots:
                 self.interval.observe_stall(time.perf_counter() - begun)
         if stage.watch and self._reporter.current_phase is RankPhase.STEP:  # otherwise the script has left its loop
             stage.watch.look_if_due(stage.steps, stage.parts, (shared, own))
+
+    def _write(self, writer: SnapshotWriter, shm: Path, state: tuple[Any, Any], pin: bool) -> Written | None:
+        """Raises NoRoomForSnapshots."""
+        failure = None
+        try:
+            written = writer.write(self._stage.job_steps, *state, pin)
+            if writer.limit > 0:
+                return written
+        except OSError as error:
+            failure = error
+        refusal = no_room(shm, writer.size, self._environment.place.local_world_size, failure)
+        writer.readmit()
+        raise refusal

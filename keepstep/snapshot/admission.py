@@ -10,19 +10,43 @@ from pathlib import Path
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.room import MARGIN, free_bytes
 from keepstep.snapshot.slots import SLOTS
+from keepstep.snapshot.tree import StateError
 
 _EFFECTS = {
     2: "Training continues, but takes no snapshots while a checkpoint is being written",
     1: "Training continues, but takes snapshots only for checkpoints, so a failure loses the steps since the last checkpoint",
-    0: "Training continues without snapshots and checkpoints, so a failure loses all steps since the last checkpoint",
 }
+
+
+UNPROTECTED = "to train without protection, set checkpoint.every_steps and checkpoint.every_seconds to null"
+
+
+class NoRoomForSnapshots(StateError):
+    """Not even one snapshot fits into memory, so there can be no checkpoint either. The script is not to blame."""
 
 
 def slots_that_fit(shm: Path, size: int, local_ranks: int) -> int:
     """Return how many slots of ``size`` bytes each local rank may have, at most SLOTS, including existing ones. Raises OSError."""
+    return max(0, min(SLOTS, int(_room(shm) / max(1, local_ranks) // size)))
+
+
+def _room(shm: Path) -> float:
     held = sum(slot.stat().st_size for slot in shm.glob(NodeFiles(shm).snapshot("*", "*").name))
-    room = free_bytes(shm) / MARGIN + held
-    return max(0, min(SLOTS, int(room / max(1, local_ranks) // size)))
+    return free_bytes(shm) / MARGIN + held
+
+
+def no_room(shm: Path, size: int, local_ranks: int, error: OSError | None = None) -> NoRoomForSnapshots:
+    """Return the error for a rank that cannot have one slot of ``size`` bytes. ``error``: why writing it failed."""
+    needed = size * max(1, local_ranks) * MARGIN / 2**20
+    try:
+        there = f"{_room(shm) * MARGIN / 2**20:,.0f} MiB are available"
+    except OSError as unreadable:
+        there, error = "its folder cannot be read", unreadable
+    return NoRoomForSnapshots(
+        f"Cannot save the training state{f' ({error.strerror})' if error else ''}. One snapshot needs {needed:,.0f} MiB on this node, and "
+        f"{there}. Enlarge shared memory ({shm.parent}) and the memory limit to hold {SLOTS * needed:,.0f} MiB, or use larger nodes.\n"
+        f"Or, {UNPROTECTED}"
+    )
 
 
 def shortage_warning(slots: int, size: int, shm: Path) -> str:

@@ -224,12 +224,17 @@ class SnapshotWriter:
     def _admit(self, size: int) -> None:
         """Check for room before creating or growing a slot, and free slots that no longer fit."""
         self.size = size
-        self.limit = min(self.limit, slots_that_fit(self._shm, size, self._place.local_world_size))
         newest = self._newest()
+        has_one = newest is not None and _pages(newest.header.end) >= size - _SPARE  # however full memory gets, it can reuse that
+        self.limit = min(self.limit, max(has_one, slots_that_fit(self._shm, size, self._place.local_world_size)))
         made = [s for s in self._slots if s.exists]
         spare = [s for s in made if s is not newest and not (s.header.complete and s.header.pinned)]
         for slot in spare[: max(0, len(made) - max(1, self.limit))]:
             slot.drop()
+
+    def readmit(self) -> None:
+        """Make the next ``write`` look for room again."""
+        self.size, self.limit = 0, SLOTS
 
     def pin_newest(self) -> None:
         """Pin the newest complete slot, unless another one is pinned."""

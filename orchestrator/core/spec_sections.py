@@ -119,7 +119,8 @@ class Checkpoint(Section):
     )  # fmt: skip
     every_steps: Annotated[int, Field(ge=1, le=10**9)] | Literal["auto"] | None = Field(
         default=100,
-        description='Steps between two checkpoints, 1 to 10^9, or "auto": as `every_seconds: auto`; null: not by steps.',
+        description='Steps between two checkpoints, 1 to 10^9, or "auto": as `every_seconds: auto`; null: not by steps. '
+        "If `every_seconds` is null too, the job may train without room for a snapshot.",
     )
     every_seconds: Annotated[AnyNumber, Field(gt=0, le=604800)] | Literal["auto"] | None = Field(
         default=None,

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import re
 import runpy
+import shutil
+import subprocess
 import tomllib
 from collections.abc import Iterator
 from importlib.metadata import requires
 from pathlib import Path
 
+import pytest
 import yaml
 from packaging.requirements import Requirement
 
@@ -63,7 +67,7 @@ def test_images_are_pinned_and_run_without_root() -> None:
     assert tested is not None
     assert len(bases) == 1
     assert re.fullmatch(rf"python:{re.escape(tested[1])}\.\d+-slim-\w+", *bases)
-    for target in ("server", "worker"):
+    for target in ("server", "worker", "gpu"):
         assert re.findall(r"^(?:USER|RUN) ?(\d*)", instructions(target), re.MULTILINE)[-1] == "1000"
 
 
@@ -90,6 +94,21 @@ def test_compose() -> None:
     state = re.search(r"KEEPSTEP_STATE_DIR=(\S+)", instructions(build["target"]))
     assert state is not None
     assert KEEPSTEP["volumes"] == [f"state:{state[1]}"]
+
+
+def test_compose_with_gpus() -> None:
+    """With the variables that the README sets."""
+    if (compose := shutil.which("docker-compose")) is None:
+        pytest.skip("docker-compose is not installed")
+    (line,) = re.findall(r"^export (GPUS=.*)", (FOLDER / "README.md").read_text(), re.MULTILINE)
+    variables = dict(each.split("=") for each in line.split())
+    done = subprocess.run([compose, "config"], cwd=FOLDER, env=os.environ | variables, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    service = yaml.safe_load(done.stdout)["services"]["keepstep"]
+    assert service["image"] == f"keepstep-{service['build']['target']}:{PROJECT['project']['version']}"
+    assert "libibverbs" in instructions(service["build"]["target"])
+    assert service["deploy"]["resources"]["reservations"]["devices"][0]["count"] == int(service["command"][-1]) == 8
+    assert (int(service["shm_size"]), service["ulimits"]) == (420 << 30, {"memlock": -1})
 
 
 def test_the_guide_names_this_version() -> None:

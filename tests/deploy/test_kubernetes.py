@@ -31,15 +31,15 @@ KUBERAY_CRD = "https://raw.githubusercontent.com/ray-project/kuberay/v1.6.2/ray-
 Object = dict[str, Any]
 
 
-@pytest.fixture(scope="module", params=["volume", "s3"])
+@pytest.fixture(scope="module", params=["volume", "s3", "gpu"])
 def objects(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> list[Object]:
     """What `kubectl apply -k` sends after the README's commands have run."""
     if shutil.which("kubectl") is None:
         pytest.skip("kubectl is not installed")
     folder = tmp_path_factory.mktemp(request.param) / "kubernetes"
     shutil.copytree(FOLDER, folder, ignore=shutil.ignore_patterns("secrets.env"))
-    secrets, s3 = map(dedent, re.findall(r"```sh\n(.*?) *```", (FOLDER / "README.md").read_text(), re.DOTALL))
-    subprocess.run(["bash", "-ec", secrets + s3 * (request.param == "s3")], cwd=folder, check=True)
+    secrets, gpu, s3 = map(dedent, re.findall(r"```sh\n(.*?) *```", (FOLDER / "README.md").read_text(), re.DOTALL))
+    subprocess.run(["bash", "-ec", secrets + {"gpu": gpu, "s3": s3}.get(request.param, "")], cwd=folder, check=True)
     rendered = subprocess.run(["kubectl", "kustomize", folder], capture_output=True, text=True)
     assert rendered.returncode == 0, rendered.stderr
     return list(yaml.safe_load_all(rendered.stdout))
@@ -184,6 +184,19 @@ def test_storage(objects: list[Object]) -> None:
     claimed = {each["persistentVolumeClaim"]["claimName"] for pod in pods(objects).values() for each in pod["spec"].get("volumes", [])
                if "persistentVolumeClaim" in each}  # fmt: skip
     assert claimed == set(of_kind(objects, "PersistentVolumeClaim"))
+
+
+@pytest.mark.parametrize("objects", ["gpu"], indirect=True)
+def test_only_workers_get_gpus_and_rdma(objects: list[Object]) -> None:
+    limits = {name: container.get("resources", {}).get("limits", {}) for name, container in containers(objects)}
+    devices = {(name, resource.split("/")[0]) for name in limits for resource in limits[name] if "/" in resource}
+    assert devices == {("default/ray-worker", "nvidia.com"), ("default/ray-worker", "rdma")}
+    worker = pods(objects)["default"]["spec"]
+    shared = int(worker["volumes"][1]["emptyDir"]["sizeLimit"].removesuffix("Gi"))
+    assert 8 * 42 <= shared < int(limits["default/ray-worker"]["memory"].removesuffix("Gi"))  # the README's example
+    assert worker["containers"][0]["image"].startswith("keepstep-gpu:")
+    check = subprocess.run(["prlimit", "--memlock=4096", *worker["initContainers"][0]["command"]], capture_output=True, text=True)
+    assert (check.returncode, "pods get 4 KiB" in check.stdout) == (1, True)
 
 
 def test_only_members_reach_ranks(objects: list[Object]) -> None:

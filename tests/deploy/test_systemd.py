@@ -49,6 +49,11 @@ def test_no_unit_stops_another_one(unit: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["keepstep-head", "keepstep-worker"])
+def test_units_that_may_train_can_lock_memory_for_rdma(name: str) -> None:
+    assert "\nLimitMEMLOCK=infinity\n" in (FOLDER / f"{name}.service").read_text()
+
+
+@pytest.mark.parametrize("name", ["keepstep-head", "keepstep-worker"])
 def test_one_process_without_memory_does_not_end_the_others(name: str) -> None:
     """By default, systemd stops the whole unit."""
     assert "\nOOMPolicy=continue\n" in (FOLDER / f"{name}.service").read_text()

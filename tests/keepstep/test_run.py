@@ -209,24 +209,6 @@ def test_an_interval_that_is_posted_late_counts_from_then_on(shm: Path) -> None:
     assert taken == [*range(1, 13), 15, 20]
 
 
-def test_full_shared_memory_costs_snapshots_not_training(
-    shm: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    import errno
-
-    def full(fd: int, offset: int, size: int) -> None:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    run = plain_run(shm)
-    run.restore(state=np.zeros(3))
-    monkeypatch.setattr(os, "posix_fallocate", full)
-    run.step()
-    run.step()
-    assert run.steps == 2
-    assert capsys.readouterr().err.count("continues without snapshots and checkpoints") == 1
-    assert holdings(shm, [0], verify=True) == []
-
-
 @pytest.mark.parametrize(
     ("variables", "words"),
     [

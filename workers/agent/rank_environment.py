@@ -112,6 +112,7 @@ def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder
         neighbor=order.neighbors[0] if order.neighbors else None,
         full_world_size=size if role else spec.resources.nodes * per_node,
         role=role,
+        unprotected=every is None and spec.checkpoint.every_seconds is None,
     )
 
 

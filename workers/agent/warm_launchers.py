@@ -22,7 +22,7 @@ from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.launcher.launcher import START_SCRIPT
 from keepstep.launcher.process_tree import not_adopting
 from keepstep.launcher.warm_imports import MARK_ROOM, MARK_ROOM_BYTES
-from keepstep.launcher.warm_launcher import LOCK, RAYLETS, SOCKET, is_same_user, socket_path
+from keepstep.launcher.warm_launcher import LOCK, RAYLETS, SOCKET, UNUSABLE, is_same_user, socket_path
 from keepstep.launcher.warm_rules import THREADS, refusal, runtimes_to_end
 from keepstep.protocol import VersionMismatch
 from keepstep.protocol.messages import (
@@ -114,6 +114,13 @@ class WarmLauncher:
     def is_ready(self) -> bool:
         return (self.home / SOCKET).exists()
 
+    @property
+    def unusable(self) -> str | None:
+        """Why no job can use it, as its last start found out."""
+        with contextlib.suppress(FileNotFoundError):
+            return f"{(self.home / UNUSABLE).read_text()}; after you fix that, delete {self.home / UNUSABLE} on the node"
+        return None
+
     def register_node(self) -> None:
         """Let it live as long as our parent, the raylet."""
         for folder in (self.home.parent, *(self.home / name for name in ("", RAYLETS, "work", "tmp"))):
@@ -158,7 +165,7 @@ class WarmLauncher:
     async def _until_ready(self) -> None:
         """Start it if necessary. To wait for its import takes no longer than our own would, and the next job profits."""
         self.register_node()
-        if self.process() is None:
+        if self.process() is None and self.unusable is None:
             await in_thread(self.start)
             await in_thread(limit_runtimes, self._folder)
         while (process := self.process()) is not None:
@@ -170,7 +177,7 @@ class WarmLauncher:
             if time.time() - process.create_time() > IMPORT_S:
                 raise NotWarm(f"the warm launcher has been importing for more than {IMPORT_S:g} s")
             await asyncio.sleep(IMPORT_POLL_S)
-        raise NotWarm(f"the warm launcher exited; see {self.home / 'log'} on the node")
+        raise NotWarm(self.unusable or f"the warm launcher exited; see {self.home / 'log'} on the node")
 
     async def _ask(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:

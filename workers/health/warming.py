@@ -55,6 +55,7 @@ class Warming:
         now, ready = time.monotonic(), {one.framework: one.ready for one in self.latest}
         self._retry_at = {name: at for name, at in self._retry_at.items() if at > now and not ready.get(name)}
         possible = [name for name in self._wanted if name not in self._retry_at and find_spec(str(FRAMEWORKS[name].module))]
+        possible = [name for name in possible if self._launchers[name].unusable is None]
         if (name := to_start(possible, ready, any(SHM.glob("job-*")), cpu_percent, memory_percent)) is not None:
             self._retry_at[name] = now + RETRY_S
             self._launchers[name].start()

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from keepstep.frameworks.registry import KERAS_3_FIT
+from keepstep.snapshot.admission import UNPROTECTED, NoRoomForSnapshots
 from workers.contract.messages import FailureClass, RankReport
 
 ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
@@ -240,6 +241,8 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, str | None, str
         "; the script had not started yet",
     ),
     (lambda r: r.exit_code == 0, FailureClass.USER, "early_exit", ", but its role must serve until the job ends; call keepstep.start()"),
+    # By its text, because full shared memory may have no room for the error report either.
+    (lambda r: _says(r, [f"{NoRoomForSnapshots.__name__}: "]), FailureClass.OUT_OF_MEMORY, None, f"; {UNPROTECTED}"),
     (lambda r: _type_is(r, OUT_OF_MEMORY_TYPES), FailureClass.OUT_OF_MEMORY, None, ""),
     (lambda r: r.error is not None and _message_has(r, OUT_OF_MEMORY_WORDS), FailureClass.OUT_OF_MEMORY, None, ""),
     (

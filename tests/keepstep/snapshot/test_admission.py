@@ -1,9 +1,11 @@
-"""Low memory costs snapshots, never training: which snapshots are still taken, and which warnings appear."""
+"""Low memory: which snapshots are still taken, which warnings appear, and when a rank fails."""
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +14,12 @@ import pytest
 
 from keepstep.frameworks.plain import Plain
 from keepstep.protocol.notes import leave_note, notes
-from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.rank_config import RestoreFrom, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 from keepstep.snapshot import room
-from keepstep.snapshot.admission import slots_that_fit
+from keepstep.snapshot.admission import NoRoomForSnapshots, slots_that_fit
 from keepstep.snapshot.slots import holdings, pinned_steps, slot_path, unpin
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 
@@ -112,7 +114,7 @@ def test_low_memory_is_reported_once_and_training_continues(
     shm: Path, leave: Leave, capsys: pytest.CaptureFixture[str], slots: int, words: str
 ) -> None:
     leave(slots)
-    training = run(shm)
+    training = run(shm, KEEPSTEP_UNPROTECTED=str(slots == 0))
     for _ in range(4):
         training.step()
     error = capsys.readouterr().err
@@ -125,6 +127,58 @@ def test_low_memory_is_reported_once_and_training_continues(
     assert f"keepstep: {text}\n" == error
     assert notes(shm, frozenset(reported)) == {}
     assert len(steps(shm)) == slots
+
+
+def test_without_room_for_one_snapshot_each_step_fails_until_there_is_room(shm: Path, leave: Leave) -> None:
+    leave(4)
+    training = run(shm, KEEPSTEP_LOCAL_WORLD_SIZE="8")
+    for _ in range(2):  # a script may catch the error
+        with pytest.raises(NoRoomForSnapshots, match=r"needs 7 MiB on this node, and 4 MiB are available\. Enlarge .* to hold 22 MiB"):
+            training.step()
+    leave(24)
+    training.step()
+    assert steps(shm) == [3]
+
+
+def test_memory_that_fills_up_during_the_write_fails_the_step(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(fd: int, offset: int, size: int) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    training = run(shm)
+    training.step()
+    monkeypatch.setattr(os, "posix_fallocate", full)
+    with pytest.raises(NoRoomForSnapshots, match="No space left on device"):
+        training.step()
+    assert steps(shm) == [1]
+
+
+def test_a_rank_keeps_the_slot_that_it_has_when_memory_fills_up(shm: Path, leave: Leave) -> None:
+    """Even if that is more than its even share of the node."""
+    writer = SnapshotWriter(shm, RankPosition(0, 8, 0, 8, 0), 0)
+    assert write(writer, 1)
+    leave(0)
+    assert [write(writer, 2), write(writer, 3, pin=True)] == [False, True]
+    assert pinned_steps(shm, [0]) == {0: 3}
+
+
+def test_the_restored_checkpoint_may_take_the_room_until_the_agent_frees_it(shm: Path, leave: Leave) -> None:
+    training = run(shm)
+    snapshots = training._session.snapshots
+    snapshots._environment = replace(snapshots._environment, restore=RestoreFrom(0, "storage", "staged-0", None))
+    (shm / "staged-0").mkdir()
+    leave(0.5)
+    training.step()
+    (shm / "staged-0").rmdir()
+    with pytest.raises(NoRoomForSnapshots):
+        training.step()
+
+
+def test_a_script_that_has_finished_only_warns(shm: Path, leave: Leave, capsys: pytest.CaptureFixture[str]) -> None:
+    leave(0)
+    training = run(shm, KEEPSTEP_SNAPSHOT_EVERY="10")
+    training.step()
+    training._session.finish()
+    assert "Cannot save the training state" in capsys.readouterr().err
 
 
 def test_with_one_slot_the_last_step_still_becomes_the_final_checkpoint(shm: Path, leave: Leave) -> None:

@@ -122,7 +122,13 @@ def test_keepstep_variables_of_a_rank() -> None:
         "KEEPSTEP_RESTORE": "null",
         "KEEPSTEP_FULL_WORLD_SIZE": "4",
         "KEEPSTEP_STORE_SECRET": "of 3",
+        "KEEPSTEP_UNPROTECTED": "False",
     }
+
+
+@pytest.mark.parametrize(("steps", "seconds", "unprotected"), [(None, None, True), ("auto", None, False), (None, 60.0, False)])
+def test_only_a_job_without_checkpoints_may_train_unprotected(steps: Any, seconds: Any, unprotected: bool) -> None:
+    assert read_environment(of_rank(every_steps=steps, every_seconds=seconds)).unprotected is unprotected
 
 
 def test_devices_of_mirrored() -> None:

@@ -1,0 +1,13 @@
+# For a machine with NVIDIA GPUs, on top of compose.yaml. README.md explains the numbers.
+services:
+  keepstep:
+    image: keepstep-gpu:0.1.0
+    build: {target: gpu}
+    command: [keepstep, up, --nodes, "1", --gpus-per-node, "${GPUS:?set GPUS to the number of GPUs}"]
+    deploy:
+      resources:
+        reservations:
+          devices: [{driver: nvidia, count: "${GPUS}", capabilities: [gpu]}]
+    shm_size: ${SHM_SIZE:?set SHM_SIZE to 5 times the training state, such as 420gb}
+    ulimits: {memlock: -1}
+    # devices: [/dev/infiniband] # only if jobs use RDMA. One machine needs none

@@ -1,0 +1,62 @@
+"""Find out whether this process has started a device. If it has, its forks cannot use any.
+
+The check never starts a device itself: it imports nothing, and asks only what is loaded already. Run it in the process that did the import,
+because a driver reports "not started" in a fork. Counting GPUs through NVML starts nothing, so it does not count.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import sys
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+from keepstep.accelerators.vendors import VENDORS, Vendor
+
+
+def started_device(vendors: Iterable[Vendor] = VENDORS) -> str | None:
+    """Return what has started, as part of a sentence, such as "the GPU driver"; None if forks can use devices."""
+    if any(_driver_answers(vendor) or _holds(vendor.runtime_file) for vendor in vendors):
+        return "the GPU driver"
+    for name, (what, has_started) in _FRAMEWORKS.items():
+        with contextlib.suppress(AttributeError):  # a job's runtime may have any version of its framework
+            if name in sys.modules and has_started(sys.modules[name]):
+                return what
+    return None
+
+
+def _driver_answers(vendor: Vendor) -> bool:
+    """The frameworks' own flags miss a lot. For example, ``torch.cuda.is_available()`` starts the driver, but not ``torch.cuda``."""
+    if vendor.driver_query is None:
+        return False
+    library, function = vendor.driver_query
+    try:
+        query = getattr(ctypes.CDLL(library, os.RTLD_NOLOAD), function)
+    except (OSError, AttributeError):
+        return False
+    return bool(query(ctypes.byref(ctypes.c_int())) == 0)
+
+
+def _holds(file: str | None) -> bool:
+    for descriptor in Path("/proc/self/fd").glob("*") if file else ():
+        with contextlib.suppress(OSError):
+            if os.readlink(descriptor) == file:
+                return True
+    return False
+
+
+def _torch_has_started(torch: Any) -> bool:
+    """We name the modules because ``torch.accelerator`` starts the driver in older versions."""
+    modules = [vars(torch).get(name) for name in ("cuda", "xpu", "mtia", torch._C._get_privateuse1_backend_name())]
+    return any(getattr(module, flag, bool)() for module in modules for flag in ("is_initialized", "_is_in_bad_fork"))
+
+
+# By the module that has the state. JAX and TensorFlow count on CPUs too: a fork lacks their threads, and cannot join a group anymore.
+_FRAMEWORKS: dict[str, tuple[str, Callable[[Any], bool]]] = {
+    "torch": ("PyTorch's accelerator", _torch_has_started),
+    "jax._src.xla_bridge": ("JAX's devices", lambda bridge: bridge.backends_are_initialized()),
+    "tensorflow.python.eager.context": ("TensorFlow's devices", lambda module: (found := module.context_safe()) and found._initialized),
+}

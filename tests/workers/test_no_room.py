@@ -1,0 +1,40 @@
+"""A real rank that cannot save any state: its verdict, and what that costs the job and the node."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+from keepstep.reasons import Reason
+from orchestrator.core.nodes.suspects import gives_strike
+from tests.workers.local_ranks import ranked
+from tests.workers.make import NOW, group
+from workers.contract.messages import FailureClass, RankReport
+from workers.policy.budget import charge
+from workers.policy.group import Stage
+from workers.policy.incidents import new_incident
+from workers.policy.verdict import judge
+
+SAVES_100_TIB = """
+import keepstep, numpy
+run = keepstep.start()
+run.restore(state={"w": numpy.broadcast_to(numpy.zeros(1, "uint8"), 100 << 40)})
+run.step()
+"""
+
+
+def test_the_job_fails_for_lack_of_memory_at_the_second_try(tmp_path: Path) -> None:
+    async def rank() -> RankReport:
+        async with ranked(tmp_path, SAVES_100_TIB, every_steps=100) as one:
+            return (await one.all_ended())[0]
+
+    report = asyncio.run(rank())
+    verdict = judge([report])
+    assert verdict.kind == judge([replace(report, error=None)]).kind == FailureClass.OUT_OF_MEMORY
+    for words in ("needs 115,343,360 MiB on this node", "MiB are available", "Enlarge shared memory", "checkpoint.every_seconds to null"):
+        assert words in verdict.evidence
+    once, stop = charge(group(Stage.TRAINING), NOW, verdict)
+    assert stop is None
+    assert charge(once, NOW + 1, verdict)[1][0] == Reason.NO_PROGRESS
+    assert not gives_strike(new_incident(once, verdict, "node", NOW))
