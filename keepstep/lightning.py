@@ -19,6 +19,7 @@ from keepstep.frameworks.trainers.replay import private_worker_seeds
 from keepstep.frameworks.trainers.training import Modes, Training, in_job, wrap
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
+from keepstep.snapshot.tree import is_torch
 
 # Lightning comes under two names, and each accepts only its own callbacks.
 _BASES = [import_module(name).Callback for name in ("lightning.pytorch", "pytorch_lightning") if find_spec(name.partition(".")[0])]
@@ -150,7 +151,9 @@ class _Fit(Training):
     def _load(self, state: dict[str, Any]) -> None:
         self.loop.epoch_progress.load_state_dict(state["epochs"])
         self.epoch_loop.load_state_dict(state["batches"])
-        self.trainer._logger_connector._callback_metrics.update(state["metrics"])
+        for name, value in state["metrics"].items():  # Lightning keeps them on the device
+            moved = value.to(self.trainer.strategy.root_device) if is_torch(value) else value
+            self.trainer._logger_connector._callback_metrics[name] = moved
         for loop in (self.loop, self.epoch_loop, self.epoch_loop.val_loop):
             loop.on_iteration_done()  # turns off Lightning's own rules for resuming
         if state["midway"]:

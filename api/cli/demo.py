@@ -36,13 +36,13 @@ from keepstep.client.transport import StreamEvent
 
 # The wheel has its own copy. In a checkout, the example lies at the top.
 EXAMPLE = next(path for up in (0, 2) if (path := Path(__file__).parents[up] / "examples" / "char_lm" / "job.yaml").is_file())
-STEPS = 300
-KILL_AT = 100
+NODES = 2
 LIMIT_S = 300
 WAIT_S = 30 * 60  # for a person who looks at the web page
 SHOW_EVERY = 50
 UNWRAPPED = 10_000  # columns, so that Rich breaks no lines in a file or pipe
 STEP_LINE = re.compile(r"step=(\d+) loss=([\d.]+)")
+DEVICE_LINE = re.compile(r"device=(\w+)(:\d+)?$")
 WEIGHTS_LINE = re.compile(r"weights=([0-9a-f]{64})")
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 SERVER_VARIABLES = ("KEEPSTEP_SERVER", "KEEPSTEP_TOKEN", "KEEPSTEP_DATABASE_URL", "KEEPSTEP_RAY_ADDRESS", "KEEPSTEP_STORAGE")
@@ -56,17 +56,21 @@ class NotStopped(Exception):
     """`keepstep down` failed; the text is its error output."""
 
 
-def run(wait: bool | None) -> int:
+def run(wait: bool | None, gpus: bool, steps: int) -> int:
     """Return the exit code: 0 if the recovery was exact, 1 if not, 130 after Ctrl-C before the result.
 
-    ``wait``: keep the server running at the end, to show the web page; None: only for a person at a terminal."""
+    ``wait``: keep the server running at the end, to show the web page; None: only for a person at a terminal.
+    ``gpus``: give each node a GPU. ``steps``: of each run."""
     console = Console(file=own(sys.stdout), highlight=False, width=None if sys.stdout.isatty() else UNWRAPPED)
     for name in SERVER_VARIABLES:  # they may name a real server, which the demo must not touch
         os.environ.pop(name, None)
+    if gpus and (problem := _gpu_problem()):
+        console.print(f"[red]the demo cannot start:[/] {escape(problem)}")
+        return 1
     folder = Path(tempfile.mkdtemp(prefix="keepstep-demo-"))
     try:
-        with _signals(), _server(folder, console) as client:
-            _play(client, console)
+        with _signals(), _server(folder, console, gpus) as client:
+            _play(client, console, gpus, steps)
             if _attended() if wait is None else wait:
                 _show_page(client, console, folder)
             else:
@@ -130,17 +134,31 @@ def _signals() -> Iterator[None]:
             signal.signal(number, handler)
 
 
+def _gpu_problem() -> str | None:
+    """Return why the nodes cannot each have a GPU; None if they can. A child asks, so that this process holds no GPU."""
+    count = "import torch; print(torch.accelerator.device_count() if torch.accelerator.is_available() else 0)"
+    done = subprocess.run([sys.executable, "-P", "-c", count], capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        return f"PyTorch cannot count the GPUs: {done.stderr[-2000:]}"
+    if (found := int(done.stdout.split()[-1])) < NODES:
+        return f"--gpus needs {NODES} GPUs, but PyTorch can use {found}. Check the driver and the build of PyTorch, or leave out --gpus"
+    return None
+
+
 @contextmanager
-def _server(folder: Path, console: Console) -> Iterator[Client]:
+def _server(folder: Path, console: Console, gpus: bool) -> Iterator[Client]:
     """Run `keepstep up` with two local nodes on a free port, and `keepstep down` at the end."""
-    console.print("[bold]1.[/] keepstep up --nodes 2   (SQLite, Ray with two local nodes, control loop, API)")
+    size = ["--nodes", str(NODES), *(["--gpus-per-node", "1"] if gpus else [])]
+    console.print(f"[bold]1.[/] keepstep up {' '.join(size)}   (SQLite, Ray with two local nodes, control loop, API)")
+    if gpus:  # jobs wait for the first check of a node with GPUs
+        (folder / "health.toml").write_text("start_delay_seconds = 0\n")
     started = time.monotonic()
     log = (folder / "up.log").open("w+")
     keepstep = [sys.executable, "-P", "-m", "keepstep.cli.main"]
     state = ["--state-dir", str(folder)]
     # In its own session, so that Ctrl-C reaches only the demo, which then shuts down in order.
     up = subprocess.Popen(
-        [*keepstep, "up", "--nodes", "2", "--port", "0", "--json", *state], stdout=subprocess.PIPE, stderr=log, text=True,
+        [*keepstep, "up", *size, "--port", "0", "--json", *state], stdout=subprocess.PIPE, stderr=log, text=True,
         start_new_session=True,
     )  # fmt: skip
     try:
@@ -190,9 +208,9 @@ def require_equal(interrupted: Trained, uninterrupted: Trained) -> None:
         raise DemoFailed(f"the weights differ: {interrupted.weights} with the kill, {uninterrupted.weights} without it")
 
 
-def _play(client: Client, console: Console) -> None:
-    interrupted = _Training(client, console, "interrupted", kill_at=KILL_AT).follow()
-    uninterrupted = _Training(client, console, "uninterrupted", kill_at=None).follow()
+def _play(client: Client, console: Console, gpus: bool, steps: int) -> None:
+    interrupted = _Training(client, console, "interrupted", gpus, steps, kill_at=steps // 3).follow()
+    uninterrupted = _Training(client, console, "uninterrupted", gpus, steps, kill_at=None).follow()
     require_equal(interrupted, uninterrupted)
     lost = sum(i["recovery_seconds"] or 0.0 for i in interrupted.incidents)
     console.print("[bold]6.[/] Text from the trained model, and the SHA-256 of its weights:\n")
@@ -207,8 +225,9 @@ def _play(client: Client, console: Console) -> None:
 class _Training:
     """Runs the example and shows its progress. Kills rank 1 when step ``kill_at`` is done, if given."""
 
-    def __init__(self, client: Client, console: Console, name: str, kill_at: int | None) -> None:
+    def __init__(self, client: Client, console: Console, name: str, gpus: bool, steps: int, kill_at: int | None) -> None:
         self._client, self._console, self._name, self._kill_at = client, console, name, kill_at
+        self._gpus, self._total = gpus, steps
         self._job = ""
         self._steps: list[int] = []
         self._killed = self._recovery_shown = False
@@ -216,21 +235,35 @@ class _Training:
         self._written: list[str] = []
 
     def follow(self) -> Trained:
-        example = job_file.read(EXAMPLE)
-        spec = example.spec | {"name": self._name, "command": ["python", "train.py", "--steps", str(STEPS)], "success": {"steps": STEPS}}
-        self._job = self._client.submit(replace(example, spec=spec))["id"]
+        self._job = self._submit()
         number, kind = ("2", "PyTorch DDP on 2 nodes") if self._kill_at else ("5", "the same job without a kill")
         self._console.print(f"[bold]{number}.[/] keepstep submit -f {EXAMPLE.parent.name}/{EXAMPLE.name}\n   {self._job}: {kind}")
         columns = (TextColumn("   step"), MofNCompleteColumn(), BarColumn(), TextColumn("loss {task.fields[loss]}"))
         with Progress(*columns, console=self._console, transient=True, disable=not self._console.is_terminal) as progress:
-            task = progress.add_task("", total=STEPS, loss="-")
+            task = progress.add_task("", total=self._total, loss="-")
             for event in self._client.follow_logs(self._job, rank=0):
                 if event.kind == "log" and (found := STEP_LINE.search(event.data["text"])):
                     progress.update(task, completed=int(found[1]), loss=found[2])
                     self._step(int(found[1]), found[2], event)
+                elif event.kind == "log" and (found := DEVICE_LINE.match(event.data["text"])):
+                    self._show_device(found[1])
                 elif event.kind == "log" and self._steps:
                     self._read_result(event.data["text"])
         return self._ended()
+
+    def _submit(self) -> str:
+        example = job_file.read(EXAMPLE)
+        command = ["python", "train.py", "--steps", str(self._total), "--sample", str(self._total * 2 // 3)]
+        command += ["--deterministic"] if self._gpus else []
+        resources = example.spec["resources"] | {"gpus_per_node": int(self._gpus)}
+        spec = example.spec | {"name": self._name, "command": command, "resources": resources, "success": {"steps": self._total}}
+        return self._client.submit(replace(example, spec=spec))["id"]
+
+    def _show_device(self, kind: str) -> None:
+        if self._gpus and kind == "cpu":
+            raise DemoFailed("the job got GPUs, but trains on CPUs")
+        if not self._steps:
+            self._console.print("   trains on CPUs" if kind == "cpu" else f"   trains on GPUs ({kind}), with deterministic kernels")
 
     def _step(self, step: int, loss: str, event: StreamEvent) -> None:
         self._steps.append(step)
@@ -254,7 +287,7 @@ class _Training:
         assert victim["pid"] is not None
         os.kill(victim["pid"], signal.SIGKILL)
         self._killed = True
-        self._console.print(f"[bold]3.[/] [red]kill -9 {victim['pid']}[/]   (rank 1, at step {step} of {STEPS})")
+        self._console.print(f"[bold]3.[/] [red]kill -9 {victim['pid']}[/]   (rank 1, at step {step} of {self._total})")
 
     def _show_recovery(self) -> None:
         for incident in self._client.incidents(self._job):
@@ -273,10 +306,10 @@ class _Training:
             raise DemoFailed(f"the job ended as {job['state']}: {job['message']}")
         if self._killed and not self._recovery_shown:
             self._show_recovery()
-        missing = sorted(set(range(1, STEPS + 1)) - set(self._steps))
+        missing = sorted(set(range(1, self._total + 1)) - set(self._steps))
         if missing:
             raise DemoFailed(f"the job's log lacks steps {missing[:10]}")
-        return Trained(self._weights, "".join(self._written).strip(), len(self._steps) - STEPS, self._client.incidents(self._job))
+        return Trained(self._weights, "".join(self._written).strip(), len(self._steps) - self._total, self._client.incidents(self._job))
 
 
 def escape(text: str) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import math
+import os
 from pathlib import Path
 from pydoc_data.topics import topics
 
@@ -32,6 +33,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--context", type=int, default=64)
     parser.add_argument("--learning-rate", type=float, default=2e-3)
     parser.add_argument("--precision", choices=["float32", "bfloat16", "float16"], default="float32")
+    parser.add_argument("--deterministic", action="store_true", help="on GPUs, use only kernels that give the same bits in every run")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--sample", type=int, default=200, help="characters to generate at the end")
     return parser.parse_args()
@@ -50,6 +52,10 @@ def read_text(file: Path | None) -> tuple[np.ndarray, np.ndarray]:
 def main() -> None:
     args = parse_arguments()
     run = keepstep.start()
+    print(f"device={run.device}", flush=True)
+    if args.deterministic:
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # cuBLAS reads it at the first matrix product
+        torch.use_deterministic_algorithms(True)
     torch.manual_seed(args.seed)
 
     alphabet, text = read_text(args.text)

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.accelerators.devices import FOUR_GPUS, SIMULATED
+from tests.accelerators.devices import FOUR_GPUS, SIMULATED, skip_without_compiler
 from tests.keepstep.conftest import shm  # noqa: F401
 from tests.keepstep.warm import Warm
 
@@ -16,5 +16,6 @@ collect_ignore = ["cuda"]  # `make test-cuda` names that folder
 
 @pytest.fixture(scope="session")
 def simulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+    skip_without_compiler()
     with closing(Warm(tmp_path_factory.mktemp("simulated"), **SIMULATED, **FOUR_GPUS)) as made:
         yield made

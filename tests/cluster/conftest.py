@@ -32,6 +32,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 STEPS = 120  # of the training that `char_lm` starts
 FINAL = ("SUCCEEDED", "FAILED", "CANCELLED")
 KEEPSTEP = str(Path(sys.executable).with_name("keepstep"))
+AS_MODULE = (sys.executable, "-P", "-m", "keepstep.cli.main")  # the environment of `make test-cuda` has no such script
 # Otherwise each restart of a server or node starts monitors, which check their nodes and import all frameworks.
 MONITORS_ON_DEMAND = "start_delay_seconds = 3600\npoll_seconds = 1\n"
 
@@ -91,7 +92,7 @@ class Server:
 
     def down(self, force: bool = False) -> None:
         self.http.close()
-        command = [KEEPSTEP, "down", *["--force"] * force, "--state-dir", str(self.state_dir)]
+        command = [*AS_MODULE, "down", *["--force"] * force, "--state-dir", str(self.state_dir)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=90, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
         if self.process is not None:

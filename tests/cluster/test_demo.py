@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import subprocess
@@ -14,6 +15,7 @@ import httpx
 import pytest
 
 from api.cli.demo import DemoFailed, Trained, require_equal
+from tests.accelerators.devices import FOUR_GPUS, SIMULATED, skip_without_compiler
 from tests.cluster.conftest import KEEPSTEP
 from tests.users import lay_traps
 
@@ -45,9 +47,13 @@ def test_what_proves_nothing_fails(interrupted: Trained, uninterrupted: Trained,
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_the_demo_itself(tmp_path: Path) -> None:
+@pytest.mark.parametrize("device", ["GPUs (sim)", pytest.param("CPUs", marks=pytest.mark.soak)])
+def test_the_demo_itself(tmp_path: Path, device: str) -> None:
+    """The machine has simulated GPUs, and the demo uses them only if asked."""
+    skip_without_compiler()
+    command = [KEEPSTEP, "demo", "--wait", *([] if device == "CPUs" else ["--gpus", "--steps", "45"])]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    with subprocess.Popen([KEEPSTEP, "demo", "--wait"], cwd=lay_traps(tmp_path), text=True, **pipes) as demo:
+    with subprocess.Popen(command, cwd=lay_traps(tmp_path), env=os.environ | SIMULATED | FOUR_GPUS, text=True, **pipes) as demo:
         try:
             shown = "".join(takewhile(lambda line: "Press Enter" not in line, demo.stdout))
             assert "recovered in" in shown, shown
@@ -57,10 +63,20 @@ def test_the_demo_itself(tmp_path: Path) -> None:
         finally:
             rest, _ = demo.communicate("\n")
     assert demo.returncode == 0, shown + rest
+    assert shown.count(f"trains on {device}") == 2
     assert not token.parent.exists()
     hashes = re.findall(r"(?:interrupted|uninterrupted) +([0-9a-f]{64})", shown)
     assert len(hashes) == 2
     assert hashes[0] == hashes[1]
+
+
+@pytest.mark.slow
+def test_the_demo_refuses_too_few_gpus() -> None:
+    skip_without_compiler()
+    env = os.environ | SIMULATED | {"CUDA_VISIBLE_DEVICES": "0"}
+    done = subprocess.run([KEEPSTEP, "demo", "--gpus"], env=env, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "--gpus needs 2 GPUs, but PyTorch can use 1" in done.stdout
 
 
 @pytest.mark.parametrize(("shell", "waits"), [("{}", True), ("CI=1 {}", False), ("{} < /dev/null", False), ("{} | cat", False)])

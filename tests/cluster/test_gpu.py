@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import Job, Server, kill, running, weights
+from tests.cluster.conftest import KEEPSTEP, Job, Server, kill, running, weights
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.soak, pytest.mark.timeout(900)]
 
@@ -53,8 +53,19 @@ def test_the_example_survives_a_kill(tmp_path: Path, framework: str, gpus: int) 
         kill(job.pid(0))
         assert job.recovered(1, 120)["lost_steps"] <= 1
         assert job.wait(300)["state"] == "SUCCEEDED"
-        assert not gpus or "gpu True" in job.log(0)
+        assert f"gpu {bool(gpus)}" in job.log(0)
+        assert framework != "pytorch" or job.log(0).count(f"device={'cuda:0' if gpus else 'cpu'}") == 2
         undisturbed = example(server, framework, gpus)
         assert (undisturbed.wait(300)["state"], undisturbed.items("incidents")) == ("SUCCEEDED", [])
         assert weights(job) == weights(undisturbed)
         job.assert_nothing_left()
+
+
+def test_the_demo_on_cuda() -> None:
+    """Two ranks, so that NCCL carries real traffic."""
+    skip_without_gpu("pytorch")
+    done = subprocess.run([KEEPSTEP, "demo", "--gpus"], capture_output=True, text=True, check=False)
+    if "--gpus needs 2 GPUs" in done.stdout:
+        pytest.skip("the demo needs two GPUs")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "trains on GPUs (cuda)" in done.stdout

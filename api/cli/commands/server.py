@@ -191,8 +191,10 @@ def demo(
     wait: Annotated[
         bool | None, typer.Option(help="Serve the run's web page at the end, until Enter or for 30 minutes. Default: in a terminal.")
     ] = None,
+    gpus: Annotated[bool, typer.Option("--gpus", help="Train on two GPUs of this machine instead of its CPUs.")] = False,
+    steps: Annotated[int, typer.Option(min=3, hidden=True)] = 300,  # tests take fewer on their slow simulated GPU
 ) -> None:
     """Watch a training job recover from a killed process. The demo takes a few minutes at most and leaves nothing behind."""
     from api.cli.demo import run
 
-    raise typer.Exit(run(wait))
+    raise typer.Exit(run(wait, gpus, steps))

@@ -8,13 +8,14 @@ from contextlib import closing
 import pytest
 
 from tests.accelerators.cuda.stand_in import build
-from tests.accelerators.devices import FOUR_GPUS
+from tests.accelerators.devices import FOUR_GPUS, skip_without_compiler
 from tests.keepstep.warm import Warm
 
 
 @pytest.fixture(scope="session")
 def stand_in(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """The variables that give a process the stand-in."""
+    skip_without_compiler()
     return {"LD_PRELOAD": str(build(tmp_path_factory.mktemp("stand-in")))}
 
 

@@ -1,4 +1,6 @@
-"""Makes one step with DDP, and prints the device and the backend."""
+"""Makes one step with DDP, and prints the device, the visible GPUs and the backend."""
+
+import os
 
 import torch
 import torch.distributed as dist
@@ -11,4 +13,5 @@ run.restore(model=model)
 model(torch.ones(2, 4, device=run.device)).sum().backward()
 run.step()
 print(f"device= {run.device}")
+print(f"visible= {torch.accelerator.device_count()} {os.environ['CUDA_VISIBLE_DEVICES']}")
 print(f"backend= {dist.get_backend_config()}")
