@@ -85,6 +85,9 @@ class Checkpoint:
         if names := joiner.differing:
             text = f"{len(names)} values of {part} differ between the ranks, such as {names[0] or part}"
             warnings.warn(f"{text}. You get those of the lowest rank. Set `rank` to choose one", CheckpointWarning, stacklevel=1)
+        if names := joiner.subclasses:
+            text = f"{len(names)} values of {part} were tensor subclasses, such as {names[0]}"
+            warnings.warn(f"{text}. You get the plain tensors inside them", CheckpointWarning, stacklevel=1)
         return tree
 
     def _array(self, array: StoredArray) -> Any:

@@ -42,14 +42,25 @@ def is_array(value: Any) -> bool:
     return is_a(value, "torch.Tensor", "tensorflow.Tensor") or is_jax(value) or is_variable(value)
 
 
+def inner_tensors(tensor: Any) -> dict[str, Any]:
+    """Return the tensors that a tensor subclass consists of, by attribute. Empty for any other tensor."""
+    if not hasattr(type(tensor), "__tensor_flatten__") or tensor.layout is not sys.modules["torch"].strided:
+        return {}
+    return {name: inner for name in tensor.__tensor_flatten__()[0] if is_torch(inner := getattr(tensor, name))}
+
+
 def local(array: Any) -> Any:
-    """Return the piece that this rank owns of a DTensor, a distributed variable, or a parameter that DeepSpeed has partitioned."""
+    """Return the piece that this rank owns of a DTensor, a distributed variable, or a parameter that DeepSpeed has partitioned.
+
+    For a tensor subclass, return the largest tensor inside."""
     if is_variable(array):  # reading all replicas may start a collective
         inner = vars(array).get("_value", vars(array).get("_variable", array))
         return (getattr(inner, "__dict__", {}).get("_values") or [array])[0]
     if not is_torch(array):
         return array
-    return getattr(array, "_local_tensor", getattr(array, "ds_tensor", array))
+    if inner := inner_tensors(array):
+        return local(max(inner.values(), key=lambda tensor: tensor.numel()))
+    return getattr(array, "ds_tensor", array)
 
 
 def size(array: Any) -> int:

@@ -90,23 +90,18 @@ def load_into(part: Any, state: Any) -> Any:
 
 
 def refill(part: Any, state: Any) -> bool:
-    """Give a list, a dict or an array the contents of ``state``. Return False for any other part, or if they do not fit."""
+    """Give a list or a dict the contents of ``state``. Return whether the part is such a container, or an array that is ``state``."""
     if isinstance(part, list | dict) and type(state) is type(part) and not hasattr(part, "state_dict"):
         if state is not part:
             _refill_items(part, state)
         return True
-    is_numpy = type(part).__name__ == "ndarray" and part.flags.writeable
-    if not (is_numpy or is_torch(part)) or (getattr(state, "shape", None), getattr(state, "dtype", None)) != (part.shape, part.dtype):
-        return False
-    if state is not part:
-        (part if is_numpy else part.detach())[...] = state
-    return True
+    return state is part and (is_torch(part) or (type(part).__name__ == "ndarray" and part.flags.writeable))
 
 
 def _refill_items(part: Any, state: Any) -> None:
     """Keep the items that can be refilled too, because the script may hold them under other names."""
     old, new = (dict(each.items() if isinstance(each, dict) else enumerate(each)) for each in (part, state))
-    shared = {key for key, count in Counter(map(id, old.values())).items() if count > 1}  # as in [zeros] * 3
+    shared = {key for key, count in Counter(map(id, old.values())).items() if count > 1}  # as in [[]] * 3
     items = {key: old[key] if key in old and id(old[key]) not in shared and refill(old[key], item) else item for key, item in new.items()}
     part.clear()
     if isinstance(part, list):

@@ -24,8 +24,10 @@ def global_generators() -> dict[str, Any]:
         states["numpy"] = [getattr(value, "tobytes", value.__repr__)() for value in numpy.get_state()]
     if torch := sys.modules.get("torch"):
         states["torch"] = torch.get_rng_state().numpy().tobytes()
-        if torch.cuda.is_initialized():  # all devices, because each thread has its own current one
-            states["cuda"] = [state.numpy().tobytes() for state in torch.cuda.get_rng_state_all()]
+        kind = torch.accelerator.current_accelerator()
+        module = torch.get_device_module(kind or "cpu")
+        if kind and getattr(module, "is_initialized", bool)():  # all devices, because each thread has its own current one
+            states[kind.type] = [module.get_rng_state(index).numpy().tobytes() for index in range(module.device_count())]
     return states
 
 

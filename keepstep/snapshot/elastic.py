@@ -100,7 +100,7 @@ def _bytes(array: Any) -> Any:
     if is_torch(array):
         import torch
 
-        array = array.contiguous().reshape(-1).view(torch.uint8).numpy()
+        array = array.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
     return array.tobytes()
 
 

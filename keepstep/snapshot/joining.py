@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from keepstep.snapshot.elastic import same
-from keepstep.snapshot.shards import ARRAY, SCATTERED, SHARDED, Box, is_sharded
+from keepstep.snapshot.shards import ARRAY, SCATTERED, SHARDED, SUBCLASS, Box, is_sharded, is_subclass
 from keepstep.snapshot.stored import Piece, StoredArray
 from keepstep.snapshot.tree import StateError
 from keepstep.stages.saved import SavedStage
@@ -22,11 +22,12 @@ COMPILED = "_orig_mod"  # torch.compile puts this into the names of a compiled s
 @dataclass
 class Joiner:
     """``rank``: take the values that are not sharded only from this rank. ``differing`` collects the names whose values differ between
-    ranks. ``digest`` returns a checksum of a piece."""
+    ranks, and ``subclasses`` those of tensor subclasses. ``digest`` returns a checksum of a piece."""
 
     rank: int | None
     digest: Callable[[Piece], str]
     differing: list[str] = field(default_factory=list)
+    subclasses: list[str] = field(default_factory=list)
 
     def part(self, name: str, by_rank: Sequence[SavedStage]) -> Any:
         """Return the tree of a part, given one stage as each rank saved it. Raises StateError."""
@@ -46,6 +47,9 @@ class Joiner:
             self.differing.append(dotted(path))
         if is_sharded(first):
             return _whole(dotted(path), list(alike.values()))
+        if is_subclass(first):
+            self.subclasses.append(f"{dotted(path)} ({first[SUBCLASS][1]})")
+            return _unwrapped(first, self._join(path, {rank: node["inner"] for rank, node in alike.items()}))
         if isinstance(first, dict) and ARRAY in first:
             return self._join(path, {rank: node["data"] for rank, node in alike.items()})
         if isinstance(first, dict) and SCATTERED in first:
@@ -74,7 +78,7 @@ def dotted(path: Sequence[Any]) -> str:
 def _form(node: Any) -> Any:
     """Return what must be equal before two nodes can be joined."""
     if isinstance(node, dict):
-        return type(node), node.get(SHARDED), ARRAY in node, SCATTERED in node
+        return type(node), node.get(SHARDED), node.get(SUBCLASS), ARRAY in node, SCATTERED in node
     if isinstance(node, StoredArray):
         return node.spec.dtype, node.spec.shape
     return type(node), len(node) if isinstance(node, list | tuple) else None
@@ -89,6 +93,13 @@ def _whole(name: str, nodes: Sequence[dict[str, Any]]) -> StoredArray:
     size = math.prod(shape) * (largest.size // max(1, math.prod(largest.shape)))
     pieces = [(Box(tuple(offset), array.spec.shape), array.pieces[0][1]) for offset, array in saved]
     return StoredArray(replace(largest, shape=shape, size=size), pieces)
+
+
+def _unwrapped(node: dict[str, Any], inner: dict[str, Any]) -> Any:
+    """Return the arrays inside a tensor subclass by name, or the only one if it has the form of the whole."""
+    first = next(iter(inner.values()))
+    is_whole = isinstance(first, StoredArray) and (first.spec.dtype, list(first.spec.shape)) == (node["dtype"], node["shape"])
+    return first if is_whole and len(inner) == 1 else inner
 
 
 def _uncompiled(tree: Any) -> Any:

@@ -21,6 +21,8 @@ class OwnState:
     buckets: dict[str, Any] = field(default_factory=dict, metadata=DROPPED)  # the order of DDP's gradient buckets, by part
     lead: list[str] = field(default_factory=list, metadata=DROPPED)  # parts that all ranks take from rank 0 in a resize
     requires_grad: dict[str, dict[str, bool]] = field(default_factory=dict, metadata=COPIED)  # flags that training has changed
+    on_device: dict[str, Any] = field(default_factory=dict, metadata=COPIED)  # by part, the tensors that were on an accelerator
+    replaced: dict[str, list[str]] = field(default_factory=dict, metadata=COPIED)  # see ``Originals``
     elastic: bool = field(default=False, metadata=DROPPED)  # the script passed elastic=True
     attached: dict[str, Any] = field(default_factory=dict, metadata=COPIED)  # see ``Stage.attach``
     nonfinite_since: int = field(default=0, metadata=DROPPED)  # see ``Metrics``

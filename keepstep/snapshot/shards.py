@@ -17,6 +17,7 @@ from keepstep.snapshot.tree import StateError
 SHARDED = "keepstep:sharded"
 SCATTERED = "keepstep:scattered"
 ARRAY = "keepstep:jax"  # a JAX array is ``{ARRAY: description, "data": an array or a shard}``
+SUBCLASS = "keepstep:subclass"  # a tensor subclass is ``{SUBCLASS: its class, "inner": {attribute: an array or a node}, ...}``
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +94,10 @@ def _within(part: Box, of: Box) -> tuple[slice, ...]:
 
 def is_sharded(node: Any) -> bool:
     return isinstance(node, dict) and SHARDED in node
+
+
+def is_subclass(node: Any) -> bool:
+    return isinstance(node, dict) and SUBCLASS in node
 
 
 def sharded(shape: Sequence[int], placements: Sequence[str], offset: Sequence[int] | None, piece: Any) -> dict[str, Any]:

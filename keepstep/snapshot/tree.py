@@ -20,6 +20,7 @@ SCALARS = frozenset({type(None), bool, int, float, str})
 MAPPINGS: dict[str, type] = {"d": dict, "o": OrderedDict, "c": Counter}  # by their tag in a skeleton
 _TAGS = {kind: tag for tag, kind in MAPPINGS.items()}
 _SCALARS_AND_LISTS = SCALARS | {list}
+_NO_FLATTEN = "Convert it to a plain dense tensor first, or give its class __tensor_flatten__ and use `framework: pytorch`"
 _FINITE = json.JSONEncoder(allow_nan=False)
 
 # Element types of the safetensors format. Other types are stored as bytes (U8), with their name in our own table.
@@ -205,7 +206,7 @@ def _check_torch(path: str, tensor: Any) -> None:
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
         raise StateError(
             f"state at {path}: a {type(tensor).__module__}.{type(tensor).__qualname__} cannot be saved. "
-            "Convert it to a plain dense tensor first"
+            + ("Pass its module or optimizer as a part" if hasattr(tensor, "device_mesh") else _NO_FLATTEN)
         )
 
 

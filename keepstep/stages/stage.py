@@ -7,6 +7,7 @@ from functools import partial
 from types import MethodType
 from typing import Any
 
+from keepstep.frameworks.in_place import Originals
 from keepstep.frameworks.model_files import Move, location
 from keepstep.frameworks.plain import refill, replaces
 from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, StepListener, Tunes
@@ -43,6 +44,7 @@ class Stage:
         self._restored_attached: dict[str, Any] = {}  # dropped at the first step
         self._parts: dict[str, Any] | None = None
         self._in_place: dict[str, Any] = {}  # plain parts that the script has never replaced
+        self._originals = Originals({})
         self._structure: dict[str, dict[str, Any]] = {}  # result of Adapter.structure
         self._listeners: list[StepListener] = []
         self.settings = Settings({})
@@ -75,13 +77,15 @@ class Stage:
     def load(self, given: dict[str, Any], elastic: bool, rank: int) -> SavedStage | None:
         """Load the saved state into the parts, and return it if there is one. Raises StateError."""
         saved, parts = self._stages.begin(given, elastic), given
+        self._originals = originals = Originals(given)
         if saved is not None:
+            saved.own.replaced = originals.guess_replaced(given, saved.own.attached.get("in_place") or ()) | saved.own.replaced
             parts = self._framework.apply(parts, saved.shared, saved.own)
             self._framework.reseed(saved.reseed, parts, rank)
             self._restored_attached = saved.own.attached
         self.job_steps = self._stages.job_steps
         self.steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
-        parts = self._refill(given, self._adapt_to_script(parts))
+        parts = self._refill(given, originals.put_back(self._adapt_to_script(parts), saved.own if saved else None))
         self._parts, self.elastic = parts, elastic and self._stages.others_are_elastic
         self._structure = self._framework.structure(parts)
         self._find_listeners()
@@ -104,7 +108,7 @@ class Stage:
         return self.settings.merge(parts)
 
     def _refill(self, given: dict[str, Any], restored: dict[str, Any]) -> dict[str, Any]:
-        """Put restored values into the lists, dicts and arrays that the script changes in place. Return the parts."""
+        """Put restored values into the lists and dicts that the script changes in place. Return the parts."""
         names = (self._restored_attached.get("in_place") or ()) if self.steps else given
         self._in_place = {name: given[name] for name in names if refill(given[name], restored[name])}
         self.attach("in_place", partial(list, self._in_place))
@@ -163,6 +167,7 @@ class Stage:
         assert self._parts is not None
         shared, own = self._framework.capture(self._parts)
         own.elastic, own.attached = self.elastic, {name: state() for name, state in self.attached.items()}
+        own.replaced = self._originals.replaced(self._parts)
         return shared, own
 
     def warn_if_structure_changed(self) -> None:

@@ -222,7 +222,8 @@ def _is_lazy(array: Any) -> bool:
 def _is_global(generator: Any) -> bool:
     numpy, torch = sys.modules.get("numpy.random"), sys.modules.get("torch")
     known = (vars(random)["_inst"], numpy and numpy.rand.__self__, torch and torch.default_generator)
-    return any(generator is one for one in known)
+    of_devices = getattr(torch.get_device_module(), "default_generators", ()) if torch else ()
+    return any(generator is one for one in (*known, *of_devices))
 
 
 def _is_handmade(part: Any) -> bool:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 from keepstep.frameworks.plain import Plain
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
+from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share
 
 
@@ -31,3 +33,10 @@ def note_texts(shm: Path, reason: str) -> str:
 def store_checkpoint(shm: Path, storage: Path, step: int, ranks: int) -> str:
     share = write_share(shm, str(storage), step, 1, 0, 0, 1, list(range(ranks)))
     return commit(str(storage), "job", 1, 0, step, ranks, [share], 0.0, 1.0).url
+
+
+def staged(shm: Path, url: str, step: int, ranks: int) -> tuple[Path, dict[str, Any]]:
+    """Return the shared memory of another node that has the checkpoint, and the order to restore it."""
+    (folder := shm / f"for-{ranks}").mkdir()
+    assert stage(url, folder, "staged", list(range(ranks)), ranks) is None
+    return folder, {"step": step, "source": "storage", "staged": "staged"}

@@ -27,7 +27,7 @@ _TOOLS = TRAINERS | {
     "tqdm", "rich", "loguru", "matplotlib", "psutil", "fsspec", "tokenizers", "datasets", "omegaconf",
     "wandb", "mlflow", "tensorboard", "tensorboardX", "comet_ml", "neptune", "clearml", "aim", "dvclive", "trackio", "swanlab",
 }  # fmt: skip
-_TOOL_MODULES = ("torch.utils.", "torch.cuda", "torch.profiler", "torch.distributed.", "tensorflow.python.ops.summary")
+_TOOL_MODULES = ("torch.utils.", "torch.accelerator", "torch.profiler", "torch.distributed.", "tensorflow.python.ops.summary")
 FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, type)
 _TOOL_TYPES = (*FUNCTIONS, types.MethodType, types.ModuleType, io.IOBase, np.ufunc, partial, weakref.ref)
 _ASSIGNED = re.compile(r"\bself\.(\w+)(?:: [^=\n]+)? = ")
@@ -57,7 +57,15 @@ def is_tool(value: Any) -> bool:
 def _is_tool_type(kind: type) -> bool:
     if package_of(kind) not in _TOOLS and any(base.__name__.endswith("Callback") for base in kind.__mro__):
         return False  # the user's own, inside another one
-    return any(package_of(base) in _TOOLS or str(base.__module__).startswith(_TOOL_MODULES) for base in kind.__mro__)
+    return any(package_of(base) in _TOOLS or str(base.__module__).startswith(_TOOL_MODULES) or _of_device(base) for base in kind.__mro__)
+
+
+def _of_device(kind: type) -> bool:
+    """Whether it is a stream, an event, a graph or the like of the accelerator. Its gradient scaler is state."""
+    if (torch := sys.modules.get("torch")) is None or kind in (torch.Stream, torch.Event):
+        return torch is not None
+    accelerator, module = torch.accelerator.current_accelerator(), f"{kind.__module__}."
+    return accelerator is not None and module.startswith(f"torch.{accelerator.type}.") and ".amp." not in module
 
 
 def is_helper(value: Any, packages: Collection[str]) -> bool:

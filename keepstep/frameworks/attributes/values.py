@@ -121,7 +121,8 @@ class Saver:
             return self._container(value, path, depth + 1)
         if is_generator(value) and not is_module(value) and f"{kind.__module__}.".startswith(_GENERATORS):
             made_of = _name(type(value.bit_generator)) if hasattr(value, "bit_generator") else None
-            return {"generator": [_name(kind), made_of, state_of(value)]}
+            device = [value.device.type] if hasattr(value, "device") else []
+            return {"generator": [_name(kind), made_of, state_of(value), *device]}
         if not is_helper(value, self._packages):
             raise Unsaved(value)
         return self._object(value, path, depth + 1, in_copy)
@@ -186,14 +187,15 @@ def _function(value: Any) -> Node:
 def _name(value: Any) -> list[str]:
     name = [value.__module__, value.__qualname__]
     try:
-        if isinstance(value, type) if "<locals>" in name[1] else _find(name) is value:
+        if isinstance(value, type) if "<locals>" in name[1] else find(name) is value:
             return name
     except (KeyError, AttributeError):
         pass
     raise Unsaved(value)
 
 
-def _find(name: list[str]) -> Any:
+def find(name: list[str]) -> Any:
+    """Return the object with this [module, qualified name], without importing anything. Raises LookupError or AttributeError."""
     if "<locals>" in name[1]:
         return [kind for kind in _subclasses(object) if [kind.__module__, kind.__qualname__] == name][-1]
     found = sys.modules[name[0]]
@@ -204,11 +206,20 @@ def _find(name: list[str]) -> Any:
 
 def _maker(name: list[str]) -> Any:
     """Return a function or class that a restore calls. A checkpoint may come from anyone, so it must not name just any."""
-    found = _find(name)
+    found = find(name)
     is_generator_class = isinstance(found, type) and f"{found.__module__}.".startswith(_GENERATORS)
     if not (is_generator_class or (found.__module__ == _AVERAGING and found.__name__.endswith("_avg_fn"))):
         raise LookupError(f"KeepStep does not call {'.'.join(name)}")
     return found
+
+
+def _device(kind: str) -> Any:
+    """Return the rank's device for a type of accelerator, and the CPU if the rank has none."""
+    torch = sys.modules["torch"]
+    accelerator = None if kind in ("cpu", "meta") else torch.accelerator.current_accelerator(check_available=True)
+    if accelerator is None:
+        return torch.device("meta" if kind == "meta" else "cpu")
+    return torch.device(accelerator.type, torch.accelerator.current_device_index())
 
 
 def _subclasses(kind: type) -> Iterator[type]:
@@ -240,17 +251,17 @@ class Loader:
             case "again":
                 return self.seen[body]
             case "named":
-                return _find(body)
+                return find(body)
             case "made":
                 return _maker(body[0])(**body[1])
             case "device":
-                return sys.modules["torch"].empty(0, device=body).device
+                return _device(body)
             case "tensor":
                 tensor, device, is_parameter, trains = body
-                tensor = tensor.to(device, copy=True)
+                tensor = tensor.to(tensor.device if tensor.device.type == device else _device(device), copy=True)
                 return sys.modules["torch"].nn.Parameter(tensor, trains) if is_parameter else tensor.requires_grad_(trains)
             case "generator":
-                return load_into(_maker(body[0])(*([_maker(body[1])()] if body[1] else [])), body[2])
+                return load_into(_maker(body[0])(*([_maker(body[1])()] if body[1] else map(_device, body[3:]))), body[2])
             case "container":
                 return self._container(body, path)
             case "object":
@@ -268,7 +279,7 @@ class Loader:
         return [self.load(item, f"{path}.{i}") for i, item in enumerate(node["nodes"])]
 
     def _container(self, body: Node, path: str) -> Any:
-        kind, items, option = _find(body["class"]), self.items(body, path), self.load(body["option"], path)
+        kind, items, option = find(body["class"]), self.items(body, path), self.load(body["option"], path)
         if not issubclass(kind, CONTAINERS):
             raise LookupError(f"{kind} is not a container")
         if issubclass(kind, tuple | frozenset):
@@ -279,7 +290,7 @@ class Loader:
         if body["original"] is not None:
             made = copy.deepcopy(self._known.objects[body["original"]])
         elif "class" in body:
-            kind = _find(body["class"])
+            kind = find(body["class"])
             made = kind.__new__(kind)
         if "buffers" in body:
             sys.modules["torch"].nn.Module.__init__(made)

@@ -17,6 +17,7 @@ import xxhash
 
 from keepstep.frameworks.attributes.kinds import CONTAINERS, fields_of, has_state_dict, is_helper, is_module, is_tool
 from keepstep.frameworks.attributes.values import MAX_DEPTH, Known, Loader, Node, Saver, Unsaved, fill
+from keepstep.frameworks.in_place import write
 from keepstep.frameworks.plain import is_generator, load_into, state_of
 from keepstep.frameworks.tensorflow.keras_variables import assign, values_of, variables_of
 from keepstep.snapshot.elastic import copied, same
@@ -107,9 +108,7 @@ class _Tensor(Watch):
     def load(self, saved: Any, loader: Loader, path: str) -> None:
         torch, tensor = sys.modules["torch"], saved["tensor"][0]
         with torch.inference_mode(self.value.is_inference()), torch.no_grad():
-            if (tensor.shape, tensor.dtype) == (self.value.shape, self.value.dtype):
-                self.value.copy_(tensor)
-            else:
+            if not write(self.value, tensor):
                 self.value.data = tensor.to(self.value.device)
 
 

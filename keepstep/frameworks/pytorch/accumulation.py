@@ -15,7 +15,8 @@ from torch.distributed.fsdp import FSDPModule
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from keepstep.frameworks.pytorch.sharded import fit, node_of, parameters
+from keepstep.frameworks.in_place import write
+from keepstep.frameworks.pytorch.sharded import fit, laid_out_like, node_of, parameters
 from keepstep.frameworks.pytorch.wrapping import ddp_modules
 from keepstep.snapshot.tree import StateError
 
@@ -95,7 +96,9 @@ def reopen(parts: dict[str, Any], saved: dict[str, Any]) -> None:
             fitted = fit(f"gradient {place}", gradient, places[place]) if place < len(places) else None
             if fitted is None or fitted.shape != places[place].shape:
                 raise StateError(f"the saved gradients do not fit into {name}: parameter {place} is missing or has another shape")
-            places[place].grad = fitted.to(places[place].device)
+            param = places[place]
+            if not write(param.grad, fitted):  # a CUDA graph or DDP's bucket may refer to the one that exists
+                param.grad = laid_out_like(param, fitted).to(param.device)
 
 
 def _groups(module: Any) -> Any:

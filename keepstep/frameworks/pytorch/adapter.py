@@ -19,8 +19,11 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader
 
+from keepstep.frameworks.arrays import span
+from keepstep.frameworks.in_place import is_tree, write
 from keepstep.frameworks.plain import (
     derive_generators,
     derive_random,
@@ -36,16 +39,16 @@ from keepstep.frameworks.pytorch.accumulation import Windows, ranks_may_drift, r
 from keepstep.frameworks.pytorch.buckets import BucketOrder, bucket_orders
 from keepstep.frameworks.pytorch.changing import Form, Trainable, form_of_module, form_of_optimizer
 from keepstep.frameworks.pytorch.collectives import BUFFER, BUFFER_SIZE, answer_questions
-from keepstep.frameworks.pytorch.device import choose_device, device_random_state, set_device_random_state
+from keepstep.frameworks.pytorch.device import CPU, choose_device, device_random_state, set_device_random_state
+from keepstep.frameworks.pytorch.optimizers import load_optimizer
+from keepstep.frameworks.pytorch.placing import Places, noted, placed
 from keepstep.frameworks.pytorch.device_queue import TorchQueue
 from keepstep.frameworks.pytorch.profiling import profiled
 from keepstep.frameworks.pytorch.settings import TorchSettings
 from keepstep.frameworks.pytorch.sharded import (
     fit_module,
-    fit_optimizer,
-    holds_shards,
     is_zero,
-    load_zero,
+    needs_nodes,
     node_of,
     optimizer_nodes,
     parameters,
@@ -58,6 +61,7 @@ from keepstep.position.sources import begin_restored_epoch
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
 from keepstep.snapshot.own_state import OwnState
+from keepstep.snapshot.shards import is_sharded, is_subclass
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
 
@@ -77,7 +81,7 @@ class Torch:
         # Set at the first capture. Parameters added later count as the rank's own, which is always correct.
         self._equal: dict[str, frozenset[str]] | None = None
         self._replicated: set[int] = set()
-        self._sharded: set[str] = set()
+        self._weights: dict[str, frozenset[str]] = {}
         self._lead: list[str] = []
         self.queue = None if self.device.type == "cpu" else TorchQueue(self.device)
         self._windows = Windows()
@@ -132,28 +136,39 @@ class Torch:
             self._replicated = {
                 id(p) for names, module in named for name, p in module.named_parameters(remove_duplicate=False) if name in names
             }
-            self._sharded = {name for name, part in parts.items() if holds_shards(part)}
+            self._weights = {name: _weight_names(unwrap(parts[name])) for name in self._equal}
             self._lead = [] if self._alone else [name for name, part in parts.items() if _copies_buffers(part)]
-        shared, own = {}, {}
+        shared, own, places = {}, {}, {}
         for name, part in parts.items():
+            state, places[name] = self._state(name, part)
             if isinstance(part, torch.nn.Module):
-                state = module_state(unwrap(part))
-                if name in self._sharded:
-                    state = {key: node_of(value) for key, value in state.items()}
                 equal = self._equal.get(name, frozenset())
                 shared[name] = {key: value for key, value in state.items() if key in equal}
                 own[name] = {key: value for key, value in state.items() if key not in equal}
-            elif is_zero(part):
-                own[name] = zero_state(part)
-            elif isinstance(part, torch.optim.Optimizer):
-                state = optimizer_nodes(part.state_dict()) if name in self._sharded else part.state_dict()
+            elif isinstance(part, torch.optim.Optimizer) and not is_zero(part):
                 equal_params = self._alone or {id(p) for p in parameters(part)} <= self._replicated
                 (shared if equal_params else own)[name] = state
             else:
-                own[name] = state_of(part)
+                own[name] = state
         orders = {name: order.known for name, order in self._orders.items() if order.known is not None}
         random, window = self._random_state(), self._windows.state(parts)
-        return shared, OwnState(own, random, window=window, buckets=orders, lead=self._lead, requires_grad=self._trainable.state())
+        mine = OwnState(own, random, window=window, buckets=orders, lead=self._lead, requires_grad=self._trainable.state())
+        mine.on_device = {} if self.device.type == "cpu" else places
+        return shared, mine
+
+    def _state(self, name: str, part: Any) -> tuple[Any, Places]:
+        """Return the state of a part, and where its tensors are. Weights and their optimizer state need no note: they follow the model."""
+        if isinstance(part, torch.nn.Module):
+            state, weights = module_state(unwrap(part)), self._weights.get(name, frozenset())
+            if needs_nodes(state.values()):
+                state = {key: node_of(value) if key in weights or isinstance(value, DTensor) else value for key, value in state.items()}
+            others, places = noted({key: value for key, value in state.items() if key not in weights}, self.device)
+        elif isinstance(part, torch.optim.Optimizer):
+            state = zero_state(part) if is_zero(part) else optimizer_nodes(part.state_dict())
+            others, places = noted({key: value for key, value in state.items() if key != "state"}, self.device)
+        else:
+            return noted(state_of(part), self.device)
+        return state | others, places
 
     def structure(self, parts: dict[str, Any]) -> Form:
         """Return what each part must contain before its saved state fits."""
@@ -165,14 +180,13 @@ class Torch:
         loaded = {}
         for name, part in parts.items():
             try:
+                places = own.on_device.get(name, {})
                 if isinstance(part, torch.nn.Module):
-                    inner = unwrap(part)
-                    state = shared.get(name, {}) | own.parts.get(name, {})
-                    inner.load_state_dict(fit_module(state, _loadable_state(inner)))
-                    _move_metrics(inner)
+                    _load_module(unwrap(part), shared.get(name, {}) | own.parts.get(name, {}), places, self.device)
                     loaded[name] = part
                 else:
-                    loaded[name] = load(part, shared[name] if name in shared else own.parts[name])
+                    state = shared[name] if name in shared else own.parts[name]
+                    loaded[name] = load(part, state, places, self.device, own.replaced.get(name, ()))
             except (StateError, RuntimeError, ValueError, KeyError) as error:
                 raise StateError(
                     f"the saved state does not fit into {name}: {error}. If the script changes its parts during training, "
@@ -266,8 +280,30 @@ def _loadable_state(module: torch.nn.Module) -> dict[str, Any]:
     return whole | state if state.keys() < whole.keys() else state
 
 
+def _weight_names(module: torch.nn.Module) -> frozenset[str]:
+    """Return the keys of the module's state that are parameters or buffers. A wrapper may have renamed them."""
+    weights = {span(tensor) for tensor in (*module.parameters(), *module.buffers()) if not is_lazy(tensor)}
+    tensors = {key: value for key, value in module_state(module).items() if isinstance(value, torch.Tensor)}
+    return frozenset(key for key, tensor in tensors.items() if is_lazy(tensor) or span(tensor) in weights)
+
+
+def _load_module(module: torch.nn.Module, state: dict[str, Any], places: Places, device: torch.device) -> None:
+    live = _loadable_state(module)
+    weights = {key: value for key, value in state.items() if isinstance(live.get(key), torch.Tensor) and _is_node(value)}
+    others = placed({key: value for key, value in state.items() if key not in weights}, places, device)
+    fitted = fit_module(state | others, live)
+    module.load_state_dict(dict(fitted))
+    for key in filter(lambda key: is_subclass(state[key]), weights):
+        write(live[key], fitted[key])  # the subclass's own copy_ may round
+    _move_metrics(module)
+
+
+def _is_node(value: Any) -> bool:
+    return is_sharded(value) or is_subclass(value)
+
+
 def _move_metrics(module: torch.nn.Module) -> None:
-    """Move the state of torchmetrics back to its device. A metric keeps the loaded CPU tensors instead of copying their values."""
+    """Move the state of torchmetrics to its device, if it was saved on a CPU. A metric keeps the tensors that it is given."""
     kind: Any = getattr(sys.modules.get("torchmetrics"), "Metric", ())
     for metric in module.modules():
         if isinstance(metric, kind) and metric.device.type != "cpu":
@@ -308,30 +344,22 @@ def _copies_buffers(part: Any) -> bool:
     return isinstance(ddp, DistributedDataParallel) and ddp.broadcast_buffers and not ddp.parameters_to_ignore
 
 
-def load(part: Any, state: Any) -> Any:
-    """Restore ``part`` like plain.load_into, but keep every bit of optimizers and convert shards to the current layout."""
-    if is_zero(part):
-        _keep_types(part.optim, load_zero(part, state))
-        return part
+def load(part: Any, state: Any, places: Places | None = None, device: torch.device = CPU, replaced: Collection[str] = ()) -> Any:
+    """Restore ``part`` like plain.load_into, with its tensors at their ``places``. ``replaced``: see ``Originals``."""
     if isinstance(part, torch.optim.Optimizer):
-        state = fit_optimizer(part, state)
-        part.load_state_dict(state)
-        _keep_types(part, state)
+        others = placed({key: value for key, value in state.items() if key != "state"}, places or {}, device)
+        load_optimizer(part, state | others, frozenset(replaced))
         return part
-    loaded = load_into(part, state)
+    if is_tree(part):
+        return placed(state, places or {}, device, part, frozenset(replaced))
+    try:
+        uploaded = placed(state, places or {}, device)
+    except torch.OutOfMemoryError:  # then the object has its large tensors already, and copies into them
+        uploaded = placed(state, {}, CPU)
+    loaded = load_into(part, uploaded)
     if isinstance(part, DataLoader):
         begin_restored_epoch(part, state)
     return loaded
-
-
-def _keep_types(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
-    """Restore the data types of optimizer state. torch casts it to the type of the parameter, which may lose bits."""
-    places = [place for group in saved["param_groups"] for place in group["params"]]
-    for place, param in zip(places, parameters(optimizer), strict=True):
-        for key, value in saved["state"].get(place, {}).items():
-            now = optimizer.state[param].get(key)
-            if isinstance(value, torch.Tensor) and isinstance(now, torch.Tensor) and now.dtype != value.dtype:
-                optimizer.state[param][key] = value.to(now.device)
 
 
 def after_fork() -> None:

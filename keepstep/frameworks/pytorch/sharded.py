@@ -8,16 +8,20 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
-from typing import Any
+from itertools import chain
+from typing import Any, cast
 
 import torch
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
-from keepstep.snapshot.shards import SCATTERED, SHARDED, Box, boxes, is_sharded, plan_copies, sharded, whole
-from keepstep.snapshot.tree import StateError
+from keepstep.frameworks.pytorch.subclasses import PLAIN, assembled, taken_apart
+from keepstep.snapshot.shards import SCATTERED, SHARDED, Box, boxes, is_sharded, is_subclass, plan_copies, sharded, whole
+from keepstep.snapshot.tree import SCALARS, StateError
+
+BLOCKS = "quantized blocks"  # as a placement: a tensor inside a subclass that is no box of the whole, such as its scales
 
 
 def refuse_unsharded(name: str, part: Any) -> None:
@@ -33,28 +37,37 @@ def parameters(optimizer: Any) -> list[torch.Tensor]:
     return [param for group in optimizer.param_groups for param in group["params"]]
 
 
-def holds_shards(part: Any) -> bool:
-    if isinstance(part, torch.nn.Module):
-        return any(isinstance(value, DTensor) for value in part.parameters())
-    return isinstance(part, torch.optim.Optimizer) and any(isinstance(value, DTensor) for value in parameters(part))
+def needs_nodes(values: Iterable[Any]) -> bool:
+    """Whether any of the values is a DTensor or another tensor subclass."""
+    return any(issubclass(kind, torch.Tensor) for kind in set(map(type, values)) - PLAIN - SCALARS)
 
 
 def node_of(value: Any) -> Any:
-    """Convert a DTensor to a node. Return anything else unchanged."""
-    if not isinstance(value, DTensor):
+    """Convert a DTensor or another tensor subclass to a node. Return anything else unchanged."""
+    if type(value) in PLAIN or not isinstance(value, torch.Tensor):
         return value
+    if not isinstance(value, DTensor):
+        return taken_apart(value, value, lambda inner: inner)
     mesh, placements = value.device_mesh, tuple(value.placements)
     if any(placement.is_partial() for placement in placements):
         raise StateError(f"a DTensor with placements {placements} holds partial sums, which cannot be saved. Call redistribute on it first")
-    with torch.no_grad():
-        local = value.to_local()
+    local, names = value._local_tensor, [str(placement) for placement in placements]
     offset = _box(tuple(value.shape), mesh, placements).offset if _is_box(placements) else None
-    return sharded(value.shape, [str(placement) for placement in placements], offset, local)
+
+    def shard(inner: torch.Tensor) -> Any:
+        is_box = inner.shape == local.shape
+        return sharded(value.shape, names if is_box else [*names, BLOCKS], offset if is_box else None, inner)
+
+    return taken_apart(local, value, shard)
 
 
 def optimizer_nodes(state: dict[str, Any]) -> dict[str, Any]:
-    entries = {place: {key: node_of(value) for key, value in entry.items()} for place, entry in state["state"].items()}
-    return state | {"state": entries}
+    """Convert the tensors in an optimizer's ``state_dict`` with ``node_of``."""
+    entries = {place: entry for place, entry in state.get("state", {}).items() if isinstance(entry, dict)}
+    if not needs_nodes(chain.from_iterable(map(dict.values, entries.values()))):
+        return state
+    nodes = {place: {key: node_of(value) for key, value in entry.items()} for place, entry in entries.items()}
+    return state | {"state": state["state"] | nodes}
 
 
 def fit_module(state: Mapping[str, Any], live: Mapping[str, Any]) -> dict[str, Any]:
@@ -62,38 +75,54 @@ def fit_module(state: Mapping[str, Any], live: Mapping[str, Any]) -> dict[str, A
     return {key: fit(key, value, live[key]) if key in live else value for key, value in state.items()}
 
 
-def fit_optimizer(optimizer: Any, state: dict[str, Any]) -> dict[str, Any]:
-    places = [place for group in state["param_groups"] for place in group["params"]]
-    params = dict(zip(places, parameters(optimizer), strict=False))
-    entries = {
-        place: {key: fit(f"{place}/{key}", value, params[place]) for key, value in entry.items()} if place in params else entry
-        for place, entry in state["state"].items()
-    }
-    return state | {"state": entries}
+def fit(path: str, value: Any, live: Any, device: torch.device | None = None) -> Any:
+    """Convert ``value``, a node or tensor, to the layout of the tensor or DTensor ``live``.
 
-
-def fit(path: str, value: Any, live: Any) -> Any:
-    """Convert ``value``, a node or tensor, to the layout of the tensor or DTensor ``live``."""
-    if not is_sharded(value):
+    Shards and subclasses go to ``device``, or else to that of ``live``."""
+    if not is_sharded(value) and not is_subclass(value):
         if not isinstance(live, DTensor) or not isinstance(value, torch.Tensor) or value.shape != live.shape or not value.dim():
             return value
         value = sharded(value.shape, [], (0,) * value.dim(), value)
     try:
-        return _converted(value, live)
+        return _converted(value, live, device or live.device)
     except StateError as error:
         raise StateError(f"{path}: {error}") from error
 
 
-def _converted(node: dict[str, Any], live: Any) -> Any:
-    shape = torch.Size(node[SHARDED])
+def laid_out_like(param: torch.Tensor, value: Any) -> Any:
+    """Give a gradient or a moment the strides of its parameter, such as channels_last. Fused optimizers rely on them."""
+    if type(value) is not torch.Tensor or type(param) not in PLAIN or value.shape != param.shape or param.is_contiguous():
+        return value
+    return torch.empty_like(param, dtype=value.dtype, device=value.device).copy_(value)
+
+
+def _converted(node: dict[str, Any], live: Any, device: torch.device) -> Any:
+    shape = torch.Size(node["shape"] if is_subclass(node) else node[SHARDED])
     if not isinstance(live, DTensor):
-        return _assembled(node, whole(shape))
+        return _local(node, whole(shape), (), device) if is_subclass(node) else _assembled(node, whole(shape))
     # State with another shape than its parameter, such as factors, keeps its placements.
-    placements = tuple(live.placements) if shape == live.shape else _placements(node["placements"], live.device_mesh.ndim)
-    boxed = _is_box(placements)
-    local = _assembled(node, _box(tuple(shape), live.device_mesh, placements)) if boxed else _only_piece(node, placements)
+    placements = tuple(live.placements) if shape == live.shape else _placements(node.get("placements", ()), live.device_mesh.ndim)
+    local = _local(node, _box(tuple(shape), live.device_mesh, placements) if _is_box(placements) else None, placements, device)
     stride = live.stride() if shape == live.shape else torch.empty(shape, device="meta").stride()
-    return DTensor.from_local(local.to(live.device), live.device_mesh, placements, run_check=False, shape=shape, stride=tuple(stride))
+    return DTensor.from_local(local, live.device_mesh, placements, run_check=False, shape=shape, stride=tuple(stride))
+
+
+def _local(node: Any, wanted: Box | None, placements: Sequence[Any], device: torch.device, shape: Sequence[int] = ()) -> torch.Tensor:
+    """Return this rank's part of a node. ``wanted`` is None if that is no box. ``shape`` is that of the subclass around the node."""
+    if is_subclass(node):
+        inner = {name: _local(each, wanted, placements, device, node["shape"]) for name, each in node["inner"].items()}
+        is_whole = bool(shape) and shape != node["shape"]  # such as the scales of an outer subclass
+        local_shape = wanted.shape if wanted else max(inner.values(), key=torch.numel).shape
+        return assembled(node, inner, node["shape"] if is_whole else local_shape)
+    if not is_sharded(node):
+        if not placements:
+            return cast(torch.Tensor, node.to(device))
+        if list(node.shape) != shape:
+            raise StateError("it is a tensor subclass that was saved without shards, and cannot be split. Use the old layout")
+        node = sharded(shape, [], (0,) * len(shape), node)
+    if BLOCKS in node["placements"]:
+        return _only_piece(node, [*placements, BLOCKS]).to(device)
+    return (_assembled(node, wanted) if wanted else _only_piece(node, placements)).to(device)
 
 
 def _assembled(node: dict[str, Any], wanted: Box) -> torch.Tensor:
@@ -137,11 +166,12 @@ def zero_state(zero: Any) -> dict[str, Any]:
     """Return this rank's part: the state of its own parameters by their index among all, and the settings of the groups."""
     place = zero._param_to_index
     groups = [{key: value for key, value in group.items() if key != "params"} for group in zero.param_groups]
-    return {"state": {SCATTERED: {place[param]: dict(entry) for param, entry in zero.optim.state.items()}}, "param_groups": groups}
+    entries = {place[param]: {key: node_of(value) for key, value in entry.items()} for param, entry in zero.optim.state.items()}
+    return {"state": {SCATTERED: entries}, "param_groups": groups}
 
 
-def load_zero(zero: Any, state: dict[str, Any]) -> dict[str, Any]:
-    """Restore the state of the parameters that this rank has now. Return the state passed to its local optimizer."""
+def local_state_of_zero(zero: Any, state: dict[str, Any]) -> dict[str, Any]:
+    """Restore the settings of the groups. Return the state for its local optimizer, with the parameters that this rank has now."""
     if len(state["param_groups"]) != len(zero.param_groups):
         raise StateError(f"it has {len(zero.param_groups)} parameter groups, but the saved state has {len(state['param_groups'])}")
     for group, saved in zip(zero.param_groups, state["param_groups"], strict=True):
@@ -150,5 +180,4 @@ def load_zero(zero: Any, state: dict[str, Any]) -> dict[str, Any]:
     place, held = zero._param_to_index, state["state"][SCATTERED]
     known = [(i, place[param]) for i, param in enumerate(parameters(zero.optim))]
     local: dict[str, Any] = zero.optim.state_dict() | {"state": {i: held[number] for i, number in known if number in held}}
-    zero.optim.load_state_dict(local)
     return local

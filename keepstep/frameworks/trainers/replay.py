@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.frameworks.patching import patched
 from keepstep.frameworks.plain import is_generator, load_into, random_state, set_random_state, state_of
+from keepstep.frameworks.pytorch.device import CPU, device_random_state, set_device_random_state
 from keepstep.reasons import EventReason
 
 if TYPE_CHECKING:
@@ -117,11 +118,16 @@ class DataPosition:
             self._run._session.warn(EventReason.STATE_NOT_SAVED, "data", DIFFERS.format(number=self.taken, epoch=epoch))
 
     def _mark(self) -> dict[str, Any]:
-        return random_state() | {"torch": torch.get_rng_state(), "own": self._generator_states()}
+        return (
+            random_state()
+            | {"torch": torch.get_rng_state(), "own": self._generator_states()}
+            | device_random_state(self._run.device or CPU)
+        )
 
     def _rewind(self, mark: dict[str, Any]) -> None:
         set_random_state(mark)
         torch.set_rng_state(mark["torch"])
+        set_device_random_state(self._run.device or CPU, mark)
         self._set_generators(mark["own"])
 
     def _generator_states(self) -> dict[str, Any]:

@@ -1,0 +1,83 @@
+"""State on a device comes back on that device, in the tensors that exist, bit for bit."""
+
+from __future__ import annotations
+
+import json
+import runpy
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import keepstep
+from keepstep.protocol.notes import notes
+from keepstep.rank.fingerprints import Entry, Kind, from_log
+from tests.accelerators.devices import PROGRAMS
+from tests.keepstep.frameworks.torch_runs import torch_run
+from tests.keepstep.local_runs import staged, store_checkpoint
+from tests.keepstep.warm import Warm
+
+
+def after(step: int) -> dict[str, Any]:
+    return {"step": step, "source": "memory"}
+
+
+def on_cpu(program: str, shm: Path, step: int | None, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """Run a program in this process, which has no accelerator, and return its variables."""
+    monkeypatch.setattr(keepstep, "start", lambda: torch_run(shm, step))
+    return runpy.run_path(f"{PROGRAMS}/{program}")
+
+
+def test_every_case_resumes_bit_for_bit(simulated: Warm, shm: Path) -> None:
+    program = f"{PROGRAMS}/resume_cases.py"
+    undisturbed = simulated.run(shm, 2, program, [0, 0])
+    simulated.run(shm, 2, f"{program} kill", [-signal.SIGKILL] * 2)
+    resumed = simulated.run(shm, 2, program, [0, 0], after(3))
+    assert [rank["moved="] for rank in resumed] == ["[]", "[]"]
+    assert resumed == undisturbed
+
+
+def test_a_new_rank_gets_its_own_device_and_random_numbers(simulated: Warm, shm: Path, tmp_path: Path) -> None:
+    program = f"{PROGRAMS}/device_draws.py"
+    simulated.run(shm, 1, program, [0])
+    folder, restore = staged(shm, store_checkpoint(shm, tmp_path, 1, 1), 1, 2)
+    (alone,) = simulated.run(shm, 1, program, [0], after(1))
+    old, new = simulated.run(folder, 2, program, [0, 0], restore)
+    assert alone["drawn="] == old["drawn="] != new["drawn="]
+    assert (new["given="], new["new="]) == ("sim:1 4", "sim:1")
+
+
+def test_state_moves_from_a_device_to_a_cpu_and_back(simulated: Warm, shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    simulated.run(shm, 1, f"{PROGRAMS}/device_draws.py", [0])
+    assert keepstep.load(store_checkpoint(shm, tmp_path, 1, 1)).read("state")["new"].tolist() == [1, 1]
+    assert on_cpu("device_draws.py", shm, 1, monkeypatch)["state"]["given"].tolist() == [1] * 4
+    assert simulated.run(shm, 1, f"{PROGRAMS}/device_draws.py", [0], after(2))[0]["given="] == "sim:0 6"
+
+
+def test_attributes_come_back_on_the_device_or_on_a_cpu(simulated: Warm, shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0])
+    (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0], after(1))
+    assert rank == {"in_place=": "True", "found=": "sim:0 [2.0, 2.0] [('sim:0', 1.0), ('sim:0', 2.0)]", "metrics=": "[]"}
+    callback = on_cpu("device_attributes.py", shm, 2, monkeypatch)["callback"]
+    assert (callback.device.type, [one.tolist()[0] for one in callback.history]) == ("cpu", [1, 2, 4])
+
+
+@pytest.mark.slow
+def test_metrics_come_back_in_place(simulated: Warm, shm: Path) -> None:
+    simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py metric", [0])
+    (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py metric", [0], after(1))
+    assert (rank["in_place="], rank["metrics="]) == ("True", "[4.0, [1.0, 1.0, 1.0, 1.0]]")
+
+
+def test_warnings_and_studies_see_the_device(simulated: Warm, shm: Path) -> None:
+    trial = {"last_step": 3, "seed": 0, "fp32": False, "fingerprints": True}
+    (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_watched.py", [0], KEEPSTEP_TRIAL=json.dumps(trial))
+    assert (rank["drew="], rank["dtype="]) == ("True", "torch.bfloat16")
+    assert "Could not check" not in simulated.text(0)
+    assert sorted(text.split()[0] for _, _, text in notes(shm, ()).values()) == ["draw", "forgotten"]
+    states = from_log(simulated.text(0))
+    for entry in (Entry("saved/mean", Kind.ARRAY), Entry("random/sim", Kind.DISCRETE), Entry("metrics/loss", Kind.METRIC)):
+        assert states[2][entry] != states[3][entry]
+    trial |= {"fp32": True, "fingerprints": False, "last_step": 1}
+    assert simulated.run(shm, 1, f"{PROGRAMS}/device_watched.py", [0], KEEPSTEP_TRIAL=json.dumps(trial))[0]["dtype="] == "torch.float32"

@@ -1,0 +1,83 @@
+"""A restore fills the arrays that the script has built, unless training has replaced them and something else still uses them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from keepstep.snapshot.reader import read_snapshot
+from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from tests.keepstep.frameworks.torch_runs import torch_run
+
+# name: (setup, which must define ``state``; a step; the result)
+CASES = {
+    "one tensor under two names": ("z = zeros(2); state = {'a': z, 'b': z}", "z += 1", "z, state"),
+    "one of the two is replaced": ("z = zeros(2); state = {'a': [z], 'b': [z]}", "z += 1; state['b'][0] = z * 2", "z, state"),
+    "both are replaced": (
+        "state = [[zeros(2)]]; state += [state[0][:]]",
+        "state[0][0] = state[0][0] + 1; state[1][0] = zeros(2)",
+        "state",
+    ),
+    "a view of a constant": ("c = zeros(2); state = [c.detach()]", "state[0] = state[0] + c + 1", "c, state"),
+    "NumPy's memory": ("c = np.zeros(2); state = [torch.from_numpy(c)]", "state[0] = state[0] + 1", "c, state"),
+    "a NumPy constant": ("c = np.zeros(2); state = [c]", "state[0] = state[0] + 1", "c, state"),
+    "a variable that follows its leaf": ("x = zeros(2); state = [x]", "state[0] = x = x + 1", "x"),
+    "a tuple": ("z = zeros(2); state = (z, 1)", "z += 1", "z"),
+    "expanded": ("z = zeros(1); state = [z.expand(3)]", "z += 1", "z"),
+    "expanded and replaced": ("state = [zeros(1).expand(3)]", "state[0] = state[0] + torch.arange(3)", "state"),
+    "requires grad": ("w = zeros(2, requires_grad=True); state = [w]", "w.data += 1", "w"),
+    "requires grad and is replaced": (
+        "state = [zeros(2, requires_grad=True)]",
+        "state[0].sum().backward(); state[0] = (state[0] - state[0].grad).detach().requires_grad_()",
+        "state",
+    ),
+    "inference": ("with torch.inference_mode(): z = zeros(2); state = [z]", "with torch.inference_mode(): z += 1", "z"),
+    "channels last": (
+        "w = torch.arange(16.).view(2, 2, 2, 2).to(memory_format=torch.channels_last).requires_grad_()\n"
+        "state, parts = [w], {'adam': torch.optim.Adam([w], 0.1, fused=True)}",
+        "w.square().sum().backward()\nif run.steps % 2 == 0: parts['adam'].step(); w.grad = None",
+        "w.tolist()",
+    ),
+}
+
+
+def outcome(shm: Path, case: str, last: int, restored: int | None = None) -> str:
+    setup, step, result = CASES[case]
+    scope: dict[str, Any] = {"np": np, "torch": torch, "zeros": torch.zeros, "run": (run := torch_run(shm, restored)), "parts": {}}
+    exec(setup, scope)
+    run.restore(state=scope["state"], **scope["parts"])
+    while run.steps < last:
+        exec(step, scope)
+        run.step()
+    return repr(eval(result, scope))
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_two_restarts_change_nothing(shm: Path, case: str) -> None:
+    undisturbed = outcome(shm, case, 5)
+    outcome(shm, case, 2)
+    outcome(shm, case, 3, restored=2)
+    assert outcome(shm, case, 5, restored=3) == undisturbed
+
+
+def test_a_tree_that_contains_itself_is_refused(shm: Path) -> None:
+    run, tree = torch_run(shm), []
+    tree += [tree, tree]
+    run.restore(tree=tree)
+    with pytest.raises(StateError, match="contains itself"):
+        run.step()
+
+
+@pytest.mark.parametrize("case", ["a variable that follows its leaf", "both are replaced"])
+def test_a_snapshot_need_not_list_what_was_replaced(shm: Path, case: str) -> None:
+    undisturbed = outcome(shm, case, 3)
+    outcome(shm, case, 2)
+    saved = read_snapshot(shm, 0, [0], 2)
+    del saved.own["replaced"]
+    SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0).write(2, saved.shared, saved.own, pin=False)
+    assert outcome(shm, case, 3, restored=2) == undisturbed
