@@ -163,6 +163,7 @@ $(CUDA_VENV)/.all: | $(VENV)/.all
 	$(PYTHON) -m pip --python $(CUDA_VENV)/bin/python install -q --no-compile $(CUDA_TORCH)
 	echo "import site; site.addsitedir('$$($(BIN)/python -c '$(PACKAGES)')')" > "$$($(CUDA_VENV)/bin/python -c '$(PACKAGES)')/rest.pth"
 	$(PYTHON) -m pip --python $(CUDA_VENV)/bin/python install -q --no-compile --no-deps --no-build-isolation $(DEEPSPEED)
+	ln -sf $(abspath $(BIN))/py-spy $(CUDA_VENV)/bin/
 	@touch $@
 PACKAGES = import site; print(site.getsitepackages()[0])
 

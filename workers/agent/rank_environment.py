@@ -43,15 +43,22 @@ def node_environment(base: Mapping[str, str], runtime: Runtime = NODE_RUNTIME) -
 
 
 def launcher_environment(
-    base: Mapping[str, str], spec: GroupSpec, mark: str, interface: str | None, tmp: str, runtime: Runtime = NODE_RUNTIME
+    base: Mapping[str, str],
+    spec: GroupSpec,
+    mark: str,
+    interface: str | None,
+    tmp: str,
+    runtime: Runtime = NODE_RUNTIME,
+    nccl_file: bool = False,
 ) -> dict[str, str]:
     """Return the environment of the launcher, which all processes of the node inherit. ``mark``: see ``processes.node_mark``.
-    ``interface``: the network interface with the node's address."""
+    ``interface``: the network interface with the node's address. ``nccl_file``: a configuration file names NCCL's interface."""
     env = node_environment(base, runtime)
     env["OMP_NUM_THREADS"] = str(max(1, int(spec.resources.cpus_per_node) // spec.resources.processes_per_node))
     env["TMPDIR"] = tmp  # we remove what killed processes leave there
     if interface is not None:  # by default, gloo uses the address of the host name, which other hosts may not reach
         env.setdefault("GLOO_SOCKET_IFNAME", interface)
+    if interface is not None and not nccl_file:
         env.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")  # "=": this interface only, not all with that prefix
     env.update(_visible_gpus(env) if spec.resources.gpus_per_node else NO_GPUS)  # Ray hides no GPU from an actor that has none
     env.update(spec.env)

@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from keepstep.accelerators.nccl_config import configures_interface
 from keepstep.client.exposed_secrets import exposed
 from keepstep.launcher.drills import inject, remove_cgroup
 from keepstep.launcher.process_tree import end_orphans, send_signal
@@ -110,7 +111,8 @@ class Ranks:
     def start_launcher(self, cwd: Path) -> None:
         """Start the launcher. ``ready`` becomes true once it has imported the framework. Raises OSError."""
         config = messages.LauncherConfig(self.spec.framework, list(self.spec.command), str(cwd), str(self.shm), list(self._secrets.values))
-        env = launcher_environment(os.environ, self.spec, self.mark, self._interface, str(self.tmp), self.runtime)
+        nccl_file = configures_interface({**os.environ, **self.spec.env}, cwd, in_container=bool(self.runtime.prefix))
+        env = launcher_environment(os.environ, self.spec, self.mark, self._interface, str(self.tmp), self.runtime, nccl_file)
         self._link.start(self.runtime, config, env, None if self._early_exits else self.warm)
         self.cwd, self.launcher_variables = cwd, env
         self._never_forked = True

@@ -39,6 +39,20 @@ class ProcessStack:
 
 
 @dataclass(frozen=True)
+class Collective:
+    """An operation that a rank has entered and that has not ended. ``number`` counts within ``group``."""
+
+    name: Identifier
+    group: Identifier
+    number: int
+    started: bool = False  # the GPU has reached it; False also if that is unknown
+    overdue: bool = False  # it has run for longer than its size explains
+
+    def __str__(self) -> str:
+        return f"{self.name} {self.number} of {self.group}"
+
+
+@dataclass(frozen=True)
 class RankStacks:
     """The stacks of a rank and its child processes. ``text``: the stacks of all threads, or why there are none."""
 
@@ -46,7 +60,8 @@ class RankStacks:
     own: ProcessStack
     children: tuple[ProcessStack, ...]
     text: str
-    pending: Identifier | None = None  # the collective in which its GPU waits, from PyTorch's flight recorder
+    pending: Collective | None = None  # the oldest one, from PyTorch's flight recorder
+    entered: dict[Identifier, int] = field(default_factory=dict)  # by process group: the number of the rank's last collective
 
 
 @dataclass(frozen=True)

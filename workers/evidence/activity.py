@@ -89,8 +89,12 @@ def waits_for(pid: int, tid: int, before: Counters | None, after: Counters | Non
     if before.threads[tid] != after.threads.get(tid):
         return WaitsFor.SOMETHING
     kind = _kernel_wait(pid, tid)
-    machine_busy = after.machine_traffic_kb - before.machine_traffic_kb > MACHINE_KB_PER_S * (after.at - before.at)
-    return WaitsFor.SOMETHING if kind is WaitsFor.FILE and machine_busy else kind
+    return WaitsFor.SOMETHING if kind is WaitsFor.FILE and machine_was_busy(before, after) else kind
+
+
+def machine_was_busy(before: Counters | None, after: Counters | None) -> bool:
+    """Return whether disks or network may have moved data between two readings."""
+    return not (before and after) or after.machine_traffic_kb - before.machine_traffic_kb > MACHINE_KB_PER_S * (after.at - before.at)
 
 
 def waits_for_work(pid: int, tid: int) -> bool:

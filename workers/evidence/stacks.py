@@ -22,11 +22,20 @@ from pathlib import Path
 from textwrap import indent
 from typing import Any
 
-from keepstep.frameworks.pytorch.collectives import ANSWER_S, find_waiting_ranks
+from keepstep.frameworks.pytorch.collectives import ANSWER_S, ask_ranks
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.launcher.process_tree import descendants, os_state
-from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
-from workers.evidence.activity import Counters, read_counters, waits_for, waits_for_native_thread, waits_for_work, was_busy
+from workers.contract.agent_messages import Collective, ProcessStack, RankStacks, WaitsFor
+from workers.evidence.activity import (
+    Counters,
+    machine_was_busy,
+    read_counters,
+    waits_for,
+    waits_for_native_thread,
+    waits_for_work,
+    was_busy,
+)
+from workers.policy.collective_waits import is_overdue
 
 STACKS_S = 1.5  # time limit for py-spy
 WATCH_S = 2.0  # observation time; a working thread is scheduled several times in it, even on a busy machine
@@ -79,7 +88,8 @@ class Evidence:
 
 def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStacks, ...]:
     """Return the stacks of all ranks. ``pids``: rank -> process. ``shm``: where ranks answer which collective they wait in."""
-    pending = find_waiting_ranks(shm, pids) if shm is not None else {}
+    if shm is not None:
+        ask_ranks(shm, pids)
     begun = time.monotonic()
     trees = {rank: [pid, *descendants(pid)] for rank, pid in pids.items()}
     all_pids = [pid for tree in trees.values() for pid in tree]
@@ -90,9 +100,8 @@ def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStac
     time.sleep(max(0.0, begun + WATCH_S - time.monotonic()))
     after = {pid: read_counters(pid, time.monotonic()) for pid in all_pids}
     observed = {pid: _Observed(*dumps.get(pid, NOT_TAKEN), before[pid], after[pid]) for pid in all_pids}
-    still_pending = find_waiting_ranks(shm, pending) if shm is not None else {}
-    pending = {rank: what for rank, what in pending.items() if still_pending.get(rank) == what}
-    return tuple(_of_rank(rank, {pid: observed[pid] for pid in tree}, pending.get(rank)) for rank, tree in trees.items())
+    answers = ask_ranks(shm, pids) if shm is not None else {}
+    return tuple(_of_rank(rank, {pid: observed[pid] for pid in tree}, answers.get(rank, {})) for rank, tree in trees.items())
 
 
 def describe_ranks(pids: dict[int, int]) -> dict[int, str]:
@@ -149,10 +158,17 @@ def _dump(pid: int, until: float) -> tuple[Threads, str]:
         return [], f"{type(error).__name__}: {error}"
 
 
-def _of_rank(rank: int, observed: dict[int, _Observed], pending: str | None) -> RankStacks:
+def _of_rank(rank: int, observed: dict[int, _Observed], answer: dict[str, Any]) -> RankStacks:
     own, *children = (_process(pid, process) for pid, process in observed.items())
     text = "\n".join(_text(pid, process.threads, process.problem) for pid, process in observed.items())
-    return RankStacks(rank, own, tuple(children), text, pending)
+    return RankStacks(rank, own, tuple(children), text, _pending(answer, observed[own.pid]), answer.get("entered", {}))
+
+
+def _pending(answer: dict[str, Any], own: _Observed) -> Collective | None:
+    if not (found := answer.get("pending")):
+        return None
+    overdue = found["started"] and is_overdue(answer["still_s"], found["elements"], machine_was_busy(own.before, own.after))
+    return Collective(found["name"], found["group"], found["number"], found["started"], overdue)
 
 
 def _process(pid: int, observed: _Observed) -> ProcessStack:

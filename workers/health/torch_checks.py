@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from keepstep.accelerators.nccl_config import configures_interface
 from keepstep.snapshot.neighbor import family_of
 from workers.agent.network_interface import interface_of
 from workers.contract.health import CheckStatus
@@ -98,8 +99,9 @@ def all_reduce(meeting: tuple[str, int], rank: int, size: int, address: str, dev
 
 def _join(meeting: tuple[str, int], rank: int, size: int, address: str, device: str, timeout: timedelta) -> None:
     if interface := interface_of(address):
-        for variable in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
-            os.environ.setdefault(variable, interface)
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
+        if not configures_interface(os.environ):
+            os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
     if device != "cpu":
         torch.cuda.set_device(device)
     host, port = meeting

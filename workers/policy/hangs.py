@@ -18,6 +18,7 @@ from keepstep.protocol.report import RankPhase
 from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import FailureClass, RankReport
+from workers.policy.collective_waits import blame_by_collectives, none_can_finish
 from workers.policy.verdict import Verdict
 
 STOPPED = "T"  # in /proc
@@ -79,10 +80,10 @@ def activity(rank: RankReport, stacks: RankStacks | None, on_gpus: bool, files: 
         return Activity.STOPPED
     if stacks is None:
         return Activity.BUSY
-    if stacks.pending is not None:
-        return Activity.IN_COLLECTIVE
     if rank.drill == "hang" and stacks.own.waits_for is WaitsFor.SIGNAL:  # a timer may end any other pause
         return Activity.STUCK
+    if stacks.pending is not None:
+        return Activity.IN_COLLECTIVE
     own, children = stacks.own, [c for c in stacks.children if c.os_state not in (None, "Z")]
     loaders = [c for c in children if not _has(c.frames[:INNERMOST], LOADER_IDLE)] if _has(_inner(own), LOADER) else None
     if loaders and any(c.os_state == STOPPED for c in loaders):
@@ -123,9 +124,7 @@ def is_certain(spec: GroupSpec, ranks: Sequence[RankReport], stacks: Mapping[int
     if len(ranks) < spec.world_size or any(r.ended_at or r.phase is RankPhase.DONE or (steps and (r.step or 0) >= steps) for r in ranks):
         return False
     found = [activity(r, stacks.get(r.rank), spec.resources.gpus_per_node > 0, files=not again) for r in ranks]
-    pending = {s.pending for s in stacks.values()}
-    slow = len(pending) == 1 and None not in pending  # all GPUs run the same collective, which may just take long
-    return Activity.STOPPED in found or (Activity.BUSY not in found and not slow)
+    return Activity.STOPPED in found or (Activity.BUSY not in found and (Activity.STUCK in found or none_can_finish(stacks.values())))
 
 
 def judge_hang(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks], silence: Silence, certain: bool = False) -> Verdict:
@@ -200,6 +199,11 @@ def in_collective(stack: ProcessStack) -> bool:
     return stack.in_compiled_call or _has(_inner(stack)[:INNERMOST], COLLECTIVES)
 
 
+def _waits(stacks: RankStacks) -> bool:
+    """Return whether a rank seems to wait for others. On a GPU, its stack may be anywhere."""
+    return stacks.pending is not None or in_collective(stacks.own)
+
+
 def _inner(stack: ProcessStack) -> Sequence[str]:
     """Return the frames that the user's innermost line has called."""
     return stack.frames[: stack.frames.index(stack.place)] if stack.place in stack.frames else stack.frames
@@ -219,21 +223,24 @@ def _blame(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]) -> Bla
         return stopped[0], "its process is stopped (SIGSTOP)", FailureClass.INFRASTRUCTURE, None
     living = [r for r in ranks if r.ended_at is None]
     left = [r for r in ranks if r.exit_code == 0]
-    if left and all(r.rank in stacks and in_collective(stacks[r.rank].own) for r in living):
+    if left and all(r.rank in stacks and _waits(stacks[r.rank]) for r in living):
         return left[0], "it exited with code 0, and the others wait for it in a collective", unknown, None
-    if len(living) == 1:
+    if len(living) == 1 and not any(s.pending for s in stacks.values()):
         return _outside(living, stacks, alone=True)
     restoring = [r for r in living if r.phase is RankPhase.RESTORE]
     if restoring and len(restoring) < len(living):
         return restoring[0], "it has not restored its state yet, but others have", unknown, _place(stacks, restoring[0])
     by_step = sorted(living, key=lambda r: (r.step or 0, r.rank))
     seen = [r for r in by_step if r.rank in stacks and stacks[r.rank].own.frames]
-    outside = [r for r in seen if not in_collective(stacks[r.rank].own)]
+    outside = [r for r in seen if not _waits(stacks[r.rank])]
     if outside and len(outside) < len(seen):
         return _outside(outside, stacks)
     drilled = [r for r in living if r.drill == "hang"]
     if drilled:
         return drilled[0], "a drill paused its main thread inside the collective", FailureClass.INFRASTRUCTURE, None
+    if found := blame_by_collectives([stacks[r.rank] for r in by_step if r.rank in stacks]):
+        blamed = next((r for r in living if r.rank == found[0]), None)
+        return blamed, found[1], unknown, _place(stacks, blamed) if blamed else None
     if by_step and (by_step[0].step or 0) < (by_step[-1].step or 0):
         return by_step[0], "it is the furthest behind", unknown, _place(stacks, by_step[0])
     places = Counter(place for r in seen if (place := _place(stacks, r)) is not None)

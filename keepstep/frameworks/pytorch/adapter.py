@@ -11,7 +11,6 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Collection, Sequence
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -38,11 +37,12 @@ from keepstep.frameworks.pytorch import gloo_threads
 from keepstep.frameworks.pytorch.accumulation import Windows, ranks_may_drift, reopen
 from keepstep.frameworks.pytorch.buckets import BucketOrder, bucket_orders
 from keepstep.frameworks.pytorch.changing import Form, Trainable, form_of_module, form_of_optimizer
-from keepstep.frameworks.pytorch.collectives import BUFFER, BUFFER_SIZE, answer_questions
 from keepstep.frameworks.pytorch.device import CPU, choose_device, device_random_state, set_device_random_state
 from keepstep.frameworks.pytorch.optimizers import load_optimizer
 from keepstep.frameworks.pytorch.placing import Places, noted, placed
 from keepstep.frameworks.pytorch.device_queue import TorchQueue
+from keepstep.frameworks.pytorch.group import watch_collectives
+from keepstep.frameworks.pytorch.joining import create_group
 from keepstep.frameworks.pytorch.profiling import profiled
 from keepstep.frameworks.pytorch.settings import TorchSettings
 from keepstep.frameworks.pytorch.sharded import (
@@ -55,6 +55,7 @@ from keepstep.frameworks.pytorch.sharded import (
     refuse_unsharded,
     zero_state,
 )
+from keepstep.frameworks.pytorch.timeouts import lift_timeouts
 from keepstep.frameworks.pytorch.timing import Timing
 from keepstep.frameworks.pytorch.wrapping import uncompiled, unwrap
 from keepstep.position.sources import begin_restored_epoch
@@ -64,8 +65,6 @@ from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.shards import is_sharded, is_subclass
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
-
-NEVER = timedelta(days=7)  # NCCL would abort ranks that wait 10 minutes for another's evaluation; the job's own limits apply instead
 
 
 class Torch:
@@ -90,29 +89,18 @@ class Torch:
         self.timing = Timing(self.device) if launched else None
         if self.timing:
             self.timing.watch({})
+        if "KEEPSTEP_SHM" in os.environ:
+            lift_timeouts()
+        if self.device.type != "cpu":  # also if the script's group has only gloo
+            watch_collectives(dist.get_world_size() if dist.is_initialized() else place.world_size)
         if not dist.is_initialized():
-            self.store = self._join(place, launched)
+            self.store, self._joined = create_group(self.device, launched), True
         elif launched and dist.get_world_size() == place.world_size:  # the script or its trainer has joined
             self.store = dist.distributed_c10d._get_default_store()
 
     @classmethod
     def join(cls, environment: RankConfig) -> Torch:
         return cls(environment.place, environment.launched)
-
-    def _join(self, place: RankPosition, launched: bool) -> Store:
-        backend = dist.get_default_backend_for_device(self.device)
-        if launched and "MASTER_ADDR" in os.environ:
-            store, rank, world_size = next(dist.rendezvous("env://"))
-        else:
-            store, rank, world_size = dist.HashStore(), 0, 1
-        shm = os.environ.get("KEEPSTEP_SHM")
-        if backend == "nccl" and shm:
-            os.environ.setdefault(BUFFER, BUFFER_SIZE)
-            answer_questions(Path(shm), place.rank)
-        dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=NEVER if shm else None)
-        self._joined = True
-        found: Store = store
-        return found
 
     def begin(self, parts: dict[str, Any]) -> None:
         for name, part in parts.items():

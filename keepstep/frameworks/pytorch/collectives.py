@@ -1,77 +1,118 @@
-"""Finds the collective operation in which a rank waits, from PyTorch's flight recorder.
+"""Finds the collective operation in which a rank waits, from PyTorch's flight recorders.
 
 On GPUs there is no other sign: a waiting rank looks busy. A thread in the rank answers, since the main thread may be the one that waits.
 The agent writes a query into a pipe and reads the answer from a file, both in shared memory. A rank that does not answer within ANSWER_S is
-skipped, and that proves nothing.
+skipped, and that proves nothing. Agents import this module, so it must not import torch.
 """
 
 from __future__ import annotations
 
 import contextlib
-import importlib
 import json
+import math
 import os
+import sys
 import threading
 import time
 import uuid
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
 from keepstep.protocol.node_files import NodeFiles, write_whole
 
 ANSWER_S = 0.5
-BUFFER = "TORCH_FR_BUFFER_SIZE"  # number of collectives that the recorder keeps; 0 disables it
-BUFFER_SIZE = "2000"
+STILL_S = 1.0  # NCCL's watchdog notices the end of a collective within 0.1 s
+RECORDERS = ("_dump_nccl_trace_json", "_dump_xccl_trace_json", "_dump_fr_trace_json")  # a build has some; the last serves gloo and others
+THREAD = "keepstep-collectives"
+Json = dict[str, Any]
 
 
 def answer_questions(shm: Path, rank: int) -> None:
-    """Start the thread that answers the agent. Call it once per rank. It cannot answer while another thread holds the GIL."""
+    """Start the thread that answers the agent, unless it runs. It cannot answer while another thread holds the GIL."""
+    if any(thread.name == THREAD for thread in threading.enumerate()):
+        return
     question, answer = NodeFiles(shm).collective_question(rank), NodeFiles(shm).collective_answer(rank)
-    question.unlink(missing_ok=True)
-    os.mkfifo(question)
-    threading.Thread(target=_answer_all, args=(question, answer), name="keepstep-collectives", daemon=True).start()
+    with contextlib.suppress(OSError):  # training goes on without it
+        question.unlink(missing_ok=True)
+        os.mkfifo(question)
+        threading.Thread(target=_answer_all, args=(question, answer), name=THREAD, daemon=True).start()
 
 
 def _answer_all(question: Path, answer: Path) -> None:
+    """Read entries only while no collective begins or ends. That queries the device, which would break the capture of a CUDA graph."""
+    before, since = None, 0.0
     with contextlib.suppress(Exception):  # a failure here must not stop training
         while True:
             asked = question.read_text()  # blocks until the agent writes
-            write_whole(answer, json.dumps([asked, _pending()]).encode())
+            counters = [dump["pg_status"] for dump in _dumps(entries=False)]
+            if counters != before:
+                before, since = counters, time.monotonic()
+            still_s = time.monotonic() - since
+            found = _read_entries(any(_behind(one) for groups in counters for one in groups.values())) if still_s >= STILL_S else {}
+            write_whole(answer, json.dumps({"asked": asked, "still_s": still_s, **found}).encode())
 
 
-def _pending() -> str | None:
-    """Return the oldest collective in which this rank waits, or None."""
-    c10d: Any = importlib.import_module("torch._C._distributed_c10d")
-    recorded = json.loads(c10d._dump_fr_trace_json(includeCollectives=True, onlyActive=True))
-    for entry in recorded.get("entries", []):
-        if waits_in(entry):
-            name = entry["profiling_name"].partition(":")[2] or entry["profiling_name"]
-            return f"{name} {entry['collective_seq_id']} of {entry['process_group'][-1]}"
-    return None
+def _dumps(entries: bool) -> list[Json]:
+    c10d = sys.modules["torch"]._C._distributed_c10d
+    return [json.loads(getattr(c10d, name)(includeCollectives=entries, onlyActive=False)) for name in RECORDERS if hasattr(c10d, name)]
 
 
-def waits_in(entry: dict[str, Any]) -> bool:
-    """Whether the rank waits in this collective. gloo starts a collective at once. A GPU may compute for minutes before it reaches one, so
-    only "started" counts there. Sends and receives do not count, because pipelines start them ahead of time."""
-    begun = entry["state"] == "started" or (entry["state"] == "scheduled" and entry["profiling_name"].startswith("gloo:"))
-    return begun and not entry["retired"] and not entry["is_p2p"]
+def _read_entries(unfinished: bool) -> Json:
+    torch = sys.modules["torch"]
+    if unfinished and torch.cuda.is_initialized():  # a thread begins on GPU 0, and its query would take memory there
+        torch.cuda.set_device(max(range(torch.cuda.device_count()), key=torch._C._cuda_hasPrimaryContext))
+    # Autograd's threads work for the main thread. Python knows them only as dummies.
+    others = [one for one in threading.enumerate() if one is not threading.main_thread() and type(one).__name__ != "_DummyThread"]
+    return summarize(_dumps(entries=True), {str(one.ident) for one in others})
 
 
-def find_waiting_ranks(shm: Path, ranks: Collection[int]) -> dict[int, str]:
-    """Return the collective in which each rank waits. Ranks that wait in none, or do not answer, are missing."""
+def _behind(counters: Mapping[str, str]) -> bool:
+    return counters["last_enqueued_collective"] != counters["last_completed_collective"]
+
+
+def summarize(dumps: Collection[Json], background: Collection[str] = ()) -> Json:
+    """Return the number of the last collective that the rank has ``entered`` in each group, and the oldest that is ``pending``.
+
+    Sends and receives do not count, because pipelines start them ahead of time. Nor does the rank wait for its ``background`` threads."""
+    entered: dict[str, int] = {}
+    unfinished: dict[str, dict[int, Json]] = {}
+    for dump in dumps:
+        for entry in (entry for entry in dump.get("entries", ()) if not entry["is_p2p"]):
+            group = f"{entry['profiling_name'].partition(':')[0]} group {entry['process_group'][0]}"
+            entered[group] = entry["collective_seq_id"]
+            if entry["retired"] or entry["state"] == "completed" or not _behind(dump["pg_status"][str(entry["pg_id"])]):
+                unfinished.pop(group, None)  # also earlier entries: the parts of a coalesced collective never retire
+            elif entry.get("thread_id") not in background:
+                unfinished.setdefault(group, {})[entered[group]] = entry | {"group": group}
+    oldest = min((one for group in unfinished.values() for one in group.values()), key=lambda one: one["time_created_ns"], default=None)
+    return {"entered": entered, "pending": oldest and _describe(oldest)}
+
+
+def _describe(entry: Json) -> Json:
+    return {
+        "name": entry["profiling_name"].rpartition(":")[2],
+        "group": entry["group"],
+        "number": entry["collective_seq_id"],
+        "started": entry["state"] == "started",
+        "elements": max(sum(map(math.prod, entry[side])) for side in ("input_sizes", "output_sizes")),
+    }
+
+
+def ask_ranks(shm: Path, ranks: Collection[int]) -> dict[int, Json]:
+    """Return the answer of each rank that gives one. ``still_s``: for how long at least no collective has begun or ended there.
+
+    From STILL_S on, it also has the result of ``summarize``. Ranks look only when asked, so ask twice."""
     token = uuid.uuid4().hex
     asked = {rank for rank in ranks if _ask(NodeFiles(shm).collective_question(rank), token)}
-    found: dict[int, str] = {}
+    found: dict[int, Json] = {}
     deadline = time.monotonic() + ANSWER_S
-    while asked and time.monotonic() < deadline:
-        for rank in list(asked):
-            with contextlib.suppress(OSError, ValueError):
-                answered, pending = json.loads(NodeFiles(shm).collective_answer(rank).read_text())
-                if answered == token:
-                    asked.discard(rank)
-                    found |= {rank: str(pending)} if pending is not None else {}
+    while len(found) < len(asked) and time.monotonic() < deadline:
         time.sleep(0.01)
+        for rank in asked - found.keys():
+            with contextlib.suppress(OSError, ValueError, TypeError):  # release 0.1 answers with a list
+                answer = json.loads(NodeFiles(shm).collective_answer(rank).read_text())
+                found |= {rank: answer} if answer["asked"] == token else {}
     return found
 
 

@@ -35,7 +35,12 @@ def join_workers(place: RankPosition) -> Any:
         tf.config.set_visible_devices(gpus[place.local_rank % len(gpus) :: place.local_world_size], "GPU")
     context.context().configure_coordination_service(service_type="")
     CollectiveAllReduceExtended._enable_check_health = False
-    strategy = tf.distribute.MultiWorkerMirroredStrategy()
+    # By default, gradients go through gRPC even between GPUs. NCCL refuses ranks that share one.
+    ways = tf.distribute.experimental.CommunicationImplementation
+    options = tf.distribute.experimental.CommunicationOptions(
+        implementation=ways.NCCL if len(gpus) >= place.local_world_size else ways.AUTO
+    )
+    strategy = tf.distribute.MultiWorkerMirroredStrategy(communication_options=options)
     peers = strategy.cluster_resolver.cluster_spec().job_tasks("worker")
     keep_local(peers[place.rank])
     for peer in peers:

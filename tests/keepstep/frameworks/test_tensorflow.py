@@ -47,6 +47,12 @@ def assert_exact(train: Train, args: str, ranks: int) -> list[dict[str, str]]:
     return straight
 
 
+@pytest.mark.parametrize(("gpus", "implementation"), [(1, "AUTO"), (2, "NCCL")])
+def test_workers_with_their_own_gpus_use_nccl(launcher: Warm, shm: Path, gpus: int, implementation: str) -> None:
+    ranks = launcher.run(shm, 2, f"tensorflow_with_gpus.py {gpus}", [0, 0], KEEPSTEP_STRATEGY="multi_worker_mirrored")
+    assert [(rank["implementation="], rank["sum="]) for rank in ranks] == [(implementation, "2")] * 2
+
+
 def test_the_launcher_has_no_threads_that_a_fork_would_lose(launcher: Warm) -> None:
     names = [path.read_text().strip() for path in Path(f"/proc/{launcher.process.pid}/task").glob("*/comm")]
     assert len([name for name in names if name != "jemalloc_bg_thd"]) == 1, names  # pyarrow's allocator handles forks

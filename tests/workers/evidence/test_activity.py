@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.frameworks.pytorch.collectives import BUFFER, BUFFER_SIZE, waits_in
 from tests.workers.local_ranks import ranked
 from workers.evidence.stacks import take_stacks
 from workers.policy.hangs import Activity, activity, is_certain
@@ -97,10 +96,7 @@ def test_a_rank_that_may_go_on_is_busy(tmp_path: Path, what: str) -> None:
 
 GLOO = """
 import os, time
-from pathlib import Path
 import torch, torch.distributed as dist
-from keepstep.frameworks.pytorch.collectives import answer_questions
-answer_questions(Path(os.environ["KEEPSTEP_SHM"]), int(os.environ["RANK"]))
 dist.init_process_group("gloo", store=dist.FileStore("store", 2), rank=int(os.environ["RANK"]), world_size=2)
 other, *unused = (dist.new_group([0, 1]) for _ in range(24))  # their threads poll, and together cost what one does on a slow CPU
 dist.barrier()
@@ -126,38 +122,3 @@ def test_a_deadlock_of_two_collectives_differs_from_waiting_for_a_sleeping_rank(
             return is_certain(one.ranks.spec, one.ranks.reports(), stacks)
 
     assert asyncio.run(run()) is deadlock
-
-
-@pytest.mark.parametrize(
-    ("entry", "waits"),
-    [
-        pytest.param({"state": "started"}, True, id="NCCL has started it"),
-        pytest.param({"state": "scheduled"}, False, id="the GPU may still compute before it"),
-        pytest.param({"state": "scheduled", "profiling_name": "gloo:barrier"}, True, id="gloo starts at once"),
-        pytest.param({"state": "started", "is_p2p": True}, False, id="received ahead of time"),
-        pytest.param({"state": "started", "retired": True}, False, id="over"),
-        pytest.param({"state": "completed"}, False, id="complete"),
-    ],
-)
-def test_which_collectives_prove_a_wait(entry: dict[str, object], waits: bool) -> None:
-    assert waits_in({"profiling_name": "nccl:all_reduce", "is_p2p": False, "retired": False} | entry) is waits
-
-
-@pytest.mark.slow
-def test_the_flight_recorder_names_the_collective_that_a_rank_waits_in(tmp_path: Path) -> None:
-    """It records gloo's collectives as it does NCCL's."""
-
-    async def run(deadlock: bool, home: Path) -> list[str | None]:
-        async with ranked(home, GLOO.format(deadlock=deadlock), ranks=2, env={BUFFER: BUFFER_SIZE}) as one:
-            await one.until(lambda: "up" in one.log(0) and "up" in one.log(1))
-            await asyncio.sleep(0.5)
-            return [s.pending for s in await asyncio.to_thread(take_stacks, one.ranks.pids(), one.shm)]
-
-    for name in ("deadlock", "asleep"):
-        (tmp_path / name).mkdir()
-    mine, others = asyncio.run(run(True, tmp_path / "deadlock"))
-    assert mine is not None
-    assert others is not None
-    assert (mine.split()[0], others.split()[0], mine == others) == ("all_reduce", "all_reduce", False)
-    waits, sleeps = asyncio.run(run(False, tmp_path / "asleep"))
-    assert (waits, sleeps) == (mine, None)

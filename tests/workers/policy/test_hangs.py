@@ -10,7 +10,7 @@ import pytest
 from keepstep.protocol.report import RankPhase
 from tests.workers.make import NOW, ended, rank, spec, stacks
 from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
-from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
+from workers.contract.agent_messages import Collective, ProcessStack, RankStacks, WaitsFor
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.hangs import (
     TEXT_OF_ALL,
@@ -223,7 +223,11 @@ CHECKPOINT = ("_write_files (torch/distributed/checkpoint/filesystem.py:400)", "
         ),
         pytest.param(still(0, LOADER, WaitsFor.SOMETHING, children=(QUIET_CHILD,)), Activity.BUSY, id="no data loader is at work"),
         pytest.param(still(0, LOADER, WaitsFor.SOMETHING, children=(STOPPED_CHILD,)), Activity.STOPPED, id="its data loader is stopped"),
-        pytest.param(still(0, SLEEPS, works=True, pending="all_reduce 7"), Activity.IN_COLLECTIVE, id="the flight recorder knows better"),
+        pytest.param(
+            still(0, SLEEPS, works=True, pending=Collective("all_reduce", "0", 7)),
+            Activity.IN_COLLECTIVE,
+            id="the flight recorder knows better",
+        ),
         pytest.param(None, Activity.BUSY, id="no evidence"),
     ],
 )
@@ -274,21 +278,24 @@ WORKS = still(1, SLEEPS, WaitsFor.SOMETHING)
         ),
         pytest.param(
             [rank(0), rank(1)],
-            [still(0, SLEEPS, works=True, pending="all_reduce 7"), still(1, SLEEPS, works=True, pending="barrier 7")],
+            [
+                still(0, SLEEPS, works=True, pending=Collective("all_reduce", "0", 7)),
+                still(1, SLEEPS, works=True, pending=Collective("barrier", "0", 7)),
+            ],
             {"gpus_per_node": 1},
             True,
             id="GPUs in different collectives",
         ),
         pytest.param(
             [rank(0), rank(1)],
-            [still(n, SLEEPS, works=True, pending="all_reduce 7") for n in (0, 1)],
+            [still(n, SLEEPS, works=True, pending=Collective("all_reduce", "0", 7)) for n in (0, 1)],
             {"gpus_per_node": 1},
             False,
             id="GPUs in one long collective",
         ),
         pytest.param(
             [rank(0), rank(1)],
-            [still(0, SLEEPS, works=True, pending="all_reduce 7"), still(1, ON_A_LOCK)],
+            [still(0, SLEEPS, works=True, pending=Collective("all_reduce", "0", 7)), still(1, ON_A_LOCK)],
             {"gpus_per_node": 1},
             True,
             id="a GPU waits for a rank that is stuck",

@@ -1,0 +1,40 @@
+"""Process groups on the simulated device: CPU tensors, hangs and the network interface."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from tests.accelerators.devices import PROGRAMS, SIMULATED
+from tests.accelerators.hanging import prove_hang
+from tests.keepstep.warm import Warm
+from tests.workers.local_ranks import Ranked
+from workers.system.processes import sweep
+
+
+def test_the_group_takes_cpu_tensors_and_keeps_the_name_of_its_backend(simulated: Warm, shm: Path) -> None:
+    ranks = simulated.run(shm, 2, f"{PROGRAMS}/show_group.py keepstep", [0, 0])
+    assert [(rank["sum="], rank["backend="]) for rank in ranks] == [("3", "simccl")] * 2
+
+
+@pytest.mark.slow
+def test_the_flight_recorder_proves_the_hang_of_a_script_without_keepstep(tmp_path: Path) -> None:
+    assert asyncio.run(prove_hang(tmp_path, SIMULATED)).name == "all_reduce"
+
+
+@pytest.mark.parametrize(("line", "interface"), [("NCCL_SOCKET_IFNAME=ib0", None), ("#NCCL_SOCKET_IFNAME=ib0", "=lo")])
+def test_the_interface_in_a_file_of_nccl_wins(tmp_path: Path, line: str, interface: str | None) -> None:
+    async def variables() -> dict[str, str]:
+        one = Ranked(tmp_path, "", 1, env={"NCCL_CONF_FILE": "nccl.conf"})
+        (one.work / "nccl.conf").write_text(f"NCCL_DEBUG=WARN\n{line}\n")
+        try:
+            one.ranks.start_launcher(one.work)
+            return one.ranks.launcher_variables
+        finally:
+            one.ranks.close()
+            sweep(one.ranks.spec.key)
+
+    env = asyncio.run(variables())
+    assert (env.get("NCCL_SOCKET_IFNAME"), env["GLOO_SOCKET_IFNAME"]) == (interface, "lo")

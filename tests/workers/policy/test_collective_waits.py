@@ -1,0 +1,55 @@
+"""What the flight recorders of ranks on GPUs prove. Each of these ranks spins in a line of its script."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.workers.make import NOW, rank, spec
+from workers.contract.agent_messages import Collective, ProcessStack, RankStacks
+from workers.policy.collective_waits import is_overdue
+from workers.policy.hangs import Silence, is_certain, judge_hang
+
+SPINS = ProcessStack(1, "R", ("main (train.py:9)",), "main (train.py:9)", works=True)
+IN_TORCH = replace(SPINS, frames=("wait (torch/distributed/fsdp/_runtime_utils.py:5)", *SPINS.frames))
+
+
+def gpu(pending: str | None, *states: str, name: str = "all_reduce", own: ProcessStack = SPINS, **entered: int) -> RankStacks:
+    """``pending``: the group whose last collective has not ended."""
+    found = None if pending is None else Collective(name, pending, entered[pending], "started" in states, "overdue" in states)
+    return RankStacks(0, own, (), "", found, entered)
+
+
+WAITS, LATE = gpu("a", "started", a=7), gpu("a", "started", "overdue", a=7)
+CASES = {  # ranks, certain, blamed, why
+    "one evaluates": ([LATE, gpu(None, a=6)], False, 1, "not in the collective but in main"),
+    "one works inside PyTorch": ([LATE, gpu(None, own=IN_TORCH, a=6)], False, 1, "has not entered all_reduce 7 of a"),
+    "one runs a long kernel": ([LATE, gpu("a", a=7)], False, 1, "its GPU has not reached all_reduce 7 of a"),
+    "the long kernel has just ended": ([LATE, WAITS], False, None, "does not finish"),
+    "long kernels in two groups": ([gpu("a", a=7), gpu("a", a=7), gpu("b", b=7), gpu("b", b=7)], False, None, "2 in all_reduce 7 of b"),
+    "the root of a broadcast is ahead": ([gpu("a", a=8), gpu("a", a=7)], False, None, "different collectives"),
+    "the collective never ends": ([LATE, LATE], True, None, "a GPU or the network may have failed"),
+    "the only GPU hangs": ([LATE], True, None, "all_reduce 7 of a does not finish"),
+    "they wait for each other": ([gpu("a", a=7, b=2), gpu("b", a=6, b=3)], True, None, "1 in all_reduce 7 of a, 1 in all_reduce 3 of b"),
+    "one calls another operation": ([WAITS, gpu("a", name="barrier", a=7), WAITS], True, 1, "different collective than the others"),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_only_collectives_that_cannot_finish_prove_a_hang(case: str) -> None:
+    seen, certain, blamed, why = CASES[case]
+    stacks = {number: replace(one, rank=number) for number, one in enumerate(seen)}
+    ranks = [rank(number, step=40 + number) for number in stacks]  # a CPU may be steps ahead of its GPU
+    assert is_certain(spec(nodes=len(seen), gpus_per_node=1), ranks, stacks) is certain
+    verdict = judge_hang(ranks, stacks, Silence(20, NOW - 20, 600, "timeouts.hang_s"), certain)
+    assert verdict.rank == blamed
+    assert why in verdict.evidence
+
+
+@pytest.mark.parametrize(
+    ("running_s", "elements", "traffic", "overdue"),
+    [(9, 1, False, False), (12, 10**7, False, True), (12, 10**9, False, False), (12, 10**7, True, False), (12, 1, True, True)],
+)
+def test_a_large_collective_gets_more_time(running_s: float, elements: int, traffic: bool, overdue: bool) -> None:
+    assert is_overdue(running_s, elements, traffic) is overdue
