@@ -39,7 +39,7 @@ class Reason(StrEnum):
     # The attempt was lost; another one follows
     GROUP_LOST = "GroupLost"  # Ray no longer knows the attempt's processes. For a job: its last attempt was lost in any way
     NODE_LOST = "NodeLost"  # a node left the cluster, or its agent did not return
-    CANNOT_START = "CannotStart"  # a node could not create the working directory, the runtime or the launcher
+    CANNOT_START = "CannotStart"  # a node could not create the working directory, the runtime or the launcher, or its GPUs keep failing
     START_TIMEOUT = "StartTimeout"  # nodes did not respond, or were not ready, in time
     PROCESSES_STUCK = "ProcessesStuck"  # ranks survive SIGKILL
     STORAGE_UNAVAILABLE = "StorageUnavailable"  # the checkpoint to start from cannot be read

@@ -9,37 +9,67 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from keepstep.accelerators import cudart
+from keepstep.accelerators import error_texts as texts
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Vendor:
     """A row."""
 
     build: str  # the attribute of ``torch.version`` that PyTorch sets when it is built for this vendor
-    visible: str  # the variable that lists a process's GPUs
+
+    # -- which GPUs a process sees
+    visible: str  # the variable that lists them
     none_visible: str  # its value for no GPU
+    also_visible: tuple[str, ...] = ()  # other variables that hide GPUs
+    takes_uuids: bool = False  # in ``visible``, in every version
+    numbering: tuple[tuple[str, str], ...] = ()  # variables that make programs number the GPUs as the probe does
+
+    # -- the runtime in a rank
+    driver: tuple[str, str, str, str]  # a library, and its functions that start it, count GPUs and describe an error
+    runtime_file: str | None = None  # only a started runtime keeps it open. None: counting GPUs fails before the start, and starts nothing
     queues: str  # the variable that limits the hardware queues of a process
     # Page-lock host memory, given its address and size in bytes. Raises RuntimeError. On ROCm, PyTorch maps these calls to HIP.
     lock_pages: Callable[[int, int], None] = cudart.lock_pages
     unlock_pages: Callable[[int], None] = cudart.unlock_pages
-    # Signs that a process has started the runtime. Looking at them must not start it.
-    driver_query: tuple[str, str] | None = None  # a library and its ``int function(int*)``, which returns 0 only after the start
-    runtime_file: str | None = None  # only a started runtime keeps it open. NVIDIA has none: NVML opens its device files too
+    errors: tuple[texts.Source, ...]
+    aborts: tuple[str, ...]  # parts of the lines with which its libraries end a process
+
+    # -- the node
+    probe: str  # the module in ``workers.health`` that has ``read_gpus`` and ``read_memory``
+    kernel_module: str  # of its driver
+    driver_files: tuple[str, ...]  # a node with one of these has the driver
+    logs_xids: bool = False  # the rules can read its errors in the kernel log
 
 
 NVIDIA = Vendor(
     build="cuda",
     visible="CUDA_VISIBLE_DEVICES",
     none_visible="",
+    takes_uuids=True,
+    numbering=(("CUDA_DEVICE_ORDER", "PCI_BUS_ID"),),  # by default, CUDA puts the fastest first
+    driver=("libcuda.so.1", "cuInit", "cuDeviceGetCount", "cuGetErrorString"),
     queues="CUDA_DEVICE_MAX_CONNECTIONS",
-    driver_query=("libcuda.so.1", "cuDeviceGetCount"),
+    errors=(texts.KEEPSTEP, texts.CUDA, texts.CUDA_DRIVER, texts.NCCL, texts.CUDA_OTHERS, texts.PROCESS_GROUP),
+    aborts=texts.CUDA_ABORTS,
+    probe="nvml",
+    kernel_module="nvidia",
+    driver_files=("/dev/nvidiactl", "/proc/driver/nvidia", "/dev/dxg"),  # the last one under Windows
+    logs_xids=True,
 )
 AMD = Vendor(
     build="hip",
     visible="HIP_VISIBLE_DEVICES",
     none_visible="-1",  # its runtime treats an empty value as unset
-    queues="GPU_MAX_HW_QUEUES",
+    also_visible=("ROCR_VISIBLE_DEVICES",),
+    driver=("libamdhip64.so", "hipInit", "hipGetDeviceCount", "hipDrvGetErrorString"),
     runtime_file="/dev/kfd",
+    queues="GPU_MAX_HW_QUEUES",
+    errors=(texts.KEEPSTEP, texts.HIP, texts.ROCR, texts.NCCL, texts.HIP_OTHERS, texts.PROCESS_GROUP),
+    aborts=texts.HIP_ABORTS,
+    probe="amdgpu",
+    kernel_module="amdgpu",
+    driver_files=("/dev/kfd",),
 )
 VENDORS = (NVIDIA, AMD)
 NO_GPUS = {vendor.visible: vendor.none_visible for vendor in VENDORS}

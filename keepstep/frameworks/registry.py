@@ -58,6 +58,7 @@ class FrameworkSpec:
     # ``may_wait`` below the user's code suggests it: enough to blame another rank, but these packages also write checkpoints and read data.
     waits: tuple[str, ...] = ()
     may_wait: tuple[str, ...] = ()
+    shared_gpus: str = ""  # shown for a job with more ranks than GPUs
     runtime: str | None = None  # part of the path of a native library that runs collectives without a Python frame
 
 
@@ -106,6 +107,7 @@ FRAMEWORKS = {
             "_engine_run_backward (torch/autograd/graph.py",  # the gradients' all-reduce
         ),
         may_wait=("(torch/distributed/", "(torch/cuda/nccl.py"),
+        shared_gpus="NCCL refuses that. Lower processes_per_node or raise gpus_per_node, unless your script creates a gloo group itself",
     ),
     "tensorflow": FrameworkSpec(
         strategies=(
@@ -150,6 +152,13 @@ def strategy_of(framework: str, name: str | None) -> Strategy:
     """Return the framework's strategy with that name, else its default."""
     strategies = FRAMEWORKS[framework].strategies
     return next((strategy for strategy in strategies if strategy.name == name), strategies[0])
+
+
+def sharing_caveat(framework: str, ranks: int, gpus: int) -> str:
+    """Return a warning if the ranks of a node must share GPUs, else an empty string."""
+    if not (0 < gpus < ranks and (advice := FRAMEWORKS[framework].shared_gpus)):
+        return ""
+    return f"resources.processes_per_node = {ranks} is more than gpus_per_node = {gpus}, so ranks share a GPU. {advice}"
 
 
 def adapter_of(name: str | None, strategy: str | None) -> type[Adapter]:

@@ -19,7 +19,7 @@ from keepstep.accelerators.vendors import VENDORS, Vendor
 
 def started_device(vendors: Iterable[Vendor] = VENDORS) -> str | None:
     """Return what has started, as part of a sentence, such as "the GPU driver"; None if forks can use devices."""
-    if any(_driver_answers(vendor) or _holds(vendor.runtime_file) for vendor in vendors):
+    if any(_holds(vendor.runtime_file) if vendor.runtime_file else _driver_answers(vendor) for vendor in vendors):
         return "the GPU driver"
     for name, (what, has_started) in _FRAMEWORKS.items():
         with contextlib.suppress(AttributeError):  # a job's runtime may have any version of its framework
@@ -30,9 +30,7 @@ def started_device(vendors: Iterable[Vendor] = VENDORS) -> str | None:
 
 def _driver_answers(vendor: Vendor) -> bool:
     """The frameworks' own flags miss a lot. For example, ``torch.cuda.is_available()`` starts the driver, but not ``torch.cuda``."""
-    if vendor.driver_query is None:
-        return False
-    library, function = vendor.driver_query
+    library, _, function, _ = vendor.driver
     try:
         query = getattr(ctypes.CDLL(library, os.RTLD_NOLOAD), function)
     except (OSError, AttributeError):
@@ -40,8 +38,8 @@ def _driver_answers(vendor: Vendor) -> bool:
     return bool(query(ctypes.byref(ctypes.c_int())) == 0)
 
 
-def _holds(file: str | None) -> bool:
-    for descriptor in Path("/proc/self/fd").glob("*") if file else ():
+def _holds(file: str) -> bool:
+    for descriptor in Path("/proc/self/fd").glob("*"):
         with contextlib.suppress(OSError):
             if os.readlink(descriptor) == file:
                 return True

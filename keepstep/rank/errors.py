@@ -10,10 +10,12 @@ import json
 import os
 import traceback
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
+from keepstep.accelerators.faults import find_fault
+from keepstep.accelerators.presence import GpusMissing, node_problem
 from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
@@ -35,9 +37,18 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
     files = NodeFiles(Path(known["shm"]))
     with contextlib.suppress(OSError, ValueError):  # the folder is gone; the agent still sees the exit code
         board = StatusPage.open(files.status_page(known["rank"]))
-        if board.read().failed_at is None:  # keep the first error of a rank
-            write_error(files.error(known["rank"]), describe(error, known["cwd"], mask))
-            board.failed()
+        status = board.read()
+        if status.failed_at is not None:  # keep the first error of a rank
+            return
+        handled = error.__context__ if isinstance(error, SystemExit) else None
+        report = describe(handled or error, known["cwd"], mask)
+        if handled is not None and find_fault(report.message) is None:  # only a GPU's error says more than the script's exit code
+            return
+        # Frameworks have many words for a missing GPU, and most sound like the user's mistake.
+        if status.first_step_at is None and not isinstance(error, GpusMissing) and (problem := node_problem()):
+            report = replace(report, message=f"{problem}\n{report.message}")
+        write_error(files.error(known["rank"]), report)
+        board.failed()
 
 
 def read_error(path: Path) -> ErrorReport | None:

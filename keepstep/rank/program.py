@@ -114,6 +114,8 @@ def run(program: Program, report_error: Callable[[BaseException], None]) -> int:
         code = _exit_code(stop)
         if type(stop.__context__).__module__ == "runpy":  # ``python -m`` did not find the module
             report_error(ImportError(str(stop.__context__)))
+        elif code and stop.__context__ is not None and os.getpid() == rank:
+            report_error(stop)
     except BaseException as error:
         code = 130 if isinstance(error, KeyboardInterrupt) else 1
         _show(error)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Field, SecretStr, StringConstraints, ValidationInfo, field_validator, model_validator
 
 from keepstep.client.exposed_secrets import exposed
-from keepstep.frameworks.registry import FRAMEWORKS, one_of, strategy_of
+from keepstep.frameworks.registry import FRAMEWORKS, one_of, sharing_caveat, strategy_of
 from orchestrator.core.spec_inputs import InputName, Source
 from orchestrator.core.spec_outputs import OutputName, OutputPath
 from orchestrator.core.spec_runtime import Runtime
@@ -235,8 +235,9 @@ class JobSpec(Section):
 
     @property
     def caveat(self) -> str:
-        """A limit of the strategy that the submitter should know; empty if there is none."""
-        return strategy_of(self.framework, self.strategy).caveat
+        """A limit of the strategy or the resources that the submitter should know; empty if there is none."""
+        sharing = sharing_caveat(self.framework, self.resources.processes_per_node, self.resources.gpus_per_node)
+        return strategy_of(self.framework, self.strategy).caveat or sharing
 
     @property
     def one_process(self) -> bool:

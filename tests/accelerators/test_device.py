@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.accelerators.devices import PROGRAMS
+from tests.accelerators.gpu_jobs import GIVEN_TWO
 from tests.keepstep.warm import Warm
 
 
@@ -12,3 +15,8 @@ def test_each_rank_gets_its_own_device(simulated: Warm, shm: Path) -> None:
     ranks = simulated.run(shm, 2, f"{PROGRAMS}/show_device.py", [0, 0])
     assert [rank["device="] for rank in ranks] == ["sim:0", "sim:1"]
     assert "sim:simccl" in ranks[0]["backend="]
+
+
+@pytest.mark.parametrize(("chosen", "devices"), [({}, ["sim:0", "sim:1"]), ({"CHOSEN": "5"}, ["sim:0", "sim:0"])])
+def test_a_script_may_choose_its_gpu(simulated: Warm, shm: Path, chosen: dict[str, str], devices: list[str]) -> None:
+    assert [rank["device="] for rank in simulated.run(shm, 2, f"{PROGRAMS}/use_gpus.py keepstep", [0, 0], **GIVEN_TWO | chosen)] == devices

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
+from keepstep.accelerators.presence import given_variable
 from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.protocol.rank_config import RankConfig, RestoreFrom
@@ -61,6 +62,7 @@ def launcher_environment(
     if interface is not None and not nccl_file:
         env.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")  # "=": this interface only, not all with that prefix
     env.update(_visible_gpus(env) if spec.resources.gpus_per_node else NO_GPUS)  # Ray hides no GPU from an actor that has none
+    env.update(given_variable(spec.resources.gpus_per_node, env))
     env.update(spec.env)
     env[MARK] = mark
     env["KEEPSTEP_JOB_ID"] = spec.job_id

@@ -43,6 +43,7 @@ from workers.contract.messages import RankReport, RankState
 from workers.contract.secrets import Secrets
 from workers.evidence.stacks import Evidence
 from workers.logs.capture import LogPump, log_name
+from workers.logs.last_words import LastWords
 from workers.logs.remote import RemoteLogs
 from workers.preparation.runtime import NODE_RUNTIME
 from workers.system.processes import end_group
@@ -252,8 +253,9 @@ class Ranks:
         self._files.status_page(number).unlink(missing_ok=True)
         report = RankReport(number, self.index, place.node_id, local_rank, order.generation, None, RankState.LAUNCHED, **known)
         report = replace(report, started_at=time.time(), node_name=place.name, role=self.spec.role_of(number))
-        self._ranks[number] = WatchedRank(report, order, Window(report.recent_times), self.shm, self._folders)
-        log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number))
+        last_words = LastWords() if self.spec.resources.gpus_per_node else None
+        self._ranks[number] = WatchedRank(report, order, Window(report.recent_times), self.shm, self._folders, last_words)
+        log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number), last_words)
         env = {**self._secrets.values, **rank_environment(self.spec, position, local_rank, order, str(self.shm), self.saved, staged)}
         self.variables[number] = env
         try:

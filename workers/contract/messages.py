@@ -190,6 +190,7 @@ class RankReport:
     recent_times: StepTimes | None = None  # of the last minutes; right after a restart in place, those from before it
     role: Identifier | None = None
     restarts: int = 0  # how often it has restarted alone in this generation
+    last_words: str = ""  # of a rank with GPUs that failed: recent lines with which a library ends a process
 
     @property
     def serves(self) -> bool:

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from keepstep.rank.mask import Mask, Stream
+from workers.logs.last_words import LastWords
 from workers.logs.parts import LogParts
 from workers.logs.progress_bars import folded_lines, without_overwritten
 from workers.logs.remote import RemoteLogs, RemoteParts
@@ -48,6 +49,7 @@ class _RankStream:
     path: Path
     parts: LogParts | RemoteParts
     masked: Stream
+    last_words: LastWords | None
     lock: threading.Lock = field(default_factory=threading.Lock)
     tail: bytearray = field(default_factory=bytearray)
     queue: deque[tuple[bytes, int, int]] = field(default_factory=deque)  # the arguments of ``LogParts.write``
@@ -74,14 +76,14 @@ class LogPump:
         for run in (self._read_pipes, self._write_logs):
             threading.Thread(target=run, name=f"log{run.__name__}", daemon=True).start()
 
-    def open(self, rank: int, path: Path) -> int:
+    def open(self, rank: int, path: Path, last_words: LastWords | None = None) -> int:
         """Start a log at ``path``. Returns the write end for the rank; the caller must close it after the fork."""
         self.close(rank)
         read_end, write_end = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(read_end, False)
         with contextlib.suppress(OSError):  # a larger pipe needs fewer wake-ups
             fcntl.fcntl(read_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
-        stream = _RankStream(rank, read_end, path, self._parts(path), Stream(self._mask))
+        stream = _RankStream(rank, read_end, path, self._parts(path), Stream(self._mask), last_words)
         self._enqueue(stream, b"")  # creates the file even if the rank prints nothing
         self._streams[rank] = self._by_fd[read_end] = stream
         self._notify_writer(stream)
@@ -152,6 +154,8 @@ class LogPump:
         return True
 
     def _record(self, stream: _RankStream, data: bytes, full: bool) -> None:
+        if stream.last_words is not None:
+            stream.last_words.feed(data, time.time())
         stream.tail += data
         if len(stream.tail) > 2 * TAIL_BYTES:
             stream.tail = bytearray(without_overwritten(stream.tail)[-TAIL_BYTES:])

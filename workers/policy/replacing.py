@@ -9,12 +9,14 @@ The lineup changes only while no rank can run on any of its nodes, including the
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import takewhile
 
 from keepstep.protocol.report import RankPhase
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
 from workers.policy.actions import Action, PauseRanks, StopRanks, TerminateRanks
+from workers.policy.budget import TABLE
 from workers.policy.checkpoint_schedule import common_pin, step_ahead
 from workers.policy.checkpointing import busy
 from workers.policy.ending import STOP_LIMIT_S, lose_group
@@ -26,6 +28,7 @@ from workers.policy.lost_nodes import losses
 from workers.policy.verdict import Verdict
 
 PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
+MONITOR_S = 30.0  # for a node's monitor to find the fault that ranks have hit
 BY_THE_SCRIPT = (FailureClass.USER, FailureClass.OUT_OF_MEMORY)
 
 
@@ -139,7 +142,19 @@ def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
         group = group.with_roster(failed_sizes=group.roster.failed_sizes | {size})
         evidence = f"the script cannot continue with a world size of {group.spec.world_size}: {verdict.evidence}"
         verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause="cannot_resize", rank=None, evidence=evidence)
+    if verdict.cause == "hardware" and (blamed := group.report_of(verdict.rank)) and _stays_broken(group, blamed.place, now):
+        text = f"node {blamed.place.label} keeps failing, so the job needs other nodes: {verdict.evidence}"
+        return lose_for(replace(group, recovery=None), now, verdict, blamed.node_id, Reason.CANNOT_START, text)
     return fail(group, now, verdict)
+
+
+def _stays_broken(group: Group, place: NodePlace, now: float) -> bool:
+    """Return whether restarts have not helped, and no drain has come. A monitor misses some faults, and a check moves no job."""
+    if place.index in group.roster.draining or [(i.cause, i.blamed_node) for i in group.incidents[-1:]] != [("hardware", place.node_id)]:
+        return False
+    step = group.best_step if group.reports_steps else None
+    before = list(takewhile(lambda failure: (failure.cause, failure.step) == ("hardware", step), reversed(group.failures)))
+    return bool(before) and (now - before[-1].at >= MONITOR_S or len(before) + 1 >= TABLE[FailureClass.INFRASTRUCTURE].same)
 
 
 def _seems_sick(group: Group, place: NodePlace) -> bool:

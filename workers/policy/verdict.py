@@ -10,20 +10,22 @@ import signal as signals
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from keepstep.accelerators.error_texts import Fault
+from keepstep.accelerators.faults import Finding
 from keepstep.frameworks.registry import KERAS_3_FIT
 from keepstep.snapshot.admission import UNPROTECTED, NoRoomForSnapshots
 from workers.contract.messages import FailureClass, RankReport
+from workers.policy import gpu_faults
+from workers.policy.gpu_faults import gpu_fault
 
 ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
-# What a rank reports when it loses a peer (gloo, NCCL, TensorFlow, JAX).
+# What a rank reports when it loses a peer (gloo, TensorFlow, JAX). NCCL's words are in the vendors' table.
 SECONDARY = (
     "Connection closed by peer",
     "Connection reset by peer",
     "Connection refused",
     "connectFullMesh failed",
     "Broken pipe",
-    "remote process exited or there was a network error",
-    "ncclRemoteError",
     "Socket Timeout",
     "failed to recv, got 0 bytes",
     "UNAVAILABLE: Socket closed",
@@ -42,12 +44,6 @@ OUT_OF_MEMORY_TYPES = ("MemoryError", "OutOfMemoryError", "ResourceExhaustedErro
 OUT_OF_MEMORY_WORDS = ("can't allocate memory", "RESOURCE_EXHAUSTED")
 CHILD_KILLED = ("is killed by signal", "exited unexpectedly")  # PyTorch's messages for a killed data loader worker
 DISK_FULL_WORDS = ("No space left on device", "Disk quota exceeded", "[Errno 28]", "[Errno 122]")
-# What CUDA reports when a GPU breaks under a running program.
-HARDWARE_WORDS = (
-    "uncorrectable ECC error", "uncorrectable NVLink error", "unspecified launch failure", "GPU is lost", "CUDA error: unknown error",
-    "CUDA unknown error", "CUDA_ERROR_ECC_UNCORRECTABLE", "CUDA_ERROR_NVLINK_UNCORRECTABLE", "CUDA_ERROR_LAUNCH_FAILED",
-    "CUDA_ERROR_UNKNOWN",
-)  # fmt: skip
 # Errors that a full disk never causes.
 NEVER_DISK_FULL = (
     "AssertionError", "AttributeError", "ImportError", "IndexError", "KeyError", "ModuleNotFoundError", "NameError", "NotImplementedError",
@@ -98,14 +94,17 @@ def secondary(rank: RankReport) -> bool:
     """Return whether the rank failed only because it lost a peer."""
     if not failed(rank):
         return False
-    if rank.signal is not None:
+    if (found := _gpu_error(rank)) is not None:
+        vague = found.fault >= Fault.SYSTEM and any(words in _gpu_messages(rank) for words in SECONDARY)
+        return vague or found.fault in gpu_faults.WAITED
+    if _only_signal(rank):
         return rank.signal == signals.SIGABRT and ABORTED_BY_JAX in rank.tail
     return _says(rank, SECONDARY) and not (rank.role and _says(rank, REMOTE_OPERATION) and _says(rank, REMOTE_USER_ERRORS))
 
 
 def judge(ranks: Sequence[RankReport]) -> Verdict | None:
     """Return the verdict on one generation, or None if no rank failed."""
-    failures = sorted((r for r in ranks if failed(r)), key=lambda r: (secondary(r), r.ended_at or 0.0, r.rank))
+    failures = sorted((r for r in ranks if failed(r)), key=lambda r: (secondary(r), _vague(r), r.ended_at or 0.0, r.rank))
     if not failures:
         return None
     first = failures[0]
@@ -117,9 +116,9 @@ def judge(ranks: Sequence[RankReport]) -> Verdict | None:
         evidence = f"the launcher on node {first.place.label} exited, which ended its ranks"
         signature = f"launcher_lost {first.node_index}"
         return Verdict(FailureClass.INFRASTRUCTURE, "launcher_lost", None, evidence, signature, first.ended_at or 0.0)
-    if first.signal is not None:
-        return _by_signal(first)
-    return _by_exit(first)
+    if (found := _gpu_error(first)) is not None:
+        return _by_gpu_error(first, found)
+    return _by_signal(first) if _only_signal(first) else _by_exit(first)
 
 
 def only_secondary(ranks: Sequence[RankReport]) -> bool:
@@ -175,6 +174,32 @@ def _early_exit(early: RankReport, victim: RankReport) -> Verdict:
     )
 
 
+def _only_signal(rank: RankReport) -> bool:
+    """Return whether a signal explains the rank's end. A crash that follows an exception does not."""
+    from_outside = rank.signal in KILLS or rank.drill is not None or ABORTED_BY_JAX in rank.tail
+    return rank.signal is not None and (rank.error is None or from_outside)
+
+
+def _gpu_error(rank: RankReport) -> Finding | None:
+    found = None if rank.signal in KILLS else gpu_fault(rank)
+    if found is not None and found.fault >= Fault.SYSTEM and rank.error and _message_has(rank, (*ADDRESS_IN_USE, *OUT_OF_MEMORY_WORDS)):
+        return None
+    return found
+
+
+def _vague(rank: RankReport) -> bool:
+    """Return whether another rank's failure may have caused this one's. NCCL reports some lost peers as system errors."""
+    return (found := _gpu_error(rank)) is not None and found.fault >= Fault.SYSTEM
+
+
+def _by_gpu_error(rank: RankReport, found: Finding) -> Verdict:
+    kind, cause, _ = gpu_faults.MEANINGS[Fault.LOST_PEER if secondary(rank) else found.fault]
+    evidence, excerpt = gpu_faults.evidence(rank, found), gpu_faults.excerpt(rank, found)
+    # Kernels run behind the script, so one error shows at changing places. Running out of memory does not.
+    signature = f"{rank.error.type} at {rank.error.place}" if rank.error and found.fault is Fault.MEMORY else found.text
+    return Verdict(kind, cause, rank.rank, evidence, signature, rank.ended_at or 0.0, excerpt, rank.exit_code, rank.signal)
+
+
 def _by_signal(rank: RankReport) -> Verdict:
     assert rank.signal is not None
     name = signals.Signals(rank.signal).name if rank.signal in set(signals.Signals) else f"signal {rank.signal}"
@@ -210,13 +235,19 @@ def _by_exit(rank: RankReport) -> Verdict:
     first_line = error.message.strip().splitlines()[0][:300] if error.message.strip() else ""
     evidence = f"rank {rank.rank} raised {error.type}: {first_line} ({error.place}){more}"
     signature = f"{error.type} at {error.place}"
-    return Verdict(kind, cause or default_cause, rank.rank, evidence, signature, at, error.traceback[-8192:], rank.exit_code, drill=drill)
+    return Verdict(
+        kind, cause or default_cause, rank.rank, evidence, signature, at, error.traceback[-8192:], rank.exit_code, rank.signal, drill
+    )
 
 
 def _says(rank: RankReport, words: Sequence[str]) -> bool:
     """Search the rank's exception, or its last log lines if there is none."""
     text = rank.error.message + rank.error.traceback if rank.error else rank.tail
     return any(w in text for w in words)
+
+
+def _gpu_messages(rank: RankReport) -> str:
+    return rank.last_words + (rank.error.message if rank.error else "")
 
 
 def _type_is(rank: RankReport, names: Sequence[str]) -> bool:
@@ -251,7 +282,6 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, str | None, str
         "oom_killed",
         ": {oom_killed}",
     ),
-    (lambda r: _message_has(r, HARDWARE_WORDS), FailureClass.INFRASTRUCTURE, "hardware", "; the GPU may be broken"),
     (_is_disk_full, FailureClass.DISK_FULL, "disk_full", "; disk full: {disk}"),
     (
         lambda r: _message_has(r, ADDRESS_IN_USE),

@@ -20,7 +20,7 @@ from keepstep.client.drills import FAULTS
 from keepstep.client.errors import BadInput
 from keepstep.client.exposed_secrets import exposed
 from keepstep.client.speed import speed
-from keepstep.frameworks.registry import strategy_of
+from keepstep.frameworks.registry import sharing_caveat, strategy_of
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Job, JobState
@@ -114,6 +114,9 @@ def _advise(read: JobFile) -> None:
         show.remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
     if caveat := strategy_of(spec["framework"], spec.get("strategy")).caveat:
         show.remark(f"strategy: {caveat}")
+    resources = spec.get("resources", {})
+    if sharing := sharing_caveat(spec["framework"], resources.get("processes_per_node", 1), resources.get("gpus_per_node", 0)):
+        show.remark(sharing)
     if commands.starts_own_ranks(command):
         show.remark(
             "command: starts its own ranks, so KeepStep sees them as one and cannot connect nodes. "

@@ -200,7 +200,7 @@ class Plan(TypedDict):
     origin: Origin | None
     """The checkpoint that `start_from` refers to. null if the job would start from scratch, or from a path that is not uploaded yet."""
     caveat: str
-    """A limit of the job's strategy that your script must respect. Empty if there is none."""
+    """A limit of the job's strategy or resources that your script must respect. Empty if there is none."""
 
 
 class Drill(TypedDict):

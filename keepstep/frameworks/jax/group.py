@@ -25,6 +25,7 @@ from jax.experimental.multihost_utils import sync_global_devices
 
 import keepstep.run
 from keepstep.frameworks.jax.cache import use_job_cache
+from keepstep.frameworks.jax.gpus import check_at_first_use
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.strangers import cutting_strangers
 
@@ -156,4 +157,5 @@ class CoordinationStore:
 distributed.global_state.initialize = _initialize
 distributed.global_state.shutdown = _shutdown
 sys.exit = _exit
+check_at_first_use()
 atexit.register(_exit_if_failed)  # runs after the script's handlers, and before that of JAX

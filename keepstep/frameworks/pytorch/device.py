@@ -6,15 +6,17 @@ from typing import Any
 
 import torch
 
+from keepstep.frameworks.pytorch.gpus import visible_gpus
+
 CPU = torch.device("cpu")
 
 
 def choose_device(local_rank: int) -> torch.device:
-    """Make the rank's accelerator the current one and return it. Return the CPU if there is none."""
-    kind = torch.accelerator.current_accelerator(check_available=True)
-    if kind is None:
+    """Make the rank's accelerator the current one and return it. Return the CPU if there is none. Raises GpusMissing."""
+    kind, count = torch.accelerator.current_accelerator(), visible_gpus()
+    if kind is None or not count:
         return CPU
-    device = torch.device(kind.type, local_rank % torch.accelerator.device_count())
+    device = torch.device(kind.type, local_rank % count)  # none is missing, so the job has chosen fewer GPUs than ranks
     torch.accelerator.set_device_index(device)
     return device
 

@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from keepstep.accelerators.vendors import VENDORS
 from keepstep.frameworks.pytorch.collectives import answer_questions
+from keepstep.frameworks.pytorch.gpus import check_at_first_use
 from keepstep.frameworks.pytorch.timeouts import note_timeout
 from keepstep.rank.strangers import cutting_strangers
 
@@ -43,5 +44,6 @@ def _hooked(create: Any) -> Any:
     return hooked
 
 
+check_at_first_use()
 if dist.is_available():
     dist.distributed_c10d._new_process_group_helper = _hooked(dist.distributed_c10d._new_process_group_helper)

@@ -19,6 +19,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops as resources
 
+from keepstep.accelerators.presence import require_gpus
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import derive_generators, derive_random, load_into, random_state, refuse, set_random_state, state_of
 from keepstep.frameworks.tensorflow import legacy_keras
@@ -54,6 +55,7 @@ class TensorFlow:
 
     @classmethod
     def join(cls, environment: RankConfig) -> TensorFlow:
+        require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
         adapter = cls(environment.strategy, environment.devices)
         if environment.strategy == MULTI_WORKER:
             adapter.store = open_store(environment)

@@ -14,6 +14,7 @@ from typing import Any
 
 import tensorflow as tf
 
+from keepstep.accelerators.presence import require_gpus
 from keepstep.frameworks.registry import tf_config
 from keepstep.frameworks.tensorflow.adapter import TensorFlow
 from keepstep.frameworks.tensorflow.multi_worker import refuse_keras_3_fit, wait_for_peer
@@ -56,6 +57,7 @@ class ParameterServer(TensorFlow):
     def serve(cls, environment: RankConfig) -> object:
         os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")
         task = tf.distribute.cluster_resolver.TFConfigClusterResolver()
+        require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
         gpus = gpu_share(len(tf.config.list_physical_devices("GPU")), environment.place) if task.task_type == "worker" else []
         options = tf.compat.v1.GPUOptions(visible_device_list=",".join(map(str, gpus)), allow_growth=True)
         return _start_server(task.task_type, task.task_id, tf.compat.v1.ConfigProto(device_count={"GPU": len(gpus)}, gpu_options=options))

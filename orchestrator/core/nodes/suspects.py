@@ -32,7 +32,7 @@ QUEUE_JOBS, QUEUE_WINDOW_S = 3, 600.0  # if so many jobs cannot start, the other
 def gives_strike(incident: Incident) -> bool:
     """Return whether the node may be at fault. It is not for drills, errors of the job, and kills by a person or another program."""
     signal = incident.signal or max(0, (incident.exit_code or 0) - 128)  # a shell exits with 128 + n after signal n
-    plausible = incident.cause in CAUSES or signal > 0
+    plausible = incident.cause in CAUSES or (signal > 0 and incident.cause != "network")  # either end of a link may be at fault
     return plausible and incident.kind is FailureClass.INFRASTRUCTURE and incident.drill is None and signal not in KILLS
 
 

@@ -1,0 +1,164 @@
+"""A GPU error gets the same verdict as an exception, as the watchdog's abort, and as a traceback behind a shell.
+
+recorded/ has what the CUDA build of PyTorch printed on the stand-in, with shorter paths and only the first of the C++ frames.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from keepstep.accelerators import error_texts as texts
+from keepstep.accelerators.error_texts import ErrorText, Fault
+from keepstep.accelerators.vendors import VENDORS
+from keepstep.protocol.report import ErrorReport
+from tests.workers.make import NOW, PEER_GONE, ended, error, group, look, rank, spec, status
+from workers.contract.messages import FollowUp, Outcome, RankReport
+from workers.logs.last_words import LastWords
+from workers.policy.gpu_faults import MEANINGS
+from workers.policy.group import Stage
+from workers.policy.restart import decide_group
+from workers.policy.verdict import ABORTED_BY_JAX, judge, secondary
+
+RECORDED = Path(__file__).parent / "recorded"
+HARDWARE, NETWORK = ("infrastructure", "hardware"), ("infrastructure", "network")
+USER, MEMORY, UNKNOWN = ("user_error", "exception"), ("out_of_memory", "exception"), ("unknown", "exception")
+FRAMES = "frame #1: <unknown function> + 0x1a (0x7f00 in libtorch_cuda.so)\n" * 500
+ECC = "CUDA error: uncorrectable ECC error encountered"
+ASSERTION = "Indexing.cu:1553: indexSelect: block: [4,0,0], thread: [96,0,0] Assertion `srcIndex < srcSelectDimSize` failed."
+NCCL = "NCCL error in: NCCLUtils.cpp:92, {}, NCCL version 2.30.7\nncclError: It failed.\nLast error:\n{}"
+AS_PRINTED = {texts.CUDA: "CUDA error: ", texts.HIP: "HIP error: ", texts.NCCL: "NCCL error: ", texts.ROCR: "Fault by GPU node-2 "}
+ROWS = {AS_PRINTED.get(source, "") + row.text: row for vendor in VENDORS for source in vendor.errors for row in source.texts}
+
+
+def printing(output: str, code: int = -6, number: int = 1, piece: int = 4096, **changes: object) -> RankReport:
+    """Return a rank that printed ``output`` and ended."""
+    words, data = LastWords(), output.encode()
+    for at in range(0, len(data), piece):
+        words.feed(data[at : at + piece], NOW)
+    return ended(number, code, last_words=words.explaining(NOW, None), tail="\n".join(output.splitlines()[-50:]), **changes)
+
+
+def aborted(message: str) -> str:
+    return (RECORDED / "ecc.txt").read_text().replace(ECC, message) + FRAMES
+
+
+def endings(message: str) -> list[RankReport]:
+    raised = error("RuntimeError", message)
+    behind_shell = f"Traceback (most recent call last):\n[rank1]: RuntimeError: {message}\n{FRAMES}"
+    return [ended(1, 1, error=raised), printing(aborted(message)), printing(aborted(message), error=raised), printing(behind_shell, 1)]
+
+
+def class_of(*ranks: RankReport) -> tuple[str, str]:
+    verdict = judge(ranks)
+    return verdict.kind, verdict.cause
+
+
+@pytest.mark.parametrize(("message", "row"), ROWS.items(), ids=ROWS)
+def test_each_row_counts_however_the_rank_ends(message: str, row: ErrorText) -> None:
+    for report in endings(f"{message} (more)"):
+        assert class_of(report) == MEANINGS[row.fault][:2]
+        assert secondary(report) == (row.fault in (Fault.LOST_PEER, Fault.TIMEOUT))
+        assert row.text in judge([report]).excerpt
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ("CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error", HARDWARE),
+        ("Unexpected error from cudaGetDeviceCount(). Error 802: system not yet initialized", HARDWARE),
+        ("Triton Error [CUDA]: an illegal memory access was encountered", USER),
+        ("CUDA error: an error of a future version", UNKNOWN),
+        (NCCL.format("unhandled system error", ""), NETWORK),
+        (NCCL.format("unhandled system error", "socketStartConnect: Connection refused"), UNKNOWN),
+        (NCCL.format("unhandled cuda error", "Cuda failure 2 'out of memory'"), MEMORY),
+        (NCCL.format("unhandled cuda error", "Cuda failure 'uncorrectable NVLink error detected during the execution'"), HARDWARE),
+        (NCCL.format("invalid usage", "Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1000"), USER),
+    ],
+)
+def test_the_most_telling_part_of_a_message_counts(message: str, expected: tuple[str, str]) -> None:
+    reports = endings(message)
+    assert {class_of(report) for report in reports} == {expected}
+    assert len({judge([report]).signature for report in reports}) == 1 or expected == MEMORY
+
+
+@pytest.mark.parametrize("piece", [7, 100_000])
+@pytest.mark.parametrize(
+    ("name", "code", "expected", "waited", "words"),
+    [
+        ("ecc", -6, HARDWARE, False, f"rank 1 failed with {ECC}"),
+        ("assert", -6, USER, False, "CUDA error: device-side assert triggered"),
+        ("lost-peer", -6, UNKNOWN, True, "remote process exited"),
+        ("timeout", 134, UNKNOWN, True, "collective operation timeout"),
+        ("system-error", 1, NETWORK, False, "unhandled system error"),
+    ],
+)
+def test_recorded_output(name: str, code: int, expected: tuple[str, str], waited: bool, words: str, piece: int) -> None:
+    report = printing((RECORDED / f"{name}.txt").read_text(), code, piece=piece)
+    assert (class_of(report), secondary(report)) == (expected, waited)
+    assert words in judge([report]).evidence
+
+
+PAGE_FAULT = "Memory access fault by GPU node-1 (Agent handle: 0x5) on address 0x7. Reason: Page not present or supervisor privilege.\n"
+GPU_HANG = "\r 41%|###| 366/903HW Exception by GPU node-9 (Agent handle: 0x6) reason :GPU Hang\n"
+BUG = error("ValueError", "bad sample")
+WRAPPED = ErrorReport("RuntimeError", "failed", f"torch.AcceleratorError: {ECC}\n\nRuntimeError: failed", "a.py:1")
+CASES = {
+    "an AMD GPU hangs": (printing(GPU_HANG), HARDWARE),
+    "it hangs after a kernel's page fault": (printing(PAGE_FAULT + GPU_HANG), USER),
+    "cuBLAS fails after an assert": (
+        printing(ASSERTION, 1, error=error("RuntimeError", "CUDA error: CUBLAS_STATUS_NOT_INITIALIZED")),
+        USER,
+    ),
+    "another backend error": (ended(1, 1, error=error("torch.distributed.DistBackendError", "communicator was aborted")), UNKNOWN),
+    "the script wraps the error": (ended(1, 1, error=WRAPPED), HARDWARE),
+    "its source has the words": (ended(1, 1, error=replace(BUG, traceback=f"    expect('{ECC}')\nValueError: bad sample")), USER),
+    "it handled a lack of memory": (ended(1, 1, error=replace(BUG, traceback="RuntimeError: CUDA error: out of memory\nValueError")), USER),
+    "its own error has common words": (ended(1, 1, error=error("OSError", "/data/cuda/x: unknown error")), USER),
+    "it prints the words": (printing(f"we retry after {ECC}\n", 1), ("user_error", "exit_code")),
+    "it prints them and aborts": (printing(f"we retry after {ECC}\n"), ("infrastructure", "signal")),
+    "an abort follows its bug": (printing(aborted("NCCL error: unhandled system error"), error=BUG), USER),
+    "a broken GPU causes its error": (printing(aborted(ECC), error=BUG), HARDWARE),
+    "JAX aborts it": (ended(1, -6, error=BUG, tail=ABORTED_BY_JAX), ("infrastructure", "signal")),
+    "it is killed": (printing(aborted(ECC), -9, error=error("RuntimeError", ECC)), ("infrastructure", "signal")),
+    "it has no GPUs": (ended(1, 1, error=error("RuntimeError", "No CUDA GPUs are available")), USER),
+}
+
+
+@pytest.mark.parametrize(("report", "expected"), CASES.values(), ids=CASES)
+def test_what_decides(report: RankReport, expected: tuple[str, str]) -> None:
+    assert class_of(report) == expected
+
+
+@pytest.mark.parametrize("message", ["NCCL error: unhandled system error", "Watchdog caught collective operation timeout", PEER_GONE])
+def test_a_rank_that_ends_first_because_of_another_is_not_blamed(message: str) -> None:
+    assert judge([printing(aborted(message), number=0, at=NOW - 5), printing(aborted(ECC))]).rank == 1
+
+
+def test_the_excerpt_has_the_message_and_the_assertion() -> None:
+    verdict = judge([printing(f"{ASSERTION}\n" * 900 + aborted("CUDA error: device-side assert triggered"))])
+    assert (verdict.excerpt.count(ASSERTION), "assert triggered" in verdict.excerpt, "frame #" in verdict.excerpt) == (1, True, False)
+
+
+@pytest.mark.parametrize(("failed_s", "step_s", "counts"), [(5, None, True), (5, 0.1, True), (5, 3, False), (100, None, False)])
+def test_a_line_that_the_rank_survived_does_not_count(failed_s: float, step_s: float | None, counts: bool) -> None:
+    words = LastWords()
+    words.feed(f"RuntimeError: {ECC}{'!' * 100_000}\n".encode(), NOW)
+    words.feed(b"more output\n", NOW + failed_s)
+    line = words.explaining(NOW + failed_s, step_s and NOW + step_s)
+    assert (ECC in line, len(line) < 1000) == (counts, True)
+
+
+@pytest.mark.parametrize(("apart_s", "draining", "failures"), [(1, False, 6), (20, False, 3), (20, True, None)])
+def test_a_job_leaves_a_node_that_stays_broken(apart_s: float, draining: bool, failures: int | None) -> None:
+    after = group(Stage.TRAINING, given=spec(), started_at=NOW - 100).with_roster(draining=frozenset({1} if draining else ()))
+    for count in range(failures or 4):
+        assert after.outcome is None
+        generation = after.generation + 1
+        ranks = [rank(0, generation=generation), ended(1, 1, error=error("RuntimeError", ECC), generation=generation)]
+        seen = look(*(status(each.rank, each, generation=generation) for each in ranks))
+        after = decide_group(replace(after, stage=Stage.TRAINING, generation=generation), seen, NOW + count * apart_s).group
+    left = (after.incidents[-1].action, after.incidents[-1].blamed_node) == (FollowUp.RELAUNCH, "n1")
+    assert (left, after.outcome is Outcome.LOST) == (failures is not None,) * 2
