@@ -100,7 +100,7 @@ class EventReason(StrEnum):
     RANKS_NOT_JOINED = "RanksNotJoined"  # each JAX rank seems to train its own model
     WORK_SKIPPED = "WorkSkipped"  # the failure interrupted work after `run.step()`, which is not repeated
     CURVE_JUMPED = "CurveJumped"  # a loss or a learning rate did not continue where it was before a restart
-    LONG_PAUSE = "LongPause"  # no step for a while. The message says which rank is busy, and where
+    LONG_PAUSE = "LongPause"  # no step for a while. The message says which rank is busy and where, or which GPU is not free
     STAGE_STARTED = "StageStarted"  # the script begins another training
     COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one
     UNTESTED_VERSION = "UntestedVersion"  # KeepStep is not tested with this version of the framework, so the effect is unknown

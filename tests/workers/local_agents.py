@@ -106,6 +106,8 @@ class Led:
         deadline = time.monotonic() + within
         while not holds():
             assert time.monotonic() < deadline, f"{self.events()} {[a.status() for a in self.agents]}"
+            for agent in self.agents:  # without contact, an agent ends its process, which is pytest's, with exit code 0
+                agent.leader.accept(agent.leader.term)
             if look:
                 await self.look()
             await asyncio.sleep(0.01)

@@ -18,10 +18,12 @@ from keepstep.protocol.report import Source
 from keepstep.rank.strangers import TRUSTED_NETWORKS, trust
 from keepstep.snapshot.format import NodeShare
 from keepstep.snapshot.slots import discard_newer, unpin
+from workers.agent.gpu_memory import GpuOccupied
 from workers.agent.supervisor import Supervisor
 from workers.checkpoint.catalog import staged_name
 from workers.contract.agent_messages import AgentStatus, Fetch, LaunchOrder, Offer, OutputsResult, RestoreTestResult
 from workers.contract.execs import ExecInput, ExecOrder, ExecOutput
+from workers.contract.messages import FailureClass
 from workers.contract.profiles import Profile
 from workers.evidence.stacks import describe_ranks
 from workers.logs.retention import remove_old
@@ -30,7 +32,7 @@ from workers.policy.group import SavedGroup
 from workers.system.background import in_thread
 
 HEARTBEAT_S = 0.5  # a poll answers after this time even if nothing has changed
-FILES_WAIT_S = 20.0  # a launch waits this long for the job's files; then the coordinator repeats it
+LAUNCH_WAIT_S = 20.0  # a launch waits this long for the job's files, and again for its GPUs; then the coordinator repeats it
 
 
 class Agent(Supervisor):
@@ -83,11 +85,23 @@ class Agent(Supervisor):
         self.leader.accept(term)
         self.keeper.update(state)
         await self.peer_transfer.end_fetch()
-        if self._may_launch(order) and await self.files.arrived(order.generation, FILES_WAIT_S):
+        if self._may_launch(order) and await self._equipped(order.generation):
             async with self._order:
                 if self._may_launch(order):
                     self._launch(order)
         return self.status()
+
+    async def _equipped(self, generation: int) -> bool:
+        """Return whether this node has the job's files, kernels and GPUs. Call again if not."""
+        if not await self.files.arrived(generation, LAUNCH_WAIT_S):
+            return False
+        await self.kernels.prepare(generation)
+        try:
+            return await self.gpu_memory.released(generation, LAUNCH_WAIT_S)
+        except GpuOccupied as error:
+            self.ranks.ready, self.ranks.problem, self._problem_kind = False, str(error), FailureClass.INFRASTRUCTURE
+            self._changed()
+            return False
 
     def _may_launch(self, order: LaunchOrder) -> bool:
         return order.generation > max(self.ranks.generation, self.fenced) and self.ranks.ready

@@ -22,8 +22,10 @@ from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.launcher.process_tree import adopt_orphans
 from keepstep.rank.strangers import report_strangers_at
 from keepstep.reasons import EventReason
+from workers.agent.compiled_kernels import CompiledKernels
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.execs import Execs
+from workers.agent.gpu_memory import GpuMemory
 from workers.agent.inbox import Inbox
 from workers.agent.job_files import JobFiles
 from workers.agent.leader import Leader
@@ -110,11 +112,13 @@ class Supervisor:
         self.profiling = Profiling(self.ranks)
         self.execs = Execs(self.ranks)
         self.files = JobFiles(self.ranks, self._changed)
+        self.kernels = CompiledKernels(self.ranks)
+        self.gpu_memory = GpuMemory(self.ranks)
         self.inbox = Inbox(address) if spec.resources.nodes > 1 else None
         self.links = Links(spec.timeouts.network_s)
         self._severed: Link | None = None  # the broken link for which we ended this generation
         self._adopt(spec if self.keeper.newest is None else replace(spec, nodes=self.keeper.newest.group.spec.nodes))
-        self._tasks = [asyncio.create_task(t) for t in (self._prepare(), self._watch(), self._exit_without_leader())]
+        self._tasks = [asyncio.create_task(t) for t in (self._prepare(), self._watch(), self._exit_without_leader(), self.kernels.keep())]
         if strategy_of(spec.framework, spec.strategy).peer_variables:
             self._tasks.append(asyncio.create_task(self._watch_ports()))
         if self.inbox is not None:
@@ -324,6 +328,8 @@ class Supervisor:
         self.preparation.close()
         self.recorder.close()
         self.files.close()
+        self.kernels.close()
+        self.gpu_memory.close()
         await asyncio.to_thread(remove_folders, f"{self.spec.key}.{self.index}")  # first, because this process may be killed at any moment
         await asyncio.to_thread(self.ranks.settle)
         await self.files.settle(LOG_FLUSH_S)

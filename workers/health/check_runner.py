@@ -8,8 +8,10 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 
+from keepstep.accelerators.vendors import NVIDIA
 from workers.agent.tcp_ports import PortBlock
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus
+from workers.health.devices import node_vendor
 from workers.health.isolation import CallFailed, Child
 from workers.health.rules import HealthConfig
 
@@ -22,11 +24,16 @@ _PRECEDENCE = (CheckStatus.SKIPPED, CheckStatus.UNKNOWN, CheckStatus.FAILED, Che
 
 @dataclass(frozen=True)
 class Rendezvous:
-    """Where the ranks of an all-reduce meet."""
+    """Where the ranks of an all-reduce meet. ``gpus``: how many each node uses; 0: the ranks use the CPU."""
 
     host: str
     port: int
-    on_gpus: bool
+    gpus: int
+
+
+def agreed(first: Rendezvous, second: Rendezvous) -> Rendezvous:
+    """Return how two nodes meet, given their offers. They use as many GPUs as both can, because each GPU may have its own network card."""
+    return replace(first, gpus=min(first.gpus, second.gpus) if first.host != second.host else 0)  # NCCL refuses two ranks on one GPU
 
 
 def combined(ranks: Sequence[CheckResult]) -> CheckResult:
@@ -40,7 +47,7 @@ def longest_s(config: HealthConfig) -> float:
 
 
 class CheckRunner:
-    """``gpus``: UUIDs of those that checks may use. ``failing``: checks whose data a recorded device corrupts.
+    """``gpus``: those that checks may use, from ``idle_gpus``. ``failing``: checks whose data a recorded device corrupts.
 
     ``killed``: by check, the last process that took too long. Runners of a node share it, so that unkillable processes don't pile up."""
 
@@ -54,7 +61,8 @@ class CheckRunner:
     ) -> None:
         self._killed = {} if killed is None else killed
         self._config, self._storage, self._gpus, self._failing = config, storage, gpus, failing
-        self._env = {"CUDA_VISIBLE_DEVICES": ",".join(gpus), "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+        vendor = node_vendor() or NVIDIA
+        self._env = {vendor.visible: ",".join(gpus) or vendor.none_visible, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
     def run(self, level: CheckLevel) -> tuple[CheckResult, ...]:
         results = self._solo(self._config.load_seconds if level is CheckLevel.LOAD else 0.0)
@@ -62,7 +70,15 @@ class CheckRunner:
             return tuple(results)
         block, size = PortBlock(LOOPBACK), max(2, len(self._gpus))
         block.free()
-        return (*results, self.all_reduce("all_reduce", Rendezvous(LOOPBACK, block.port, len(self._gpus) > 1), range(size), size, LOOPBACK))
+        rendezvous = Rendezvous(LOOPBACK, block.port, size if len(self._gpus) > 1 else 0)
+        return (*results, self._all_reduce("all_reduce", rendezvous, range(size), size, LOOPBACK))
+
+    def network(self, rendezvous: Rendezvous, node: int, address: str) -> CheckResult:
+        """Be ``node`` 0 or 1 in an all-reduce of two nodes, with a rank for each GPU. ``address``: this node's."""
+        if len(self._gpus) < rendezvous.gpus:
+            return CheckResult("network", CheckStatus.UNKNOWN, "a program began to use one of the GPUs")
+        each = max(1, rendezvous.gpus)
+        return self._all_reduce("network", rendezvous, range(node * each, (node + 1) * each), 2 * each, address)
 
     def _solo(self, load_s: float) -> list[CheckResult]:
         results, child = [], None
@@ -82,7 +98,7 @@ class CheckRunner:
                     child = None
         return results
 
-    def all_reduce(self, name: str, rendezvous: Rendezvous, ranks: Sequence[int], size: int, address: str) -> CheckResult:
+    def _all_reduce(self, name: str, rendezvous: Rendezvous, ranks: Sequence[int], size: int, address: str) -> CheckResult:
         """Run ``ranks`` of an all-reduce with ``size`` ranks. ``address``: at which the others reach them."""
         if find_spec("torch") is None:
             return CheckResult(name, CheckStatus.SKIPPED, "PyTorch is not installed")
@@ -95,9 +111,9 @@ class CheckRunner:
             except OSError as error:
                 return CheckResult(name, CheckStatus.UNKNOWN, f"Python cannot start: {error}")
             for local, (rank, child) in enumerate(zip(ranks, children, strict=True)):
-                device, meeting = f"cuda:{local}" if rendezvous.on_gpus else "cpu", (rendezvous.host, rendezvous.port)
+                gpu, meeting = local if rendezvous.gpus else None, (rendezvous.host, rendezvous.port)
                 # PyTorch tries twice to connect, and must give up before we do.
-                child.send("torch_checks.all_reduce", meeting, rank, size, address, device, limit_s / 6, name in self._failing)
+                child.send("torch_checks.all_reduce", meeting, rank, size, address, gpu, limit_s / 6, name in self._failing)
             return combined([self._result(name, child, began, limit_s) for child in children])
 
     def _stuck(self, name: str) -> CheckResult | None:

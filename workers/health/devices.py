@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+from keepstep.accelerators.vendors import VENDORS, Vendor
 from workers.health.isolation import Probe
 from workers.health.kernel_log import KernelLog
 from workers.health.recording import Moment
@@ -15,8 +16,12 @@ from workers.system.clock import seconds_since_boot
 from workers.system.processes import SHM, TMP
 
 WAIT_S = 1.0  # for each probe; a later answer counts for the next poll
-DRIVER_FILES = ("/dev/nvidiactl", "/proc/driver/nvidia", "/dev/dxg")  # the last one under Windows
 NO_GPUS: Reading = {"driver": {"": {"gpus": 0, "error": ""}}, "gpu": {}}
+
+
+def node_vendor() -> Vendor | None:
+    """Return the vendor whose driver this machine has. The first row wins: AMD's driver also serves the graphics of its CPUs."""
+    return next((vendor for vendor in VENDORS if any(map(os.path.exists, vendor.driver_files))), None)
 
 
 class Device:
@@ -66,12 +71,13 @@ class RealDevice(Device):
 
     def poll(self, now: float, clock_offset_s: float | None = None, release_gpus: bool = False) -> Poll:
         calls: dict[str, tuple[Any, ...]] = {"host": ("host.read_host",), "disks": ("host.read_disks", self._folders)}
-        if any(map(os.path.exists, DRIVER_FILES)):
-            calls["gpus"] = ("nvml.read_gpus", release_gpus)
+        if vendor := node_vendor():
+            calls["gpus"] = (f"{vendor.probe}.read_gpus", release_gpus)
         clock: Reading = {} if clock_offset_s is None else {"clock": {"": {"offset_seconds": round(abs(clock_offset_s), 1)}}}
         reading = self._read(calls, clock if "gpus" in calls else clock | NO_GPUS)
         lines, error = self._lines()
-        reading["probe"]["kernel log"] = {"name": "kernel", "error": error, "gpus_known": len(self.latest.get("gpu", {}))}
+        logging_gpus = len(self.latest.get("gpu", {})) if vendor and vendor.logs_xids else 0
+        reading["probe"]["kernel log"] = {"name": "kernel", "error": error, "gpus_known": logging_gpus}
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return Poll(now, boot_id, seconds_since_boot(), reading, self._unreadable, lines)
 

@@ -11,12 +11,13 @@ from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from importlib.util import find_spec
 
+from keepstep.accelerators.vendors import NVIDIA
 from workers.agent.tcp_ports import PortBlock
 from workers.agent.warm_launchers import node_folder
 from workers.contract.health import CheckLevel, CheckResult, Condition, GpuUsage, HealthAction, HealthReport, Usage
 from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
-from workers.health.devices import RealDevice, RecordedDevice
+from workers.health.devices import RealDevice, RecordedDevice, node_vendor
 from workers.health.isolation import Child
 from workers.health.memory import Memory, dump, load
 from workers.health.recording import Recording, moment
@@ -104,17 +105,18 @@ class NodeMonitor:
         """Return where and how this node could meet another one; None: it has no PyTorch."""
         block = PortBlock(address)
         block.free()
-        return Rendezvous(address, block.port, on_gpus=use_gpus and bool(self._idle_gpus())) if find_spec("torch") else None
+        return Rendezvous(address, block.port, len(self._idle_gpus()) if use_gpus else 0) if find_spec("torch") else None
 
-    def all_reduce(self, rendezvous: Rendezvous, rank: int, address: str) -> CheckResult:
-        """Take part in an all-reduce of two nodes. ``address``: this node's."""
-        return self._runner(rendezvous.on_gpus).all_reduce("network", rendezvous, [rank], 2, address)
+    def all_reduce(self, rendezvous: Rendezvous, node: int, address: str) -> CheckResult:
+        """Be ``node`` 0 or 1 in an all-reduce of two nodes. ``address``: this node's."""
+        return self._runner(rendezvous.gpus > 0).network(rendezvous, node, address)
 
     def _runner(self, use_gpus: bool, reserved: bool = False) -> CheckRunner:
         return CheckRunner(self._config, self._storage, self._idle_gpus(reserved) if use_gpus else [], self._failing_checks, self._killed)
 
     def _idle_gpus(self, reserved: bool = False) -> list[str]:
-        return idle_gpus(self._real.latest, os.environ.get("CUDA_VISIBLE_DEVICES", ""), reserved)
+        vendor = node_vendor() or NVIDIA
+        return idle_gpus(self._real.latest, os.environ.get(vendor.visible, ""), reserved, vendor.takes_uuids)
 
     def close(self) -> None:
         self._real.close()
@@ -128,15 +130,18 @@ def conditions_in(memory: Memory, rules: tracking.Rules) -> tuple[Condition, ...
     return tuple(sorted(merged.values(), key=lambda one: (-list(HealthAction).index(one.action), one.since)))
 
 
-def idle_gpus(reading: Reading, visible: str, reserved: bool) -> list[str]:
-    """Return the UUIDs of the GPUs that no program uses. ``visible``: the node's CUDA_VISIBLE_DEVICES; empty: all.
+def idle_gpus(reading: Reading, visible: str, reserved: bool, by_uuid: bool = True) -> list[str]:
+    """Return the UUIDs or numbers of the GPUs that no program uses. ``visible``: the node's list of GPUs; empty: all.
 
     Unless the node is ``reserved`` for checks, leave out GPUs that allow only one process. A check would lock a starting job out."""
-    ours = [gpu for index, gpu in reading.get("gpu", {}).items() if not visible or {index, gpu.get("uuid")} & set(visible.split(","))]
-    ours = [gpu for gpu in ours if not gpu.get("mig") and (reserved or not gpu.get("exclusive"))]
-    return [
-        gpu["uuid"] for gpu in ours if "uuid" in gpu and gpu.get("processes") == 0 and gpu.get("memory_percent", 0) < IDLE_MEMORY_PERCENT
+    names = [
+        gpu.get("uuid") if by_uuid else index
+        for index, gpu in reading.get("gpu", {}).items()
+        if not visible or {index, gpu.get("uuid")} & set(visible.split(","))
+        if not gpu.get("mig") and (reserved or not gpu.get("exclusive"))
+        if gpu.get("processes") == 0 and gpu.get("memory_percent", 0) < IDLE_MEMORY_PERCENT
     ]
+    return [name for name in names if name]
 
 
 def _usage(reading: Reading) -> Usage:

@@ -1,4 +1,4 @@
-"""The probe for GPUs. It runs in a child process, because any call to NVML can hang."""
+"""The probe for NVIDIA's GPUs. It runs in a child process, because any call to NVML can hang."""
 
 from __future__ import annotations
 
@@ -45,6 +45,7 @@ def _filled(query: Callable[..., Any], gpu: Any, structure: Any) -> Any:
 
 
 # Where NVML has two versions of a call, this uses the one that older drivers know too.
+# The calls for processes name their version: otherwise, a driver without them raises an error that is no NVMLError.
 QUERIES: dict[str, Callable[[Any], Any]] = {
     "pci": _pci,
     "uuid": nv.nvmlDeviceGetUUID,
@@ -52,7 +53,7 @@ QUERIES: dict[str, Callable[[Any], Any]] = {
     "recovery_action": _recovery_action,
     "busy_percent": lambda gpu: nv.nvmlDeviceGetUtilizationRates(gpu).gpu,
     "memory_percent": _memory_percent,
-    "processes": lambda gpu: len(nv.nvmlDeviceGetComputeRunningProcesses(gpu)),
+    "processes": lambda gpu: len(nv.nvmlDeviceGetComputeRunningProcesses_v3(gpu)),
     "temperature_c": lambda gpu: nv.nvmlDeviceGetTemperature(gpu, nv.NVML_TEMPERATURE_GPU),
     "temperature_margin_c": nv.nvmlDeviceGetMarginTemperature,
     "power_w": lambda gpu: round(nv.nvmlDeviceGetPowerUsage(gpu) / 1000),
@@ -113,6 +114,34 @@ def _read_gpu(index: int) -> dict[str, Any]:
             if error.value in LOST:
                 values["error"] = _name(error)
     return values
+
+
+def read_memory() -> dict[str, Any]:
+    """Return ``uuid``, ``total`` and ``used`` bytes and the bytes of its ``processes`` for each GPU that reports them. Raises NVMLError."""
+    nv.nvmlInit()
+    try:
+        gpus = {}
+        for index in range(nv.nvmlDeviceGetCount()):
+            with suppress(nv.NVMLError):
+                gpu = nv.nvmlDeviceGetHandleByIndex(index)
+                memory, uuid = nv.nvmlDeviceGetMemoryInfo(gpu), nv.nvmlDeviceGetUUID(gpu)
+                gpus[str(index)] = {"uuid": uuid, "total": memory.total, "used": memory.used, "processes": _processes(gpu)}
+        return gpus
+    finally:
+        nv.nvmlShutdown()
+
+
+def _processes(gpu: Any) -> dict[int, int]:
+    """Return the bytes of each process, also of a desktop and of the clients of MPS. Under Windows, NVML knows no sizes."""
+    found: dict[int, int] = {}
+    for query in (
+        nv.nvmlDeviceGetComputeRunningProcesses_v3,
+        nv.nvmlDeviceGetGraphicsRunningProcesses_v3,
+        nv.nvmlDeviceGetMPSComputeRunningProcesses_v3,
+    ):
+        with suppress(nv.NVMLError):
+            found |= {process.pid: process.usedGpuMemory or 0 for process in query(gpu)}
+    return found
 
 
 def _name(error: Exception) -> str:

@@ -14,17 +14,21 @@ import torch
 import torch.distributed as dist
 
 from keepstep.accelerators.nccl_config import configures_interface
+from keepstep.accelerators.vendors import NVIDIA, VENDORS
 from keepstep.snapshot.neighbor import family_of
 from workers.agent.network_interface import interface_of
 from workers.contract.health import CheckStatus
 from workers.health.checks import MB, CheckFailed, CheckOptions, Result, factor, verify_product
+from workers.health.devices import node_vendor
 
 BATCH = 256  # products at once, of 1 MB each; enough to fill all cores of a GPU
 REPEATS = 5
-NO_CUDA = {"status": CheckStatus.SKIPPED, "message": "this build of PyTorch has no CUDA"}
-# Parts of CUDA errors that say nothing about the hardware.
+GPU_MB, CPU_MB = 256, 4  # of an all-reduce
+WRONG_BUILD = {"status": CheckStatus.SKIPPED, "message": "this build of PyTorch does not support the node's GPUs"}
+# Parts of CUDA and ROCm errors that say nothing about the hardware.
 NOT_A_FAULT = {
     **dict.fromkeys(("is too old", "version is insufficient", "no kernel image", "ARCH_MISMATCH"), CheckStatus.SKIPPED),
+    **dict.fromkeys(("invalid device function", "NoBinaryForGpu"), CheckStatus.SKIPPED),
     **dict.fromkeys(("out of memory", "ALLOC_FAILED", "busy or unavailable"), CheckStatus.UNKNOWN),
 }
 
@@ -37,21 +41,36 @@ def excused(error: Exception) -> Result:
     raise error
 
 
+def _accelerator() -> str | None:
+    """Return the type of device that PyTorch is built for; None if that is the CPU, or another vendor's GPU than the node has."""
+    kind, ours = torch.accelerator.current_accelerator(), node_vendor() or NVIDIA
+    foreign = any(getattr(torch.version, vendor.build, None) for vendor in VENDORS if vendor != ours)
+    return None if kind is None or foreign else str(kind.type)
+
+
+def _name(device: torch.device) -> str:
+    """Return the name that the operator knows: the number of a device counts only the visible ones."""
+    if device.type == "cpu":
+        return "the CPU"
+    name = os.environ[(node_vendor() or NVIDIA).visible].split(",")[device.index]
+    return f"GPU {name}" if name.isdigit() else name
+
+
 def check_gpus(options: CheckOptions) -> Result:
     """Exercise all GPUs at the same time, which also tests power supply and cooling."""
-    if torch.version.cuda is None:
-        return NO_CUDA
+    if (kind := _accelerator()) is None:
+        return WRONG_BUILD
     try:
         with ThreadPoolExecutor(options.gpus) as pool:
-            speeds = list(pool.map(partial(exercise, options), [f"cuda:{index}" for index in range(options.gpus)]))
+            speeds = list(pool.map(partial(exercise, options, batch=BATCH), [f"{kind}:{index}" for index in range(options.gpus)]))
     except RuntimeError as error:
         return excused(error)
     return {"message": f"every idle GPU ({options.gpus}) multiplies correctly, and copies memory", "gb_per_s": min(speeds)}
 
 
-def exercise(options: CheckOptions, device: str, batch: int = BATCH) -> float:
+def exercise(options: CheckOptions, device: str, batch: int) -> float:
     """Multiply and copy on one device. Return its copy speed in GB/s. Raises CheckFailed."""
-    name = "the CPU" if device == "cpu" else f"GPU-{torch.cuda.get_device_properties(device).uuid}"
+    name = _name(torch.device(device))
     values = torch.from_numpy(factor()).to(device).repeat(batch, 1, 1)
     for _ in options.rounds():
         for typed in (values, values.half()):  # 16-bit floats use the tensor cores
@@ -69,18 +88,21 @@ def exercise(options: CheckOptions, device: str, batch: int = BATCH) -> float:
     return float(REPEATS * values.nbytes / seconds / 1e9)
 
 
-def all_reduce(meeting: tuple[str, int], rank: int, size: int, address: str, device: str, timeout_s: float, corrupt: bool) -> Result:
-    """Be one rank of an all-reduce. ``meeting``: host and port of rank 0. ``address``: this node's."""
-    on_gpu = device != "cpu"
-    if on_gpu and torch.version.cuda is None:
-        return NO_CUDA
+def all_reduce(meeting: tuple[str, int], rank: int, size: int, address: str, gpu: int | None, timeout_s: float, corrupt: bool) -> Result:
+    """Be one rank of an all-reduce. ``meeting``: host and port of rank 0. ``address``: this node's. ``gpu``: None for the CPU."""
+    on_gpu, kind = gpu is not None, _accelerator()
+    if on_gpu and kind is None:
+        return WRONG_BUILD
+    device = f"{kind}:{gpu}" if on_gpu else "cpu"
     try:
+        if gpu is not None:
+            torch.accelerator.set_device_index(gpu)
         _when_ready(torch.ones(1, device=device))
     except RuntimeError as error:
         return excused(error)
     _join(meeting, rank, size, address, device, timedelta(seconds=timeout_s))
-    size_mb = 256 if on_gpu else 4
-    pattern = (torch.arange(size_mb * MB // 4, dtype=torch.int32, device=device) % 251).float()
+    size_mb = GPU_MB if on_gpu else CPU_MB
+    pattern = torch.arange(251.0).to(device).repeat(size_mb * MB // 4 // 251)  # a prime, so that a misplaced chunk shows
     seconds, right = [], True
     for _ in range(REPEATS):
         values = pattern * (rank + 1)
@@ -102,13 +124,11 @@ def _join(meeting: tuple[str, int], rank: int, size: int, address: str, device: 
         os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
         if not configures_interface(os.environ):
             os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
-    if device != "cpu":
-        torch.cuda.set_device(device)
     host, port = meeting
     # By default, torch listens on every address.
     listener = socket.create_server((host, port), family=family_of(host)).detach() if rank == 0 else None
     store = dist.TCPStore(host, port, size, is_master=rank == 0, timeout=timeout, master_listen_fd=listener)
-    dist.init_process_group("gloo" if device == "cpu" else "nccl", store=store, rank=rank, world_size=size, timeout=timeout)
+    dist.init_process_group(dist.get_default_backend_for_device(device), store=store, rank=rank, world_size=size, timeout=timeout)
 
 
 def _when_ready(tensor: Any) -> float:

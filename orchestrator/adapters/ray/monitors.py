@@ -20,7 +20,7 @@ from orchestrator.adapters.ray.session import answer
 from orchestrator.errors import Unavailable
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
 from workers.health import pairing
-from workers.health.check_runner import combined, longest_s
+from workers.health.check_runner import agreed, combined, longest_s
 from workers.health.memory import load
 from workers.health.monitor import Answer, NodeMonitor, conditions_in
 from workers.health.recording import Recording
@@ -124,8 +124,7 @@ class RayMonitors:
             )
             if None in offers:
                 return CheckResult(pairing.NAME, CheckStatus.SKIPPED, "PyTorch is not installed on both nodes")
-            two_machines = offers[0].host != offers[1].host  # NCCL refuses two ranks on one GPU
-            rendezvous = replace(offers[0], on_gpus=two_machines and all(offer.on_gpus for offer in offers))
+            rendezvous = agreed(*offers)
             ranks = [actor.all_reduce.remote(rendezvous, rank, node.address) for rank, (node, actor) in enumerate(both)]
             return combined(_get(ranks, self._config.check_timeout_seconds + RESPONSE_S))
         except Unavailable as error:

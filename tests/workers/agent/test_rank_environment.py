@@ -66,6 +66,11 @@ def test_a_job_sees_only_its_own_gpus(node: dict[str, str], gpus: int, cuda: str
     assert (env.get("CUDA_VISIBLE_DEVICES"), env.get("HIP_VISIBLE_DEVICES")) == (cuda, hip)
 
 
+@pytest.mark.parametrize(("node", "order"), [({}, "PCI_BUS_ID"), ({"CUDA_DEVICE_ORDER": "FASTEST_FIRST"}, "FASTEST_FIRST")])
+def test_cuda_numbers_gpus_as_nvidia_smi_does_unless_the_operator_has_chosen(node: dict[str, str], order: str) -> None:
+    assert of_launcher(node, gpus_per_node=1)["CUDA_DEVICE_ORDER"] == order
+
+
 def test_accelerate_joins_the_ranks_of_a_job_without_gpus() -> None:
     jobs = (of_rank(), of_rank(gpus_per_node=2), of_rank(env={"ACCELERATE_USE_CPU": "false"}))
     assert [env.get("ACCELERATE_USE_CPU") for env in jobs] == ["true", None, "false"]

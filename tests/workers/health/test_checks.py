@@ -12,7 +12,7 @@ import pytest
 
 from workers.agent.tcp_ports import PortBlock
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus
-from workers.health.check_runner import LOOPBACK, SOLO_CHECKS, CheckRunner, Rendezvous
+from workers.health.check_runner import LOOPBACK, SOLO_CHECKS, CheckRunner, Rendezvous, agreed
 from workers.health.checks import CheckFailed, CheckOptions
 from workers.health.files import load_config
 from workers.health.isolation import Child
@@ -77,9 +77,18 @@ def test_the_work_for_gpus_on_the_cpu() -> None:
 def test_a_partner_that_never_arrives_fails_the_pair() -> None:
     block = PortBlock(LOOPBACK)
     runner = CheckRunner(replace(CONFIG, check_timeout_seconds=40), "")
-    result = runner.all_reduce("network", Rendezvous(LOOPBACK, block.port, on_gpus=False), [0], 2, LOOPBACK)
+    result = runner.network(Rendezvous(LOOPBACK, block.port, gpus=0), 0, LOOPBACK)
     block.free()
     assert result.status is CheckStatus.FAILED, result
+
+
+@pytest.mark.parametrize(("host", "gpus", "used"), [("b", 8, 8), ("b", 4, 4), ("b", 0, 0), ("a", 8, 0)])
+def test_a_pair_uses_as_many_gpus_as_both_machines_have(host: str, gpus: int, used: int) -> None:
+    assert agreed(Rendezvous("a", 1, 8), Rendezvous(host, 2, gpus)) == Rendezvous("a", 1, used)
+
+
+def test_a_node_that_has_lost_an_idle_gpu_since_its_offer_is_not_blamed() -> None:
+    assert CheckRunner(CONFIG, "", gpus=["GPU-a"]).network(Rendezvous(LOOPBACK, 1, gpus=2), 0, LOOPBACK).status is CheckStatus.UNKNOWN
 
 
 def verdicts(nodes: str, partners: str, bad: Collection[str], seed: int) -> str:

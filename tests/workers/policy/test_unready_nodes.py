@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.workers.local_agents import led, led_spec
-from tests.workers.make import NOW, group, look, recovery, spec, status
+from tests.workers.make import GENERATION, NOTHING, NOW, group, look, recovery, spec, status
 from workers.agent import supervisor
 from workers.agent.working_dir import prepare
 from workers.contract.messages import FailureClass, Outcome
@@ -54,6 +54,14 @@ def test_who_is_to_blame(nodes: Any, waited: float, outcome: Outcome | None, rea
         assert incident.action == ("relaunch" if outcome is Outcome.LOST else "stop")
         assert incident.blamed_node == (blamed or ("n9" if began_with else None))
         assert incident.blamed_node_name == blamed
+
+
+def test_a_node_that_refuses_a_launch_is_blamed_once_the_others_have_stopped() -> None:
+    refuses = status(1, ready=False, problem="GPU 1 is occupied", problem_kind=NODE, generation=GENERATION - 1, stopped=True)
+    stopping = decide_group(group(Stage.LAUNCHING, restore=NOTHING), look(status(0), refuses), NOW).group
+    after = decide_group(stopping, look(status(0, stopped=True), refuses), NOW + 100).group
+    assert (after.outcome, after.reason) == (Outcome.LOST, "CannotStart")
+    assert [(one.kind, one.cause, one.blamed_node) for one in after.incidents] == [(NODE, "cannot_start", "n1")]
 
 
 def test_a_failed_first_start_is_charged_to_the_infrastructure_budget() -> None:

@@ -1,0 +1,38 @@
+"""A node's active checks work on any accelerator."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+
+from tests.accelerators.devices import PROGRAMS, SIMULATED
+from tests.keepstep.warm import Warm
+from workers.agent.tcp_ports import PortBlock
+from workers.health.check_runner import LOOPBACK, CheckRunner, Rendezvous
+from workers.health.files import load_config
+
+
+def free_port() -> int:
+    block = PortBlock(LOOPBACK)
+    block.free()
+    return block.port
+
+
+def test_the_checks_run_on_the_device_and_name_a_faulty_one(simulated: Warm) -> None:
+    good, bad = simulated.run(None, 2, f"{PROGRAMS}/check_gpus.py {free_port()}", [0, 0], CUDA_VISIBLE_DEVICES="GPU-a,GPU-b")
+    assert good["sum="] == "2 GPUs summed 1 MB"
+    assert int(good["kernels="]) > 0
+    assert good["gpus="].startswith("every idle GPU (2) multiplies correctly")
+    assert bad["gpus="] == "GPU-a computed a wrong matrix product"
+
+
+@pytest.mark.slow
+@pytest.mark.soak
+def test_the_network_check_uses_every_gpu_of_both_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", SIMULATED["PYTHONPATH"])
+    config, rendezvous = replace(load_config(), check_timeout_seconds=600), Rendezvous(LOOPBACK, free_port(), gpus=2)
+    with ThreadPoolExecutor() as pool:
+        results = pool.map(lambda node: CheckRunner(config, "", ["0", "1"]).network(rendezvous, node, LOOPBACK), (0, 1))
+    assert [result.message.partition(" at ")[0] for result in results] == ["4 GPUs summed 256 MB"] * 2

@@ -1,0 +1,128 @@
+"""The cache of torch.compile follows a job to a new node."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import zipfile
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
+from tests.workers.local_agents import led, led_spec
+from workers.agent import compiled_kernels
+from workers.files import kernels
+
+TOP = "torchinductor_x"
+FILLS = f"""
+import os, pathlib, time
+cache = pathlib.Path(os.environ["TMPDIR"], "{TOP}")
+cache.mkdir(exist_ok=True)
+if os.environ["KEEPSTEP_ATTEMPT"] + os.environ["KEEPSTEP_GENERATION"] == "10":
+    (cache / "whole.so").write_text("code")
+    while not os.path.exists("go"):
+        time.sleep(0.01)
+    linker = open(cache / "torn.so", "w")
+time.sleep(600)
+"""
+COMPILES = """
+import json, time, torch
+from torch._dynamo.utils import counters
+from torch._inductor.cpp_builder import CppBuilder
+built, build = [], CppBuilder.build
+CppBuilder.build = lambda self: (built.append(self.get_target_file_path()), build(self))[1]
+total = torch.compile(lambda x: (x * 2 + 1).sum())(torch.ones(8)).item()
+print(json.dumps([total, counters["inductor"]["fxgraph_cache_hit"], sum(path.endswith(".main.so") for path in built)]))
+time.sleep(600)
+"""
+
+
+@pytest.fixture(autouse=True)
+def _scan_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compiled_kernels, "SCAN_S", 0.05)
+    monkeypatch.setattr(compiled_kernels, "REST_FACTOR", 1)
+
+
+def test_whole_files_reach_a_new_node_and_those_of_a_killed_compiler_go(tmp_path: Path) -> None:
+    async def run() -> None:
+        first = led_spec(tmp_path)
+        async with led(first, FILLS) as group:
+            cache = group.agents[0].tmp / TOP
+            await group.launch()
+            await group.until((tmp_path / "kernels/0.zip").exists, look=False)
+            (tmp_path / "work/go").touch()
+            await group.until((cache / "torn.so").exists, look=False)
+            await asyncio.sleep(0.5)  # several scans
+            await group.launch()
+            assert [file.name for file in cache.iterdir()] == ["whole.so"]
+        async with led(replace(first, attempt=2), FILLS) as group:
+            await group.launch()
+            assert {file.name: file.read_text() for file in (group.agents[0].tmp / TOP).iterdir()} == {"whole.so": "code"}
+
+    asyncio.run(run())
+
+
+def test_a_damaged_archive_is_reported_and_not_used(tmp_path: Path) -> None:
+    archive = Path(pack(tmp_path / "old", str(tmp_path), {"a.py": "a", "b.py": "b"}), "kernels/0.zip")
+    with zipfile.ZipFile(archive) as opened:
+        checksum = opened.infolist()[-1].CRC.to_bytes(4, "little")
+    archive.write_bytes(archive.read_bytes().replace(checksum, bytes(4)))
+
+    async def run() -> None:
+        async with led(led_spec(tmp_path, attempt=2), FILLS) as group:
+            (agent,) = group.agents
+            await group.launch()
+            assert (agent.status().generation, kernels.scan(agent.tmp)) == (0, {})
+            assert "compiles them again: BadZipFile" in agent.status().notes[0][2]
+
+    asyncio.run(run())
+
+
+def pack(tmp: Path, storage: str, files: dict[str, str]) -> str:
+    for name, text in files.items():
+        (tmp / TOP / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp / TOP / name).write_text(text)
+    kernels.store(tmp, kernels.scan(tmp), storage, 0, lambda: None)
+    return storage
+
+
+def test_through_an_object_store_triton_finds_its_files_in_the_new_folder(tmp_path: Path, s3_url: str) -> None:  # noqa: F811
+    old, new = tmp_path / "old", tmp_path / "new"
+    assert kernels.find(s3_url, 0) is None
+    pack(old, s3_url, {"triton/k.cubin": "code", "triton/__grp__k.json": json.dumps({"child_paths": {"k": f"{old}/{TOP}/triton/k.cubin"}})})
+    (new / TOP).mkdir(parents=True)  # as after `import torch`
+    kernels.fetch(new, s3_url, str(kernels.find(s3_url, 3)))
+    assert json.loads((new / TOP / "triton/__grp__k.json").read_text()) == {"child_paths": {"k": f"{new}/{TOP}/triton/k.cubin"}}
+    assert (new / TOP / "triton/k.cubin").read_text() == "code"
+
+
+def test_code_for_another_cpu_stays_behind(tmp_path: Path) -> None:
+    storage = pack(tmp_path / "old", str(tmp_path), {"k.cpp": "source", "k.so": "code"})
+    with zipfile.ZipFile(tmp_path / "kernels/0.zip", "a") as archive:
+        archive.comment = json.dumps(["/old", "another CPU"]).encode()
+    kernels.fetch(tmp_path, storage, "0.zip")
+    assert list(kernels.scan(tmp_path)) == [f"{TOP}/k.cpp"]
+
+
+@pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_a_node_that_never_compiled_hits_the_cache(tmp_path: Path) -> None:
+    def stored() -> list[str]:
+        return zipfile.ZipFile(tmp_path / "kernels/0.zip").namelist() if kernels.find(str(tmp_path), 0) else []
+
+    async def attempt(number: int) -> object:
+        log = tmp_path / f"logs/a{number}/g0/rank-0.log"
+        async with led(replace(first, attempt=number), COMPILES) as group:
+            (agent,) = group.agents
+            await group.until(lambda: agent.ranks.ready, within=400, look=False)
+            await group.launch()
+            await group.until(lambda: log.exists() and log.read_text().endswith("]\n"), within=400, look=False)
+            await group.until(lambda: set(filter(kernels.travels, kernels.scan(agent.tmp))) <= set(stored()), look=False)
+            return json.loads(log.read_text().splitlines()[-1])
+
+    first = led_spec(tmp_path, framework="pytorch", strategy="ddp")
+    assert asyncio.run(attempt(1)) == [24, 0, 1]
+    assert asyncio.run(attempt(2)) == [24, 1, 0]

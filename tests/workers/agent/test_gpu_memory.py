@@ -1,0 +1,133 @@
+"""A restart waits until the ended ranks have released their GPUs, but not for memory of others."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import subprocess
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from keepstep.accelerators.vendors import AMD, NVIDIA, Vendor
+from tests.workers.local_agents import Led, led, led_spec
+from workers.agent import actor, gpu_memory
+from workers.agent.gpu_memory import gpus_of_job
+from workers.contract.messages import FailureClass
+from workers.health import devices
+
+ENDED = 2**22 + 1  # no process has this pid
+BY_BUS = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
+NO_STEP = "import time\ntime.sleep(600)\n"
+STEPS = "import time, keepstep\nrun = keepstep.start()\nrun.restore()\nrun.step()\ntime.sleep(600)\n"
+
+
+@pytest.fixture(scope="module")
+def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    if shutil.which("cc") is None:
+        pytest.skip("needs a C compiler")
+    folder = tmp_path_factory.mktemp("nvml")
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", folder / "libnvidia-ml.so.1", Path(__file__).with_name("nvml_memory.c")], check=True)
+    return folder
+
+
+@pytest.fixture
+def gpu(library: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The file of GPU 1, which the job gets. A program that the driver does not name uses 3 GB of it."""
+    monkeypatch.setattr(devices, "VENDORS", (replace(NVIDIA, driver_files=(str(library),)),))
+    monkeypatch.setattr(gpu_memory, "ANSWER_S", 60)
+    for name, value in {"LD_LIBRARY_PATH": library, "GPU_FILES": tmp_path, "CUDA_VISIBLE_DEVICES": 1}.items():
+        monkeypatch.setenv(name, str(value))
+    (tmp_path / "1").write_text("3")
+    return tmp_path / "1"
+
+
+def use(gpu: Path, used_gb: int, pid: int = 0, its_gb: int = 0) -> None:
+    gpu.with_name("new").write_text(f"{used_gb} {pid} {its_gb}")
+    gpu.with_name("new").replace(gpu)
+
+
+def after_first_launch(gpu: Path, script: str, then: Callable[[Led], Awaitable[None]]) -> None:
+    async def run() -> None:
+        async with led(led_spec(gpu.parent / "job", gpus_per_node=1), script) as group:
+            await group.launch()
+            await then(group)
+
+    asyncio.run(run())
+
+
+def test_a_restart_waits_for_the_memory_of_ended_ranks_only(gpu: Path) -> None:
+    async def restart(group: Led) -> None:
+        (agent,) = group.agents
+        use(gpu, 73, ENDED, 70)
+        launch = asyncio.create_task(group.launch())
+        assert not (await asyncio.wait([launch], timeout=1))[0]
+        assert agent.status().generation == 0
+        use(gpu.with_name("0"), 80)  # another job's GPU
+        use(gpu, 23, os.getpid(), 20)  # a program that still runs
+        await launch
+        assert (agent.status().generation, agent.status().notes) == (1, ())
+
+    after_first_launch(gpu, NO_STEP, restart)
+
+
+def test_the_node_is_blamed_if_the_job_cannot_train_beside_what_is_left(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
+
+    async def restart(group: Led) -> None:
+        (agent,) = group.agents
+        use(gpu, 73, ENDED, 70)
+        await group.launch()
+        ((_, _, note),) = agent.status().notes
+        assert f"GPU 1 still holds 70.0 GB (process {ENDED})" in note
+        await group.launch()
+        status = agent.status()
+        assert (status.generation, status.ready, status.problem_kind) == (1, False, FailureClass.INFRASTRUCTURE)
+        assert "GPU 1 still holds 70.0 GB" in str(status.problem)
+
+    after_first_launch(gpu, NO_STEP, restart)
+
+
+def test_a_job_that_trains_beside_what_is_left_waits_only_once(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
+
+    async def restart(group: Led) -> None:
+        (agent,) = group.agents
+        use(gpu, 13)
+        await group.launch()
+        await group.until(lambda: group.steps() > 0, look=False)
+        await group.launch()
+        assert (agent.status().generation, len(agent.status().notes)) == (2, 1)
+
+    after_first_launch(gpu, STEPS, restart)
+
+
+def test_a_driver_that_hangs_does_not_keep_ranks_from_starting(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gpu_memory, "ANSWER_S", 0.5)
+    monkeypatch.setattr(actor, "LAUNCH_WAIT_S", 60)
+    gpu.unlink()
+    os.mkfifo(gpu)
+
+    async def look(group: Led) -> None:
+        assert group.agents[0].status().generation == 0
+
+    after_first_launch(gpu, NO_STEP, look)
+
+
+@pytest.mark.parametrize(
+    ("vendor", "env", "found"),
+    [
+        pytest.param(NVIDIA, BY_BUS | {"CUDA_VISIBLE_DEVICES": "0, 2"}, "02", id="numbers"),
+        pytest.param(NVIDIA, {"CUDA_VISIBLE_DEVICES": "GPU-b1,GPU-c"}, "12", id="a UUID and the start of one"),
+        pytest.param(NVIDIA, {"CUDA_VISIBLE_DEVICES": "0", "CUDA_DEVICE_ORDER": "FASTEST_FIRST"}, "", id="numbers in another order"),
+        pytest.param(NVIDIA, BY_BUS | {"CUDA_VISIBLE_DEVICES": "MIG-a1"}, "", id="a slice"),
+        pytest.param(NVIDIA, BY_BUS, "", id="no list"),
+        pytest.param(AMD, {"HIP_VISIBLE_DEVICES": "1"}, "1", id="AMD"),
+    ],
+)
+def test_which_gpus_belong_to_the_job(vendor: Vendor, env: dict[str, str], found: str) -> None:
+    reading = {str(index): {"uuid": f"GPU-{name}1"} for index, name in enumerate("abc")}
+    assert "".join(gpus_of_job(reading, vendor, env)) == found

@@ -1,0 +1,108 @@
+"""Lets the kernels of ``torch.compile`` follow a job to a new node, so that the other nodes don't wait while it compiles.
+
+Ranks use PyTorch's default cache on their own node. The agent copies it to the job's storage, and a new agent gets it from there.
+A user who chooses another folder leaves that cache empty, and then nothing is copied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+
+from keepstep.reasons import EventReason
+from workers.agent.ranks import Ranks
+from workers.checkpoint.storage import LocalFolder
+from workers.files import kernels
+from workers.files.tree import Changed, locate, stamp
+from workers.system.background import in_thread
+from workers.system.processes import group_processes, inodes_being_written
+
+SCAN_S = 5.0
+REST_FACTOR = 20  # a large or ever growing cache gets at most this fraction of the time
+FETCH_S = 20.0  # then the ranks start without the kernels
+Stamps = dict[str, tuple[int, int, int]]
+
+
+class CompiledKernels:
+    def __init__(self, ranks: Ranks) -> None:
+        self._ranks, self._closed = ranks, False
+        self._seen: Stamps = {}  # at the last scan
+        self._whole: Stamps = {}  # files whose writer has certainly finished
+        self._stored: tuple[int, Stamps] | None = None  # position and content of the last archive
+        self._prepared = -1  # generation
+
+    async def prepare(self, generation: int) -> None:
+        """Get the cache ready for ranks that are about to start. It only saves time, so no failure keeps them from starting."""
+        if generation > self._prepared:
+            self._prepared = generation
+            if generation > 0 or self._ranks.spec.attempt > 1:
+                with contextlib.suppress(Exception):  # storage libraries raise many types, and checkpoints report an outage
+                    await in_thread(self._prepare, limit_s=FETCH_S)
+
+    async def keep(self) -> None:
+        """Copy the cache to storage whenever it has changed and come to rest."""
+        took = 0.0
+        while not self._closed:
+            await asyncio.sleep(max(SCAN_S, REST_FACTOR * took))
+            began = time.monotonic()
+            try:
+                if self._all_run():
+                    await in_thread(self._store)
+            except (Changed, InterruptedError):
+                pass
+            except Exception as error:
+                self._say("a node cannot copy its compiled kernels to storage, so a new node may compile them again", error)
+            took = time.monotonic() - began
+
+    def close(self) -> None:
+        self._closed = True
+
+    @property
+    def _position(self) -> int:
+        return self._ranks.spec.lineup.index(self._ranks.index)
+
+    def _all_run(self) -> bool:
+        reports = self._ranks.reports()
+        return bool(reports) and all(report.ended_at is None for report in reports)
+
+    def _prepare(self) -> None:
+        tmp, url = self._ranks.tmp, self._ranks.spec.storage_url
+        found, self._seen = kernels.scan(tmp), {}
+        for path, info in found.items():  # PyTorch would load what a killed compiler has left, and fail at every start
+            if path.endswith(kernels.NATIVE) and self._whole.get(path) != stamp(info):
+                folder, name = locate(LocalFolder(tmp, tmp), path)
+                folder.remove(name)
+        if not found and not self._ranks.reports() and (archive := kernels.find(url, self._position)):
+            try:
+                kernels.fetch(tmp, url, archive)
+            except Exception as error:
+                self._say("a node cannot get the job's compiled kernels from storage, so it compiles them again", error)
+            else:
+                self._whole = {path: stamp(info) for path, info in kernels.scan(tmp).items()}
+
+    def _store(self) -> None:
+        ranks, generation = self._ranks, self._ranks.generation
+        found = kernels.scan(ranks.tmp)
+        before, self._seen = self._seen, {path: stamp(info) for path, info in found.items()}
+        resting = {path: now for path, now in self._seen.items() if before.get(path) == now}
+        if resting.items() - self._whole.items():
+            writing = inodes_being_written(group_processes(ranks.spec.job_id))
+            if not self._all_run() or ranks.generation != generation:  # a killed writer has closed its file too
+                return
+            self._whole |= {path: now for path, now in resting.items() if found[path].st_ino not in writing}
+        wanted = {path: now for path, now in self._seen.items() if kernels.travels(path)}
+        if wanted and wanted.items() <= self._whole.items() and (self._position, wanted) != self._stored:
+            kernels.store(ranks.tmp, {path: found[path] for path in wanted}, ranks.spec.storage_url, self._position, self._tick)
+            self._stored = self._position, wanted
+
+    def _tick(self) -> None:
+        if self._closed:
+            raise InterruptedError("the agent is closed")
+
+    def _say(self, what: str, error: Exception) -> None:
+        """Record an event once. The text of an error may differ each time."""
+        ranks = self._ranks
+        if not any(text.startswith(what) for _, _, text in ranks.notes):
+            rank = next(iter(ranks.spec.processes_on(ranks.index)), 0)
+            ranks.notes.append((rank, EventReason.RECORD_INCOMPLETE, f"{what}: {type(error).__name__}: {error}"))

@@ -1,0 +1,162 @@
+"""The probe for AMD's GPUs. It reads the files of the kernel's amdgpu driver, in a child process, because they can hang.
+
+See "drm/amdgpu AMDgpu driver" in the kernel's documentation.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+KFD = "sys/class/kfd/kfd"
+UNREADABLE = (OSError, ValueError, LookupError)  # no model has all files, and they refuse to answer during a reset
+
+
+@dataclass(frozen=True)
+class Gpu:
+    """``id`` and ``properties``: from the topology in KFD."""
+
+    root: Path
+    id: int
+    properties: dict[str, int]
+
+    @property
+    def device(self) -> Path:
+        return self.root / f"sys/class/drm/renderD{self.properties['drm_render_minor']}/device"
+
+    @property
+    def uuid(self) -> str:
+        return f"GPU-{self.properties.get('unique_id', 0):016x}"
+
+    def text(self, name: str) -> str:
+        return (self.device / name).read_text().strip()
+
+    def number(self, name: str) -> int:
+        return int(self.text(name))
+
+
+def _gpus(root: Path) -> list[Gpu]:
+    """Return the GPUs that this process may use, in the order in which HIP numbers them. Raises OSError."""
+    found = []
+    for node in sorted((root / KFD / "topology/nodes").iterdir(), key=lambda node: int(node.name)):
+        with suppress(PermissionError):  # the GPU of another container
+            gpu = Gpu(root, int((node / "gpu_id").read_text()), _table(node / "properties"))
+            if gpu.id and (root / f"dev/dri/renderD{gpu.properties['drm_render_minor']}").exists():  # a CPU has the id 0
+                found.append(gpu)
+    if (shown := os.environ.get("ROCR_VISIBLE_DEVICES")) is None:  # of the layer below HIP
+        return found
+    return [gpu for name in shown.split(",") for index, gpu in enumerate(found) if name.strip() in (str(index), gpu.uuid)]
+
+
+def _table(file: Path) -> dict[str, int]:
+    return {name.rstrip(":"): int(value) for name, value in map(str.split, file.read_text().splitlines())}
+
+
+def _pci(gpu: Gpu) -> str:
+    bus, slot = divmod(gpu.properties["location_id"] >> 3, 32)
+    return f"{gpu.properties.get('domain', 0):04x}:{bus:02x}:{slot:02x}"
+
+
+def _processes(gpu: Gpu) -> dict[int, int]:
+    """Return the bytes of each process. Every process has a file for every GPU, also for those that it does not use."""
+    found = {}
+    for file in (gpu.root / KFD / "proc").glob(f"*/vram_{gpu.id}"):
+        with suppress(*UNREADABLE):
+            found[int(file.parent.name)] = int(file.read_text())
+    return {pid: size for pid, size in found.items() if size}
+
+
+def _sensors(gpu: Gpu, *patterns: str) -> list[Path]:
+    return [file for pattern in patterns for file in sorted(gpu.device.glob(f"hwmon/*/{pattern}"))]
+
+
+def _temperature_margin(gpu: Gpu) -> int:
+    """Return the smallest distance of a sensor from its limit. Edge, junction and memory each have their own."""
+    limits = {file.with_name(file.name.replace("crit", "input")): int(file.read_text()) for file in _sensors(gpu, "temp?_crit")}
+    return min(limit - int(sensor.read_text()) for sensor, limit in limits.items() if limit > 0) // 1000
+
+
+def _ecc_uncorrected(gpu: Gpu) -> int:
+    """Add up all blocks of the chip. Newer models name their counters aca_<block>."""
+    if not (files := [*gpu.device.glob("ras/*_err_count")] or [*gpu.device.glob("ras/aca_*")]):
+        raise FileNotFoundError("the GPU has no ECC")
+    return sum(_table(file)["ue"] for file in files)
+
+
+def _bad_pages(gpu: Gpu) -> list[str]:
+    """Return the state of each: R for retired, P for pending, F for failed."""
+    return [line[-1] for line in gpu.text("ras/gpu_vram_bad_pages").splitlines()]
+
+
+def _partitioned(gpu: Gpu) -> bool:
+    """Only the first partition of a GPU has the files of the PCI device, and they describe all partitions together."""
+    with suppress(OSError):
+        return gpu.text("current_compute_partition") not in ("SPX", "UNKNOWN")
+    return not (gpu.device / "config").exists()
+
+
+QUERIES: dict[str, Callable[[Gpu], Any]] = {
+    "pci": _pci,
+    "uuid": lambda gpu: gpu.uuid,
+    "name": lambda gpu: gpu.text("product_name"),
+    "busy_percent": lambda gpu: gpu.number("gpu_busy_percent"),
+    "memory_percent": lambda gpu: round(100 * gpu.number("mem_info_vram_used") / max(1, gpu.number("mem_info_vram_total")), 1),
+    "processes": lambda gpu: len(_processes(gpu)),
+    "temperature_c": lambda gpu: max(int(file.read_text()) for file in _sensors(gpu, "temp?_input")) // 1000,
+    "temperature_margin_c": _temperature_margin,
+    "power_w": lambda gpu: round(int(_sensors(gpu, "power1_input", "power1_average")[0].read_text()) / 1e6),
+    "ecc_uncorrected": _ecc_uncorrected,
+    "retired_pages": lambda gpu: _bad_pages(gpu).count("R"),
+    "retirement_pending": lambda gpu: "P" in _bad_pages(gpu),
+    "pcie_lanes": lambda gpu: gpu.number("current_link_width"),
+    "pcie_replays": lambda gpu: gpu.number("pcie_replay_count"),
+    "mig": _partitioned,
+}
+
+
+def _is_silent(gpu: Gpu) -> bool:
+    """A PCI device that does not answer reads as all ones. A virtual function has them only in its first four bytes."""
+    with suppress(OSError), open(gpu.device / "config", "rb", buffering=0) as config:
+        return config.read(12) == b"\xff" * 12
+    return False
+
+
+def _read_gpu(gpu: Gpu) -> dict[str, Any]:
+    values = {}
+    for name, query in QUERIES.items():
+        with suppress(*UNREADABLE):
+            values[name] = query(gpu)
+    return values
+
+
+class GpuProbe:
+    def __init__(self, root: str = "/") -> None:
+        self._root = Path(root)
+        self._silent: set[int] = set()
+
+    def __call__(self, release: bool) -> dict[str, Any]:
+        """Read all GPUs. Nothing stays open, so there is nothing to ``release``. Raises OSError."""
+        gpus, before = _gpus(self._root), self._silent
+        self._silent = {gpu.id for gpu in gpus if _is_silent(gpu)}
+        lost = self._silent & before  # a reset also silences a GPU, but only for a moment
+        values = [{"pci": _pci(gpu)} if gpu.id in self._silent else _read_gpu(gpu) for gpu in gpus]
+        read = {str(index): values[index] | ({"error": "GpuIsLost"} if gpu.id in lost else {}) for index, gpu in enumerate(gpus)}
+        return {"driver": {"": {"gpus": len(gpus), "error": ""}}, "gpu": read}
+
+
+read_gpus = GpuProbe()
+
+
+def read_memory(root: str = "/") -> dict[str, Any]:
+    """Return ``uuid``, ``total`` and ``used`` bytes and the bytes of its ``processes`` for each GPU that reports them. Raises OSError."""
+    gpus = {}
+    for index, gpu in enumerate(_gpus(Path(root))):
+        with suppress(*UNREADABLE):
+            if not _partitioned(gpu):
+                total, used = gpu.number("mem_info_vram_total"), gpu.number("mem_info_vram_used")
+                gpus[str(index)] = {"uuid": gpu.uuid, "total": total, "used": used, "processes": _processes(gpu)}
+    return gpus
