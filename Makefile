@@ -37,8 +37,8 @@ coverage: $(VENV)/.all  ## which lines the fast tests without a cluster reach; t
 slow: $(VENV)/.all  ## the tests that take minutes, random schedules and long soaks included; takes hours
 	$(BIN)/python -m pytest -m slow $(ARGS)
 
-gpu: $(VENV)/.all  ## the PyTorch, TensorFlow and JAX examples on a GPU with a kill each, and the demo on two; says why it skips one
-	$(BIN)/python -m pytest tests/cluster/test_gpu.py -k cuda -rs $(ARGS)
+gpu: $(VENV)/.all  ## `keepstep doctor --gpu`, then the PyTorch, TensorFlow and JAX examples on a GPU, with a kill each; says why it skips one
+	$(BIN)/keepstep doctor --gpu; doctor=$$?; $(BIN)/python -m pytest tests/cluster/test_gpu.py -k cuda -rs $(ARGS) && exit $$doctor
 
 test-cuda: $(CUDA_VENV)/.all  ## the CUDA build of torch, with NCCL's watchdog and flight recorder, on a stand-in for the GPU. Installs 6 GB
 	$(CUDA_VENV)/bin/python -m pytest tests/accelerators/cuda $(ARGS)

@@ -1,25 +1,20 @@
 """`keepstep demo`: trains a real model, kills one of its processes with SIGKILL, and proves that the recovery was exact.
 
 It then trains the same model without a kill. The demo fails unless both runs end with identical weights, bit for bit.
-
-Invariant: after an error, Ctrl-C or a timeout, the demo stops everything it started and removes its temporary state folder. If something
-cannot be stopped, it keeps the folder and tells the user how to stop the rest.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import select
-import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -27,11 +22,11 @@ from rich import markup
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
+from api.cli.temporary_server import NotStarted, NotStopped, temporary_server, time_limit
 from keepstep.cli.terminal import own, visible
 from keepstep.client import job_file
 from keepstep.client.answers import Incident
 from keepstep.client.client import Client
-from keepstep.client.finding import stored_token
 from keepstep.client.transport import StreamEvent
 
 # The wheel has its own copy. In a checkout, the example lies at the top.
@@ -44,16 +39,10 @@ UNWRAPPED = 10_000  # columns, so that Rich breaks no lines in a file or pipe
 STEP_LINE = re.compile(r"step=(\d+) loss=([\d.]+)")
 DEVICE_LINE = re.compile(r"device=(\w+)(:\d+)?$")
 WEIGHTS_LINE = re.compile(r"weights=([0-9a-f]{64})")
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-SERVER_VARIABLES = ("KEEPSTEP_SERVER", "KEEPSTEP_TOKEN", "KEEPSTEP_DATABASE_URL", "KEEPSTEP_RAY_ADDRESS", "KEEPSTEP_STORAGE")
 
 
 class DemoFailed(Exception):
     """The demo did not prove an exact recovery; the text says why."""
-
-
-class NotStopped(Exception):
-    """`keepstep down` failed; the text is its error output."""
 
 
 def run(wait: bool | None, gpus: bool, steps: int) -> int:
@@ -62,14 +51,18 @@ def run(wait: bool | None, gpus: bool, steps: int) -> int:
     ``wait``: keep the server running at the end, to show the web page; None: only for a person at a terminal.
     ``gpus``: give each node a GPU. ``steps``: of each run."""
     console = Console(file=own(sys.stdout), highlight=False, width=None if sys.stdout.isatty() else UNWRAPPED)
-    for name in SERVER_VARIABLES:  # they may name a real server, which the demo must not touch
-        os.environ.pop(name, None)
     if gpus and (problem := _gpu_problem()):
         console.print(f"[red]the demo cannot start:[/] {escape(problem)}")
         return 1
+    size = ["--nodes", str(NODES), *(["--gpus-per-node", "1"] if gpus else [])]
+    console.print(f"[bold]1.[/] keepstep up {' '.join(size)}   (SQLite, Ray with two local nodes, control loop, API)")
+    started = time.monotonic()
     folder = Path(tempfile.mkdtemp(prefix="keepstep-demo-"))
+    if gpus:  # jobs wait for the first check of a node with GPUs
+        (folder / "health.toml").write_text("start_delay_seconds = 0\n")
     try:
-        with _signals(), _server(folder, console, gpus) as client:
+        with time_limit(LIMIT_S), temporary_server(folder, *size) as client:
+            console.print(f"   listens at {client.address} after {time.monotonic() - started:.1f} s")
             _play(client, console, gpus, steps)
             if _attended() if wait is None else wait:
                 _show_page(client, console, folder)
@@ -77,11 +70,11 @@ def run(wait: bool | None, gpus: bool, steps: int) -> int:
                 console.print("To see such a run in your browser, use `keepstep demo --wait`.")
         return 0
     except NotStopped as error:
-        if isinstance(error.__context__, DemoFailed | TimeoutError):
+        if isinstance(error.__context__, DemoFailed | NotStarted | TimeoutError):
             console.print(f"[red]the demo failed:[/] {escape(str(error.__context__))}")
         console.print(f"[red]the demo could not stop its server:[/] {escape(str(error))}\nstop it with: keepstep down --state-dir {folder}")
         return 1
-    except (DemoFailed, TimeoutError) as error:
+    except (DemoFailed, NotStarted, TimeoutError) as error:
         console.print(f"[red]the demo failed:[/] {escape(str(error))}")
         return 1
     except KeyboardInterrupt:
@@ -113,27 +106,6 @@ def _show_page(client: Client, console: Console, folder: Path) -> None:
             time.sleep(WAIT_S)  # there is no input, as in a script
 
 
-@contextmanager
-def _signals() -> Iterator[None]:
-    """Treat SIGTERM and a closed terminal like Ctrl-C, and raise TimeoutError after ``LIMIT_S``."""
-
-    def terminate(*_: object) -> None:
-        raise KeyboardInterrupt
-
-    def too_late(*_: object) -> None:
-        raise TimeoutError(f"it did not finish within {LIMIT_S} s")
-
-    handlers = {signal.SIGTERM: terminate, signal.SIGHUP: terminate, signal.SIGALRM: too_late}
-    before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
-    signal.alarm(LIMIT_S)
-    try:
-        yield
-    finally:
-        signal.alarm(0)
-        for number, handler in before.items():
-            signal.signal(number, handler)
-
-
 def _gpu_problem() -> str | None:
     """Return why the nodes cannot each have a GPU; None if they can. A child asks, so that this process holds no GPU."""
     count = "import torch; print(torch.accelerator.device_count() if torch.accelerator.is_available() else 0)"
@@ -143,47 +115,6 @@ def _gpu_problem() -> str | None:
     if (found := int(done.stdout.split()[-1])) < NODES:
         return f"--gpus needs {NODES} GPUs, but PyTorch can use {found}. Check the driver and the build of PyTorch, or leave out --gpus"
     return None
-
-
-@contextmanager
-def _server(folder: Path, console: Console, gpus: bool) -> Iterator[Client]:
-    """Run `keepstep up` with two local nodes on a free port, and `keepstep down` at the end."""
-    size = ["--nodes", str(NODES), *(["--gpus-per-node", "1"] if gpus else [])]
-    console.print(f"[bold]1.[/] keepstep up {' '.join(size)}   (SQLite, Ray with two local nodes, control loop, API)")
-    if gpus:  # jobs wait for the first check of a node with GPUs
-        (folder / "health.toml").write_text("start_delay_seconds = 0\n")
-    started = time.monotonic()
-    log = (folder / "up.log").open("w+")
-    keepstep = [sys.executable, "-P", "-m", "keepstep.cli.main"]
-    state = ["--state-dir", str(folder)]
-    # In its own session, so that Ctrl-C reaches only the demo, which then shuts down in order.
-    up = subprocess.Popen(
-        [*keepstep, "up", *size, "--port", "0", "--json", *state], stdout=subprocess.PIPE, stderr=log, text=True,
-        start_new_session=True,
-    )  # fmt: skip
-    try:
-        assert up.stdout is not None
-        line = up.stdout.readline()
-        token = stored_token(folder)
-        if not line or token is None:
-            log.seek(0)
-            raise DemoFailed(f"the server did not start: {log.read()[-2000:]}")
-        address = json.loads(line)["address"]
-        console.print(f"   listens at {address} after {time.monotonic() - started:.1f} s")
-        with Client(address, token) as client:
-            yield client
-    finally:
-        signal.alarm(0)
-        before = [signal.signal(number, signal.SIG_IGN) for number in STOP_SIGNALS]  # finish the shutdown
-        down = subprocess.run([*keepstep, "down", "--force", *state], capture_output=True, text=True, check=False)
-        up.kill()
-        up.wait()
-        for number, handler in zip(STOP_SIGNALS, before, strict=True):
-            signal.signal(number, handler)
-        log.close()
-        if down.returncode != 0:
-            raise NotStopped(down.stderr[-2000:])
-        shutil.rmtree(folder)
 
 
 @dataclass(frozen=True)

@@ -171,8 +171,20 @@ def _end(chosen: Settings, name: str) -> bool:
     return True
 
 
-def doctor(as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Check this machine for problems. This covers the database, cluster, storage, memory, port and clock. Exit code 1: a problem."""
+def doctor(
+    gpu: Annotated[bool, typer.Option("--gpu", help="Test training and recovery on this machine's idle GPUs instead.")] = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Check this machine for problems. This covers the database, cluster, storage, memory, port and clock. Exit code 1: a problem.
+
+    With --gpu, it starts a temporary cluster, trains on the GPUs, and checks how KeepStep handles a kill, a hang and an error in the
+    script. That takes a few minutes. You can paste the result into a bug report.
+    """
+    if gpu:
+        from api.cli.gpu_doctor.command import run
+
+        raise typer.Exit(run(as_json))
     from api.cli.doctor import examine
 
     findings = examine(load_settings(state_dir))

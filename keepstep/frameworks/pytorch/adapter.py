@@ -38,11 +38,11 @@ from keepstep.frameworks.pytorch.accumulation import Windows, ranks_may_drift, r
 from keepstep.frameworks.pytorch.buckets import BucketOrder, bucket_orders
 from keepstep.frameworks.pytorch.changing import Form, Trainable, form_of_module, form_of_optimizer
 from keepstep.frameworks.pytorch.device import CPU, choose_device, device_random_state, set_device_random_state
-from keepstep.frameworks.pytorch.optimizers import load_optimizer
-from keepstep.frameworks.pytorch.placing import Places, noted, placed
 from keepstep.frameworks.pytorch.device_queue import TorchQueue
 from keepstep.frameworks.pytorch.group import watch_collectives
 from keepstep.frameworks.pytorch.joining import create_group
+from keepstep.frameworks.pytorch.optimizers import load_optimizer
+from keepstep.frameworks.pytorch.placing import Places, noted, placed
 from keepstep.frameworks.pytorch.profiling import profiled
 from keepstep.frameworks.pytorch.settings import TorchSettings
 from keepstep.frameworks.pytorch.sharded import (

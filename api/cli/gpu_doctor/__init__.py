@@ -1,0 +1,1 @@
+"""`keepstep doctor --gpu`: the acceptance test for a machine with GPUs."""

@@ -1,0 +1,74 @@
+"""The job of `keepstep doctor --gpu`: DDP with dropout and deterministic kernels.
+
+Arguments: the bytes of training state, the variable that lists the GPUs, and the fault. The last rank gets the fault halfway through.
+"""
+
+import json
+import math
+import os
+import statistics
+import sys
+import time
+
+import torch
+import xxhash
+from torch import nn
+
+import keepstep
+
+STEPS, LAYERS, BATCH = 12, 8, 32
+BYTES_PER_WEIGHT = 12  # with AdamW's two averages
+WARM_UP = 4  # the first snapshots also allocate their memory
+
+
+def report(**values: object) -> None:
+    print(f"doctor={json.dumps(values)}")
+
+
+def weights(model: nn.Module) -> str:
+    digest = xxhash.xxh3_64()
+    for weight in model.parameters():
+        digest.update(weight.detach().cpu().numpy())
+    return digest.hexdigest()
+
+
+def inject(fault: str, device: torch.device) -> None:
+    if fault == "assert":
+        # The index lies on the GPU, so only the kernel can check it. The error surfaces later, as it does in real scripts.
+        torch.zeros(4, device=device)[torch.tensor([4], device=device)]
+    while fault in ("kill", "hang"):  # wait for the drill, while the other ranks wait in the next all-reduce
+        time.sleep(0.1)
+
+
+def main(state_bytes: int, variable: str, fault: str) -> None:
+    torch.use_deterministic_algorithms(True)
+    run = keepstep.start()
+    report(gpu=None if run.device.type == "cpu" else os.environ[variable].split(",")[run.device.index])
+    torch.manual_seed(run.rank)
+    width = math.isqrt(state_bytes // BYTES_PER_WEIGHT // LAYERS)
+    layers = [nn.Sequential(nn.Linear(width, width, bias=False, device=run.device), nn.Tanh(), nn.Dropout(0.1)) for _ in range(LAYERS)]
+    model = nn.parallel.DistributedDataParallel(nn.Sequential(*layers))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5)
+    run.restore(model=model, optimizer=optimizer)
+    stalls = []
+    while run.steps < STEPS:
+        if run.steps == STEPS // 2 and os.environ["KEEPSTEP_GENERATION"] == "0":
+            report(halfway=weights(model))
+            if run.rank == run.world_size - 1:
+                inject(fault, run.device)
+        batch = torch.randn(BATCH, width, device=run.device)
+        optimizer.zero_grad()
+        loss = (model(batch) - batch).square().mean()
+        loss.backward()
+        optimizer.step()
+        torch.accelerator.synchronize()  # so that the step's own work does not count as stall
+        began = time.perf_counter()
+        run.step(loss=loss)
+        stalls.append(time.perf_counter() - began)
+    report(weights=weights(model), finite=all(weight.isfinite().all() for weight in model.parameters()))
+    if len(stalls) > WARM_UP:
+        report(stall_s=statistics.median(stalls[WARM_UP:]), bytes=BYTES_PER_WEIGHT * LAYERS * width**2)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), *sys.argv[2:])

@@ -1,0 +1,69 @@
+"""Runs one job of `keepstep doctor --gpu`, injects its fault, and collects what happened."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from api.cli.gpu_doctor.checks import HANG_S, Outcome
+from keepstep.client.client import FINAL, Client
+from keepstep.client.drills import FAULTS
+from keepstep.client.errors import ClientError
+from keepstep.reasons import EventReason
+
+JOB_S, CANCEL_S, POLL_S = 240, 30, 0.25
+REPORTED = re.compile(r"^\[rank (\d+)\] .*doctor=(\{.*?\}).*\n?", re.MULTILINE)
+
+
+def job_spec(fault: str, gpus: int, state_bytes: int, variable: str) -> dict[str, Any]:
+    return {
+        "name": fault,
+        "framework": "pytorch",
+        "command": ["python", "train.py", str(state_bytes), variable, fault],
+        "working_dir": str(Path(__file__).with_name("job")),
+        "env": {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"},  # for deterministic matrix products
+        "resources": {"gpus_per_node": gpus, "processes_per_node": gpus, "memory_gb": 0.1},  # the job has its node to itself
+        "checkpoint": {"every_steps": None, "snapshot_every_steps": 1},
+        "restart": {"max_infrastructure": 1},
+        "timeouts": {"hang_s": HANG_S, "start_s": JOB_S // 2},
+    }
+
+
+def run_job(client: Client, spec: dict[str, Any]) -> Outcome:
+    """Run the job for at most JOB_S seconds, then delete it with its checkpoint. A job named after a drill gets that drill."""
+    name, ranks = spec["name"], spec["resources"]["processes_per_node"]
+    try:
+        outcome = _follow(client, client.submit(spec)["id"], ranks, name if name in FAULTS else None)
+    except ClientError as error:
+        outcome = Outcome(f"a request to the server failed: {error}", [{}] * ranks)
+    with suppress(ClientError):  # if the job stays, the next one says why it cannot start
+        if client.get(name)["state"] not in FINAL:
+            client.cancel(name, force=True)
+        client.delete(client.wait(name, CANCEL_S)["id"])
+    return outcome
+
+
+def _follow(client: Client, job_id: str, ranks: int, drill: str | None) -> Outcome:
+    deadline = time.monotonic() + JOB_S
+    while (job := client.get(job_id))["state"] not in FINAL and time.monotonic() < deadline:
+        if drill and job["state"] == "RUNNING" and all("halfway" in rank for rank in reports(client.logs(job_id), ranks)):
+            client.drill(job_id, drill, ranks - 1)
+            drill = None
+        time.sleep(POLL_S)
+    log, state = client.logs(job_id), job["state"]
+    how = f"ended as {state}" if state in FINAL else f"is still {state} after {JOB_S} s"
+    problem = None if state == "SUCCEEDED" else f"the job {how}: {job['message']}"
+    warnings = [warning["message"] for warning in job["warnings"] if warning["reason"] == EventReason.SNAPSHOTS_DEGRADED]
+    return Outcome(problem, reports(log, ranks), client.incidents(job_id), warnings, REPORTED.sub("", log))
+
+
+def reports(log: str, ranks: int) -> list[dict[str, Any]]:
+    """Return the newest values that each rank has printed."""
+    found: list[dict[str, Any]] = [{} for _ in range(ranks)]
+    for rank, values in REPORTED.findall(log):
+        found[int(rank)] |= json.loads(values)
+    return found

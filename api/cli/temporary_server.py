@@ -1,0 +1,98 @@
+"""A server with local nodes that lasts for one command: `keepstep demo` or `keepstep doctor --gpu`.
+
+Invariant: after an error, Ctrl-C or a timeout, everything that was started is stopped, and the temporary state folder is removed. If
+something cannot be stopped, the folder stays, so that `keepstep down` can stop the rest.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from api.cli.commands.server import STOP_S
+from keepstep.client.client import Client
+from keepstep.client.finding import stored_token
+
+KEEPSTEP = (sys.executable, "-P", "-m", "keepstep.cli.main")
+DOWN_S = 120  # a process that hangs in a GPU's driver survives SIGKILL
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+SERVER_VARIABLES = [f"KEEPSTEP_{name}" for name in ("SERVER", "TOKEN", "HOST", "DATABASE_URL", "RAY_ADDRESS", "STORAGE", "WEBHOOK_URL")]
+
+
+class NotStarted(Exception):
+    """`keepstep up` failed; the text has its error output."""
+
+
+class NotStopped(Exception):
+    """`keepstep down` failed; the text says why."""
+
+
+@contextmanager
+def time_limit(seconds: int) -> Iterator[None]:
+    """Treat SIGTERM and a closed terminal like Ctrl-C, and raise TimeoutError after ``seconds``."""
+
+    def terminate(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    def too_late(*_: object) -> None:
+        raise TimeoutError(f"it did not finish within {seconds} s")
+
+    handlers = {signal.SIGTERM: terminate, signal.SIGHUP: terminate, signal.SIGALRM: too_late}
+    before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
+    signal.alarm(seconds)
+    try:
+        yield
+    finally:
+        signal.alarm(0)
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+@contextmanager
+def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
+    """Run `keepstep up` with ``options`` on a free port, and `keepstep down` at the end. Raises NotStarted, NotStopped."""
+    for name in SERVER_VARIABLES:  # they may belong to a real server, which we must not touch
+        os.environ.pop(name, None)
+    command = [*KEEPSTEP, "up", *options, "--port", "0", "--json", "--state-dir", str(folder)]
+    with (folder / "up.log").open("w+") as log:
+        # In its own session, so that Ctrl-C reaches only this process, which then shuts down in order.
+        up = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True)
+        try:
+            assert up.stdout is not None
+            line = up.stdout.readline()
+            token = stored_token(folder)
+            if not line or token is None:
+                log.seek(0)
+                raise NotStarted(f"the server did not start: {log.read()[-2000:]}")
+            with Client(json.loads(line)["address"], token) as client:
+                yield client
+        finally:
+            _stop(up, folder)
+
+
+def _stop(up: subprocess.Popen[str], folder: Path) -> None:
+    signal.alarm(0)
+    before = [signal.signal(number, signal.SIG_IGN) for number in STOP_SIGNALS]  # finish the shutdown
+    try:
+        up.terminate()  # first, because `keepstep down` refuses while a server is starting
+        with suppress(subprocess.TimeoutExpired):
+            up.wait(STOP_S)
+        up.kill()
+        up.wait()
+        command = [*KEEPSTEP, "down", "--force", "--state-dir", str(folder)]
+        down = subprocess.run(command, capture_output=True, text=True, check=False, timeout=DOWN_S)
+        if down.returncode != 0:
+            raise NotStopped(down.stderr[-2000:])
+        shutil.rmtree(folder)
+    except subprocess.TimeoutExpired:
+        raise NotStopped(f"its processes did not end within {DOWN_S} s") from None
+    finally:
+        for number, handler in zip(STOP_SIGNALS, before, strict=True):
+            signal.signal(number, handler)

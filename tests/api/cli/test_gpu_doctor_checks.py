@@ -1,0 +1,142 @@
+"""`keepstep doctor --gpu` passes only what it has seen work, and its report reveals nothing private."""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import subprocess
+import sys
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from api.cli.gpu_doctor.checks import GIB, MIB, Gpu, Outcome, judge_fault, judge_machine, judge_training, state_bytes
+from api.cli.gpu_doctor.machine import describe, without_private
+
+IDLE, BUSY = Gpu("0", "H100", 80 * GIB, False), Gpu("1", "H100", 80 * GIB, True)
+RANK = {"halfway": "aa", "weights": "bb", "finite": True, "stall_s": 0.25, "bytes": 10**9}
+GOOD = Outcome(None, [RANK | {"gpu": "2"}, RANK | {"gpu": "3", "stall_s": 0.5}], log="the last line")
+KILL = {
+    "class": "infrastructure", "cause": "signal", "blamed_rank": 1, "drill": "kill", "message": "killed", "excerpt": "", "last_step": 6,
+    "phases_ms": {"detect": 9000.0}, "recovery_seconds": 12.0, "lost_steps": 0, "restored_from": "memory",
+}  # fmt: skip
+INCIDENTS = {"kill": KILL, "hang": KILL | {"cause": "hang", "drill": "hang"}, "assert": KILL | {"class": "user_error", "drill": None}}
+
+
+def last_rank(job: Outcome = GOOD, **values: Any) -> Outcome:
+    return replace(job, ranks=[job.ranks[0], job.ranks[1] | values])
+
+
+def after(fault: str, **fields: Any) -> Outcome:
+    return replace(GOOD, incidents=[INCIDENTS[fault] | fields])
+
+
+def expect(checks: Any, statuses: str, words: str) -> None:
+    checks = list(checks)
+    assert " ".join(check.status for check in checks) == statuses
+    assert words in " ".join(check.detail for check in checks)
+    assert all(bool(check.remedy) == (check.status == "fail") for check in checks)
+
+
+@pytest.mark.parametrize(
+    ("gpus", "taken", "statuses", "words"),
+    [
+        (None, False, "fail", "only for CPUs"),
+        ([], False, "fail", "no GPU: error 802"),
+        ([IDLE], True, "fail", "a running Ray cluster"),
+        ([BUSY], False, "fail", "use every GPU"),
+        ([IDLE, BUSY], False, "pass skipped", "1 of 2 are idle: GPU 0"),
+    ],
+)
+def test_only_idle_gpus_are_tested(gpus: list[Gpu] | None, taken: bool, statuses: str, words: str) -> None:
+    expect(judge_machine(gpus, "error 802", taken), statuses, words)
+
+
+@pytest.mark.parametrize(
+    ("gpus", "room", "size"),
+    [
+        ([IDLE], 999 * GIB, GIB),
+        ([IDLE] * 8, 999 * GIB, 4 * GIB),
+        ([IDLE] * 8, 8 * GIB, GIB),
+        ([IDLE, replace(IDLE, memory=6 * GIB)], 999 * GIB, GIB),
+        ([replace(IDLE, memory=0)], 999 * GIB, 8 * MIB),
+    ],
+)
+def test_the_state_fits_the_machine(gpus: list[Gpu], room: int, size: int) -> None:
+    assert state_bytes(gpus, room) == size
+
+
+@pytest.mark.parametrize(
+    ("job", "statuses", "words"),
+    [
+        (GOOD, "pass pass pass", "500 ms: 954 MiB at 2.00 GB/s"),
+        (Outcome("the job is still PENDING", [{}, {}]), "fail skipped skipped", "PENDING"),
+        (Outcome(None, [GOOD.ranks[0], {"gpu": "3"}]), "fail pass skipped", "no weights"),
+        (after("kill"), "fail pass pass", "needed a restart"),
+        (last_rank(weights="cc"), "fail pass pass", "differ between ranks"),
+        (last_rank(finite=False), "fail pass pass", "not finite"),
+        (last_rank(gpu="2"), "pass fail pass", "use 2, 2 instead of GPU 2, 3"),
+        (last_rank(gpu=None), "pass fail pass", "the CPU"),
+        (replace(GOOD, warnings=["room for only 1"]), "pass pass fail", "room for only 1"),
+    ],
+)
+def test_training_is_judged(job: Outcome, statuses: str, words: str) -> None:
+    expect(judge_training(job, ["2", "3"]), statuses, words)
+
+
+def test_one_gpu_says_what_it_cannot_show() -> None:
+    expect(judge_training(replace(GOOD, ranks=GOOD.ranks[:1]), ["2"]), "pass pass pass skipped", "one GPU cannot show")
+
+
+@pytest.mark.parametrize(
+    ("fault", "job", "statuses", "words"),
+    [
+        ("kill", after("kill"), "pass pass pass", "12.00 s (detect 9.00), 0 steps lost"),
+        ("kill", after("kill", lost_steps=1), "pass pass pass", "1 step lost"),
+        ("kill", GOOD, "fail skipped skipped", "no incident"),
+        ("kill", after("kill", blamed_rank=0), "fail pass pass", "rank 0 instead of"),
+        ("kill", after("kill", cause="hardware"), "fail pass pass", "hardware, rank 1 instead of"),
+        ("kill", after("kill", drill=None), "fail pass pass", "did not cause"),
+        ("kill", after("kill", lost_steps=2), "pass fail pass", "2 steps lost"),
+        ("kill", after("kill", restored_from="storage"), "pass fail pass", "from storage"),
+        ("kill", after("kill", recovery_seconds=None), "pass fail pass", "did not continue"),
+        ("kill", replace(GOOD, incidents=[KILL, KILL]), "pass fail pass", "after one restart"),
+        ("kill", Outcome("it FAILED", [{"halfway": "aa"}] * 2, [KILL]), "pass fail skipped", "it FAILED"),
+        ("kill", last_rank(after("kill"), weights="cc"), "pass pass fail", "were equal before the fault"),
+        ("kill", last_rank(after("kill"), weights="cc", halfway="dd"), "pass pass fail", "even before the fault"),
+        ("hang", after("hang"), "pass pass pass", "proved in 9.00 s"),
+        ("hang", after("hang", phases_ms={"detect": 60050.0}), "fail pass pass", "only the time limit"),
+        ("assert", after("assert"), "pass", "user_error, signal, rank 1"),
+        ("assert", after("assert", cause="exception"), "pass", "after step 6"),
+        ("assert", after("assert", **{"class": "infrastructure"}), "fail", "instead of user_error"),
+        ("assert", replace(after("assert"), ranks=[{}, {}]), "fail", "did not cause"),
+    ],
+)
+def test_each_fault_is_judged(fault: str, job: Outcome, statuses: str, words: str) -> None:
+    expect(judge_fault(fault, job, GOOD), statuses, words)
+
+
+def test_a_failure_shows_the_incident_and_the_log() -> None:
+    (check,) = judge_fault("assert", after("assert", blamed_rank=0, excerpt="a traceback"), GOOD)
+    assert check.excerpt == "killed\na traceback\nthe last line"
+
+
+def test_the_report_has_nothing_private(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"HOME": "/nfs/a17", "LOGNAME": "ada", "HF_TOKEN": "hf_12345", "NCCL_X_KEY": "12", "NCCL_DEBUG": "INFO"}.items():
+        monkeypatch.setenv(name, value)
+    text = f"/nfs/a17/x.py /home/bob/y.py /tmp/torchinductor_ada adapter hf_12345 {'ab' * 32} 12"
+    assert without_private(text) == "~/x.py ~/y.py /tmp/torchinductor_<user> adapter <secret> <secret> 12"
+    assert without_private(f"{platform.node()}:7 NCCL INFO") in ("<host>:7 NCCL INFO", "localhost:7 NCCL INFO")
+    assert {"NCCL_DEBUG=INFO", "NCCL_X_KEY=<secret>"} <= set(describe({}, [])["settings"].split())
+
+
+def test_without_a_gpu_it_names_the_remedy_and_never_loads_torch() -> None:
+    program = "import sys; sys.modules['torch'] = None; from keepstep.cli.main import main; main()"
+    env = os.environ | {"CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": "-1", "NCCL_TOPO_FILE": os.path.expanduser("~/topo.xml")}
+    done = subprocess.run([sys.executable, "-c", program, "doctor", "--gpu", "--json"], env=env, capture_output=True, text=True)
+    report = json.loads(done.stdout)
+    assert (done.returncode, done.stderr, report["ok"]) == (1, "", False)
+    assert [(item["name"], "torch" in item["remedy"]) for item in report["items"]] == [("GPUs", True)]
+    assert "NCCL_TOPO_FILE=~/topo.xml" in report["machine"]["settings"]
