@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One worker more than cores, because many tests mostly wait.
 PARALLEL := -n 3 --dist worksteal
 
-.PHONY: setup demo test coverage constraints slow gpu test-cuda test-hosts ci sim check audit docs reference bench bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages release clean
+.PHONY: setup demo test coverage constraints slow gpu test-cuda coverage-gpu test-hosts ci sim check audit docs reference bench bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -42,6 +42,15 @@ gpu: $(VENV)/.all  ## `keepstep doctor --gpu`, then the PyTorch, TensorFlow and 
 
 test-cuda: $(CUDA_VENV)/.all  ## the CUDA build of torch, with NCCL's watchdog and flight recorder, on a stand-in for the GPU. Installs 6 GB
 	$(CUDA_VENV)/bin/python -m pytest tests/accelerators/cuda $(ARGS)
+
+GPU_COVERAGE := -m coverage run --rcfile tests/accelerators/coverage.toml -m pytest
+coverage-gpu: $(CUDA_VENV)/.all  ## which lines of the code for accelerators the two test devices reach; fails below 90 %
+	rm -rf build/coverage-gpu
+	$(BIN)/python $(GPU_COVERAGE) tests/accelerators tests/keepstep/frameworks/test_{flight_recorder,missing_gpus}.py \
+	  tests/workers/{agent/test_gpu_memory,health/test_amdgpu,health/test_probes,policy/test_collective_waits}.py $(ARGS)
+	$(CUDA_VENV)/bin/python $(GPU_COVERAGE) tests/accelerators/cuda $(ARGS)
+	$(BIN)/coverage combine -q --rcfile tests/accelerators/coverage.toml
+	$(BIN)/coverage report --rcfile tests/accelerators/coverage.toml
 
 test-hosts: $(VENV)/.all  ## several machines made of Linux namespaces: systemd, a lost machine, Slurm. Needs root
 	$(BIN)/python -m pytest tests/cluster/test_hosts.py tests/cluster/test_slurm.py $(ARGS)
