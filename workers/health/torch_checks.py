@@ -44,7 +44,7 @@ def excused(error: Exception) -> Result:
 def _accelerator() -> str | None:
     """Return the type of device that PyTorch is built for; None if that is the CPU, or another vendor's GPU than the node has."""
     kind, ours = torch.accelerator.current_accelerator(), node_vendor() or NVIDIA
-    foreign = any(getattr(torch.version, vendor.build, None) for vendor in VENDORS if vendor != ours)
+    foreign = any(getattr(torch.version, vendor.build, None) for vendor in VENDORS if vendor.probe != ours.probe)
     return None if kind is None or foreign else str(kind.type)
 
 
