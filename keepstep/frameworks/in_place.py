@@ -84,6 +84,7 @@ class Originals:
     def __init__(self, parts: Mapping[str, Any]) -> None:
         self._held = {name: found for name, part in parts.items() if (found := list(_arrays(part)))}
         users = Counter(_address(array) for found in self._held.values() for _, array in found)
+        users.update(_address(array) for part in parts.values() for array in _other_arrays(part) if self._held)
         self._parts = {
             name: [_Original(path, weakref.ref(array), _memory(array) if users[_address(array)] == 1 else None) for path, array in found]
             for name, found in self._held.items()
@@ -166,6 +167,18 @@ def _arrays(part: Any) -> Iterator[tuple[Path, Any]]:
     else:
         found = (each for key, value in _contents(part).items() for each in islice(leaves(value, (key,)), PER_ATTRIBUTE))
     return ((path, leaf) for path, leaf in found if is_torch(leaf) and not leaf.is_cpu and not leaf.requires_grad)
+
+
+def _other_arrays(part: Any) -> list[Any]:
+    """Return arrays that ``_arrays`` leaves out, although the part's own ``load_state_dict`` may write into them."""
+    if is_a(part, "torch.nn.Module"):
+        found = [*part.parameters(), *part.buffers()]
+    else:
+        loads = hasattr(part, "load_state_dict") and not is_a(part, "torch.optim.Optimizer")
+        fields = list(getattr(part, "__dict__", {}).values()) if loads else ()
+        values = (leaf for value in fields for _, leaf in islice(leaves(value), PER_ATTRIBUTE))
+        found = [leaf for leaf in values if is_a(leaf, "numpy.ndarray") or (is_torch(leaf) and leaf.is_cpu)]
+    return [each for each in found if not (is_torch(each) and sys.modules["torch"].nn.parameter.is_lazy(each))]
 
 
 def _address(array: Any) -> Any:

@@ -5,6 +5,7 @@ It counts all ranks of the node, so that ranks that start together do not claim 
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
@@ -27,19 +28,24 @@ class NoRoomForSnapshots(StateError):
 
 def slots_that_fit(shm: Path, size: int, local_ranks: int) -> int:
     """Return how many slots of ``size`` bytes each local rank may have, at most SLOTS, including existing ones. Raises OSError."""
-    return max(0, min(SLOTS, int(_room(shm) / max(1, local_ranks) // size)))
+    each = size * max(1, local_ranks)
+    return min(SLOTS, int(_room(shm) // each)) or int(_room(shm, evict=True) >= each)  # without any slot, the job would fail
 
 
-def _room(shm: Path) -> float:
-    held = sum(slot.stat().st_size for slot in shm.glob(NodeFiles(shm).snapshot("*", "*").name))
-    return free_bytes(shm) / MARGIN + held
+def _room(shm: Path, evict: bool = False) -> float:
+    held = 0
+    for slot in shm.glob(NodeFiles(shm).snapshot("*", "*").name):
+        with contextlib.suppress(FileNotFoundError):  # its rank has just dropped it
+            status = slot.stat()
+            held += max(status.st_size, status.st_blocks * 512)  # while its rank allocates it, only the blocks grow
+    return free_bytes(shm, evict) / MARGIN + held
 
 
 def no_room(shm: Path, size: int, local_ranks: int, error: OSError | None = None) -> NoRoomForSnapshots:
     """Return the error for a rank that cannot have one slot of ``size`` bytes. ``error``: why writing it failed."""
     needed = size * max(1, local_ranks) * MARGIN / 2**20
     try:
-        there = f"{_room(shm) * MARGIN / 2**20:,.0f} MiB are available"
+        there = f"{_room(shm, evict=True) * MARGIN / 2**20:,.0f} MiB are available"
     except OSError as unreadable:
         there, error = "its folder cannot be read", unreadable
     return NoRoomForSnapshots(

@@ -22,9 +22,11 @@ _NAMES = (
 )
 
 
-def free_bytes(shm: Path) -> int:
-    """Return how many bytes can be added to ``shm`` now. Raises OSError if it does not exist."""
-    return min([shutil.disk_usage(shm).free, *_of_machine(), *_of_groups()])
+def free_bytes(shm: Path, evict: bool = False) -> int:
+    """Return how many bytes can be added to ``shm`` now. Raises OSError if it does not exist.
+
+    ``evict``: also count the cached files that a cgroup still uses, which it would then have to read again."""
+    return min([shutil.disk_usage(shm).free, *_of_machine(), *_of_groups(evict)])
 
 
 def cgroup_percent() -> float:
@@ -44,13 +46,14 @@ def _of_machine() -> list[int]:
     return []
 
 
-def _of_groups() -> list[int]:
-    return [left for folder in memory_groups(os.getpid()) for left in _left(folder)]
+def _of_groups(evict: bool) -> list[int]:
+    return [left for folder in memory_groups(os.getpid()) for left in _left(folder, evict)]
 
 
-def _left(folder: Path) -> list[int]:
+def _left(folder: Path, evict: bool) -> list[int]:
     for limit, used, cached in _NAMES:
         with contextlib.suppress(OSError, ValueError):  # "max" means no limit
             left = int((folder / limit).read_text()) - int((folder / used).read_text())
-            return [max(0, left + counter(folder / "memory.stat", cached))]
+            active = counter(folder / "memory.stat", cached.replace("inactive", "active")) if evict else 0
+            return [max(0, left + active + counter(folder / "memory.stat", cached))]
     return []

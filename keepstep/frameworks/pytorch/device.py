@@ -14,7 +14,7 @@ CPU = torch.device("cpu")
 def choose_device(local_rank: int) -> torch.device:
     """Make the rank's accelerator the current one and return it. Return the CPU if there is none. Raises GpusMissing."""
     kind, count = torch.accelerator.current_accelerator(), visible_gpus()
-    if kind is None or not count:
+    if kind is None or not count or kind.type == "mps":  # Apple's GPUs have no backend for collectives
         return CPU
     device = torch.device(kind.type, local_rank % count)  # none is missing, so the job has chosen fewer GPUs than ranks
     torch.accelerator.set_device_index(device)

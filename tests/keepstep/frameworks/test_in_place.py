@@ -24,6 +24,17 @@ CASES = {
         "state",
     ),
     "a view of a constant": ("c = zeros(2); state = [c.detach()]", "state[0] = state[0] + c + 1", "c, state"),
+    "a model's buffer, and both are replaced": (
+        "net = torch.nn.Module(); net.register_buffer('mean', zeros(2)); state, parts = dict(net.state_dict()), {'net': net}",
+        "net.mean = net.mean + 1; state['mean'] = (state['mean'] + net.mean) / 2",
+        "net.mean, state",
+    ),
+    "an object's tensor, and both are replaced": (
+        "class Sum:\n def state_dict(self): return [self.x]\n def load_state_dict(self, saved): self.x.copy_(saved[0])\n"
+        "total = Sum(); total.x = zeros(2); state, parts = [total.x], {'total': total}",
+        "total.x = total.x + 1; state[0] = state[0] + total.x",
+        "total.x, state",
+    ),
     "NumPy's memory": ("c = np.zeros(2); state = [torch.from_numpy(c)]", "state[0] = state[0] + 1", "c, state"),
     "a NumPy constant": ("c = np.zeros(2); state = [c]", "state[0] = state[0] + 1", "c, state"),
     "a variable that follows its leaf": ("x = zeros(2); state = [x]", "state[0] = x = x + 1", "x"),

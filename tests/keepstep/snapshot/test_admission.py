@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
 from collections.abc import Callable
@@ -18,13 +19,14 @@ from keepstep.protocol.rank_config import RestoreFrom, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
 from keepstep.run import Run
-from keepstep.snapshot import room
+from keepstep.snapshot import cgroups, room
 from keepstep.snapshot.admission import NoRoomForSnapshots, slots_that_fit
 from keepstep.snapshot.slots import holdings, pinned_steps, slot_path, unpin
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 
 STATE = {"w": np.zeros(100_000)}
 SLOT = 884_736  # bytes of one slot for STATE
+KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
 Leave = Callable[[float], None]
 
 
@@ -52,6 +54,31 @@ def test_room_is_asked_for_all_ranks_of_the_node_and_counts_what_they_hold(shm: 
     assert [slots_that_fit(shm, SLOT, ranks) for ranks in (1, 2, 3, 7)] == [3, 3, 2, 0]
     slot_path(shm, 5, 0).write_bytes(bytes(SLOT))
     assert [slots_that_fit(shm, SLOT, ranks) for ranks in (2, 3, 7)] == [3, 2, 1]
+
+
+def test_a_slot_that_another_rank_is_still_allocating_counts_as_held(shm: Path, leave: Leave) -> None:
+    """Its size stays 0 until all of its pages are there, which takes seconds for a large state."""
+    with slot_path(shm, 1, 0).open("wb") as slot:
+        assert ctypes.CDLL(None).fallocate(slot.fileno(), KEEP_SIZE, ctypes.c_long(0), ctypes.c_long(SLOT)) == 0
+    leave(1.5)
+    assert slots_that_fit(shm, SLOT, 2) == 1
+
+
+def test_a_slot_that_another_rank_has_just_dropped_is_no_error(shm: Path, leave: Leave) -> None:
+    slot_path(shm, 1, 0).symlink_to("gone")  # listed, but not there
+    leave(2)
+    assert slots_that_fit(shm, SLOT, 2) == 1
+
+
+def test_files_in_the_cache_make_room_for_the_first_slot(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A container that has read its dataset twice is full of active files."""
+    monkeypatch.setattr(cgroups, "ROOT", tmp_path)
+    for folder in (tmp_path, tmp_path / "memory"):
+        folder.mkdir(exist_ok=True)
+        (folder / "memory.max").write_text(f"{10 * SLOT}\n")
+        (folder / "memory.current").write_text(f"{10 * SLOT}\n")
+        (folder / "memory.stat").write_text(f"inactive_file 0\nactive_file {8 * SLOT}\n")
+    assert [slots_that_fit(shm, SLOT, ranks) for ranks in (1, 8)] == [1, 0]
 
 
 def test_with_two_slots_a_pinned_one_pauses_snapshots(shm: Path, leave: Leave) -> None:
