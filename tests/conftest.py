@@ -6,6 +6,7 @@ import gc
 import os
 import shutil
 import signal
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -41,6 +42,23 @@ def _own_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep tests away from the developer's own cluster and server."""
     for name in [name for name in os.environ if name.startswith("KEEPSTEP_") or name == "RAY_ADDRESS"]:
         monkeypatch.delenv(name)
+
+
+@pytest.fixture(autouse=True)
+def early_exits(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
+    """Fail a test that would end pytest with exit code 0, as an agent without a coordinator does. The run would look like a success."""
+    callers: list[str] = []
+    pid, real_exit = os.getpid(), os._exit
+
+    def guarded_exit(status: int) -> None:
+        if status != 0 or os.getpid() != pid:
+            real_exit(status)
+        callers.append(sys._getframe(1).f_code.co_qualname)
+        raise RuntimeError("os._exit(0) would end pytest")
+
+    monkeypatch.setattr(os, "_exit", guarded_exit)
+    yield callers
+    assert not callers, f"{callers[0]} called os._exit(0) in pytest's own process"
 
 
 @pytest.fixture(scope="session")

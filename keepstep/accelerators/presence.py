@@ -18,12 +18,11 @@ from typing import NamedTuple
 
 from keepstep.accelerators.error_texts import NODE_LACKS_GPUS, Fault
 from keepstep.accelerators.faults import find_fault
-from keepstep.accelerators.vendors import VENDORS, Vendor
+from keepstep.accelerators.vendors import VENDORS, VISIBILITY, Vendor
 
 GIVEN = "KEEPSTEP_GPUS"
 DRIVER_S = 60.0  # without persistence mode, a healthy driver needs seconds for each GPU
 NO_DEVICE = "error 100:"  # in CUDA and HIP
-_VARIABLES = tuple(name for vendor in VENDORS for name in (vendor.visible, *vendor.also_visible))
 _NO_DRIVER = (
     "The rank finds no GPU driver. Set resources.gpus_per_node to 0, or use a node with GPUs. "
     "On a machine without GPUs, `keepstep up --gpus-per-node` only pretends to have them"
@@ -54,7 +53,7 @@ def given_gpus() -> Given | None:
 
 
 def _visible(env: Mapping[str, str]) -> dict[str, str]:
-    return {name: env[name] for name in _VARIABLES if name in env}
+    return {name: env[name] for name in VISIBILITY if name in env}
 
 
 def require_gpus(framework: str, seen: int, reason: Callable[[], str] = str, shares: int = 1) -> None:
@@ -92,7 +91,7 @@ def node_problem() -> str:
 def _ask_drivers() -> list[str]:
     given = given_gpus()
     assert given is not None
-    env = {name: value for name, value in os.environ.items() if name not in _VARIABLES} | given.visible
+    env = {name: value for name, value in os.environ.items() if name not in VISIBILITY} | given.visible
     return [answer for vendor in VENDORS if (answer := _ask(vendor, env))]
 
 

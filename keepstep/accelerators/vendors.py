@@ -1,11 +1,12 @@
-"""The table of GPU vendors: whatever depends on a vendor stands in its row.
+"""The table of GPU vendors: everything that depends on a vendor is in its row.
 
 An accelerator without a row, such as Intel's XPU, still gets its device, its backend and its random state, because PyTorch provides those.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from keepstep.accelerators import cudart
@@ -73,3 +74,15 @@ AMD = Vendor(
 )
 VENDORS = (NVIDIA, AMD)
 NO_GPUS = {vendor.visible: vendor.none_visible for vendor in VENDORS}
+NUMBERING = {name: value for vendor in VENDORS for name, value in vendor.numbering}
+VISIBILITY = tuple(name for vendor in VENDORS for name in (vendor.visible, *vendor.also_visible))
+
+
+def node_vendor() -> Vendor | None:
+    """Return the vendor whose driver this machine has. The first row wins: AMD's driver also serves the graphics of its CPUs."""
+    return next((vendor for vendor in VENDORS if any(map(os.path.exists, vendor.driver_files))), None)
+
+
+def listed_gpus(env: Mapping[str, str]) -> str:
+    """Return the list of GPUs in any vendor's variable. Empty if none of them lists a GPU."""
+    return next((env[name] for name, none in NO_GPUS.items() if env.get(name, none) != none), "")

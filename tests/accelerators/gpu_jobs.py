@@ -9,7 +9,6 @@ from typing import Any
 
 from keepstep.accelerators.presence import given_variable
 from tests.workers.local_agents import NO_SECRETS, led, led_spec
-from workers.agent.ranks import Ranks
 from workers.contract.messages import RankReport
 from workers.contract.secrets import Secrets
 
@@ -29,14 +28,9 @@ def ends_of(script: str, folder: Path, ranks: int, secrets: Secrets = NO_SECRETS
     async def run() -> list[RankReport]:
         async with led(led_spec(folder, processes_per_node=ranks, gpus_per_node=2, **changes), script, secrets) as job:
             (agent,) = job.agents
-
-            def led_ranks() -> Ranks:
-                agent.leader.accept(1)  # an agent that hears from no coordinator ends its process, which is pytest
-                return agent.ranks
-
-            await job.until(lambda: led_ranks().ready, within=120, look=False)
+            await job.until(lambda: agent.ranks.ready, within=120, look=False)
             await job.launch()
-            await job.until(lambda: all(report.ended_at for report in led_ranks().reports()), within=120, look=False)
+            await job.until(lambda: all(report.ended_at for report in agent.ranks.reports()), within=120, look=False)
             return list(agent.ranks.reports())
 
     return asyncio.run(run())

@@ -103,6 +103,7 @@ def test_recorded_output(name: str, code: int, expected: tuple[str, str], waited
 
 PAGE_FAULT = "Memory access fault by GPU node-1 (Agent handle: 0x5) on address 0x7. Reason: Page not present or supervisor privilege.\n"
 GPU_HANG = "\r 41%|###| 366/903HW Exception by GPU node-9 (Agent handle: 0x6) reason :GPU Hang\n"
+SHM_FULL = NCCL.format("unhandled system error", "Error while creating shared memory segment, error: No space left on device (28)")
 BUG = error("ValueError", "bad sample")
 WRAPPED = ErrorReport("RuntimeError", "failed", f"torch.AcceleratorError: {ECC}\n\nRuntimeError: failed", "a.py:1")
 CASES = {
@@ -113,6 +114,7 @@ CASES = {
         USER,
     ),
     "another backend error": (ended(1, 1, error=error("torch.distributed.DistBackendError", "communicator was aborted")), UNKNOWN),
+    "NCCL finds /dev/shm full": (ended(1, 1, error=error("DistBackendError", SHM_FULL)), ("disk_full", "disk_full")),
     "the script wraps the error": (ended(1, 1, error=WRAPPED), HARDWARE),
     "its source has the words": (ended(1, 1, error=replace(BUG, traceback=f"    expect('{ECC}')\nValueError: bad sample")), USER),
     "it handled a lack of memory": (ended(1, 1, error=replace(BUG, traceback="RuntimeError: CUDA error: out of memory\nValueError")), USER),

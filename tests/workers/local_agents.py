@@ -69,6 +69,13 @@ class Led:
                 raise answer
         return dict(enumerate(answers))
 
+    async def stay_in_contact(self) -> None:
+        """Stand in for the coordinator's polls. Without them, an agent ends its ranks and its process."""
+        while True:
+            for agent in self.agents:
+                agent.leader.accept(agent.leader.term)
+            await asyncio.sleep(0.5)
+
     def seen(self) -> Observation:
         agents = tuple(AgentSeen(a.index, a.status()) for a in self.agents)
         return Observation(agents, tasks=frozenset(self.tasks.running), storage_hangs=self.tasks.storage_hangs)
@@ -106,8 +113,6 @@ class Led:
         deadline = time.monotonic() + within
         while not holds():
             assert time.monotonic() < deadline, f"{self.events()} {[a.status() for a in self.agents]}"
-            for agent in self.agents:  # without contact, an agent ends its process, which is pytest's, with exit code 0
-                agent.leader.accept(agent.leader.term)
             if look:
                 await self.look()
             await asyncio.sleep(0.01)
@@ -142,10 +147,11 @@ async def led(given: GroupSpec, script: str = SCRIPT, secrets: Secrets = NO_SECR
     work.mkdir(parents=True, exist_ok=True)
     (work / "train.py").write_text(script)
     group = Led(given, secrets)
+    contact = asyncio.create_task(group.stay_in_contact())
     try:
         yield group
     finally:
+        for task in (contact, *(task for agent in group.agents for task in agent._tasks)):
+            task.cancel()
         for agent in group.agents:
-            for task in agent._tasks:
-                task.cancel()
             await agent.close(1)

@@ -14,11 +14,10 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.accelerators.vendors import Vendor
+from keepstep.accelerators.vendors import Vendor, node_vendor
 from keepstep.launcher.process_tree import os_state
 from keepstep.reasons import EventReason
 from workers.agent.ranks import Ranks
-from workers.health.devices import node_vendor
 from workers.health.isolation import Probe
 from workers.system.background import in_thread
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from keepstep.accelerators.presence import given_variable
-from keepstep.accelerators.vendors import NO_GPUS, VENDORS
+from keepstep.accelerators.vendors import NO_GPUS, NUMBERING
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.protocol.rank_config import RankConfig, RestoreFrom
 from keepstep.protocol.report import Source
@@ -36,7 +36,7 @@ def node_environment(base: Mapping[str, str], runtime: Runtime = NODE_RUNTIME) -
     env["PYTHONUNBUFFERED"] = "1"  # the log shows what a rank printed just before a crash
     env["PYTHONFAULTHANDLER"] = "1"  # and the Python stack when a signal such as SIGSEGV ends it
     env.setdefault("PYTHONHASHSEED", "0")  # so that a set of strings has the same order on every node and after every restart
-    env = {name: value for vendor in VENDORS for name, value in vendor.numbering} | env
+    env = NUMBERING | env
     for row in FRAMEWORKS.values():
         env.update(row.environment)
     env.update(runtime.env)

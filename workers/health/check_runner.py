@@ -8,10 +8,9 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 
-from keepstep.accelerators.vendors import NVIDIA
+from keepstep.accelerators.vendors import NVIDIA, node_vendor
 from workers.agent.tcp_ports import PortBlock
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus
-from workers.health.devices import node_vendor
 from workers.health.isolation import CallFailed, Child
 from workers.health.rules import HealthConfig
 

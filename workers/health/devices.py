@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Any
 
-from keepstep.accelerators.vendors import VENDORS, Vendor
+from keepstep.accelerators.vendors import node_vendor
 from workers.health.isolation import Probe
 from workers.health.kernel_log import KernelLog
 from workers.health.recording import Moment
@@ -17,11 +16,6 @@ from workers.system.processes import SHM, TMP
 
 WAIT_S = 1.0  # for each probe; a later answer counts for the next poll
 NO_GPUS: Reading = {"driver": {"": {"gpus": 0, "error": ""}}, "gpu": {}}
-
-
-def node_vendor() -> Vendor | None:
-    """Return the vendor whose driver this machine has. The first row wins: AMD's driver also serves the graphics of its CPUs."""
-    return next((vendor for vendor in VENDORS if any(map(os.path.exists, vendor.driver_files))), None)
 
 
 class Device:

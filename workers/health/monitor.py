@@ -11,13 +11,13 @@ from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from importlib.util import find_spec
 
-from keepstep.accelerators.vendors import NVIDIA
+from keepstep.accelerators.vendors import NVIDIA, node_vendor
 from workers.agent.tcp_ports import PortBlock
 from workers.agent.warm_launchers import node_folder
 from workers.contract.health import CheckLevel, CheckResult, Condition, GpuUsage, HealthAction, HealthReport, Usage
 from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
-from workers.health.devices import RealDevice, RecordedDevice, node_vendor
+from workers.health.devices import RealDevice, RecordedDevice
 from workers.health.isolation import Child
 from workers.health.memory import Memory, dump, load
 from workers.health.recording import Recording, moment

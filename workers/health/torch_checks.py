@@ -14,12 +14,11 @@ import torch
 import torch.distributed as dist
 
 from keepstep.accelerators.nccl_config import configures_interface
-from keepstep.accelerators.vendors import NVIDIA, VENDORS
+from keepstep.accelerators.vendors import NVIDIA, VENDORS, node_vendor
 from keepstep.snapshot.neighbor import family_of
 from workers.agent.network_interface import interface_of
 from workers.contract.health import CheckStatus
 from workers.health.checks import MB, CheckFailed, CheckOptions, Result, factor, verify_product
-from workers.health.devices import node_vendor
 
 BATCH = 256  # products at once, of 1 MB each; enough to fill all cores of a GPU
 REPEATS = 5

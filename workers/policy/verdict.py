@@ -182,7 +182,8 @@ def _only_signal(rank: RankReport) -> bool:
 
 def _gpu_error(rank: RankReport) -> Finding | None:
     found = None if rank.signal in KILLS else gpu_fault(rank)
-    if found is not None and found.fault >= Fault.SYSTEM and rank.error and _message_has(rank, (*ADDRESS_IN_USE, *OUT_OF_MEMORY_WORDS)):
+    clearer = (*ADDRESS_IN_USE, *OUT_OF_MEMORY_WORDS, *DISK_FULL_WORDS)
+    if found is not None and found.fault >= Fault.SYSTEM and rank.error and _message_has(rank, clearer):
         return None
     return found
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from uv import find_uv_bin
 
 import keepstep
+from keepstep.accelerators.vendors import AMD, node_vendor
 from keepstep.launcher.container import NOT_STARTED, Container
 from workers.checkpoint.storage import local_path
 from workers.contract.group_spec import RuntimeSpec
@@ -146,7 +147,7 @@ def _limits() -> list[str]:
 
 
 def _devices(preparation: Preparation) -> list[str]:
-    gpus = engines.AMD if os.path.exists("/dev/kfd") and not os.path.exists("/dev/nvidiactl") else engines.NVIDIA
+    gpus = engines.AMD if node_vendor() is AMD else engines.NVIDIA
     return [gpus] * bool(preparation.spec.resources.gpus_per_node) + [engines.INFINIBAND] * os.path.isdir("/dev/infiniband")
 
 

@@ -12,8 +12,8 @@ MIB, GIB = 1 << 20, 1 << 30
 HANG_S = 60  # the jobs' limit for a hang without proof
 MAX_LOST_STEPS = 1
 EXCERPT_LINES = 40
-# Each job, named after its fault -> the class and the possible causes of its incident. NCCL's watchdog may turn an exception into SIGABRT.
-EXPECTED = {"kill": ("infrastructure", ["signal"]), "hang": ("infrastructure", ["hang"]), "assert": ("user_error", ["exception", "signal"])}
+# Each job, named after its fault -> the class and the cause of its incident.
+EXPECTED = {"kill": ("infrastructure", "signal"), "hang": ("infrastructure", "hang"), "assert": ("user_error", "exception")}
 REPORT = "send this report to KeepStep's maintainers"
 NO_PROOF = f"let processes read each other's memory (in a container: --cap-add SYS_PTRACE). If they already can, {REPORT}"
 
@@ -120,13 +120,13 @@ def judge_fault(fault: str, job: Outcome, undisturbed: Outcome) -> Iterator[Chec
 
 
 def _verdict(fault: str, job: Outcome) -> Check:
-    name, (kind, causes), victim = f"{fault}: verdict", EXPECTED[fault], len(job.ranks) - 1
+    name, (kind, cause), victim = f"{fault}: verdict", EXPECTED[fault], len(job.ranks) - 1
     if not job.incidents:
         return job.failure(name, f"no incident: {job.problem or 'the job succeeded'}")
     first = job.incidents[0]
     found = f"{first['class']}, {first['cause']}, rank {first['blamed_rank']}"
-    if (first["class"], first["blamed_rank"]) != (kind, victim) or first["cause"] not in causes:
-        return job.failure(name, f"{found} instead of {kind}, {' or '.join(causes)}, rank {victim}")
+    if (first["class"], first["cause"], first["blamed_rank"]) != (kind, cause, victim):
+        return job.failure(name, f"{found} instead of {kind}, {cause}, rank {victim}")
     if "halfway" not in job.ranks[victim] or first["drill"] != (None if fault == "assert" else fault):
         return job.failure(name, f"{found}, but the test did not cause this failure")
     if fault == "assert":

@@ -14,7 +14,7 @@ from api.cli.gpu_doctor import machine
 from api.cli.gpu_doctor.checks import EXPECTED, Check, Gpu, judge_fault, judge_machine, judge_training, state_bytes
 from api.cli.gpu_doctor.jobs import job_spec, run_job
 from api.cli.temporary_server import NotStarted, NotStopped, temporary_server, time_limit
-from keepstep.accelerators.vendors import VENDORS
+from keepstep.accelerators.vendors import NUMBERING, VENDORS
 from keepstep.cli.commands import show
 from keepstep.snapshot.room import free_bytes
 
@@ -23,7 +23,8 @@ LIMIT_S = 25 * 60  # more than the limits of all steps together
 
 def run(as_json: bool) -> int:
     """Return the exit code: 0 if no check failed, 1 if one did, 130 after Ctrl-C."""
-    os.environ.setdefault("CUDA_DEVICE_ORDER", "PCI_BUS_ID")  # a number must mean the same GPU to us, to ranks and to nvidia-smi
+    for name, value in NUMBERING.items():  # a number must mean the same GPU to us, to ranks and to nvidia-smi
+        os.environ.setdefault(name, value)
     facts: dict[str, str] = {}
     checks: list[Check] = []
     try:

@@ -17,13 +17,14 @@ from typing import Any
 import psutil
 
 from api.cli.gpu_doctor.checks import Gpu
+from keepstep.accelerators.vendors import VISIBILITY
 from keepstep.cli.commands.show import size
 from keepstep.client.exposed_secrets import exposed
 from orchestrator.adapters.ray.local_gpus import usable_gpus
 from workers.health.isolation import CallFailed, Child
 
 INVENTORY_S = 120  # a first import of torch from a network disk is slow
-SETTINGS = re.compile(r"(TORCH_)?[NR]CCL_|(CUDA|HIP|ROCR)_VISIBLE_DEVICES")
+SETTINGS = re.compile("|".join(("(TORCH_)?[NR]CCL_", *VISIBILITY)))
 OFFERS_GPUS = re.compile(r"--static_resource_list=(.*,)?GPU,[1-9]")  # an argument of Ray's raylet
 ANONYMOUS = {"", "root", "user", "localhost"}  # these reveal nothing, and are words of messages too
 SHORTEST_SECRET = 6  # hiding values such as "1" would garble the report

@@ -24,6 +24,7 @@ from jax._src.lib import _jax
 from jax.experimental.multihost_utils import sync_global_devices
 
 import keepstep.run
+from keepstep.accelerators.vendors import listed_gpus
 from keepstep.frameworks.jax.cache import use_job_cache
 from keepstep.frameworks.jax.gpus import check_at_first_use
 from keepstep.protocol.rank_config import read_environment
@@ -38,7 +39,7 @@ _sys_exit = sys.exit
 
 
 def gpus_of(local_rank: int, local_world_size: int, visible: str) -> list[int] | None:
-    """Return a rank's share of the GPUs in ``visible``, the value of CUDA_VISIBLE_DEVICES, by position. None means all."""
+    """Return a rank's share of the GPUs in ``visible``, a list with commas, by position. None means all."""
     if local_world_size == 1:
         return None
     count = len(visible.split(",")) if visible else local_world_size
@@ -55,7 +56,7 @@ def join(**given: Any) -> None:
         return
     options: dict[str, Any] = {"num_processes": place.world_size, "process_id": place.rank}
     if "JAX_LOCAL_DEVICE_IDS" not in os.environ:
-        options["local_device_ids"] = gpus_of(place.local_rank, place.local_world_size, os.environ.get("CUDA_VISIBLE_DEVICES", ""))
+        options["local_device_ids"] = gpus_of(place.local_rank, place.local_world_size, listed_gpus(os.environ))
     ours = os.environ.get("JAX_COORDINATOR_ADDRESS") or f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
     if given.get("coordinator_address", ours) == ours:
         options["coordinator_address"] = options["coordinator_bind_address"] = ours  # by default, JAX listens on all addresses

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
+from keepstep.accelerators.vendors import AMD, NVIDIA
+
+CUDA, HIP, (ROCR,) = NVIDIA.visible, AMD.visible, AMD.also_visible
 
 
 def usable_gpus(variable: str, env: Mapping[str, str], found: int) -> list[str] | None:

@@ -22,7 +22,8 @@ KILL = {
     "class": "infrastructure", "cause": "signal", "blamed_rank": 1, "drill": "kill", "message": "killed", "excerpt": "", "last_step": 6,
     "phases_ms": {"detect": 9000.0}, "recovery_seconds": 12.0, "lost_steps": 0, "restored_from": "memory",
 }  # fmt: skip
-INCIDENTS = {"kill": KILL, "hang": KILL | {"cause": "hang", "drill": "hang"}, "assert": KILL | {"class": "user_error", "drill": None}}
+ASSERT = KILL | {"class": "user_error", "cause": "exception", "drill": None}
+INCIDENTS = {"kill": KILL, "hang": KILL | {"cause": "hang", "drill": "hang"}, "assert": ASSERT}
 
 
 def last_rank(job: Outcome = GOOD, **values: Any) -> Outcome:
@@ -108,8 +109,8 @@ def test_one_gpu_says_what_it_cannot_show() -> None:
         ("kill", last_rank(after("kill"), weights="cc", halfway="dd"), "pass pass fail", "even before the fault"),
         ("hang", after("hang"), "pass pass pass", "proved in 9.00 s"),
         ("hang", after("hang", phases_ms={"detect": 60050.0}), "fail pass pass", "only the time limit"),
-        ("assert", after("assert"), "pass", "user_error, signal, rank 1"),
-        ("assert", after("assert", cause="exception"), "pass", "after step 6"),
+        ("assert", after("assert"), "pass", "user_error, exception, rank 1, after step 6"),
+        ("assert", after("assert", cause="signal"), "fail", "instead of user_error, exception"),
         ("assert", after("assert", **{"class": "infrastructure"}), "fail", "instead of user_error"),
         ("assert", replace(after("assert"), ranks=[{}, {}]), "fail", "did not cause"),
     ],

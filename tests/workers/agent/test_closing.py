@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.workers.local_agents import NO_SECRETS, Led, led_spec
+from workers.agent import leader
 
 
 def test_a_late_order_recreates_nothing(tmp_path: Path) -> None:
@@ -22,3 +23,15 @@ def test_a_late_order_recreates_nothing(tmp_path: Path) -> None:
         assert await agent.close(1) == []  # may be asked for again
 
     asyncio.run(run())
+
+
+def test_an_agent_without_a_leader_cleans_up_and_exits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, early_exits: list[str]) -> None:
+    async def run() -> None:
+        (agent,) = Led(led_spec(tmp_path), NO_SECRETS).agents
+        with pytest.raises(RuntimeError, match="would end pytest"):
+            await asyncio.gather(*agent._tasks)
+        assert not agent.shm.exists()
+
+    monkeypatch.setattr(leader, "LEADERLESS_S", 0.0)
+    asyncio.run(run())
+    assert early_exits.pop() == "Supervisor._exit_without_leader"

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.accelerators import vendors
 from keepstep.accelerators.vendors import AMD, NVIDIA, Vendor
 from tests.workers.local_agents import Led, led, led_spec
 from workers.agent import actor, gpu_memory
 from workers.agent.gpu_memory import gpus_of_job
 from workers.contract.messages import FailureClass
-from workers.health import devices
 
 ENDED = 2**22 + 1  # no process has this pid
 BY_BUS = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
@@ -37,7 +37,7 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def gpu(library: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The file of GPU 1, which the job gets. A program that the driver does not name uses 3 GB of it."""
-    monkeypatch.setattr(devices, "VENDORS", (replace(NVIDIA, driver_files=(str(library),)),))
+    monkeypatch.setattr(vendors, "VENDORS", (replace(NVIDIA, driver_files=(str(library),)),))
     monkeypatch.setattr(gpu_memory, "ANSWER_S", 60)
     for name, value in {"LD_LIBRARY_PATH": library, "GPU_FILES": tmp_path, "CUDA_VISIBLE_DEVICES": 1}.items():
         monkeypatch.setenv(name, str(value))

@@ -11,6 +11,7 @@ from typing import Any
 import psutil
 import pytest
 
+from keepstep.accelerators.vendors import listed_gpus
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.report import Source
 from tests.workers.make import GENERATION, NOTHING, order, spec
@@ -64,6 +65,7 @@ def test_pytorch_gets_what_torchrun_gives() -> None:
 def test_a_job_sees_only_its_own_gpus(node: dict[str, str], gpus: int, cuda: str | None, hip: str | None) -> None:
     env = of_launcher(node, gpus_per_node=gpus)
     assert (env.get("CUDA_VISIBLE_DEVICES"), env.get("HIP_VISIBLE_DEVICES")) == (cuda, hip)
+    assert listed_gpus(env) == ((cuda or hip) if gpus else "")
 
 
 @pytest.mark.parametrize(("node", "order"), [({}, "PCI_BUS_ID"), ({"CUDA_DEVICE_ORDER": "FASTEST_FIRST"}, "FASTEST_FIRST")])

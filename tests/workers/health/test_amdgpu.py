@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.accelerators import vendors
 from keepstep.accelerators.vendors import AMD, NVIDIA
 from workers.health import devices, tracking
 from workers.health.amdgpu import KFD, QUERIES, GpuProbe, read_memory
@@ -89,7 +90,7 @@ def test_the_shipped_rules_apply(root: Path, file: str, content: bytes, polls: i
 def test_the_monitor_calls_the_probe_of_the_nodes_vendor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if Path("/", KFD).exists():
         pytest.skip("needs a machine without AMD's driver")
-    monkeypatch.setattr(devices, "VENDORS", (replace(NVIDIA, driver_files=()), replace(AMD, driver_files=(str(tmp_path),))))
+    monkeypatch.setattr(vendors, "VENDORS", (replace(NVIDIA, driver_files=()), replace(AMD, driver_files=(str(tmp_path),))))
     monkeypatch.setattr(devices, "WAIT_S", 60)
     device = devices.RealDevice(60)
     try:
