@@ -7,6 +7,7 @@ We compare the memory that no running process owns with the same number before t
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import Mapping
@@ -18,10 +19,12 @@ from keepstep.accelerators.vendors import Vendor, node_vendor
 from keepstep.launcher.process_tree import os_state
 from keepstep.reasons import EventReason
 from workers.agent.ranks import Ranks
+from workers.contract.messages import RankReport
 from workers.health.isolation import Probe
 from workers.system.background import in_thread
 
 RELEASE_S = 60.0
+FITS_S = 300.0  # a script that reports no steps has trained if it ran this long
 ANSWER_S = 5.0  # for the driver; then the ranks start without this check
 POLL_S = 0.2
 TOLERANCE = 0.02  # of a GPU's memory
@@ -55,6 +58,10 @@ def _unowned(gpu: Mapping[str, Any]) -> Unowned:
     return Unowned(size, gpu["total"], tuple(int(pid) for pid in gpu["processes"] if pid not in running))
 
 
+def _has_trained(rank: RankReport) -> bool:
+    return rank.first_step_at is not None or (rank.ended_at or time.time()) - (rank.started_at or math.inf) > FITS_S
+
+
 def leftovers(now: Mapping[str, Unowned], before: Mapping[str, int]) -> str:
     """Describe the GPUs that have more unowned memory than ``before``; empty if there are none."""
     found = []
@@ -79,7 +86,7 @@ class GpuMemory:
         if self._vendor is None:
             return True
         if self._wait is None or (self._wait.done() and generation != self._generation):
-            trained = any(report.first_step_at is not None for report in self._ranks.reports())
+            trained = any(map(_has_trained, self._ranks.reports()))
             self._wait = asyncio.create_task(in_thread(self._await_release, self._vendor, trained))
         self._generation, wait = generation, self._wait
         await asyncio.wait([wait], timeout=wait_s)

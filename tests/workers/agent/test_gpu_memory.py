@@ -105,6 +105,19 @@ def test_a_job_that_trains_beside_what_is_left_waits_only_once(gpu: Path, monkey
     after_first_launch(gpu, STEPS, restart)
 
 
+def test_a_script_without_steps_fits_if_it_runs_for_long(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
+    monkeypatch.setattr(gpu_memory, "FITS_S", 0)
+
+    async def restart(group: Led) -> None:
+        use(gpu, 13)
+        await group.launch()
+        await group.launch()
+        assert group.agents[0].status().generation == 2
+
+    after_first_launch(gpu, NO_STEP, restart)
+
+
 def test_a_driver_that_hangs_does_not_keep_ranks_from_starting(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_memory, "ANSWER_S", 0.5)
     monkeypatch.setattr(actor, "LAUNCH_WAIT_S", 60)
