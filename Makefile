@@ -43,14 +43,19 @@ gpu: $(VENV)/.all  ## `keepstep doctor --gpu`, then the PyTorch, TensorFlow and 
 test-cuda: $(CUDA_VENV)/.all  ## the CUDA build of torch, with NCCL's watchdog and flight recorder, on a stand-in for the GPU. Installs 6 GB
 	$(CUDA_VENV)/bin/python -m pytest tests/accelerators/cuda $(ARGS)
 
-GPU_COVERAGE := -m coverage run --rcfile tests/accelerators/coverage.toml -m pytest
+# The files that exist for accelerators.
+GPU_CODE := keepstep/accelerators/*.py keepstep/frameworks/jax/gpus.py keepstep/launcher/started_device.py keepstep/rank/metrics.py \
+  keepstep/frameworks/pytorch/{collectives,device,device_queue,gpus,group,joining,placing,timing}.py keepstep/snapshot/download.py \
+  workers/agent/gpu_memory.py workers/health/{amdgpu,inventory,nvml,torch_checks}.py workers/logs/last_words.py \
+  workers/policy/{collective_waits,gpu_faults}.py
+GPU_COVERAGE := -m coverage run --rcfile tests/accelerators/coverage.toml --include "$$(realpath $(GPU_CODE) | paste -sd,)" -m pytest
 coverage-gpu: $(CUDA_VENV)/.all  ## which lines of the code for accelerators the two test devices reach; fails below 90 %
 	rm -rf build/coverage-gpu
 	$(BIN)/python $(GPU_COVERAGE) tests/accelerators tests/keepstep/frameworks/test_{flight_recorder,missing_gpus}.py \
 	  tests/workers/{agent/test_gpu_memory,health/test_amdgpu,health/test_probes,policy/test_collective_waits}.py $(ARGS)
 	$(CUDA_VENV)/bin/python $(GPU_COVERAGE) tests/accelerators/cuda $(ARGS)
 	$(BIN)/coverage combine -q --rcfile tests/accelerators/coverage.toml
-	$(BIN)/coverage report --rcfile tests/accelerators/coverage.toml
+	$(BIN)/coverage report --rcfile tests/accelerators/coverage.toml $(GPU_CODE)
 
 test-hosts: $(VENV)/.all  ## several machines made of Linux namespaces: systemd, a lost machine, Slurm. Needs root
 	$(BIN)/python -m pytest tests/cluster/test_hosts.py tests/cluster/test_slurm.py $(ARGS)
