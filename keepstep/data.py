@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.position.feed import EARLY, Feed
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.stopwatch import DATA_WAIT, STOPWATCH, timed
@@ -234,7 +235,7 @@ def _pick(data: Any, samples: Any) -> Any:
         import torch
 
         index = torch.from_numpy(samples)
-        if not data.is_cpu and data.device.type == getattr(torch.accelerator.current_accelerator(), "type", None):
+        if not data.is_cpu and data.device.type == accelerator_type():
             index = index.pin_memory().to(data.device, non_blocking=True)  # torch's own copy would wait for the device
         return data[index]
     return data[samples]

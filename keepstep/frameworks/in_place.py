@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
+from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.frameworks.arrays import inner_tensors, is_a, span
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.tree import MAX_DEPTH, SCALARS, is_torch
@@ -84,7 +85,7 @@ class Originals:
     def __init__(self, parts: Mapping[str, Any]) -> None:
         self._held = {name: found for name, part in parts.items() if (found := list(_arrays(part)))}
         users = Counter(_address(array) for found in self._held.values() for _, array in found)
-        users.update(_address(array) for part in parts.values() for array in _other_arrays(part) if self._held)
+        users.update(_address(array) for part in parts.values() if self._held for array in _other_arrays(part))
         self._parts = {
             name: [_Original(path, weakref.ref(array), _memory(array) if users[_address(array)] == 1 else None) for path, array in found]
             for name, found in self._held.items()
@@ -155,18 +156,23 @@ def _contents(part: Any) -> Any:
 
 def _arrays(part: Any) -> Iterator[tuple[Path, Any]]:
     """Yield the arrays of a tree or an optimizer. Of other objects, yield the tensors on an accelerator, except for weights."""
-    torch = sys.modules.get("torch")
     if is_tree(part):
         return ((path, leaf) for path, leaf in leaves(part) if is_torch(leaf) or is_a(leaf, "numpy.ndarray"))
     if is_a(part, "torch.optim.Optimizer"):
         return ((path, leaf) for path, leaf in leaves(_contents(part)) if is_torch(leaf) and path[2:3] != ("params",))
-    if torch is None or torch.accelerator.current_accelerator() is None:
+    if accelerator_type() is None:
         return iter(())
     if is_a(part, "torch.nn.Module"):  # torchmetrics keeps its state in plain attributes
         found: Any = (((name, key), value) for name, fields in _contents(part).items() for key, value in fields.items())
     else:
-        found = (each for key, value in _contents(part).items() for each in islice(leaves(value, (key,)), PER_ATTRIBUTE))
+        found = _attribute_leaves(_contents(part))
     return ((path, leaf) for path, leaf in found if is_torch(leaf) and not leaf.is_cpu and not leaf.requires_grad)
+
+
+def _attribute_leaves(fields: Mapping[str, Any]) -> Iterator[tuple[Path, Any]]:
+    for key, value in list(fields.items()):
+        if not (isinstance(value, dict | list | tuple) and len(value) > PER_ATTRIBUTE):
+            yield from islice(leaves(value, (key,)), PER_ATTRIBUTE)
 
 
 def _other_arrays(part: Any) -> list[Any]:
@@ -175,8 +181,7 @@ def _other_arrays(part: Any) -> list[Any]:
         found = [*part.parameters(), *part.buffers()]
     else:
         loads = hasattr(part, "load_state_dict") and not is_a(part, "torch.optim.Optimizer")
-        fields = list(getattr(part, "__dict__", {}).values()) if loads else ()
-        values = (leaf for value in fields for _, leaf in islice(leaves(value), PER_ATTRIBUTE))
+        values = (leaf for _, leaf in _attribute_leaves(getattr(part, "__dict__", {}) if loads else {}))
         found = [leaf for leaf in values if is_a(leaf, "numpy.ndarray") or (is_torch(leaf) and leaf.is_cpu)]
     return [each for each in found if not (is_torch(each) and sys.modules["torch"].nn.parameter.is_lazy(each))]
 

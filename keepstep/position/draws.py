@@ -8,6 +8,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from keepstep.accelerators.torch_build import accelerator_type
+
 DIFFERS = "Each sample is still used once, but unless you seed each one, a restart augments it differently than an undisturbed run"
 AHEAD = (
     f"Batches of {{name}} are prepared with random numbers before training reaches them. {DIFFERS}. For an exact resume, augment in the "
@@ -24,10 +26,10 @@ def global_generators() -> dict[str, Any]:
         states["numpy"] = [getattr(value, "tobytes", value.__repr__)() for value in numpy.get_state()]
     if torch := sys.modules.get("torch"):
         states["torch"] = torch.get_rng_state().numpy().tobytes()
-        kind = torch.accelerator.current_accelerator()
-        module = torch.get_device_module(kind or "cpu")
-        if kind and getattr(module, "is_initialized", bool)():  # all devices, because each thread has its own current one
-            states[kind.type] = [module.get_rng_state(index).numpy().tobytes() for index in range(module.device_count())]
+    if kind := accelerator_type():
+        module = sys.modules["torch"].get_device_module(kind)
+        if getattr(module, "is_initialized", bool)():  # all devices, because each thread has its own current one
+            states[kind] = [module.get_rng_state(index).numpy().tobytes() for index in range(module.device_count())]
     return states
 
 

@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any
 
 from keepstep.accelerators import vendors
+from keepstep.accelerators.torch_build import accelerator_type
 
 NOT_LOCKED = (
     "keepstep: Cannot page-lock the memory of snapshots ({problem}). Snapshots still work, but pause training for longer. "
@@ -23,11 +24,10 @@ NOT_LOCKED = (
 
 def devices_of(parts: Iterable[Sequence[Any]]) -> set[Any]:
     """Return the accelerators that hold any of the arrays."""
-    torch = sys.modules.get("torch")
-    if torch is None or (kind := torch.accelerator.current_accelerator()) is None:
+    if (kind := accelerator_type()) is None:
         return set()
     found = {array.device for arrays in parts for array in arrays if not getattr(array, "is_cpu", True)}
-    return {device for device in found if device.type == kind.type}
+    return {device for device in found if device.type == kind}
 
 
 def download(parts: Iterable[tuple[Sequence[Any], Mapping[int, Any]]], devices: set[Any], is_locked: bool) -> list[list[Any]]:

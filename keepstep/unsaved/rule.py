@@ -15,6 +15,7 @@ from functools import cached_property
 from types import FunctionType
 from typing import Any
 
+from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.frameworks import arrays
 from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.plain import state_of
@@ -222,7 +223,7 @@ def _is_lazy(array: Any) -> bool:
 def _is_global(generator: Any) -> bool:
     numpy, torch = sys.modules.get("numpy.random"), sys.modules.get("torch")
     known = (vars(random)["_inst"], numpy and numpy.rand.__self__, torch and torch.default_generator)
-    of_devices = getattr(torch.get_device_module(), "default_generators", ()) if torch else ()
+    of_devices = getattr(torch.get_device_module(kind), "default_generators", ()) if torch and (kind := accelerator_type()) else ()
     return any(generator is one for one in (*known, *of_devices))
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.frameworks.pytorch.device import CPU, choose_device
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.gpu_jobs import GIVEN_TWO
@@ -30,3 +31,12 @@ def test_a_script_on_a_mac_stays_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize(("chosen", "devices"), [({}, ["sim:0", "sim:1"]), ({"CHOSEN": "5"}, ["sim:0", "sim:0"])])
 def test_a_script_may_choose_its_gpu(simulated: Warm, shm: Path, chosen: dict[str, str], devices: list[str]) -> None:
     assert [rank["device="] for rank in simulated.run(shm, 2, f"{PROGRAMS}/use_gpus.py keepstep", [0, 0], **GIVEN_TWO | chosen)] == devices
+
+
+def test_a_job_without_gpus_takes_no_accelerator_that_ignores_their_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: torch.device("xpu"))
+    monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
+    monkeypatch.setattr(torch.accelerator, "device_count", lambda: 1)
+    for name, value in NO_GPUS.items():
+        monkeypatch.setenv(name, value)
+    assert choose_device(0) == CPU

@@ -59,7 +59,9 @@ def _unowned(gpu: Mapping[str, Any]) -> Unowned:
 
 
 def _has_trained(rank: RankReport) -> bool:
-    return rank.first_step_at is not None or (rank.ended_at or time.time()) - (rank.started_at or math.inf) > FITS_S
+    if rank.reports_steps:
+        return rank.first_step_at is not None
+    return (rank.ended_at or time.time()) - (rank.started_at or math.inf) > FITS_S
 
 
 def leftovers(now: Mapping[str, Unowned], before: Mapping[str, int]) -> str:

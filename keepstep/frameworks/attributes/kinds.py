@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.snapshot.tree import SCALARS, is_array
 
 CONTAINERS = (list, tuple, dict, set, frozenset, deque)
@@ -64,8 +65,8 @@ def _of_device(kind: type) -> bool:
     """Whether it is a stream, an event, a graph or the like of the accelerator. Its gradient scaler is state."""
     if (torch := sys.modules.get("torch")) is None or kind in (torch.Stream, torch.Event):
         return torch is not None
-    accelerator, module = torch.accelerator.current_accelerator(), f"{kind.__module__}."
-    return accelerator is not None and module.startswith(f"torch.{accelerator.type}.") and ".amp." not in module
+    accelerator, module = accelerator_type(), f"{kind.__module__}."
+    return accelerator is not None and module.startswith(f"torch.{accelerator}.") and ".amp." not in module
 
 
 def is_helper(value: Any, packages: Collection[str]) -> bool:

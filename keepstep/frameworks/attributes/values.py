@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, fields_of, is_helper, is_module, set_field
 from keepstep.frameworks.model_files import SUFFIXES, Move
 from keepstep.frameworks.plain import is_generator, load_into, state_of
@@ -216,10 +217,10 @@ def _maker(name: list[str]) -> Any:
 def _device(kind: str) -> Any:
     """Return the rank's device for a type of accelerator, and the CPU if the rank has none."""
     torch = sys.modules["torch"]
-    accelerator = None if kind in ("cpu", "meta") else torch.accelerator.current_accelerator(check_available=True)
-    if accelerator is None:
+    accelerator = None if kind in ("cpu", "meta") else accelerator_type()
+    if accelerator is None or not torch.accelerator.is_available():
         return torch.device("meta" if kind == "meta" else "cpu")
-    return torch.device(accelerator.type, torch.accelerator.current_device_index())
+    return torch.device(accelerator, torch.accelerator.current_device_index())
 
 
 def _subclasses(kind: type) -> Iterator[type]:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import torch
 
+from keepstep.accelerators.torch_build import accelerator_type
+from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.frameworks.pytorch.gpus import visible_gpus
 
 CPU = torch.device("cpu")
@@ -13,10 +16,11 @@ CPU = torch.device("cpu")
 
 def choose_device(local_rank: int) -> torch.device:
     """Make the rank's accelerator the current one and return it. Return the CPU if there is none. Raises GpusMissing."""
-    kind, count = torch.accelerator.current_accelerator(), visible_gpus()
-    if kind is None or not count or kind.type == "mps":  # Apple's GPUs have no backend for collectives
+    kind, count = accelerator_type(), visible_gpus()
+    asked_for_none = NO_GPUS.items() <= os.environ.items()  # an accelerator without a row ignores these variables
+    if kind is None or not count or asked_for_none or kind == "mps":  # Apple's GPUs have no backend for collectives
         return CPU
-    device = torch.device(kind.type, local_rank % count)  # none is missing, so the job has chosen fewer GPUs than ranks
+    device = torch.device(kind, local_rank % count)  # none is missing, so the job has chosen fewer GPUs than ranks
     torch.accelerator.set_device_index(device)
     return device
 

@@ -7,17 +7,20 @@ from typing import Any
 import torch
 
 from keepstep.accelerators.presence import given_gpus, require_gpus
+from keepstep.accelerators.torch_build import accelerator_type
 
 
 def visible_gpus() -> int:
     """Return the number of accelerators. Raises GpusMissing if the rank was given more."""
-    seen = torch.accelerator.device_count() if torch.accelerator.is_available() else 0
+    seen = torch.accelerator.device_count() if accelerator_type() and torch.accelerator.is_available() else 0
     require_gpus("PyTorch", seen, _reason)
     return seen
 
 
 def _reason() -> str:
-    if torch.accelerator.current_accelerator() is None:
+    if not hasattr(torch, "accelerator"):
+        return f"PyTorch {torch.__version__} is too old for KeepStep on GPUs"
+    if accelerator_type() is None:
         return f"PyTorch {torch.__version__} is built for CPUs only"
     try:
         getattr(torch._C, "_cuda_init", str)()
@@ -37,7 +40,7 @@ def check_at_first_use() -> None:
     def checked() -> Any:
         answer = original()
         if given_gpus() is not None:
-            if has_cuda or torch.accelerator.current_accelerator() is None:
+            if has_cuda or accelerator_type() is None:
                 require_gpus("PyTorch", int(answer), _reason)
             setattr(owner, name, original)
         return answer

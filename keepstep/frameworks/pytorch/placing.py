@@ -13,7 +13,7 @@ from keepstep.frameworks.pytorch.device import CPU
 from keepstep.frameworks.pytorch.sharded import fit, node_of
 from keepstep.frameworks.pytorch.subclasses import PLAIN
 from keepstep.snapshot.shards import is_subclass
-from keepstep.snapshot.tree import MAPPINGS, MAX_DEPTH
+from keepstep.snapshot.tree import MAPPINGS, MAX_DEPTH, SCALARS
 
 Places = dict[int, list[str]]  # paths, by the index of their device minus that of the rank's
 
@@ -57,6 +57,8 @@ def _mapped(tree: Any, convert: Callable[[Path, Any], Any], path: Path = ()) -> 
         return convert(path, tree)
     if kind in MAPPINGS.values():
         return kind({key: _mapped(item, convert, (*path, key)) for key, item in tree.items()})
+    if kind in (list, tuple) and SCALARS.issuperset(map(type, tree)):  # such as a sampler's order, which may be long
+        return kind(tree)
     if kind in (list, tuple):
         return kind(_mapped(item, convert, (*path, i)) for i, item in enumerate(tree))
     return convert(path, tree)

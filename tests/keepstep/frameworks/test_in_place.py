@@ -9,6 +9,8 @@ import numpy as np
 import pytest
 import torch
 
+from keepstep.data import Batches
+from keepstep.position.draws import global_generators
 from keepstep.snapshot.reader import read_snapshot
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
@@ -92,3 +94,14 @@ def test_a_snapshot_need_not_list_what_was_replaced(shm: Path, case: str) -> Non
     del saved.own["replaced"]
     SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0).write(2, saved.shared, saved.own, pin=False)
     assert outcome(shm, case, 3, restored=2) == undisturbed
+
+
+def test_a_pytorch_without_torch_accelerator_works_on_cpus(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(torch, "accelerator")
+    for restored in (None, 1):
+        run, state = torch_run(shm, restored), [torch.zeros(2)]
+        run.restore(state=state, data=Batches(torch.ones(4), batch_size=2))
+        state[0] += 1
+        run.step()
+    assert state[0].tolist() == [2, 2]
+    assert global_generators().keys() == {"python", "numpy", "torch"}
