@@ -48,6 +48,8 @@ def train(seed):
         if f"kill:{run.job_steps}" in options:
             torch.distributed.barrier()
             os.kill(os.getpid(), signal.SIGKILL)
+    if "unstage" in options:
+        torch.distributed.barrier()  # an agent waits for all its ranks too
     if run.rank == 0:
         torch.save(net.state_dict(), f"{OUT}/{seed}.pt")
         if "reload" in options:
