@@ -102,7 +102,7 @@ class Snapshots:
         assert self.writer is not None
         if not self.writer.takes(pin):
             return
-        if queue := self._reporter.queue:  # the device still trains, so this wait is no cost of the snapshot
+        if queue := self._reporter.queue:  # the device still trains, so this wait counts as training time
             begun = time.perf_counter()
             queue.drain()
             self.interval.observe_backlog(time.perf_counter() - begun)

@@ -45,7 +45,7 @@ def _filled(query: Callable[..., Any], gpu: Any, structure: Any) -> Any:
 
 
 # Where NVML has two versions of a call, this uses the one that older drivers know too.
-# The calls for processes name their version: otherwise, a driver without them raises an error that is no NVMLError.
+# The calls for processes name their version: otherwise, a driver without them raises something other than NVMLError.
 QUERIES: dict[str, Callable[[Any], Any]] = {
     "pci": _pci,
     "uuid": nv.nvmlDeviceGetUUID,

@@ -35,7 +35,7 @@ def create_group(device: torch.device, launched: bool) -> Store:
 
 
 def _serve_cpu_tensors() -> None:
-    """Add gloo to the default group. With the backend "cpu:gloo,cuda:nccl", libraries would no longer recognize NCCL by its name."""
+    """Add gloo to the default group. With the backend "cpu:gloo,cuda:nccl", libraries would not recognize NCCL by its name."""
     if dist.get_world_size() <= MAX_GLOO_RANKS:
         gloo = dist.new_group(backend="gloo", group_desc="cpu")._get_backend(CPU)
         dist.distributed_c10d._get_default_group()._register_backend(CPU, dist.ProcessGroup.BackendType.GLOO, gloo)

@@ -21,7 +21,7 @@ from keepstep.frameworks.pytorch.subclasses import PLAIN, assembled, taken_apart
 from keepstep.snapshot.shards import SCATTERED, SHARDED, Box, boxes, is_sharded, is_subclass, plan_copies, sharded, whole
 from keepstep.snapshot.tree import SCALARS, StateError
 
-BLOCKS = "quantized blocks"  # as a placement: a tensor inside a subclass that is no box of the whole, such as its scales
+BLOCKS = "quantized blocks"  # as a placement: a tensor inside a subclass that is not a box of the whole, such as its scales
 
 
 def refuse_unsharded(name: str, part: Any) -> None:
@@ -108,7 +108,7 @@ def _converted(node: dict[str, Any], live: Any, device: torch.device) -> Any:
 
 
 def _local(node: Any, wanted: Box | None, placements: Sequence[Any], device: torch.device, shape: Sequence[int] = ()) -> torch.Tensor:
-    """Return this rank's part of a node. ``wanted`` is None if that is no box. ``shape`` is that of the subclass around the node."""
+    """Return this rank's part of a node. ``wanted`` is None if that is not a box. ``shape`` is that of the subclass around the node."""
     if is_subclass(node):
         inner = {name: _local(each, wanted, placements, device, node["shape"]) for name, each in node["inner"].items()}
         is_whole = bool(shape) and shape != node["shape"]  # such as the scales of an outer subclass
