@@ -7,6 +7,7 @@ import os
 import shutil
 import threading
 import time
+import zipfile
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -58,7 +59,7 @@ class Yard:
         return self.server.state_dir / "storage" / "jobs" / job_id
 
     def bundle(self, content: bytes, days_ago: float = 0.0) -> str:
-        packed = zip_of(("train.py", content))
+        packed = zip_of((zipfile.ZipInfo("train.py"), content))  # with a fixed date, so that equal content gives an equal bundle
         sha = sha256(packed).hexdigest()
         self.server.http.put(f"/api/v1/bundles/{sha}", content=packed).raise_for_status()
         self.age(sha, days_ago)
