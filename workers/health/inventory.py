@@ -43,7 +43,7 @@ def _gpus(module: Any) -> list[dict[str, Any]]:
 
     reading = read_gpus(release=True)
     known, idle = {gpu.get("uuid") for gpu in reading.get("gpu", {}).values() if not gpu.get("mig")}, idle_gpus(reading, "", reserved=True)
-    module.init()  # its error says why there is no GPU
+    module.init()  # without a GPU, it raises the reason
     gpus = []
     for index in range(module.device_count()):
         properties = module.get_device_properties(index)
