@@ -1,6 +1,6 @@
-"""Copies arrays into mapped memory and computes their checksum on the way.
+"""Copies arrays into mapped memory and computes their checksums on the way.
 
-The checksum covers the bytes as read back from the target. Each chunk is hashed while it is still in the CPU cache, so copying and hashing
+The checksums cover the bytes as read back from the target. Each block is hashed while it is still in the CPU cache, so copying and hashing
 together take little longer than copying alone.
 """
 
@@ -14,12 +14,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-import xxhash
-
+from keepstep.snapshot.blocks import BLOCK, block_sums
 from keepstep.snapshot.layout import LARGE, Layout
 from keepstep.snapshot.tree import LeafSpec, numpy_type
-
-CHUNK = 512 * 1024  # bytes copied and then hashed: half of a typical L2 cache
 
 
 @dataclass
@@ -40,6 +37,22 @@ class _LargeArray:
     view: Any
 
 
+class _Sums:
+    """The checksums of an image that is filled from its start."""
+
+    def __init__(self, image: memoryview) -> None:
+        self._image, self._done, self._sums = image, 0, bytearray()
+
+    def filled(self, end: int) -> None:
+        end -= end % BLOCK
+        if end > self._done:
+            self._sums += block_sums(self._image[self._done : end])
+            self._done = end
+
+    def result(self) -> bytes:
+        return bytes(self._sums) + block_sums(self._image[self._done :])
+
+
 class Copier:
     """Writes a safetensors image of ``size`` bytes at offset ``base`` of ``memory``. ``copy`` takes arrays in the order of ``specs``.
 
@@ -49,8 +62,7 @@ class Copier:
         self._memory = memory
         self._view = memoryview(memory)[base : base + size]
         self._address = ctypes.addressof(ctypes.c_char.from_buffer(memory, base))
-        self._begin = len(layout.prefix)
-        self._view[: self._begin] = layout.prefix
+        self._view[: len(layout.prefix)] = layout.prefix
         self._view[layout.size :] = bytes(size - layout.size)  # zero the padding, so that equal arrays give equal images
         self.targets: dict[int, Any] = {}
         self._work = self._batches(base, specs, layout)
@@ -65,7 +77,7 @@ class Copier:
                 work.append(_LargeArray(start, end, i, view))
                 continue
             group = work[-1] if work else None
-            if not isinstance(group, _SmallArrays) or end - group.start > CHUNK:
+            if not isinstance(group, _SmallArrays) or end - group.start > BLOCK:
                 group = _SmallArrays(start, end)
                 work.append(group)
             group.end = end
@@ -74,34 +86,31 @@ class Copier:
             views.append(view)
         return work
 
-    def copy(self, arrays: Sequence[Any]) -> Any:
-        """Copy the arrays. Return the xxh3 object of the whole image, which the caller may update further."""
+    def copy(self, arrays: Sequence[Any]) -> bytes:
+        """Copy the arrays. Return the checksums of the image's blocks."""
         torch = sys.modules.get("torch")
         with torch.no_grad() if torch is not None else contextlib.nullcontext():
             return self._copy(arrays)
 
-    def _copy(self, arrays: Sequence[Any]) -> Any:
-        digest = xxhash.xxh3_64(self._view[: self._begin])
-        at = self._begin
+    def _copy(self, arrays: Sequence[Any]) -> bytes:
+        sums = _Sums(self._view)
         for batch in self._work:
             if isinstance(batch, _LargeArray):
-                self._copy_large(batch, arrays[batch.index], digest)
+                self._copy_large(batch, arrays[batch.index], sums)
             else:
                 _copy_small(batch, arrays)
-                digest.update(self._view[batch.start : batch.end])
-            at = batch.end
-        digest.update(self._view[at:])
-        return digest
+                sums.filled(batch.end)
+        return sums.result()
 
-    def _copy_large(self, batch: _LargeArray, array: Any, digest: Any) -> None:
+    def _copy_large(self, batch: _LargeArray, array: Any, sums: _Sums) -> None:
         source = None if array is batch.view else _plain_address(array)
         if source is None and array is not batch.view:
             _assign(batch.view, array)
-        for start in range(batch.start, batch.end, CHUNK):
-            end = min(start + CHUNK, batch.end)
+        for block in range(batch.start - batch.start % BLOCK, batch.end, BLOCK):
+            start, end = max(block, batch.start), min(block + BLOCK, batch.end)
             if source is not None:
                 ctypes.memmove(self._address + start, source + start - batch.start, end - start)
-            digest.update(self._view[start:end])
+            sums.filled(end)
 
 
 def _copy_small(group: _SmallArrays, arrays: Sequence[Any]) -> None:

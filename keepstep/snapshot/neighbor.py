@@ -3,7 +3,7 @@
 With data parallelism, other nodes already have the model and the optimizer. They lack only a few kilobytes: random generators, the data
 position and buffers. The rank sends these itself, because its agent would be too late for short steps.
 
-The stream is the inbox's token, then for each snapshot its header, own arrays and own description. ``workers.agent.inbox`` reads it.
+The stream is the inbox's token, then for each snapshot its header, own arrays and own description. ``workers.state.inbox`` reads it.
 """
 
 from __future__ import annotations

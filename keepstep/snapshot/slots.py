@@ -1,8 +1,8 @@
 """A rank's snapshot slots in shared memory: their format, and how agents read them.
 
 A slot is a file ``snap-<rank>-<slot>``: [4096-byte header][shared arrays][own arrays][shared description][own description]. Arrays are a
-safetensors image, descriptions are JSON. The shared part is this rank's portion of the state that is equal on all ranks. Each part has its
-own checksum, so that a replica from another node can replace a damaged shared part.
+safetensors image. A description has the checksums of the image's blocks, then JSON, and the header has the description's checksum. The
+shared part is this rank's portion of the state that is equal on all ranks. A replica from another node can replace it alone.
 
 - The writer sets WRITING first and COMPLETE last. Readers use only complete slots, so a writer killed in between does no harm.
 - Only the rank writes a slot, except that an agent may clear ``pinned`` and set ``state`` to INVALID.
@@ -17,31 +17,39 @@ import os
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from enum import StrEnum
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.snapshot.blocks import matches, sums_size
 from keepstep.snapshot.format import SavedTree
 from keepstep.snapshot.layout import locate
 from keepstep.snapshot.tree import StateError, fill
 
 MAGIC = b"KEEPSNAP"
-VERSION = 3
+VERSION = 4
 HEADER = 4096
 SLOTS = 3
 
 EMPTY, WRITING, COMPLETE, INVALID, OWN_ONLY = range(5)  # OWN_ONLY: a finished copy without the shared part
 
-# magic, version, state, pinned, rank, world size, step, generation, sequence, bytes of the four sections, xxh3 of both parts, of the header
-_HEADER = struct.Struct("<8sIIIIIQQQQQQQQQQ")
+# magic, version, the fields of Header, xxh3 of the header
+_HEADER = struct.Struct("<8sIIIIIQQQQQQQQQ?Q")
 PACKED_HEADER = _HEADER.size
 AT_STATE = 12
 AT_PINNED = 16
 _WORD = struct.Struct("<I")
 _CHECK = struct.Struct("<Q")
 _AT_CHECK = _HEADER.size - _CHECK.size
+
+
+class Part(StrEnum):
+    SHARED = "shared"
+    OWN = "own"
 
 
 @dataclass(frozen=True)
@@ -67,7 +75,8 @@ class Header:
     """``*_arrays`` and ``*_text`` are the sizes in bytes of the safetensors images and descriptions.
 
     ``sequence`` grows with each snapshot of the rank, across generations. ``sound`` means that the header matches its checksum, which
-    covers everything except ``state`` and ``pinned``."""
+    covers everything except ``state`` and ``pinned``. ``large``: the snapshot is safe only after a round of the agents, because it was
+    copied in the background or its own part is too large to send to the neighbor."""
 
     state: int
     pinned: bool
@@ -82,6 +91,7 @@ class Header:
     own_text: int
     shared_xxh3: int
     own_xxh3: int
+    large: bool = False
     sound: bool = True
 
     @property
@@ -106,10 +116,16 @@ class Header:
         start = HEADER + self.shared_arrays
         return slice(start, start + self.own_arrays), slice(self.end - self.own_text, self.end)
 
+    def sections(self, part: Part) -> tuple[slice, slice]:
+        return self.shared_sections() if part is Part.SHARED else self.own_sections()
+
+    def checksum(self, part: Part) -> int:
+        return self.shared_xxh3 if part is Part.SHARED else self.own_xxh3
+
     def pack(self) -> bytes:
         fields = (self.rank, self.world_size, self.step, self.generation, self.sequence)
         sizes = (self.shared_arrays, self.own_arrays, self.shared_text, self.own_text)
-        packed = _HEADER.pack(MAGIC, VERSION, self.state, self.pinned, *fields, *sizes, self.shared_xxh3, self.own_xxh3, 0)
+        packed = _HEADER.pack(MAGIC, VERSION, self.state, self.pinned, *fields, *sizes, self.shared_xxh3, self.own_xxh3, self.large, 0)
         return packed[:_AT_CHECK] + _CHECK.pack(_check(packed))
 
 
@@ -118,30 +134,60 @@ NOTHING = Header(EMPTY, False, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
 
 @dataclass(frozen=True)
 class SlotPart:
-    """One part of a slot, parsed on first access. Both properties raise StateError if the bytes are invalid."""
+    """One part of a slot, parsed on first access. Its properties raise StateError if the bytes are invalid."""
 
     name: str
     image: memoryview
     text: memoryview
 
+    @property
+    def sums(self) -> memoryview:
+        """The checksums of the image's blocks."""
+        return self.text[: sums_size(len(self.image))]
+
+    def is_sound(self, checksum: int) -> bool:
+        """Verify every byte. ``checksum``: that of the description, from the header."""
+        return xxhash.xxh3_64_intdigest(self.text) == checksum and matches(self.image, self.sums)
+
+    @cached_property
+    def _described(self) -> Any:
+        try:
+            return json.loads(bytes(self.text[len(self.sums) :]))
+        except ValueError as error:
+            raise StateError(f"{self.name}: cannot read its description: {error}") from error
+
     @cached_property
     def tree(self) -> SavedTree:
         try:
-            described = json.loads(bytes(self.text))
+            described = self._described
             return SavedTree(fill(described["skeleton"], described["scalars"]), described["leaves"])
         except (ValueError, KeyError, IndexError, TypeError, AttributeError) as error:
             raise StateError(f"{self.name}: cannot read its description: {error}") from error
 
     @cached_property
     def arrays(self) -> dict[str, memoryview]:
-        """The arrays by path."""
-        return locate(self.image)
+        """The arrays by path, tied ones included."""
+        stored = locate(self.image)
+        return stored | {path: stored[first] for path, first in self.tied.items() if first in stored}
+
+    @property
+    def tied(self) -> dict[str, str]:
+        """For each array that is the same tensor as an earlier one, the path of that one. Only the earlier one is in the image."""
+        return dict(self._described.get("tied", {}))
+
+    @property
+    def frozen(self) -> frozenset[str]:
+        """The paths of arrays that will probably never change. That is a hint: only their checksums prove it."""
+        return frozenset(self._described.get("frozen", ()))
 
 
 @dataclass(frozen=True)
 class SlotView:
     shared: SlotPart
     own: SlotPart
+
+    def part(self, part: Part) -> SlotPart:
+        return self.shared if part is Part.SHARED else self.own
 
 
 def slot_path(shm: Path, rank: int, slot: int) -> Path:
@@ -246,26 +292,14 @@ def _problems(path: Path, header: Header) -> tuple[str | None, str | None]:
         return (f"{path.name}: the header has a wrong checksum or rank, so the file was changed",) * 2
     try:
         with map_slot(path, header) as data:
-            sound = [
-                checksum(data[image], data[text]) == xxh3
-                for (image, text), xxh3 in (
-                    (header.shared_sections(), header.shared_xxh3),
-                    (header.own_sections(), header.own_xxh3),
-                )
-            ]
+            sound = [view_of(header, data).part(part).is_sound(header.checksum(part)) for part in Part]
     except StateError as error:
         return (str(error),) * 2
     shared, own = (
         None if good else f"{path.name}: wrong checksum in the {part} part of step {header.step}, so its bytes were changed"
-        for part, good in zip(("shared", "own"), sound, strict=True)
+        for part, good in zip(Part, sound, strict=True)
     )
     return shared, own
-
-
-def checksum(arrays: memoryview, text: bytes | memoryview) -> int:
-    digest = xxhash.xxh3_64(arrays)
-    digest.update(text)
-    return digest.intdigest()
 
 
 def _check(packed: bytes) -> int:

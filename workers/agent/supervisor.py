@@ -26,7 +26,6 @@ from workers.agent.compiled_kernels import CompiledKernels
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.execs import Execs
 from workers.agent.gpu_memory import GpuMemory
-from workers.agent.inbox import Inbox
 from workers.agent.job_files import JobFiles
 from workers.agent.leader import Leader
 from workers.agent.links import PROBE_S, Links
@@ -50,6 +49,9 @@ from workers.contract.secrets import Secrets
 from workers.metrics.recorder import MetricRecorder
 from workers.preparation.context import CannotPrepare, ChangedInput, Preparation, UnusableJob
 from workers.preparation.node import prepare_node
+from workers.state.inbox import Inbox
+from workers.state.port import Port
+from workers.state.sources import MemorySource, serve
 from workers.system.background import in_thread
 from workers.system.processes import MARK, SHM, end_group, make_folders, node_mark, remove_folders, temporary_folder
 
@@ -114,15 +116,17 @@ class Supervisor:
         self.files = JobFiles(self.ranks, self._changed)
         self.kernels = CompiledKernels(self.ranks)
         self.gpu_memory = GpuMemory(self.ranks)
-        self.inbox = Inbox(address) if spec.resources.nodes > 1 else None
+        self.inbox = Inbox()
+        self.port = Port(address, self.inbox.receive) if spec.resources.nodes > 1 else None
         self.links = Links(spec.timeouts.network_s)
         self._severed: Link | None = None  # the broken link for which we ended this generation
         self._adopt(spec if self.keeper.newest is None else replace(spec, nodes=self.keeper.newest.group.spec.nodes))
         self._tasks = [asyncio.create_task(t) for t in (self._prepare(), self._watch(), self._exit_without_leader(), self.kernels.keep())]
         if strategy_of(spec.framework, spec.strategy).peer_variables:
             self._tasks.append(asyncio.create_task(self._watch_ports()))
-        if self.inbox is not None:
-            self._tasks.append(asyncio.create_task(self.inbox.serve()))
+        if self.port is not None:
+            serve(self.port, MemorySource(self.shm))
+            self._tasks.append(asyncio.create_task(self.port.serve()))
             self._tasks.append(asyncio.create_task(self._watch_links()))
 
     def _adopt(self, spec: GroupSpec) -> None:
@@ -277,7 +281,7 @@ class Supervisor:
             fenced=self.fenced,
             lineup=self.spec.lineup if stopped else None,
             gathered=self.peer_transfer.gathered,
-            inbox=self.inbox.address if self.inbox else None,
+            inbox=self.port.address if self.port else None,
             broken_links=self.links.broken(),
             network_s=self.links.limit_s,
             severed=self._severed,
@@ -312,7 +316,7 @@ class Supervisor:
 
     async def _survey(self) -> None:
         generation, saving = self.ranks.generation, self.shares.progress
-        await self.survey.verify(generation, saving.step if saving else None, self.inbox.take(generation) if self.inbox else [])
+        await self.survey.verify(generation, saving.step if saving else None, self.inbox.take(generation))
         self.ranks.notes += [note for note in self.survey.damaged() if note not in self.ranks.notes]
 
     async def _fetched(self, ranks: Sequence[int], step: int | None) -> None:

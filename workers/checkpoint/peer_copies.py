@@ -19,22 +19,23 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.snapshot.plan import nothing_shared
 from keepstep.snapshot.slots import (
     COMPLETE,
     HEADER,
     OWN_ONLY,
     WRITING,
     Header,
-    checksum,
+    Part,
     copy_path,
     headers,
     map_slot,
     parse_header,
     read_header,
     slot_path,
+    view_of,
 )
 from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import nothing_shared
 from workers.contract.agent_messages import Copy, Offer
 
 SHARED, OWN = "shared", "own"
@@ -285,7 +286,6 @@ def sound(path: Path, header: Header, part: str) -> bool:
     """Return whether a part matches the checksum in its header."""
     try:
         with map_slot(path, header) as data:
-            arrays, text = _sections(header, part)
-            return checksum(data[arrays], data[text]) == _expected(header, part)[2]
+            return view_of(header, data).part(Part(part)).is_sound(_expected(header, part)[2])
     except (StateError, OSError):
         return False

@@ -18,7 +18,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keepstep.frameworks.pytorch.adapter import Torch, module_state
-from keepstep.snapshot.copying import CHUNK, Copier
+from keepstep.snapshot.blocks import BLOCK
+from keepstep.snapshot.copying import Copier
 from keepstep.snapshot.layout import LARGE, lay_out, locate
 from keepstep.snapshot.outline import Outline
 from keepstep.snapshot.reader import read_snapshot
@@ -286,11 +287,11 @@ def test_what_can_no_longer_be_saved_is_named_in_a_later_snapshot_too(shm: Path)
         training.check()
 
 
-BIG = CHUNK // 4 + 1000  # of float32, more than one piece
+BIG = BLOCK // 4 + 1000  # of float32, more than one piece
 ARRAYS: dict[str, Callable[[], Any]] = {
     "small": lambda: torch.arange(5.0),
     "big": lambda: torch.randn(BIG),
-    "exactly one piece": lambda: torch.randn(CHUNK // 4),
+    "exactly one piece": lambda: torch.randn(BLOCK // 4),
     "just large": lambda: torch.randn(LARGE // 4),
     "gradient": lambda: torch.nn.Parameter(torch.randn(300, 300)),
     "transposed": lambda: torch.randn(500, 700).t(),
@@ -320,9 +321,9 @@ def test_a_copy_has_every_byte_and_its_checksum() -> None:
     memory, base = mmap.mmap(-1, layout.size + 300), 64
     copier = Copier(memory, base, layout.size + 50, specs, layout)  # with a rest that belongs to the image
     for again in range(2):
-        checksum = copier.copy(list(arrays.values())).intdigest()
+        sums = copier.copy(list(arrays.values()))
         image = memory[base : base + layout.size + 50]
-        assert checksum == xxhash.xxh3_64_intdigest(image)
+        assert sums == b"".join(xxhash.xxh3_64_digest(image[at : at + BLOCK]) for at in range(0, len(image), BLOCK))
         found = locate(memoryview(image))
         for spec, array in zip(specs, arrays.values(), strict=True):
             expected = (

@@ -15,8 +15,9 @@ import pytest
 from keepstep.snapshot.neighbor import MAX_BYTES, InboxAddress
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from workers.agent import links
-from workers.agent.inbox import Inbox
 from workers.checkpoint import peer_copies
+from workers.state.inbox import Inbox
+from workers.state.port import Port
 from workers.system.processes import CLUSTER_MARK
 
 PLACE = RankPosition(rank=1, world_size=2, local_rank=0, local_world_size=1, generation=3)
@@ -28,11 +29,12 @@ def write(writer: SnapshotWriter, step: int, size: int = 100) -> None:
 
 def test_the_newest_small_states_arrive_and_strangers_are_ignored(tmp_path: Path) -> None:
     async def receive() -> None:
-        inbox = Inbox("127.0.0.1")
-        serving = asyncio.create_task(inbox.serve())
-        stranger = SnapshotWriter(tmp_path, replace(PLACE, rank=0), 0, replace(inbox.address, token="0" * 32))
-        stale = SnapshotWriter(tmp_path, replace(PLACE, rank=2, generation=2), 0, inbox.address)
-        writer = SnapshotWriter(tmp_path, PLACE, 0, inbox.address)
+        inbox = Inbox()
+        port = Port("127.0.0.1", inbox.receive)
+        serving = asyncio.create_task(port.serve())
+        stranger = SnapshotWriter(tmp_path, replace(PLACE, rank=0), 0, replace(port.address, token="0" * 32))
+        stale = SnapshotWriter(tmp_path, replace(PLACE, rank=2, generation=2), 0, port.address)
+        writer = SnapshotWriter(tmp_path, PLACE, 0, port.address)
         for step in range(1, 6):
             for each in (stranger, stale, writer):
                 write(each, step, MAX_BYTES if step == 4 else 100)

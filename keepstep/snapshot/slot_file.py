@@ -1,0 +1,130 @@
+"""One slot as its rank sees it: memory that it reserves, maps and fills."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import struct
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import xxhash
+
+from keepstep.snapshot.copying import Copier
+from keepstep.snapshot.download import PageLock, download
+from keepstep.snapshot.plan import Plan
+from keepstep.snapshot.slots import (
+    AT_PINNED,
+    AT_STATE,
+    COMPLETE,
+    HEADER,
+    NOTHING,
+    PACKED_HEADER,
+    WRITING,
+    Header,
+    read_header,
+)
+
+SPARE = 64 * 1024  # bytes; room for a growing description
+_WORD = struct.Struct("<I")
+_WORDS = struct.Struct("<II")  # state and pinned
+
+
+class SlotFile:
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.memory: mmap.mmap | None = None
+        self.capacity = 0
+        self.header = read_header(path) or NOTHING
+        self._plan: Plan | None = None
+        self._copiers: tuple[Copier, Copier] | None = None
+        self._page_lock: PageLock | None = None
+
+    @property
+    def exists(self) -> bool:
+        return self.header is not NOTHING
+
+    def refresh(self) -> None:
+        """Update the header, because an agent may have changed it."""
+        if self.memory is not None:
+            state, pinned = _WORDS.unpack_from(self.memory, AT_STATE)
+            if (state, pinned) != (self.header.state, self.header.pinned):
+                self.header = replace(self.header, state=state, pinned=bool(pinned))
+        elif self.exists:
+            self.header = read_header(self.path) or NOTHING
+
+    def reserve(self, size: int, plan: Plan, devices: set[Any]) -> bool:
+        """Map at least ``size`` bytes with the layout ``plan``, for copies from ``devices``. Return True if that took or locked memory.
+
+        Raises OSError if there is none."""
+        cold = False
+        if self.memory is None or self.capacity < size:
+            cold = self._map(size)
+        assert self.memory is not None
+        if devices and self._page_lock is None:
+            self._page_lock, cold = PageLock(self.memory, next(iter(devices))), True
+        if self._plan is not plan:
+            _WORD.pack_into(self.memory, AT_STATE, WRITING)
+            shared, own = plan.sizes
+            self._copiers = (
+                Copier(self.memory, HEADER, shared, plan.shared.specs, plan.shared.layout),
+                Copier(self.memory, HEADER + shared, own, plan.own.specs, plan.own.layout),
+            )
+            self._plan = plan
+        return cold
+
+    def drop(self) -> None:
+        self.path.unlink(missing_ok=True)
+        self._page_lock = None
+        self._plan, self._copiers, self.memory, self.capacity, self.header = None, None, None, 0, NOTHING
+
+    def _map(self, size: int) -> bool:
+        self._page_lock, self._plan, self._copiers, self.memory = None, None, None, None  # releases the old mapping
+        fd = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
+        try:
+            before = os.fstat(fd).st_size
+            self.capacity = max(before, pages(size))
+            if self.capacity > before:
+                os.posix_fallocate(fd, 0, self.capacity)
+            self.memory = mmap.mmap(fd, self.capacity)
+        finally:
+            os.close(fd)
+        return self.capacity > before
+
+    def fill(self, header: Header, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes], devices: set[Any]) -> None:
+        memory, copiers = self.memory, self._copiers
+        assert memory is not None
+        assert copiers is not None
+        _put_header(memory, replace(header, state=WRITING, pinned=False))
+        if devices and self._page_lock:
+            arrays = download(zip(arrays, (copier.targets for copier in copiers), strict=True), devices, self._page_lock.is_locked)
+        sums = []
+        for copier, part, text, (_, place) in zip(copiers, arrays, texts, (header.shared_sections(), header.own_sections()), strict=True):
+            memory[place] = copier.copy(part) + text
+            sums.append(xxhash.xxh3_64_intdigest(memory[place]))
+        done = replace(header, shared_xxh3=sums[0], own_xxh3=sums[1])
+        _put_header(memory, replace(done, state=WRITING))
+        _WORD.pack_into(memory, AT_STATE, COMPLETE)
+        self.header = replace(done, state=COMPLETE)
+
+    def pin(self) -> None:
+        if self.memory is not None:
+            _WORD.pack_into(self.memory, AT_PINNED, 1)
+
+    def own_message(self) -> bytes:
+        """Return the header and the own part, for the neighbor."""
+        assert self.memory is not None
+        arrays, text = self.header.own_sections()
+        return b"".join((self.memory[:PACKED_HEADER], self.memory[arrays], self.memory[text]))
+
+
+def pages(size: int) -> int:
+    """Return ``size`` plus room for a growing description, rounded up to whole pages, in bytes."""
+    return -(-(size + SPARE) // mmap.PAGESIZE) * mmap.PAGESIZE
+
+
+def _put_header(memory: mmap.mmap, header: Header) -> None:
+    packed = header.pack()
+    memory[: len(packed)] = packed

@@ -1,0 +1,33 @@
+"""Real ports on loopback, each with its own event loop, as in an agent."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+from workers.state.inbox import Inbox
+from workers.state.port import Port
+from workers.state.sources import MemorySource, serve
+
+
+@contextlib.contextmanager
+def listening(shm: Path) -> Iterator[Port]:
+    """Yield a port that serves the snapshots in ``shm``."""
+    port, done = Port("127.0.0.1", Inbox().receive), threading.Event()
+    serve(port, MemorySource(shm))
+
+    async def run() -> None:
+        serving = asyncio.create_task(port.serve())
+        await asyncio.to_thread(done.wait)
+        serving.cancel()
+
+    thread = threading.Thread(target=asyncio.run, args=(run(),))
+    thread.start()
+    try:
+        yield port
+    finally:
+        done.set()
+        thread.join()

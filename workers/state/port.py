@@ -1,0 +1,113 @@
+"""The one port on which an agent listens for the job's other nodes: for their ranks' streams, their agents' requests, and link probes.
+
+A caller gets a thread only after it has proved that it belongs to the job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import secrets
+import socket
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from keepstep.snapshot.neighbor import InboxAddress, family_of
+from keepstep.snapshot.tree import StateError
+from workers.state.channel import GREETING, NONCE, PROOF, Channel, proof
+from workers.system.background import in_thread
+
+TOKEN_S = 10.0  # for a new connection to prove itself
+MAX_STRANGERS = 256  # connections that have not done so yet; the oldest one gives way
+BACKLOG = 4096  # the kernel answers the neighbors' probes even while this process is stalled
+ACCEPT_PAUSE_S = 0.1  # after an error such as too many open files
+
+T = TypeVar("T")
+
+
+class Port:
+    """Listens on a free port of ``host``. ``stream`` reads what a rank sends. Raises OSError."""
+
+    def __init__(self, host: str, stream: Callable[[asyncio.StreamReader], Awaitable[None]]) -> None:
+        self._listener = socket.create_server((host, 0), family=family_of(host), backlog=BACKLOG)
+        self._listener.setblocking(False)
+        self.address = InboxAddress(host, self._listener.getsockname()[1], secrets.token_hex(16))
+        self._stream = stream
+        self._handlers: dict[type[Any], Callable[[Any, Channel], None]] = {}
+        self._callers: set[asyncio.Task[None]] = set()
+        self._strangers: dict[socket.socket, None] = {}  # oldest first
+
+    def handle(self, kind: type[T], handler: Callable[[T, Channel], None]) -> None:
+        """Answer the requests of a dataclass ``kind``, in a thread. Until it has sent anything, a handler may raise StateError."""
+        self._handlers[kind] = handler
+
+    async def serve(self) -> None:
+        """Accept callers until cancelled."""
+        try:
+            while True:
+                try:
+                    connection, _ = await asyncio.get_running_loop().sock_accept(self._listener)
+                except OSError:
+                    await asyncio.sleep(ACCEPT_PAUSE_S)
+                    continue
+                self._callers.add(task := asyncio.create_task(self._serve_one(connection)))
+                task.add_done_callback(self._callers.discard)
+                await asyncio.sleep(0)  # accepting does not yield while callers wait
+        finally:
+            self._listener.close()
+            for task in self._callers:
+                task.cancel()
+
+    async def _serve_one(self, connection: socket.socket) -> None:
+        with connection, contextlib.suppress(EOFError, OSError):
+            if await self._is_rank(connection):
+                reader, writer = await asyncio.open_connection(sock=connection.dup())
+                with contextlib.closing(writer):
+                    await self._stream(reader)
+                return
+            channel = Channel(connection.dup())  # the thread closes it, because it may outlive this task
+            try:
+                await in_thread(self._answer, channel)
+            finally:
+                with contextlib.suppress(OSError):
+                    connection.shutdown(socket.SHUT_RDWR)
+
+    async def _is_rank(self, connection: socket.socket) -> bool:
+        """Return whether the caller is a rank or an agent. Raises OSError if it is neither."""
+        if len(self._strangers) >= MAX_STRANGERS:
+            del self._strangers[oldest := next(iter(self._strangers))]
+            with contextlib.suppress(OSError):
+                oldest.shutdown(socket.SHUT_RDWR)
+        self._strangers[connection], token = None, self.address.token
+        try:
+            async with asyncio.timeout(TOKEN_S):
+                first = await _read(connection, len(token))
+                if first.startswith(GREETING):
+                    nonces = first[len(GREETING) :] + (ours := secrets.token_bytes(NONCE))
+                    await asyncio.get_running_loop().sock_sendall(connection, ours + proof(token, b"listener", nonces))
+                    if hmac.compare_digest(await _read(connection, PROOF), proof(token, b"caller", nonces)):
+                        return False
+                elif hmac.compare_digest(first, token.encode()):
+                    return True
+                raise PermissionError("the caller does not belong to this job")
+        finally:
+            self._strangers.pop(connection, None)
+
+    def _answer(self, channel: Channel) -> None:
+        with contextlib.closing(channel), contextlib.suppress(ConnectionError, StateError):
+            while True:
+                request = channel.receive(*self._handlers)
+                try:
+                    self._handlers[type(request)](request, channel)
+                except StateError as error:
+                    channel.refuse(str(error))
+
+
+async def _read(connection: socket.socket, size: int) -> bytes:
+    data = b""
+    while len(data) < size:
+        if not (more := await asyncio.get_running_loop().sock_recv(connection, size - len(data))):
+            raise EOFError
+        data += more
+    return data
