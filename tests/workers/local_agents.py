@@ -14,10 +14,19 @@ from tests.workers.make import NOTHING, spec
 from workers.agent.actor import Agent
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.group_spec import GroupSpec
+from workers.contract.orders import (
+    AgentOrder,
+    Close,
+    CopySlots,
+    LaunchRanks,
+)
 from workers.contract.secrets import Secrets
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
-from workers.policy.actions import Action
-from workers.policy.checkpoint_actions import RequestCheckpoint, Task, Unpin
+from workers.policy.actions import (
+    Action,
+    StopRanks,
+)
+from workers.policy.checkpoint_actions import Task
 from workers.policy.checkpoint_schedule import save_progress
 from workers.policy.checkpointing import committing, save_last, take_results, tend
 from workers.policy.group import AgentSeen, Group, Observation, SavedGroup, Stage, new_group, ranks_of
@@ -58,11 +67,11 @@ class Led:
         self.tasks = CheckpointTasks(given, self.call, lambda: save_progress(self.seen().agents), time.time, lambda: None)
         self.generation = -1
 
-    async def call(self, order: str, *args: Any) -> dict[int, Any]:
+    async def call(self, order: AgentOrder[Any]) -> dict[int, Any]:
         """Send an order to all agents. As with Ray, an agent finishes it even if the caller stops waiting."""
-        if order == "guard_copies":
+        if isinstance(order, CopySlots) and order.guard:
             raise ConnectionError("agents find each other through Ray, which is not here")
-        orders = [asyncio.ensure_future(getattr(agent, order)(1, *args)) for agent in self.agents]
+        orders = [asyncio.ensure_future(agent.apply(1, order)) for agent in self.agents]
         answers = await asyncio.gather(*map(asyncio.shield, orders), return_exceptions=True)
         for answer in answers:
             if isinstance(answer, BaseException):
@@ -90,14 +99,10 @@ class Led:
     async def _act(self, *actions: Action) -> None:
         self.tasks.committer.leading = committing(self.group)
         for action in actions:
-            match action:
-                case RequestCheckpoint(step):
-                    await self.call("request_checkpoint", step)
-                case Unpin(steps):
-                    for step in steps:
-                        await self.call("unpin", step)
-                case _ if isinstance(action, Task):
-                    self.tasks.start(action)
+            if isinstance(action, AgentOrder):
+                await self.call(action)
+            elif isinstance(action, Task):
+                self.tasks.start(action)
 
     async def save_last(self) -> str | None:
         """Return why the newest state of the ended ranks is not in storage, or None if it is."""
@@ -130,11 +135,11 @@ class Led:
         self.group = replace(self.group, generation=self.generation)
         order = LaunchOrder(self.generation, restore, restore.step + 1, "127.0.0.1", 1, False)
         for agent in self.agents:
-            await agent.launch(1, order, SavedGroup(1, self.generation, self.group))
+            await agent.apply(1, LaunchRanks(order), SavedGroup(1, self.generation, self.group))
 
     async def stop(self) -> None:
         for agent in self.agents:
-            await agent.stop(1, self.generation, SavedGroup(1, self.generation, self.group))
+            await agent.apply(1, StopRanks(self.generation), SavedGroup(1, self.generation, self.group))
 
     def steps(self) -> int:
         found = [r.step or 0 for a in self.agents for r in a.ranks.reports()]
@@ -154,4 +159,4 @@ async def led(given: GroupSpec, script: str = SCRIPT, secrets: Secrets = NO_SECR
         for task in (contact, *(task for agent in group.agents for task in agent._tasks)):
             task.cancel()
         for agent in group.agents:
-            await agent.close(1)
+            await agent.apply(1, Close())

@@ -1,7 +1,7 @@
 """The agent: the Ray actor on one node of a group. It manages that node's launcher, ranks, logs, snapshots and status pages.
 
 - It refuses orders of a coordinator that has been replaced.
-- Every order is idempotent and returns the full status.
+- Orders arrive at ``apply``, which calls the method that is marked as their handler.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import asyncio
 import contextlib
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 
 from keepstep.protocol.report import Source
 from keepstep.rank.strangers import TRUSTED_NETWORKS, trust
@@ -21,22 +21,63 @@ from keepstep.snapshot.slots import discard_newer, unpin
 from workers.agent.gpu_memory import GpuOccupied
 from workers.agent.supervisor import Supervisor
 from workers.checkpoint.catalog import staged_name
-from workers.contract.agent_messages import AgentStatus, Fetch, LaunchOrder, Offer, OutputsResult, RestoreTestResult
-from workers.contract.execs import ExecInput, ExecOrder, ExecOutput
+from workers.contract.agent_messages import AgentStatus, LaunchOrder, Offer, OutputsResult, RestoreTestResult
+from workers.contract.execs import ExecInput, ExecOutput
 from workers.contract.messages import FailureClass
-from workers.contract.profiles import Profile
+from workers.contract.orders import (
+    AbandonShare,
+    AgentOrder,
+    Answer,
+    Close,
+    CopySlots,
+    Drill,
+    DropCopies,
+    Keep,
+    LaunchRanks,
+    OpenExec,
+    OpenRendezvous,
+    ReservePorts,
+    ShareFiles,
+    ShowStacks,
+    TakeProfile,
+    TryShare,
+    WriteShare,
+)
 from workers.evidence.stacks import describe_ranks
 from workers.logs.retention import remove_old
-from workers.policy.actions import RestartRank
+from workers.policy.actions import (
+    FetchPeers,
+    PauseRanks,
+    Regroup,
+    RestartRank,
+    StageCheckpoint,
+    StopRanks,
+    StoreOutputs,
+    TakeStacks,
+    TerminateRanks,
+    Unstage,
+)
+from workers.policy.checkpoint_actions import RequestCheckpoint, Unpin
 from workers.policy.group import SavedGroup
 from workers.system.background import in_thread
 
 HEARTBEAT_S = 0.5  # a poll answers after this time even if nothing has changed
 LAUNCH_WAIT_S = 20.0  # a launch waits this long for the job's files, and again for its GPUs; then the coordinator repeats it
 
+_Handler = TypeVar("_Handler", bound=Callable[..., Awaitable[Any]])
+_HANDLERS: dict[type[AgentOrder[Any]], str] = {}
+
+
+def _handles(order: type[AgentOrder[Any]]) -> Callable[[_Handler], _Handler]:
+    def register(method: _Handler) -> _Handler:
+        _HANDLERS[order] = method.__name__
+        return method
+
+    return register
+
 
 class Agent(Supervisor):
-    # orders of the coordinator; most return the status
+    # calls of the coordinator
 
     async def follow(self, term: int) -> tuple[AgentStatus, int, SavedGroup | None]:
         """Accept a new coordinator. Returns the status, the previous highest term, and the newest state that a coordinator left here."""
@@ -56,39 +97,45 @@ class Agent(Supervisor):
                 await asyncio.wait_for(self._change.wait(), HEARTBEAT_S)
         return self.status()
 
-    async def keep(self, term: int, state: SavedGroup) -> AgentStatus:
+    async def apply(self, term: int, order: AgentOrder[Answer], state: SavedGroup | None = None) -> Answer:
+        """Carry out an order. ``state``: the coordinator's, from which the order follows. Raises StaleLeader."""
         self.leader.accept(term)
-        self.keeper.update(state)
-        return self.status()
+        if state is not None:
+            self.keeper.update(state)
+        answer: Answer = await getattr(self, _HANDLERS[type(order)])(order)
+        return answer
 
-    async def open_rendezvous(self, term: int, generation: int, hosts: Sequence[str]) -> tuple[str, int, bool, str]:
-        """Return the LaunchOrder's four fields about the store, for a generation whose rank 0 runs on this node. ``hosts``: as there."""
-        self.leader.accept(term)
-        self._trust(hosts)  # now, because other nodes may launch before this one
+    # orders
+
+    @_handles(Keep)
+    async def keep(self, order: Keep) -> None:
+        """Do nothing: ``apply`` has kept the state."""
+
+    @_handles(OpenRendezvous)
+    async def open_rendezvous(self, order: OpenRendezvous) -> tuple[str, int, bool, str]:
+        self._trust(order.hosts)  # now, because other nodes may launch before this one
         if self._serves_store:
-            return self.address, await self.ranks.stores.open(generation, self.address), True, self.ranks.stores.secret
-        return self.address, self.ranks.master_port.reserve(generation, self.address, 1)[0], False, ""
+            return self.address, await self.ranks.stores.open(order.generation, self.address), True, self.ranks.stores.secret
+        return self.address, self.ranks.master_port.reserve(order.generation, self.address, 1)[0], False, ""
 
     def _trust(self, hosts: Sequence[str]) -> None:
         """Let the job's other machines connect. Never list this one: that would admit all its users."""
         self._make_folders()
         trust(self.shm, (host for host in hosts if host not in self.addresses), os.environ.get(TRUSTED_NETWORKS, ""))
 
-    async def reserve_ports(self, term: int, generation: int) -> list[str]:
-        """Return "host:port" for each rank of this node."""
-        self.leader.accept(term)
+    @_handles(ReservePorts)
+    async def reserve_ports(self, order: ReservePorts) -> list[str]:
         host = f"[{self.address}]" if ":" in self.address else self.address
-        ports = self.ranks.peer_ports.reserve(generation, self.address, self.spec.resources.processes_per_node)
+        ports = self.ranks.peer_ports.reserve(order.generation, self.address, self.spec.resources.processes_per_node)
         return [f"{host}:{port}" for port in ports]
 
-    async def launch(self, term: int, order: LaunchOrder, state: SavedGroup) -> AgentStatus:
-        self.leader.accept(term)
-        self.keeper.update(state)
+    @_handles(LaunchRanks)
+    async def launch(self, order: LaunchRanks) -> AgentStatus:
         await self.peer_transfer.end_fetch()
-        if self._may_launch(order) and await self._equipped(order.generation):
+        if self._may_launch(order.launch) and await self._equipped(order.launch.generation):
             async with self._order:
-                if self._may_launch(order):
-                    self._launch(order)
+                if self._may_launch(order.launch):
+                    self._launch(order.launch)
         return self.status()
 
     async def _equipped(self, generation: int) -> bool:
@@ -128,28 +175,25 @@ class Agent(Supervisor):
         if self.ranks.generation == generation - 1 and self.ranks.launcher_lives:
             self._run_in_background(self.ranks.stores.open(generation, self.address))
 
-    async def stop(self, term: int, generation: int, state: SavedGroup) -> AgentStatus:
+    @_handles(StopRanks)
+    async def stop(self, order: StopRanks) -> AgentStatus:
         """End all ranks up to ``generation`` and verify the snapshots they left."""
-        self.leader.accept(term)
-        self.keeper.update(state)
-        await self._stop(generation)
+        await self._stop(order.generation)
         return self.status()
 
-    async def restart_rank(self, term: int, order: RestartRank, state: SavedGroup) -> AgentStatus:
-        self.leader.accept(term)
-        self.keeper.update(state)
+    @_handles(RestartRank)
+    async def restart_rank(self, order: RestartRank) -> AgentStatus:
         async with self._order:
             if order.generation == self.ranks.generation > self.fenced and self.ranks.ready:
                 self.ranks.restart(order.rank, order.restarts)
         return self.status()
 
-    async def regroup(self, term: int, state: SavedGroup) -> AgentStatus:
+    @_handles(Regroup)
+    async def regroup(self, order: Regroup) -> AgentStatus:
         """Adopt the newest lineup. Does nothing while ranks run."""
-        self.leader.accept(term)
-        self.keeper.update(state)
         self.recorder.flush_soon()  # rank 0 may move to another node, which compares its metrics with these
         async with self._order:
-            nodes = (self.keeper.newest or state).group.spec.nodes
+            nodes = self.keeper.newest.group.spec.nodes if self.keeper.newest else self.spec.nodes
             if nodes != self.spec.nodes and not (self.ranks.living or self.stuck):
                 await self.peer_transfer.end_fetch()
                 await self.staging.clear()
@@ -158,121 +202,111 @@ class Agent(Supervisor):
                 self._changed()
         return self.status()
 
-    async def terminate(self, term: int) -> AgentStatus:
-        self.leader.accept(term)
+    @_handles(TerminateRanks)
+    async def terminate(self, order: TerminateRanks) -> AgentStatus:
         self.ranks.terminate()
         return self.status()
 
-    async def pause(self, term: int, generation: int, step: int) -> None:
-        self.leader.accept(term)
-        if generation == self.ranks.generation:
-            self.ranks.request_pause(step)
+    @_handles(PauseRanks)
+    async def pause(self, order: PauseRanks) -> None:
+        if order.generation == self.ranks.generation:
+            self.ranks.request_pause(order.step)
 
-    async def take_stacks(self, term: int, asked_at: float) -> AgentStatus:
+    @_handles(TakeStacks)
+    async def take_stacks(self, order: TakeStacks) -> AgentStatus:
         """Take Python stacks of all ranks on this node. They appear in ``stacks`` of the status."""
-        self.leader.accept(term)
-        await self.ranks.evidence.gather(asked_at, self.ranks.pids(), self.shm)
+        await self.ranks.evidence.gather(order.asked_at, self.ranks.pids(), self.shm)
         self._changed()
         return self.status()
 
-    async def stage(self, term: int, url: str) -> AgentStatus:
+    @_handles(StageCheckpoint)
+    async def stage(self, order: StageCheckpoint) -> AgentStatus:
         """Read a checkpoint into shared memory and verify it. The result appears in ``staged``. Call again if storage failed."""
-        self.leader.accept(term)
         self._make_folders()
-        if await self.staging.load(url):
+        if await self.staging.load(order.url):
             self._changed()
         return self.status()
 
-    async def unstage(self, term: int) -> AgentStatus:
-        """Free the memory of staged checkpoints after the ranks have restored."""
-        self.leader.accept(term)
+    @_handles(Unstage)
+    async def unstage(self, order: Unstage) -> AgentStatus:
         await self.staging.clear()
         self._changed()
         return self.status()
 
-    async def fetch(self, term: int, step: int, fetches: Sequence[Fetch], gather: bool = False) -> AgentStatus:
+    @_handles(FetchPeers)
+    async def fetch(self, order: FetchPeers) -> AgentStatus:
         """Complete the snapshots of ``step`` from other nodes' memory. The result appears in ``holdings`` or ``unfetched``."""
-        self.leader.accept(term)
         self._make_folders()
-        await self.peer_transfer.fetch(step, fetches, gather)
+        await self.peer_transfer.fetch(order.step, order.fetches, order.gather)
         return self.status()
 
-    async def copy_slots(self, term: int, step: int, generation: int, complete: int | None) -> str | None:
-        """Copy this node's pinned snapshots. Returns None if successful, else the reason."""
-        self.leader.accept(term)
-        return await self.peer_transfer.copy(step, generation, complete)
+    @_handles(CopySlots)
+    async def copy_slots(self, order: CopySlots) -> str | None:
+        copy = self.peer_transfer.guard if order.guard else self.peer_transfer.copy
+        return await copy(order.step, order.generation, order.complete)
 
-    async def guard_copies(self, term: int, step: int, generation: int, complete: int | None) -> str | None:
-        """Store the own state of the previous node's ranks. Returns None if successful, else the reason."""
-        self.leader.accept(term)
-        return await self.peer_transfer.guard(step, generation, complete)
+    @_handles(DropCopies)
+    async def drop_copies(self, order: DropCopies) -> None:
+        await asyncio.to_thread(self.peer_transfer.drop, {order.keep})
 
-    async def drop_copies(self, term: int, keep: int | None) -> None:
-        self.leader.accept(term)
-        await asyncio.to_thread(self.peer_transfer.drop, {keep})
-
-    async def write_share(self, term: int, step: int, generation: int) -> NodeShare | None:
-        """Write this node's share of the checkpoint of ``step`` from its pinned snapshots. Returns None if its ranks only serve."""
-        self.leader.accept(term)
+    @_handles(WriteShare)
+    async def write_share(self, order: WriteShare) -> NodeShare | None:
         self.recorder.flush_soon()  # so that a restart from this checkpoint leaves no gap in the curves
-        return await self.shares.write(step, generation) if self.ranks.numbers else None
+        return await self.shares.write(order.step, order.generation) if self.ranks.numbers else None
 
-    async def abandon_share(self, term: int, step: int) -> None:
-        """Release the caller of ``write_share`` because storage hangs. The write ends when it can."""
-        self.leader.accept(term)
-        self.shares.abandon(step)
+    @_handles(AbandonShare)
+    async def abandon_share(self, order: AbandonShare) -> None:
+        self.shares.abandon(order.step)
 
-    async def try_restore(self, term: int, url: str, step: int) -> RestoreTestResult | None:
-        """Test whether this node's ranks could restore a checkpoint. Returns None if the test was cut short."""
-        self.leader.accept(term)
-        return await self.ranks.restore_tester.run(url, step, self.ranks.numbers, self.spec.world_size)
+    @_handles(TryShare)
+    async def try_restore(self, order: TryShare) -> RestoreTestResult | None:
+        return await self.ranks.restore_tester.run(order.url, order.step, self.ranks.numbers, self.spec.world_size)
 
-    async def share_files(self, term: int, generation: int) -> OutputsResult:
-        self.leader.accept(term)
-        return await self.files.share(generation) if self._has_run(generation) else OutputsResult(generation, "an agent was replaced")
+    @_handles(ShareFiles)
+    async def share_files(self, order: ShareFiles) -> OutputsResult:
+        return await self.files.share(order.generation) if self._has_run(order.generation) else _replaced(order.generation)
 
-    async def store_outputs(self, term: int, generation: int) -> OutputsResult:
-        self.leader.accept(term)
-        return await self.files.store(generation) if self._has_run(generation) else OutputsResult(generation, "an agent was replaced")
+    @_handles(StoreOutputs)
+    async def store_outputs(self, order: StoreOutputs) -> OutputsResult:
+        return await self.files.store(order.generation) if self._has_run(order.generation) else _replaced(order.generation)
 
     def _has_run(self, generation: int) -> bool:
         return self.ranks.generation == generation > self.fenced
 
-    async def unpin(self, term: int, step: int) -> None:
-        self.leader.accept(term)
-        unpin(self.shm, self.ranks.numbers, step)
+    @_handles(Unpin)
+    async def unpin(self, order: Unpin) -> None:
+        for step in order.steps:
+            unpin(self.shm, self.ranks.numbers, step)
         if self.ranks.living and self.ranks.all_training:
             await asyncio.to_thread(self.peer_transfer.drop_other_lineups)
 
-    async def request_checkpoint(self, term: int, step: int) -> None:
-        self.leader.accept(term)
-        self.ranks.request_checkpoint(step)
+    @_handles(RequestCheckpoint)
+    async def request_checkpoint(self, order: RequestCheckpoint) -> None:
+        self.ranks.request_checkpoint(order.step)
 
-    async def drill(self, term: int, fault: str, rank: int) -> tuple[str, AgentStatus]:
-        """Inject a fault. Raises ValueError if the rank is not running."""
-        self.leader.accept(term)
-        if fault == "agent":
-            self.ranks.drilled = fault
+    @_handles(Drill)
+    async def drill(self, order: Drill) -> tuple[str, AgentStatus]:
+        if order.fault == "agent":
+            self.ranks.drilled = order.fault
             self._changed()
             asyncio.get_running_loop().call_later(0.05, os.kill, os.getpid(), signal.SIGKILL)
             return f"the agent of node {self.index} (process {os.getpid()}) kills itself with SIGKILL", self.status()
-        return self.ranks.drill(fault, rank), self.status()
+        return self.ranks.drill(order.fault, order.rank), self.status()
 
-    async def profile(self, term: int, profile: Profile) -> None:
-        self.leader.accept(term)
-        await self.profiling.accept(profile)
-        self._run_in_background(self.profiling.take(profile))
+    @_handles(TakeProfile)
+    async def profile(self, order: TakeProfile) -> None:
+        await self.profiling.accept(order.profile)
+        self._run_in_background(self.profiling.take(order.profile))
 
-    async def show_stacks(self, term: int) -> dict[int, str]:
-        """Return what each running rank does now. Hang detection does not see it."""
-        self.leader.accept(term)
+    @_handles(ShowStacks)
+    async def show_stacks(self, order: ShowStacks) -> dict[int, str]:
         found = await in_thread(describe_ranks, self.ranks.pids())
         return {rank: self.ranks.mask.text(text) for rank, text in found.items()}
 
-    async def open_exec(self, term: int, order: ExecOrder) -> str:
-        self.leader.accept(term)
+    @_handles(OpenExec)
+    async def open_exec(self, order: OpenExec) -> str:
         self._make_folders()
-        return self.execs.open(order)
+        return self.execs.open(order.exec)
 
     # calls from the server, so that the streams of a command do not burden the coordinator
 
@@ -295,11 +329,14 @@ class Agent(Supervisor):
 
     # shutdown
 
-    async def close(self, term: int) -> list[int]:
-        """End everything on this node and remove its shared memory and temporary files. Returns the pids that did not end."""
-        self.leader.accept(term)
+    @_handles(Close)
+    async def close(self, order: Close) -> list[int]:
         return await self._close()
 
     async def leave(self) -> None:
         """Exit after ``close``. The caller sees the actor die."""
         os._exit(0)
+
+
+def _replaced(generation: int) -> OutputsResult:
+    return OutputsResult(generation, "an agent was replaced")

@@ -12,7 +12,6 @@ import contextlib
 import logging
 import os
 from dataclasses import replace
-from typing import Any
 
 from ray.exceptions import RayActorError, RayTaskError
 
@@ -24,6 +23,20 @@ from workers.contract.agent_messages import LaunchOrder, OutputsResult
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import TERM_NUMBERS, Grant, GroupPhase, GroupReport, SaveProgress, StaleServer
+from workers.contract.orders import (
+    AgentOrder,
+    Answer,
+    Close,
+    Drill,
+    Keep,
+    LaunchRanks,
+    OpenExec,
+    OpenRendezvous,
+    ReservePorts,
+    ShareFiles,
+    ShowStacks,
+    TakeProfile,
+)
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.agents import Agents, newest_state
@@ -34,21 +47,15 @@ from workers.coordinator.checkpoint_tasks import CheckpointTasks
 from workers.policy.accounting import timesheet
 from workers.policy.actions import (
     Action,
-    FetchPeers,
     Launch,
-    PauseRanks,
     ReadCatalog,
     Regroup,
     Release,
     RestartRank,
-    StageCheckpoint,
     StopRanks,
     StoreOutputs,
-    TakeStacks,
-    TerminateRanks,
-    Unstage,
 )
-from workers.policy.checkpoint_actions import RequestCheckpoint, Task, Unpin
+from workers.policy.checkpoint_actions import Task
 from workers.policy.checkpoint_schedule import save_progress
 from workers.policy.checkpointing import committing
 from workers.policy.group import REPEAT_S, AgentSeen, EndRequest, Note, Observation, SavedGroup, Stage, new_group, ranks_of
@@ -180,7 +187,7 @@ class Coordinator:
 
     async def _save_state(self) -> None:
         with contextlib.suppress(Exception):
-            await self.agents.call("keep", self._kept(), everyone=True)
+            await self.agents.call(Keep(), self._kept(), everyone=True)
 
     # agents
 
@@ -207,37 +214,22 @@ class Coordinator:
     async def _do(self, action: Action) -> None:
         try:
             match action:
-                case StopRanks(generation):
-                    await self.agents.call("stop", generation, self._kept())
-                case TerminateRanks():
-                    await self.agents.call("terminate")
-                case RestartRank(_, rank):
-                    await self._ask_agent_of(rank, "restart_rank", action, self._kept())
-                case PauseRanks(generation, step):
-                    await self.agents.call("pause", generation, step)
+                case StopRanks():
+                    await self.agents.call(action, self._kept())
+                case RestartRank():
+                    await self._ask_agent_of(action.rank, action, self._kept())
                 case Regroup():
-                    await self.agents.call("regroup", self._kept(), everyone=True)
+                    await self.agents.call(action, self._kept(), everyone=True)
                 case Release(place):
                     await self.agents.release(place)
-                case TakeStacks(asked_at):
-                    await self.agents.call("take_stacks", asked_at)
                 case Launch():
                     await self._launch(action)
                 case ReadCatalog(asked_at):
                     await self.listing.read(asked_at)
-                case StageCheckpoint(url):
-                    await self.agents.call("stage", url)
-                case Unstage():
-                    await self.agents.call("unstage")
-                case FetchPeers(step, fetches, gather):
-                    await self.agents.call("fetch", step, fetches, gather)
-                case RequestCheckpoint(step):
-                    await self.agents.call("request_checkpoint", step)
-                case StoreOutputs(generation):
-                    await self._store_outputs(generation)
-                case Unpin(steps):
-                    for step in steps:
-                        await self.agents.call("unpin", step)
+                case StoreOutputs():
+                    await self._store_outputs(action)
+                case AgentOrder():
+                    await self.agents.call(action)
         except Exception as error:
             _log.warning("%s failed and is repeated if necessary: %s", action, error)
         self._wake.set()
@@ -248,10 +240,10 @@ class Coordinator:
     async def _launch(self, action: Launch) -> None:
         spec = self.group.spec
         hosts = tuple(sorted({address for a in self._observation().agents if a.status for address in a.status.addresses}))
-        rendezvous = await self.agents.call_one(spec.lineup[0], "open_rendezvous", action.generation, hosts)
+        rendezvous = await self.agents.call_one(spec.lineup[0], OpenRendezvous(action.generation, hosts))
         peers: tuple[str, ...] = ()
         if strategy_of(spec.framework, spec.strategy).peer_variables:
-            by_node = await asyncio.gather(*(self.agents.call_one(index, "reserve_ports", action.generation) for index in spec.lineup))
+            by_node = await asyncio.gather(*(self.agents.call_one(index, ReservePorts(action.generation)) for index in spec.lineup))
             peers = tuple(peer for node in by_node for peer in node)
         if self.group.spec != spec:
             return
@@ -262,13 +254,15 @@ class Coordinator:
             replace(order, peers=peers, hosts=hosts, neighbors=(inboxes[(at + 1) % len(inboxes)], inboxes[at - 1]) if ring else ())
             for at in range(len(spec.nodes))
         ]
-        await asyncio.gather(*(self.agents.call_one(index, "launch", own, state) for index, own in zip(spec.lineup, orders, strict=True)))
+        await asyncio.gather(
+            *(self.agents.call_one(index, LaunchRanks(own), state) for index, own in zip(spec.lineup, orders, strict=True))
+        )
 
-    async def _store_outputs(self, generation: int) -> None:
-        shared = await self.agents.call("share_files", generation)
+    async def _store_outputs(self, order: StoreOutputs) -> None:
+        shared = await self.agents.call(ShareFiles(order.generation))
         failed = next((result for result in shared.values() if result.problem), None)
-        result = failed or await self.agents.call_one(self.group.spec.lineup[0], "store_outputs", generation)
-        if generation == self.group.generation:
+        result = failed or await self.agents.call_one(self.group.spec.lineup[0], order)
+        if order.generation == self.group.generation:
             self._outputs = result
 
     # called by the server
@@ -346,17 +340,17 @@ class Coordinator:
         if fault == "corrupt_checkpoint":
             return await self.checkpoints.corrupt_newest(self.group.damaged)
         try:
-            index, (message, status) = await self._ask_agent_of(rank, "drill", fault, rank)
+            index, (message, status) = await self._ask_agent_of(rank, Drill(fault, rank))
         except RayActorError:
             if fault != "agent":
                 raise ValueError(f"rank {rank} is not running; try again when the job trains") from None
             return f"the agent of rank {rank} has died"  # on a busy node, it kills itself before its answer is sent
         self.agents.heard(index, status)
-        return str(message)
+        return message
 
     async def profile(self, profile: Profile) -> None:
         """Start a profile. Raises ValueError if that is not possible now."""
-        await self._ask_agent_of(profile.rank, "profile", profile)
+        await self._ask_agent_of(profile.rank, TakeProfile(profile))
 
     async def stacks(self) -> dict[int, str]:
         """Return what each rank does now, or why that is unknown."""
@@ -364,7 +358,7 @@ class Coordinator:
 
         async def of_node(index: int) -> dict[int, str]:
             try:
-                found: dict[int, str] = await asyncio.wait_for(self.agents.call_one(index, "show_stacks"), SHOW_STACKS_S)
+                found = await asyncio.wait_for(self.agents.call_one(index, ShowStacks()), SHOW_STACKS_S)
             except (RayActorError, TimeoutError, KeyError):
                 return dict.fromkeys(spec.processes_on(index), "  its node does not respond")
             return dict.fromkeys(spec.processes_on(index), "  not running") | found
@@ -373,16 +367,16 @@ class Coordinator:
 
     async def open_exec(self, order: ExecOrder) -> tuple[int, str]:
         """Return the node of the command's rank, and the command with secrets masked. Raises ValueError if it is not possible now."""
-        return await self._ask_agent_of(order.rank, "open_exec", order)
+        return await self._ask_agent_of(order.rank, OpenExec(order))
 
-    async def _ask_agent_of(self, rank: int, order: str, *args: Any) -> tuple[int, Any]:
+    async def _ask_agent_of(self, rank: int, order: AgentOrder[Answer], state: SavedGroup | None = None) -> tuple[int, Answer]:
         """Return the index of the rank's node and its agent's answer. Raises ValueError."""
         spec = self.group.spec
         if rank >= spec.processes:
             raise ValueError(f"the job has shrunk, and now has only ranks 0 to {spec.processes - 1}")
         index = spec.lineup[rank // spec.resources.processes_per_node]
         try:
-            return index, await self.agents.call_one(index, order, *args)
+            return index, await self.agents.call_one(index, order, state)
         except RayTaskError as error:
             raise ValueError(str(error.cause)) from None
         except TimeoutError:
@@ -394,6 +388,6 @@ class Coordinator:
         """End all agents with their processes, and free their memory. Return whether all succeeded. The caller removes this actor."""
         self._follow_server(fence)
         self.agents.closed = True
-        left = await self.agents.call("close", everyone=True)
+        left = await self.agents.call(Close(), everyone=True)
         await self.agents.leave()
         return left.keys() >= node_report(self.group).held and not any(left.values())

@@ -19,6 +19,11 @@ from workers.agent.leader import StaleLeader
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
+from workers.contract.orders import (
+    AgentOrder,
+    Answer,
+    Close,
+)
 from workers.contract.secrets import Secrets
 from workers.coordinator.agent_actors import make_agent, release, reserved, sweep_machine
 from workers.coordinator.clock_offsets import Offset, on_our_clock
@@ -38,13 +43,11 @@ CLOSE_S = 15.0  # for the agent of a retired node to clean up
 RETURN_CHECK_S = 15.0  # between checks whether a lost machine is back
 TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
 FIND_S = 60.0  # the same for a new group
-# These take as long as their data needs.
-LONG_ORDERS = frozenset({"write_share", "stage", "copy_slots", "guard_copies", "try_restore", "share_files", "store_outputs"})
 
-Answer = tuple[AgentStatus, int, SavedGroup | None]  # see Agent.follow
+Found = tuple[AgentStatus, int, SavedGroup | None]  # see Agent.follow
 
 
-def newest_state(answers: Mapping[int, Answer]) -> SavedGroup | None:
+def newest_state(answers: Mapping[int, Found]) -> SavedGroup | None:
     return max((kept for _, _, kept in answers.values() if kept is not None), key=lambda k: (k.term, k.sequence), default=None)
 
 
@@ -78,9 +81,9 @@ class Agents:
 
     # taking over
 
-    async def find(self, ending: Callable[[], bool]) -> dict[int, Answer]:
+    async def find(self, ending: Callable[[], bool]) -> dict[int, Found]:
         """Find or create the agents. Return the answers that arrived in time, by node. ``ending``: whether the group was asked to end."""
-        answers: dict[int, Answer] = {}
+        answers: dict[int, Found] = {}
         started = time.monotonic()
         self._add(await asyncio.to_thread(reserved, self._spec.key))
         missing = list(self.seen)
@@ -98,11 +101,11 @@ class Agents:
                 await asyncio.sleep(0.2)
         return answers
 
-    async def _find_agent(self, index: int) -> Answer | None:
+    async def _find_agent(self, index: int) -> Found | None:
         """Return the agent's answer; None if it does not respond yet or its node is lost."""
         try:
             self._agents[index] = await asyncio.to_thread(make_agent, self._spec, self._places[index], self._secrets)
-            answer: Answer = await asyncio.wait_for(self._agents[index].follow.remote(0), FOLLOW_S)
+            answer: Found = await asyncio.wait_for(self._agents[index].follow.remote(0), FOLLOW_S)
             return answer
         except NodeGone:
             await self._lost(index)
@@ -111,7 +114,7 @@ class Agents:
             _log.warning("agent %s does not respond yet: %s", index, error)
             return None
 
-    async def lead(self, term: int, answers: Mapping[int, Answer]) -> None:
+    async def lead(self, term: int, answers: Mapping[int, Found]) -> None:
         """Make the agents follow ``term`` from now on."""
         self.term = term
         for index, (status, _, _) in answers.items():
@@ -227,29 +230,31 @@ class Agents:
 
     # orders
 
-    async def call_one(self, index: int, order: str, *args: Any) -> Any:
+    async def call_one(self, index: int, order: AgentOrder[Answer], state: SavedGroup | None = None) -> Answer:
         """Send an order to one agent and return its answer. Raises Ray's errors and TimeoutError."""
         agent = self._agents[index]
-        answer = await asyncio.wait_for(getattr(agent, order).remote(self.term, *args), None if order in LONG_ORDERS else ORDER_S)
+        answer: Answer = await asyncio.wait_for(agent.apply.remote(self.term, order, state), None if order.long else ORDER_S)
         if isinstance(answer, AgentStatus) and self._agents[index] is agent:
             self.heard(index, answer)
         return answer
 
-    async def call(self, order: str, *args: Any, everyone: bool = False) -> Mapping[int, Any]:
+    async def call(self, order: AgentOrder[Answer], state: SavedGroup | None = None, everyone: bool = False) -> Mapping[int, Answer]:
         """Send an order to the lineup, or to all members, and return the answers by node. Raises the first error after all answered."""
         indexes = [index for index in (self._agents if everyone else self._spec.lineup) if index in self._agents]
-        answers = await asyncio.gather(*(self.call_one(i, order, *args) for i in indexes), return_exceptions=True)
-        for answer in answers:
+        answers = await asyncio.gather(*(self.call_one(i, order, state) for i in indexes), return_exceptions=True)
+        by_node: dict[int, Answer] = {}
+        for index, answer in zip(indexes, answers, strict=True):
             if isinstance(answer, BaseException):
                 raise answer
-        return dict(zip(indexes, answers, strict=True))
+            by_node[index] = answer
+        return by_node
 
     # ending
 
     async def release(self, place: NodePlace) -> None:
         """Clean up a retired node and free its resources. Raises an error while it is cut off, so that it is not granted again yet."""
         try:
-            await asyncio.wait_for(self.call_one(place.index, "close"), CLOSE_S)
+            await asyncio.wait_for(self.call_one(place.index, Close()), CLOSE_S)
             clean = True
         except Exception:
             clean = False

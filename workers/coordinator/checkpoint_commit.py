@@ -11,7 +11,7 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 from ray.exceptions import RayActorError
 
@@ -22,12 +22,24 @@ from workers.checkpoint.owner import FolderOwner, claim
 from workers.checkpoint.writer import Abandoned, commit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord, SaveProgress
+from workers.contract.orders import (
+    AbandonShare,
+    AgentOrder,
+    Answer,
+    WriteShare,
+)
 from workers.policy.checkpoint_actions import Failed, Result, SaveCheckpoint, Saved
 from workers.system.background import Calls
 
 STALL_S = 60.0  # storage that accepts no data for this long hangs
 PROGRESS_CHECK_S = 0.5  # interval of progress checks
 ABANDON_S, DISCARD_S = 5.0, 10.0
+
+
+class CallAll(Protocol):
+    """Sends an order to the agents of the lineup, and returns their answers by node."""
+
+    def __call__(self, order: AgentOrder[Answer], /) -> Awaitable[Mapping[int, Answer]]: ...
 
 
 class _Commit:
@@ -45,10 +57,10 @@ class _Commit:
 
 @dataclass
 class Committer:
-    """``call`` sends an order to all agents and returns their answers by node; ``progress`` returns that of all their writes."""
+    """``progress`` returns that of the writes of all agents."""
 
     spec: GroupSpec
-    call: Callable[..., Awaitable[Mapping[int, Any]]]
+    call: CallAll
     progress: Callable[[], SaveProgress | None]
     report: Callable[[Result], None]
     now: Callable[[], float]
@@ -97,7 +109,7 @@ class Committer:
 
     async def _shares(self, step: int, generation: int) -> list[NodeShare]:
         """Let all nodes write their shares. After STALL_S without progress, abandon them and raise TimeoutError."""
-        work = asyncio.ensure_future(self.call("write_share", step, generation))
+        work = asyncio.ensure_future(self.call(WriteShare(step, generation)))
         last, moved_at = None, time.monotonic()
         while not work.done():
             await asyncio.wait({work}, timeout=PROGRESS_CHECK_S)
@@ -116,7 +128,7 @@ class Committer:
     async def _abandon(self, step: int, work: asyncio.Future[Any]) -> None:
         work.cancel()
         with contextlib.suppress(Exception):
-            await asyncio.wait_for(self.call("abandon_share", step), ABANDON_S)
+            await asyncio.wait_for(self.call(AbandonShare(step)), ABANDON_S)
 
     def _hung(self) -> str:
         return (

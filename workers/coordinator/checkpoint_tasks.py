@@ -5,15 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Any
+from collections.abc import Callable, Collection
 
 from workers.checkpoint.catalog import catalog, remove, verify
 from workers.checkpoint.damage import corrupt_byte
 from workers.contract.agent_messages import Unfit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
-from workers.coordinator.checkpoint_commit import STALL_S, Committer
+from workers.contract.orders import (
+    CopySlots,
+    DropCopies,
+    TryShare,
+)
+from workers.coordinator.checkpoint_commit import STALL_S, CallAll, Committer
 from workers.coordinator.checkpoint_listing import found_in
 from workers.policy.checkpoint_actions import (
     BytesRead,
@@ -35,12 +39,12 @@ RESTORE_TEST_S = 330.0  # for a restore test; agents give up sooner
 
 
 class CheckpointTasks:
-    """``call`` and ``progress``: see Committer; ``changed`` is called after each result and each task."""
+    """``progress``: see Committer; ``changed`` is called after each result and each task."""
 
     def __init__(
         self,
         spec: GroupSpec,
-        call: Callable[..., Awaitable[Mapping[int, Any]]],
+        call: CallAll,
         progress: Callable[[], SaveProgress | None],
         now: Callable[[], float],
         changed: Callable[[], None],
@@ -77,7 +81,7 @@ class CheckpointTasks:
                 case CopyToPeers():
                     self._report(await self._copy(task))
                 case TryRestore(url, step):
-                    answers = await asyncio.wait_for(self._call("try_restore", url, step), RESTORE_TEST_S)
+                    answers = await asyncio.wait_for(self._call(TryShare(url, step)), RESTORE_TEST_S)
                     self._report(RestoreTried(task, tuple(answers[index] for index in sorted(answers))))
                 case ReadBack():
                     self._report(await self._read_back(task))
@@ -91,11 +95,11 @@ class CheckpointTasks:
 
     async def _copy(self, task: CopyToPeers) -> Copied:
         """Copy a memory checkpoint. Drop the previous one if this one is complete on all nodes, else drop this one."""
-        answers = await self._call("guard_copies" if task.guard else "copy_slots", task.step, task.generation, task.complete)
+        answers = await self._call(CopySlots(task.step, task.generation, task.complete, task.guard))
         problem = next((f"node {index}: {problem}" for index, problem in answers.items() if problem), None)
         if self.committer.leading == task.generation and (problem or task.guard):
             with contextlib.suppress(Exception):  # the next copy removes what is left
-                await self._call("drop_copies", task.complete if problem else task.step)
+                await self._call(DropCopies(task.complete if problem else task.step))
         return Copied(task, problem)
 
     async def _read_back(self, task: ReadBack) -> BytesRead:

@@ -4,27 +4,28 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from workers.contract.agent_messages import Fetch, RestoreOrder
+from workers.contract.agent_messages import AgentStatus, Fetch, OutputsResult, RestoreOrder
 from workers.contract.messages import NodePlace
+from workers.contract.orders import AgentOrder
 from workers.policy.checkpoint_actions import Order, Task
 
 
 @dataclass(frozen=True)
-class StopRanks:
+class StopRanks(AgentOrder[AgentStatus]):
     """Send SIGKILL to all processes of all ranks up to ``generation``."""
 
     generation: int
 
 
 @dataclass(frozen=True)
-class TerminateRanks:
+class TerminateRanks(AgentOrder[AgentStatus]):
     """Send SIGTERM to each training rank's main process, once."""
 
     generation: int
 
 
 @dataclass(frozen=True)
-class RestartRank:
+class RestartRank(AgentOrder[AgentStatus]):
     """Kill and replace the process of a serving rank, if the rank has restarted exactly ``restarts`` times in ``generation``."""
 
     generation: int
@@ -33,7 +34,7 @@ class RestartRank:
 
 
 @dataclass(frozen=True)
-class PauseRanks:
+class PauseRanks(AgentOrder[None]):
     """Ask the ranks of ``generation`` to take a snapshot after ``step`` and wait."""
 
     generation: int
@@ -41,7 +42,7 @@ class PauseRanks:
 
 
 @dataclass(frozen=True)
-class Regroup:
+class Regroup(AgentOrder[AgentStatus]):
     """Make agents adopt a new lineup. They keep snapshots that no longer belong to their ranks as copies."""
 
     lineup: tuple[int, ...]
@@ -55,7 +56,7 @@ class Release:
 
 
 @dataclass(frozen=True)
-class TakeStacks:
+class TakeStacks(AgentOrder[AgentStatus]):
     """Collect the Python stacks of all ranks as evidence. ``asked_at`` identifies the request."""
 
     asked_at: float
@@ -78,19 +79,20 @@ class ReadCatalog:
 
 
 @dataclass(frozen=True)
-class StageCheckpoint:
+class StageCheckpoint(AgentOrder[AgentStatus]):
     """Read a checkpoint into shared memory on every node and verify it."""
 
+    long = True
     url: str
 
 
 @dataclass(frozen=True)
-class Unstage:
+class Unstage(AgentOrder[AgentStatus]):
     """Free the memory of staged checkpoints after the ranks have restored."""
 
 
 @dataclass(frozen=True)
-class FetchPeers:
+class FetchPeers(AgentOrder[AgentStatus]):
     """Complete the snapshots of ``step`` from other nodes' memory. ``gather``: every node needs those of all ranks, after a resize."""
 
     step: int
@@ -99,9 +101,10 @@ class FetchPeers:
 
 
 @dataclass(frozen=True)
-class StoreOutputs:
+class StoreOutputs(AgentOrder[OutputsResult]):
     """Copy the outputs that the ranks of ``generation`` have left to storage."""
 
+    long = True
     generation: int
 
 

@@ -10,17 +10,18 @@ from dataclasses import dataclass
 
 from workers.contract.agent_messages import CheckpointFound, RestoreTestResult
 from workers.contract.messages import CheckpointRecord
+from workers.contract.orders import AgentOrder
 
 
 @dataclass(frozen=True)
-class RequestCheckpoint:
+class RequestCheckpoint(AgentOrder[None]):
     """Order: pin the ranks' snapshots of ``step``."""
 
     step: int
 
 
 @dataclass(frozen=True)
-class Unpin:
+class Unpin(AgentOrder[None]):
     """Order: allow the ranks to overwrite their snapshots of ``steps``."""
 
     steps: tuple[int, ...]

@@ -9,18 +9,25 @@ import pytest
 
 from tests.workers.local_agents import NO_SECRETS, Led, led_spec
 from workers.agent import leader
+from workers.contract.orders import (
+    Close,
+)
+from workers.policy.actions import (
+    FetchPeers,
+    StageCheckpoint,
+)
 
 
 def test_a_late_order_recreates_nothing(tmp_path: Path) -> None:
     async def run() -> None:
         led = Led(led_spec(tmp_path), NO_SECRETS)
         (agent,) = led.agents
-        await agent.close(1)
-        for order in (lambda: agent.stage(1, str(tmp_path / "c")), lambda: agent.fetch(1, 3, [])):
+        await agent.apply(1, Close())
+        for order in (lambda: agent.apply(1, StageCheckpoint(str(tmp_path / "c"))), lambda: agent.apply(1, FetchPeers(3, ()))):
             with pytest.raises(RuntimeError, match="starts nothing any more"):
                 await order()
         assert not agent.shm.exists()
-        assert await agent.close(1) == []  # may be asked for again
+        assert await agent.apply(1, Close()) == []  # may be asked for again
 
     asyncio.run(run())
 

@@ -19,6 +19,10 @@ from tests.workers.local_agents import SCRIPT, Led, led, led_spec
 from workers.agent import execs
 from workers.agent.actor import Agent
 from workers.contract.execs import ExecInput, ExecOrder, Terminal
+from workers.contract.orders import (
+    Close,
+    ShowStacks,
+)
 from workers.contract.secrets import Secrets
 
 SECRET = "hunter2-hunter2"
@@ -132,7 +136,7 @@ def test_nothing_outlives_a_command_its_client_or_the_job(tmp_path: Path, monkey
         assert all(os_state(pid) in ("R", "S") for pid in pids), "a restart of the ranks leaves it alone"
         await agent.end_exec(never_read.token)
         assert not (tmp_path / "work" / "ran").exists()
-        await agent.close(1)
+        await agent.apply(1, Close())
         await ended(group, pids)
 
     beside_ranks(tmp_path, check)
@@ -145,7 +149,7 @@ def test_ranks_at_the_same_place_have_equal_stacks(tmp_path: Path) -> None:
 
     async def check(group: Led, agent: Agent) -> None:
         await group.until(lambda: len(list(tmp_path.glob("work/waits*"))) == 2, look=False)
-        found = await agent.show_stacks(1)
+        found = await agent.apply(1, ShowStacks())
         assert found[0] == found[1]
         assert found[0].splitlines()[:3] == ["  main thread", "    wait (train.py:7)", "    <module> (train.py:11)"]
         assert (agent.status().stacks, agent.status().stacks_of) == ((), None), "hang detection takes its own"

@@ -18,6 +18,14 @@ from workers.checkpoint.catalog import catalog
 from workers.checkpoint.storage import LocalFolder
 from workers.checkpoint.writer import Abandoned, commit
 from workers.contract.messages import CheckpointRecord
+from workers.contract.orders import (
+    AbandonShare,
+    AgentOrder,
+    CopySlots,
+    DropCopies,
+    TryShare,
+    WriteShare,
+)
 from workers.coordinator import checkpoint_commit
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
 from workers.policy.checkpoint_actions import (
@@ -37,18 +45,18 @@ SAVE = SaveCheckpoint(GENERATION, 40)
 
 
 class Site:
-    """One agent, which does nothing but answer ``answers[order]``, or None."""
+    """One agent, which does nothing but answer ``answers[type(order)]``, or None."""
 
     def __init__(self, storage: Path) -> None:
         self.storage = storage
-        self.orders: list[tuple[Any, ...]] = []
-        self.answers: dict[str, Callable[[], Any]] = {"write_share": lambda: SHARE}
+        self.orders: list[AgentOrder[Any]] = []
+        self.answers: dict[type, Callable[[], Any]] = {WriteShare: lambda: SHARE}
         self.tasks = CheckpointTasks(spec(nodes=1, storage_url=str(storage)), self.call, lambda: None, time.time, lambda: None)
         self.tasks.committer.leading = GENERATION
 
-    async def call(self, order: str, *args: Any) -> dict[int, Any]:
-        self.orders.append((order, *args))
-        answer = self.answers.get(order, lambda: None)()
+    async def call(self, order: AgentOrder[Any]) -> dict[int, Any]:
+        self.orders.append(order)
+        answer = self.answers.get(type(order), lambda: None)()
         return {0: await answer if asyncio.iscoroutine(answer) else answer}
 
     async def run(self, task: Task) -> tuple[Result, ...]:
@@ -73,9 +81,9 @@ def test_a_generation_that_has_failed_commits_nothing(tmp_path: Path, monkeypatc
             site.tasks.committer.leading = leading
             await asyncio.sleep(20)
 
-        site.answers["write_share"] = slowly
+        site.answers[WriteShare] = slowly
         assert await site.run(SAVE) == (Failed(SAVE, "generation 3 ended before the commit", unwanted=True),)
-        assert ("abandon_share", 40) in site.orders
+        assert AbandonShare(40) in site.orders
         assert site.steps() == []
 
     asyncio.run(run())
@@ -148,7 +156,7 @@ def fails() -> None:
 @pytest.mark.parametrize("task", [SAVE, CopyToPeers(GENERATION, 40, None), TryRestore("/c/40", 40), ReadBack("memory://nowhere", 8)])
 def test_whatever_happens_a_task_ends_with_a_result(tmp_path: Path, task: Task) -> None:
     site = Site(tmp_path)
-    site.answers = dict.fromkeys(("write_share", "copy_slots", "try_restore"), fails)
+    site.answers = dict.fromkeys((WriteShare, CopySlots, TryShare), fails)
     (result,) = asyncio.run(site.run(task))
     assert result.task == task  # type: ignore[union-attr]
     assert not site.tasks.running
@@ -161,13 +169,13 @@ COPY, GUARD = CopyToPeers(GENERATION, 40, 20), CopyToPeers(GENERATION, 40, 20, g
     ("task", "problem", "dropped"),
     [
         pytest.param(COPY, None, [], id="both are there until the next is complete"),
-        pytest.param(GUARD, None, [("drop_copies", 40)], id="complete: the one before goes"),
-        pytest.param(COPY, "no room", [("drop_copies", 20)], id="not complete: the one before stays"),
+        pytest.param(GUARD, None, [DropCopies(40)], id="complete: the one before goes"),
+        pytest.param(COPY, "no room", [DropCopies(20)], id="not complete: the one before stays"),
         pytest.param(replace(GUARD, generation=2), "ranks ended", [], id="a recovery may need both"),
     ],
 )
 def test_which_memory_checkpoint_is_dropped(tmp_path: Path, task: CopyToPeers, problem: str | None, dropped: Any) -> None:
     site = Site(tmp_path)
-    site.answers = dict.fromkeys(("copy_slots", "guard_copies"), lambda: problem)
+    site.answers = dict.fromkeys([CopySlots], lambda: problem)
     assert asyncio.run(site.run(task)) == (Copied(task, problem and f"node 0: {problem}"),)
     assert site.orders[1:] == dropped

@@ -27,6 +27,9 @@ from workers.contract.agent_messages import AgentStatus, CheckpointProblem, Proc
 from workers.contract.messages import RankReport, RankState
 from workers.contract.secrets import Secrets
 from workers.logs.capture import LogPump
+from workers.policy.actions import (
+    StageCheckpoint,
+)
 
 VALUE = "tok_4f9a\\7c\n"
 values = st.lists(st.text("abc", min_size=1, max_size=9), min_size=1, max_size=3)
@@ -125,7 +128,7 @@ def test_a_path_or_a_file_that_is_called_like_a_value_is_still_found(tmp_path: P
         async with led(given, "print('to postgres')", Secrets({"DB_USER": "postgres"})) as group:
             await group.launch()
             await group.until(lambda: group.agents[0].status().missing_files is not None, look=False)
-            return await group.agents[0].stage(1, url)
+            return await group.agents[0].apply(1, StageCheckpoint(url))
 
     status = asyncio.run(run())
     assert (list(status.staged), status.missing_files, status.ranks[0].tail) == ([url], (file,), "to ***")

@@ -1,0 +1,128 @@
+"""The orders that a coordinator sends to ``Agent.apply``. Each is safe to repeat, and its size does not depend on the number of nodes.
+
+Actions of ``workers.policy`` that go to the agents unchanged are orders too.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, Generic, TypeVar
+
+from keepstep.snapshot.format import NodeShare
+from workers.contract.agent_messages import AgentStatus, LaunchOrder, OutputsResult, RestoreTestResult
+from workers.contract.execs import ExecOrder
+from workers.contract.profiles import Profile
+
+Answer = TypeVar("Answer")
+
+
+class AgentOrder(Generic[Answer]):
+    """An order, and the type of its answer. ``long``: it takes as long as its data needs, so it has no time limit."""
+
+    long: ClassVar[bool] = False
+
+
+@dataclass(frozen=True)
+class Keep(AgentOrder[None]):
+    """Only keep the coordinator's state that comes with this order."""
+
+
+@dataclass(frozen=True)
+class OpenRendezvous(AgentOrder[tuple[str, int, bool, str]]):
+    """Answer with the LaunchOrder's four fields about the store. Goes to the node of rank 0. ``hosts``: as in LaunchOrder."""
+
+    generation: int
+    hosts: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class ReservePorts(AgentOrder[list[str]]):
+    """Answer with "host:port" for each rank of the node."""
+
+    generation: int
+
+
+@dataclass(frozen=True)
+class LaunchRanks(AgentOrder[AgentStatus]):
+    """Fork the node's ranks."""
+
+    launch: LaunchOrder
+
+
+@dataclass(frozen=True)
+class CopySlots(AgentOrder[str | None]):
+    """Copy the pinned snapshots. With ``guard``, store the own state of the previous node's ranks. Answer with the reason of a failure."""
+
+    long = True
+    step: int
+    generation: int
+    complete: int | None
+    guard: bool
+
+
+@dataclass(frozen=True)
+class DropCopies(AgentOrder[None]):
+    keep: int | None
+
+
+@dataclass(frozen=True)
+class WriteShare(AgentOrder[NodeShare | None]):
+    """Write the node's share of a checkpoint from its pinned snapshots. Answer None if its ranks only serve."""
+
+    long = True
+    step: int
+    generation: int
+
+
+@dataclass(frozen=True)
+class AbandonShare(AgentOrder[None]):
+    """Release the sender of WriteShare because storage hangs. The write ends when it can."""
+
+    step: int
+
+
+@dataclass(frozen=True)
+class TryShare(AgentOrder[RestoreTestResult | None]):
+    """Test whether the node's ranks could restore a checkpoint. Answer None if the test was cut short."""
+
+    long = True
+    url: str
+    step: int
+
+
+@dataclass(frozen=True)
+class ShareFiles(AgentOrder[OutputsResult]):
+    """Copy the files that the node's ranks have written to storage."""
+
+    long = True
+    generation: int
+
+
+@dataclass(frozen=True)
+class Drill(AgentOrder[tuple[str, AgentStatus]]):
+    """Inject a fault, and answer with what was done. Raises ValueError if the rank is not running."""
+
+    fault: str
+    rank: int
+
+
+@dataclass(frozen=True)
+class TakeProfile(AgentOrder[None]):
+    profile: Profile
+
+
+@dataclass(frozen=True)
+class ShowStacks(AgentOrder[dict[int, str]]):
+    """Answer with what each running rank does now. Hang detection does not see it."""
+
+
+@dataclass(frozen=True)
+class OpenExec(AgentOrder[str]):
+    """Start a command beside a rank. Answer with the command, its secrets masked."""
+
+    exec: ExecOrder
+
+
+@dataclass(frozen=True)
+class Close(AgentOrder[list[int]]):
+    """End everything on the node, and remove its shared memory and temporary files. Answer with the pids that did not end."""
