@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One worker more than cores, because many tests mostly wait.
 PARALLEL := -n 3 --dist worksteal
 
-.PHONY: setup demo test coverage constraints slow gpu test-cuda coverage-gpu test-hosts ci sim check audit docs reference bench bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages release clean
+.PHONY: setup demo test coverage constraints slow gpu test-cuda coverage-gpu test-hosts ci sim check audit docs reference bench bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -99,7 +99,10 @@ docs: $(VENV)/.all  ## the documentation site in build/site; fails on a broken l
 reference: $(VENV)/.all  ## writes what the code says about the job spec, states, commands and REST API into docs/reference
 	$(BIN)/python -m docs.generate
 
-bench: bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
+bench: bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
+
+bench-scale: $(VENV)/.bench  ## a job with 1 GB of state beside torchrun and Ray Train, then 1,024 simulated nodes; a quick look: ARGS="--jobs four --kills 1 --no-peers"
+	$(BIN)/python benchmarks/scale.py $(ARGS)
 
 bench-recovery: $(VENV)/.bench  ## submit to the first step and kill -9 to the next, beside torchrun and Ray Train; of a whole node: ARGS="--fault node --ranks 2"
 	$(BIN)/python benchmarks/recovery.py $(ARGS)

@@ -14,7 +14,7 @@ from systems.system import Job, Step, wait_for
 
 SETTLE_STEPS = 20  # between a recovery and the next kill
 NEW_NODE_S = 10.0  # for the processes of a new node to start, so that they do not slow down the next recovery
-COME_BACK_S = 60.0  # without a new step within this time, the system counts as hung
+COME_BACK_S = 120.0  # without a new step within this time, the system counts as hung
 
 
 class Cost(NamedTuple):
@@ -29,18 +29,19 @@ def first_step(job: Job, limit_s: float = 120.0) -> Step:
     return step
 
 
-def settle(job: Job) -> None:
+def settle(job: Job, steps: int = SETTLE_STEPS) -> None:
     """Wait until training has settled after the last kill."""
     before = len(job.steps())
-    wait_for(lambda: len(job.steps()) >= before + SETTLE_STEPS, COME_BACK_S, f"{SETTLE_STEPS} more steps")
+    wait_for(lambda: len(job.steps()) >= before + steps, COME_BACK_S, f"{steps} more steps")
 
 
-def kill(job: Job) -> Cost:
-    """Let training settle, kill the last rank and wait for the next new step."""
+def kill(job: Job, steps: int = SETTLE_STEPS, delay_s: float = 0.0) -> Cost:
+    """Let training settle for ``steps`` and ``delay_s``, kill the last rank and wait for the next new step."""
     if job.repair is not None:
         job.repair()
         time.sleep(NEW_NODE_S)
-    settle(job)
+    settle(job, steps)
+    time.sleep(delay_s)
     at = job.kill_last_rank()
     try:
         wait_for(lambda: cost(job.steps(), at), COME_BACK_S, "a new step")

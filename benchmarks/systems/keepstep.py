@@ -30,6 +30,7 @@ class KeepStep:
     env: Mapping[str, str] = field(default_factory=dict)
     extra_node: Literal["free", "spare"] | None = None
     runtime: Mapping[str, Any] | None = None
+    memory_gb: int = 1
 
     @contextmanager
     def up(self, folder: Path) -> Iterator[Service]:
@@ -81,7 +82,7 @@ class _Server:
             "resources": {
                 "nodes": system.nodes,
                 "processes_per_node": ranks // system.nodes,
-                "memory_gb": 1,
+                "memory_gb": system.memory_gb,
                 "spare_nodes": int(system.extra_node == "spare"),
             },
             "checkpoint": dict(system.checkpoint),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -21,15 +21,17 @@ POLL = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.1"}  # the default of 2 s would 
 
 
 class RayTrain:
-    def __init__(self, every: int, loses_nodes: bool = False, packages: Sequence[str] = ()) -> None:
-        """``loses_nodes``: ranks run on two nodes, a third is free, and kills hit whole nodes. Otherwise one node runs all ranks."""
-        self.every, self.loses_nodes, self.packages = every, loses_nodes, packages
+    def __init__(self, every: int, loses_nodes: bool = False, packages: Sequence[str] = (), env: Mapping[str, str] = {}) -> None:
+        """``loses_nodes``: ranks run on two nodes, a third is free, and kills hit whole nodes. Otherwise one node runs all ranks.
+
+        ``env``: the variables of the large training, which then runs instead of the small one."""
+        self.every, self.loses_nodes, self.packages, self.env = every, loses_nodes, packages, env
         self.name = f"Ray Train, a checkpoint every {every} steps" if every > 1 else "Ray Train, a checkpoint after each step"
 
     @contextmanager
     def up(self, folder: Path) -> Iterator[Service]:
         port, log = free_port(), folder / "ray.log"
-        env = environment() | ray_environment(secrets.token_hex(32)) | POLL
+        env = environment() | ray_environment(secrets.token_hex(32)) | POLL | dict(self.env)
         ray = [*START, "--head", f"--port={port}", f"--num-cpus={0 if self.loses_nodes else CPUS}"]
         # Not in ``folder``: the paths of Ray's Unix sockets are limited to 107 bytes.
         with (

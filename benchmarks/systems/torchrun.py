@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from systems.system import SCRIPTS, Job, Service, environment, free_port, program
@@ -13,8 +14,11 @@ from systems.system import SCRIPTS, Job, Service, environment, free_port, progra
 OWN_STORE = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 
 
+@dataclass(frozen=True)
 class Torchrun:
-    name = "torchrun"
+    script: str = "plain.py"
+    env: Mapping[str, str] = field(default_factory=dict)
+    name: str = "torchrun"
 
     @contextmanager
     def up(self, folder: Path) -> Iterator[Service]:
@@ -24,10 +28,10 @@ class Torchrun:
     @contextmanager
     def submit(self, folder: Path, ranks: int) -> Iterator[Job]:
         command = ["-P", "-m", "torch.distributed.run", "--rdzv-backend=c10d", f"--rdzv-endpoint=localhost:{free_port()}"]
-        command += [f"--nproc-per-node={ranks}", "--max-restarts=100", str(SCRIPTS / "plain.py")]
+        command += [f"--nproc-per-node={ranks}", "--max-restarts=100", str(SCRIPTS / self.script)]
         at = time.time()
         with (
             (folder / "output").open("w") as output,
-            program(*command, env=environment() | OWN_STORE | {"BENCH_FOLDER": str(folder)}, output=output),
+            program(*command, env=environment() | OWN_STORE | {"BENCH_FOLDER": str(folder), **self.env}, output=output),
         ):
             yield Job(folder, ranks, at)

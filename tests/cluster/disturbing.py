@@ -21,7 +21,11 @@ def order(server: Server, verb: str, name: str) -> None:
 
 def kill_everything(job: Job, rank: int) -> None:
     """Kill all processes of a rank's node at once."""
-    _kill_trees(psutil.Process(raylet_of(job.pid(rank))), psutil.Process(job.pid(rank)).parent())
+    kill_nodes_of(job, rank)
+
+
+def kill_nodes_of(job: Job, *ranks: int) -> None:
+    _kill_trees(*(root for pid in map(job.pid, ranks) for root in (psutil.Process(raylet_of(pid)), psutil.Process(pid).parent())))
 
 
 def kill_node(agent: int) -> None:

@@ -5,6 +5,7 @@ No second copy of a rank ever runs beside the first, and no state says that rank
 
 from __future__ import annotations
 
+import os
 import shutil
 import tempfile
 import threading
@@ -20,6 +21,7 @@ from tests.cluster.conftest import SCRIPTS, Job, Server, wait_for
 from tests.cluster.deployed import BUCKET, Deployed
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts
 from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, node_of, wait_event
+from tests.cluster.sharding import Kill, assert_exact, kill_at_random, sharded
 
 pytestmark = [
     pytest.mark.cluster,
@@ -187,3 +189,40 @@ def test_jobs_on_a_lost_machine_are_placed_again_or_cancelled_only_when_their_ra
     job.let_finish()
     assert job.wait()["state"] == "SUCCEEDED"
     assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(7200)
+def test_random_kills_of_a_large_job_on_a_slow_network(hosts: Hosts, server: Deployed) -> None:
+    off: set[int] = set()
+
+    def machine(job: Job, rank: int) -> int:
+        return wait_for("a machine that runs", lambda: (number := number_of(server, node_of(job, rank)["id"])) not in off and number, 180)
+
+    def power_off(job: Job, rank: int) -> None:
+        off.add(number := machine(job, rank))
+        hosts.power_off(number)
+
+    def kill_actors(name: str, number: int) -> None:
+        for process in hosts.processes(number, name):
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+
+    def repair() -> None:
+        while off:
+            hosts.boot(off.pop())
+        wait_for("all are back", lambda: [node["state"] for node in server.get("/nodes")["items"]].count("READY") == 1 + WORKERS, 180)
+        server.forgive_nodes()
+
+    kills: dict[str, Kill] = {
+        "rank": lambda job, rank: wait_for(
+            "a kill", lambda: server.post(f"/jobs/{job.id}/drills", {"fault": "kill", "rank": rank}).is_success
+        ),
+        "agent": lambda job, rank: kill_actors("ray::Agent", machine(job, rank)),
+        "node": power_off,
+        "coordinator": lambda job, rank: kill_actors("ray::Coord", 1),
+    }
+    job = sharded(server, 2, 100, checkpoint={"snapshot_every_steps": 1, "every_steps": 8}, resources={"spare_nodes": 1})
+    with hosts.slow("1gbit"):
+        kill_at_random(job, kills, int(os.environ.get("KILLS", "50")), int(os.environ.get("SEED", "0")), repair)
+    assert_exact(job)

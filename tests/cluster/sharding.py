@@ -1,0 +1,125 @@
+"""A job with large shards, random kills at its most delicate moments, and the check that its training was not changed by them."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from keepstep.snapshot.slots import WRITING, read_header
+from tests.cluster.conftest import FINAL, Job, Server, wait_for
+
+MOMENT_S = 90  # for a moment to come
+RECOVERY_S = 400
+
+Kill = Callable[[Job, int], None]  # hits a rank, or what stands above it
+
+
+def sharded(server: Server, nodes: int, shard_mb: int, **spec: Any) -> Job:
+    """Start the job with one rank on each node, and wait for some steps. By default, its state can only come from memory."""
+    resources = {"nodes": nodes, "processes_per_node": 1} | spec.pop("resources", {})
+    env = {"SHARD_MB": str(shard_mb)} | spec.pop("env", {})
+    spec = {"checkpoint": {"snapshot_every_steps": 1, "every_steps": 10**6}, "restart": {"max_infrastructure": 1000}} | spec
+    job = server.script("shards", resources=resources, env=env, **spec)
+    job.wait_step(5, RECOVERY_S)
+    return job
+
+
+def digests(job: Job) -> set[str]:
+    return set((job.home / "work" / "digests").read_text().splitlines())
+
+
+def assert_exact(job: Job) -> None:
+    """End the training. After every step, repeated ones included, each rank must have had the state of an undisturbed run."""
+    job.let_finish()
+    ended = job.wait(RECOVERY_S)
+    assert ended["state"] == "SUCCEEDED", ended["message"]
+    job.assert_nothing_left()
+    env = {"SHARD_MB": ended["spec"]["env"]["SHARD_MB"], "STEPS": str(ended["step"]), "STEP_S": "0"}
+    resources = {"nodes": 1, "processes_per_node": ended["world_size"]}
+    plain = job.server.script("shards", resources=resources, env=env, checkpoint={"snapshot_every_steps": 10**6, "every_steps": 10**6})
+    assert (plain.wait(3600)["state"], plain.items("incidents")) == ("SUCCEEDED", [])
+    assert digests(job) == digests(plain)
+
+
+def folders(job: Job) -> list[Path]:
+    """Return the job's shared memory on each of its nodes, as seen from this machine."""
+    found = {}
+    for pid in job.processes():
+        with suppress(OSError):
+            shm = Path(f"/proc/{pid}/root/dev/shm")
+            found |= {folder.name: folder for pattern in (f"*/{job.id}*", f"{job.id}*") for folder in shm.glob(pattern)}
+    return list(found.values())
+
+
+def _is_filling(nodes: list[Path]) -> bool:
+    with suppress(OSError):
+        return any((header := read_header(slot)) and header.state == WRITING for node in nodes for slot in node.glob("snap-*"))
+    return False
+
+
+def _await(check: Callable[[], Any]) -> bool:
+    deadline = time.monotonic() + MOMENT_S
+    while not check():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(0.003)
+    return True
+
+
+def _copy(job: Job) -> bool:
+    nodes = folders(job)
+    return _await(lambda: _is_filling(nodes))
+
+
+def _transfer(job: Job) -> bool:
+    nodes = folders(job)
+    came = _await(lambda: _is_filling(nodes)) and _await(lambda: not _is_filling(nodes))
+    time.sleep(0.03)
+    return came
+
+
+def _checkpoint(job: Job) -> bool:
+    def writes() -> bool:
+        with suppress(OSError):
+            return any((job.home / "checkpoints").glob("*/*.part"))
+        return False
+
+    return _await(writes)
+
+
+def _rebuild(job: Job, before: set[str]) -> bool:
+    return _await(lambda: _is_filling([node for node in folders(job) if node.name not in before]))
+
+
+def wait_until_recovered(job: Job) -> None:
+    best = job.get()["best_step"]
+    wait_for("new steps", lambda: (now := job.get())["state"] in FINAL or now["best_step"] >= best + 3, RECOVERY_S)
+    assert job.get()["state"] not in FINAL, job.get()["message"]
+
+
+def kill_at_random(job: Job, kills: Mapping[str, Kill], count: int, seed: int, repair: Callable[[], None]) -> None:
+    """Hit the job ``count`` times. ``kills`` has one named "node". ``repair`` brings lost nodes back."""
+    chance, ranks = random.Random(seed), job.get()["world_size"]
+    moments = {"copy": _copy, "transfer": _transfer, "checkpoint": _checkpoint, "any": lambda _: not time.sleep(chance.random())}
+    done = 0
+    while done < count:
+        what, moment, rank = chance.choice(list(kills)), chance.choice([*moments, "rebuild"]), chance.randrange(ranks)
+        known = len(job.items("incidents"))
+        if moment == "rebuild":
+            before = {node.name for node in folders(job)}
+            kills["node"](job, chance.randrange(ranks))
+            came, done = _rebuild(job, before), done + 1
+        else:
+            came = moments[moment](job)
+        kills[what](job, rank)
+        done += 1
+        if what == "node" and moment == "rebuild":  # no other node is left
+            repair()
+        wait_until_recovered(job)
+        found = [(i["cause"], i["restored_from"], i["lost_steps"], i["recovery_seconds"]) for i in job.items("incidents")[known:]]
+        print(f"{done}: {what} {rank} during {moment if came else 'any'}: {found}", flush=True)
+        repair()
