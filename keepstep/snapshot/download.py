@@ -9,12 +9,13 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import Any
 
 from keepstep.accelerators import vendors
 from keepstep.accelerators.torch_build import accelerator_type
+from keepstep.snapshot.copying import Copier
 
 NOT_LOCKED = (
     "keepstep: Cannot page-lock the memory of snapshots ({problem}). Snapshots still work, but pause training for longer. "
@@ -30,15 +31,15 @@ def devices_of(parts: Iterable[Sequence[Any]]) -> set[Any]:
     return {device for device in found if device.type == kind}
 
 
-def download(parts: Iterable[tuple[Sequence[Any], Mapping[int, Any]]], devices: set[Any], is_locked: bool) -> list[list[Any]]:
-    """Copy the tensors on ``devices``. A part is (arrays, their targets by index). Return the arrays, with targets instead of those."""
+def download(parts: Iterable[tuple[Sequence[Any], Copier]], devices: set[Any], is_locked: bool) -> list[list[Any]]:
+    """Copy the tensors on ``devices``. A part is (arrays, their copier). Return the arrays, with targets instead of those."""
     torch, result = sys.modules["torch"], []
     for device in devices:
         torch.accelerator.synchronize(device)  # the script may still write on streams that we don't know
     with torch.no_grad():
-        for arrays, targets in parts:
+        for arrays, copier in parts:
             result.append(list(arrays))
-            for i, target in targets.items():
+            for i, target in copier.missing(arrays).items():
                 if getattr(arrays[i], "device", None) in devices:
                     # torch would apply a pending negation on the host, before the bytes arrive.
                     result[-1][i] = target.copy_(arrays[i].resolve_neg().resolve_conj(), non_blocking=is_locked)

@@ -29,8 +29,10 @@ class Layout:
 
 
 def lay_out(specs: Sequence[LeafSpec], metadata: Mapping[str, str] | None = None) -> Layout:
-    """Lay out a safetensors file. Wide elements come first, so that every array is aligned. Within a width, small arrays come first."""
-    order = sorted(range(len(specs)), key=lambda i: (-_alignment(specs[i]), specs[i].size >= LARGE, i))
+    """Lay out a safetensors file. Wide elements come first, so that every array is aligned. Within a width, small arrays come first.
+
+    Large arrays are sorted by size. So frozen weights lie together, and share almost no block with the adapters that train beside them."""
+    order = sorted(range(len(specs)), key=lambda i: (-_alignment(specs[i]), max(specs[i].size, LARGE - 1), i))
     entries: dict[str, Any] = {"__metadata__": metadata} if metadata else {}
     starts = [0] * len(specs)
     at = 0

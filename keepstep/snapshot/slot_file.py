@@ -69,8 +69,8 @@ class SlotFile:
             _WORD.pack_into(self.memory, AT_STATE, WRITING)
             shared, own = plan.sizes
             self._copiers = (
-                Copier(self.memory, HEADER, shared, plan.shared.specs, plan.shared.layout),
-                Copier(self.memory, HEADER + shared, own, plan.own.specs, plan.own.layout),
+                Copier(self.memory, HEADER, shared, plan.shared.specs, plan.shared.layout, plan.shared.frozen),
+                Copier(self.memory, HEADER + shared, own, plan.own.specs, plan.own.layout, plan.own.frozen),
             )
             self._plan = plan
         return cold
@@ -93,21 +93,25 @@ class SlotFile:
             os.close(fd)
         return self.capacity > before
 
-    def fill(self, header: Header, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes], devices: set[Any]) -> None:
-        memory, copiers = self.memory, self._copiers
+    def fill(self, header: Header, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes], devices: set[Any]) -> int:
+        """Return the number of bytes that had to be written."""
+        memory, copiers, plan = self.memory, self._copiers, self._plan
+        assert plan is not None
         assert memory is not None
         assert copiers is not None
         _put_header(memory, replace(header, state=WRITING, pinned=False))
         if devices and self._page_lock:
-            arrays = download(zip(arrays, (copier.targets for copier in copiers), strict=True), devices, self._page_lock.is_locked)
+            arrays = download(zip(arrays, copiers, strict=True), devices, self._page_lock.is_locked)
         sums = []
-        for copier, part, text, (_, place) in zip(copiers, arrays, texts, (header.shared_sections(), header.own_sections()), strict=True):
-            memory[place] = copier.copy(part) + text
+        places = header.shared_sections()[1], header.own_sections()[1]
+        for copier, planned, part, text, place in zip(copiers, (plan.shared, plan.own), arrays, texts, places, strict=True):
+            memory[place] = copier.copy(part) + planned.settle(text)
             sums.append(xxhash.xxh3_64_intdigest(memory[place]))
         done = replace(header, shared_xxh3=sums[0], own_xxh3=sums[1])
         _put_header(memory, replace(done, state=WRITING))
         _WORD.pack_into(memory, AT_STATE, COMPLETE)
         self.header = replace(done, state=COMPLETE)
+        return sum(copier.written for copier in copiers) + header.shared_text + header.own_text
 
     def pin(self) -> None:
         if self.memory is not None:

@@ -276,6 +276,13 @@ def open_slot(shm: Path, rank: int, step: int) -> Iterator[SlotView]:
     raise StateError(f"there is no complete snapshot of rank {rank} at step {step} in {shm}")
 
 
+def frozen_in(shm: Path, rank: int, step: int) -> frozenset[str]:
+    """Return the paths that a snapshot lists as frozen. Empty if it cannot be read."""
+    with contextlib.suppress(StateError, OSError), open_slot(shm, rank, step) as slot:
+        return slot.shared.frozen | slot.own.frozen
+    return frozenset()
+
+
 def headers(shm: Path, ranks: Sequence[int]) -> Iterator[tuple[int, int, Path, Header]]:
     """Yield (rank, slot, file, header). A file that belongs to another rank is not sound."""
     for rank in ranks:

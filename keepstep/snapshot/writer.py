@@ -14,6 +14,7 @@ from typing import Any
 from keepstep.snapshot.admission import slots_that_fit
 from keepstep.snapshot.blocks import sums_size
 from keepstep.snapshot.download import devices_of
+from keepstep.snapshot.frozen import Frozen
 from keepstep.snapshot.neighbor import MAX_BYTES, InboxAddress, Neighbor
 from keepstep.snapshot.plan import Plan, plan_part
 from keepstep.snapshot.slot_file import SPARE, SlotFile, pages
@@ -23,6 +24,7 @@ from keepstep.snapshot.slots import (
     SLOTS,
     Header,
     discard_newer,
+    frozen_in,
     slot_path,
 )
 
@@ -54,6 +56,8 @@ class SnapshotWriter:
         self._slots = [SlotFile(slot_path(shm, place.rank, i)) for i in range(SLOTS)]
         self._sequence = max((slot.header.sequence for slot in self._slots if slot.header.sound), default=0)
         self._plan: Plan | None = None
+        self._frozen = Frozen(frozen_in(shm, place.rank, restored))
+        self.bytes_written = 0  # by the last snapshot; a slot keeps what has not changed
         self._shm = shm
         self.shape_changes = 0  # number of times that the state's structure changed
         self.size = 0  # size in bytes of the last slot that was admitted
@@ -89,7 +93,7 @@ class SnapshotWriter:
         header = replace(header, large=self._neighbor is not None and header.own_bytes > MAX_BYTES)
         devices = devices_of(arrays)
         cold = slot.reserve(header.end, plan, devices)
-        slot.fill(header, arrays, texts, devices)
+        self.bytes_written = slot.fill(header, arrays, texts, devices)
         if self._neighbor is not None and not header.large:
             self._neighbor.send(slot.own_message())
         self.newest = step
@@ -141,12 +145,12 @@ class SnapshotWriter:
     def _read_state(self, shared: Any, own: Any) -> tuple[Plan, tuple[list[Any], list[Any]], tuple[list[Any], list[Any]]]:
         """Return (layout, (arrays, scalars) of the shared part, (arrays, scalars) of the own part)."""
         if self._plan is not None:
-            known, mine = self._plan.shared.outline.read(shared), self._plan.own.outline.read(own)
+            known, mine = self._plan.shared.read(shared), self._plan.own.read(own)
             if known is not None and mine is not None:
                 return self._plan, known, mine
         place = self._place
-        shared_part, known = plan_part(shared, "shared", place.local_rank, place.local_world_size)
-        own_part, mine = plan_part(own, "own", 0, 1)
+        shared_part, known = plan_part(shared, "shared", place.local_rank, place.local_world_size, self._frozen)
+        own_part, mine = plan_part(own, "own", 0, 1, self._frozen)
         self._plan = Plan(shared_part, own_part)
         self.shape_changes += 1
         return self._plan, known, mine

@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from keepstep.frameworks.pytorch.adapter import Torch, module_state
 from keepstep.snapshot.blocks import BLOCK
 from keepstep.snapshot.copying import Copier
+from keepstep.snapshot.frozen import Frozen
 from keepstep.snapshot.layout import LARGE, lay_out, locate
 from keepstep.snapshot.outline import Outline
 from keepstep.snapshot.reader import read_snapshot
@@ -319,7 +320,7 @@ def test_a_copy_has_every_byte_and_its_checksum() -> None:
     specs = [spec_of(name, array) for name, array in arrays.items()]
     layout = lay_out(specs)
     memory, base = mmap.mmap(-1, layout.size + 300), 64
-    copier = Copier(memory, base, layout.size + 50, specs, layout)  # with a rest that belongs to the image
+    copier = Copier(memory, base, layout.size + 50, specs, layout, Frozen())  # with a rest that belongs to the image
     for again in range(2):
         sums = copier.copy(list(arrays.values()))
         image = memory[base : base + layout.size + 50]
