@@ -28,6 +28,9 @@ class NodeFiles:
         """A folder with copies of snapshots."""
         return self.shm / f"copies-{step}"
 
+    def parity(self, local_rank: int | str, slot: int | str) -> Path:
+        return self.shm / f"parity-{local_rank}-{slot}"
+
     def staged(self, checkpoint: str) -> Path:
         """A folder with a checkpoint from storage, for a restart."""
         return self.shm / f"staged-{checkpoint}"

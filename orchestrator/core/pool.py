@@ -76,7 +76,8 @@ class Pool:
         self._largest[True].clear()
 
     def places(self, ids: Sequence[str], first_index: int) -> tuple[NodePlace, ...]:
-        return tuple(NodePlace(index, node_id, self.nodes[self._columns[node_id]].name) for index, node_id in enumerate(ids, first_index))
+        nodes = (self.nodes[self._columns[node_id]] for node_id in ids)
+        return tuple(NodePlace(index, node.id, node.name, node.labels.get("rack", "")) for index, node in enumerate(nodes, first_index))
 
     def keep(self, need: Need, count: int) -> None:
         """Reserve all nodes on which a job of ``count`` nodes could run."""

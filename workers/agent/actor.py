@@ -59,6 +59,8 @@ from workers.policy.actions import (
 )
 from workers.policy.checkpoint_actions import RequestCheckpoint, Unpin
 from workers.policy.group import SavedGroup
+from workers.state.parity import Parity
+from workers.state.parity_file import drop_parity
 from workers.system.background import in_thread
 
 HEARTBEAT_S = 0.5  # a poll answers after this time even if nothing has changed
@@ -158,7 +160,10 @@ class Agent(Supervisor):
             raise RuntimeError(f"generation {order.generation} cannot start before generation {self.ranks.generation} is stopped")
         self._trust(order.hosts)
         from_memory = order.restore.source in (Source.MEMORY, Source.PEER)
-        discard_newer(self.shm, self.ranks.numbers, order.restore.step if from_memory else 0)
+        restored = order.restore.step if from_memory else 0
+        discard_newer(self.shm, self.ranks.numbers, restored)
+        drop_parity(self.shm, lambda head: head.step <= restored)
+        self.parity = Parity(self.shm, order.parity_group, self.spec.world_size, order.generation, restored)
         self.peer_transfer.start_from(order.restore.step)
         self.links.connect(order.neighbors)
         self.survey.clear()

@@ -50,8 +50,11 @@ from workers.metrics.recorder import MetricRecorder
 from workers.preparation.context import CannotPrepare, ChangedInput, Preparation, UnusableJob
 from workers.preparation.node import prepare_node
 from workers.state.inbox import Inbox
+from workers.state.parity import Parity
 from workers.state.port import Port
+from workers.state.rebuild import serve_parity
 from workers.state.sources import MemorySource, serve
+from workers.state.stripes import serve_stripes
 from workers.system.background import in_thread
 from workers.system.processes import MARK, SHM, end_group, make_folders, node_mark, remove_folders, temporary_folder
 
@@ -118,6 +121,7 @@ class Supervisor:
         self.gpu_memory = GpuMemory(self.ranks)
         self.inbox = Inbox()
         self.port = Port(address, self.inbox.receive) if spec.resources.nodes > 1 else None
+        self.parity = Parity(self.shm)  # each launch makes a new one
         self.links = Links(spec.timeouts.network_s)
         self._severed: Link | None = None  # the broken link for which we ended this generation
         self._adopt(spec if self.keeper.newest is None else replace(spec, nodes=self.keeper.newest.group.spec.nodes))
@@ -126,6 +130,8 @@ class Supervisor:
             self._tasks.append(asyncio.create_task(self._watch_ports()))
         if self.port is not None:
             serve(self.port, MemorySource(self.shm))
+            serve_stripes(self.port, MemorySource(self.shm))
+            serve_parity(self.port, self.shm)
             self._tasks.append(asyncio.create_task(self.port.serve()))
             self._tasks.append(asyncio.create_task(self._watch_links()))
 
@@ -304,6 +310,7 @@ class Supervisor:
         async with self._order:
             self.fenced = max(self.fenced, generation)
             if self.ranks.generation <= generation and (self.survey.generation < self.ranks.generation or self.ranks.living):
+                self.parity.interrupt()
                 self.stuck = await self.ranks.stop(generation)
                 if self.ranks.all_succeeded and self.recorder.check.pending:  # the job ends, so later warnings would reach no user
                     await asyncio.to_thread(self.recorder.finish_check)
@@ -326,6 +333,7 @@ class Supervisor:
     async def _close(self) -> list[int]:
         self._closed = True
         self.links.connect(())
+        self.parity.interrupt()
         await self.peer_transfer.end_fetch()
         self.execs.close()
         left = self.ranks.close()

@@ -94,6 +94,23 @@ class Offer:
 
 
 @dataclass(frozen=True)
+class Member:
+    """Another node of a parity group, and its training ranks."""
+
+    port: InboxAddress
+    ranks: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class HeldParity:
+    """A node's parity of ``step``. ``covers``: for each file, the rank of which it covers stripe 0, 1, and so on; None: no rank."""
+
+    step: int
+    world_size: int  # when the snapshots were taken
+    covers: tuple[tuple[int | None, ...], ...]
+
+
+@dataclass(frozen=True)
 class Link:
     """The network link to a neighbor, which has not worked for ``silent_s`` seconds."""
 
@@ -177,6 +194,7 @@ class LaunchOrder:
     neighbors: tuple[InboxAddress, ...] = ()  # of the next and the previous node
     peers: tuple[str, ...] = ()  # "host:port" of each rank, if the strategy needs them
     hosts: tuple[str, ...] = ()  # the addresses of all nodes in the lineup; connections from others are refused
+    parity_group: tuple[Member, ...] = ()  # the other nodes, in the order of the stripes that this one covers
 
 
 class Unfit(StrEnum):

@@ -87,6 +87,7 @@ class NodePlace:
     index: int
     node_id: str
     name: str = field(default="", compare=False)
+    rack: str = field(default="", compare=False)  # its label "rack"
 
     @property
     def label(self) -> str:

@@ -10,7 +10,9 @@ from pathlib import Path
 
 from workers.state.inbox import Inbox
 from workers.state.port import Port
+from workers.state.rebuild import serve_parity
 from workers.state.sources import MemorySource, serve
+from workers.state.stripes import serve_stripes
 
 
 @contextlib.contextmanager
@@ -18,6 +20,8 @@ def listening(shm: Path) -> Iterator[Port]:
     """Yield a port that serves the snapshots in ``shm``."""
     port, done = Port("127.0.0.1", Inbox().receive), threading.Event()
     serve(port, MemorySource(shm))
+    serve_stripes(port, MemorySource(shm))
+    serve_parity(port, shm)
 
     async def run() -> None:
         serving = asyncio.create_task(port.serve())
