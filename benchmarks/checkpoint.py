@@ -32,7 +32,8 @@ from torch.distributed import checkpoint as dcp
 from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
 from keepstep.snapshot.slots import read_header, slot_path
-from workers.checkpoint.writer import PIECE_BYTES, commit, write_share
+from workers.checkpoint.pinned import PIECE_BYTES
+from workers.checkpoint.writer import commit, write_share
 
 WARM_UP = 2  # rounds that do not count, until both slots have their memory
 CACHES = 64 << 20  # bytes; larger than most CPU caches

@@ -36,8 +36,8 @@ class Checkpoint:
     """The result of ``load``. ``step`` counts the steps of all stages. ``stage`` is one of ``stages``. ``parts`` has the names that the
     script passed to ``run.restore``.
 
-    The methods join shards, and verify each file before they use it. They warn if a value differs between ranks, and then take the
-    lowest rank's. They raise StateError and OSError. Tensors come back on the CPU, or as NumPy arrays if PyTorch is not installed.
+    The methods join shards, and verify all bytes before they use them. They warn if a value differs between ranks, and then take
+    the lowest rank's. They raise StateError and OSError. Tensors come back on the CPU, or as NumPy arrays if PyTorch is not installed.
     """
 
     def __init__(self, files: StoredFiles, stage: int | None, rank: int | None) -> None:

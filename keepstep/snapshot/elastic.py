@@ -9,15 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from keepstep.snapshot.format import SavedTree, without_arrays
 from keepstep.snapshot.own_state import ON_RESIZE, OwnState
 from keepstep.snapshot.shards import SCATTERED, is_sharded, join_shards
 from keepstep.snapshot.tree import StateError, is_torch
-
-
-def allows_elastic(trees: Collection[SavedTree]) -> bool:
-    """Whether the scripts of all ranks passed elastic=True."""
-    return all(without_arrays(tree).elastic is True for tree in trees)
 
 
 def adapt(owns: Sequence[OwnState], rank: int, generators: Collection[str]) -> tuple[OwnState, tuple[str, ...]]:

@@ -1,8 +1,8 @@
 """The format of a checkpoint in storage. PURE.
 
 ``<storage>/checkpoints/step-<12 digits>.a<attempt>.g<generation>/`` has ``shared-<node>.safetensors`` (this node's part of the arrays that
-all ranks share), ``rank-<r>.safetensors`` (arrays of one rank, if any) and ``manifest.json``, written last and with its own checksum. A
-folder without it is not a checkpoint.
+all ranks share), ``rank-<r>.safetensors`` (the state of one rank) and ``manifest.json``, written last and with its own checksum. A folder
+without it is not a checkpoint. The manifest only lists the files. Each file describes itself in its index: see ``file_index``.
 
 Checkpoints sort by attempt, then generation, then step. So a replaced attempt that still writes never supersedes a later one.
 """
@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import xxhash
@@ -20,7 +20,7 @@ import xxhash
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.tree import StateError, unflatten
 
-FORMAT = 1
+FORMAT = 2
 FOLDER = "checkpoints"
 MANIFEST = "manifest.json"
 COMMITTED = "committed"  # file next to the folders, written once after the first manifest
@@ -39,11 +39,14 @@ class IncompatibleCheckpoint(StateError):
 
 @dataclass(frozen=True)
 class FileEntry:
-    """``xxh3`` has 16 hex digits."""
+    """Checksums have 16 hex digits. The index is the end of the file. Format 1 has only the first three fields."""
 
     name: str
     bytes: int
     xxh3: str
+    node: int = 0  # that wrote it
+    index_bytes: int = 0
+    index_xxh3: str = ""
 
 
 @dataclass(frozen=True)
@@ -56,15 +59,25 @@ class SavedTree:
 
 @dataclass(frozen=True)
 class NodeShare:
-    """What one node wrote, as JSON values. Keys of ``own`` are ranks as strings. ``where`` maps arrays to file names."""
+    """What one node wrote. Its size depends neither on the number of nodes nor on the number of arrays."""
 
     node_index: int
+    node_count: int
     ranks: list[int]
     files: list[FileEntry]
+    shared_xxh3: str  # of the description of the state that must be equal on all ranks
+    finite: bool = True
+    elastic: bool = False
+    nan_bytes: int = 0  # size of its arrays that contain NaN
+
+
+@dataclass(frozen=True)
+class InlineTrees:
+    """The descriptions in a manifest of format 1. Keys of ``own`` are ranks as strings. ``where`` maps shared arrays to file names."""
+
     shared: SavedTree
     own: dict[str, SavedTree]
     where: dict[str, str]
-    nan_bytes: int = 0  # size of its arrays that contain NaN
 
 
 @dataclass(frozen=True)
@@ -80,12 +93,15 @@ class Manifest:
     started_at: float
     committed_at: float
     files: list[FileEntry]
-    shared: SavedTree
-    own: dict[str, SavedTree]
-    where: dict[str, str]
     finite: bool = True  # False if a rank's metrics had stayed NaN or infinite
     ruined: bool = False  # True if NaN has spread through the arrays
+    elastic: bool = False  # in format 1, only ``inline`` has this fact
     format: int = FORMAT
+    inline: InlineTrees | None = None
+
+    def allows_elastic(self) -> bool:
+        """Whether the scripts of all ranks passed elastic=True. Raises StateError."""
+        return self.elastic if self.inline is None else allows_elastic(self.inline.own.values())
 
 
 def folder_name(step: int, attempt: int, generation: int) -> str:
@@ -111,29 +127,34 @@ def rank_file(rank: int) -> str:
     return f"rank-{rank}.safetensors"
 
 
-def merge(shares: Sequence[NodeShare], world_size: int) -> tuple[SavedTree, dict[str, SavedTree], dict[str, str], list[FileEntry]]:
-    """Combine the shares of all nodes into (shared, own, where, files).
+def merge(shares: Sequence[NodeShare], world_size: int) -> tuple[list[list[int]], list[FileEntry]]:
+    """Combine the shares of all nodes into (the ranks of each node, all files).
 
-    Raises StateError if a rank or array is missing, or if nodes disagree."""
+    Raises StateError if a rank or a node is missing, or if nodes disagree."""
     ordered = sorted(shares, key=lambda s: s.node_index)
     ranks = sorted(rank for share in ordered for rank in share.ranks)
     if ranks != list(range(world_size)):
-        raise StateError(f"the nodes saved ranks {ranks}, but the group has {world_size} ranks")
-    shared = ordered[0].shared
-    for share in ordered[1:]:
-        if share.shared != shared:
-            raise StateError(f"nodes 0 and {share.node_index} differ in a part that must be equal on all ranks")
-    own = {key: tree for share in ordered for key, tree in share.own.items()}
-    where = {key: name for share in ordered for key, name in share.where.items()}
-    missing = [row[0] for row in shared.leaves if row[0] not in where]
-    if missing:
-        raise StateError(f"{len(missing)} shared arrays were not saved, the first is {missing[0]}")
-    return shared, own, where, [file for share in ordered for file in share.files]
+        raise StateError(f"the nodes saved ranks {ranks if len(ranks) < 20 else _gaps(ranks)}, but the group has {world_size} ranks")
+    for index, share in enumerate(ordered):
+        if (share.node_index, share.node_count) != (index, len(ordered)):  # then some shared arrays may have had no writer
+            raise StateError(f"{len(ordered)} nodes saved a share, but one did so as node {share.node_index} of {share.node_count}")
+        if share.shared_xxh3 != ordered[0].shared_xxh3:
+            raise StateError(f"nodes 0 and {index} differ in a part that must be equal on all ranks")
+    return [share.ranks for share in ordered], [file for share in ordered for file in share.files]
 
 
-def is_finite(own: dict[str, SavedTree]) -> bool:
+def _gaps(ranks: Sequence[int]) -> str:
+    return f"{ranks[0]} to {ranks[-1]}, {len(ranks)} in all"
+
+
+def is_finite(own: Iterable[SavedTree]) -> bool:
     """Whether no rank recorded lasting NaN or infinite metrics in its own state."""
-    return not any(without_arrays(tree).nonfinite_since for tree in own.values())
+    return not any(without_arrays(tree).nonfinite_since for tree in own)
+
+
+def allows_elastic(own: Iterable[SavedTree]) -> bool:
+    """Whether the scripts of all ranks passed elastic=True."""
+    return all(without_arrays(tree).elastic is True for tree in own)
 
 
 def without_arrays(own: SavedTree) -> OwnState:
@@ -143,7 +164,8 @@ def without_arrays(own: SavedTree) -> OwnState:
 
 
 def manifest_bytes(manifest: Manifest) -> bytes:
-    body = _canonical(asdict(manifest))
+    fields = {name: value for name, value in vars(manifest).items() if name != "inline"}
+    body = _canonical(fields | {"files": [vars(file) for file in manifest.files]})
     return b'{"xxh3":"' + xxhash.xxh3_64_hexdigest(body).encode() + b'","manifest":' + body + b"}\n"
 
 
@@ -162,9 +184,11 @@ def parse_manifest(data: bytes) -> Manifest:
             raise StateError("the manifest does not match its checksum, so its bytes were changed")
         fields = dict(body)
         fields["files"] = [FileEntry(**entry) for entry in body["files"]]
-        fields["shared"] = SavedTree(**body["shared"])
-        fields["own"] = {rank: SavedTree(**tree) for rank, tree in body["own"].items()}
-        manifest = Manifest(**fields)
+        inline = None
+        if body["format"] == 1:
+            own = {rank: SavedTree(**tree) for rank, tree in fields.pop("own").items()}
+            inline = InlineTrees(SavedTree(**fields.pop("shared")), own, fields.pop("where"))
+        manifest = Manifest(**fields, inline=inline)
         if not _is_plausible(manifest):
             raise StateError("the manifest has file names or numbers that KeepStep never writes, so another program created it")
         return manifest
@@ -175,19 +199,20 @@ def parse_manifest(data: bytes) -> Manifest:
 def _is_plausible(manifest: Manifest) -> bool:
     """Whether KeepStep can have written it: files in its own folder, and numbers that fit the database. May raise TypeError."""
     names = {file.name for file in manifest.files}
-    numbers = (manifest.attempt, manifest.generation, manifest.step, *(file.bytes for file in manifest.files))
+    of_files = (number for file in manifest.files for number in (file.bytes, file.node, file.index_bytes))
+    numbers = (manifest.attempt, manifest.generation, manifest.step, *of_files)
     return (
         isinstance(manifest.job_id, str)
         and len(names) == len(manifest.files)
         and all(_FILE.fullmatch(name) for name in names)
-        and names.issuperset(manifest.where.values())
+        and (manifest.inline is None or names.issuperset(manifest.inline.where.values()))
         and all(type(number) is int and 0 <= number < _LARGEST_FILE for number in numbers)
+        and all(file.index_bytes <= min(file.bytes, LARGEST_MANIFEST) for file in manifest.files)
         and type(manifest.world_size) is int
         and 0 < manifest.world_size <= MOST_RANKS
         and 0 <= manifest.started_at <= _LATEST
         and 0 <= manifest.committed_at <= _LATEST
-        and isinstance(manifest.finite, bool)
-        and isinstance(manifest.ruined, bool)
+        and all(isinstance(flag, bool) for flag in (manifest.finite, manifest.ruined, manifest.elastic))
     )
 
 

@@ -10,11 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
-from keepstep.snapshot.format import MANIFEST, Manifest, SavedTree, parse_manifest, rank_file
-from keepstep.snapshot.layout import locate, specs_from_json
-from keepstep.snapshot.slots import copy_path, map_slot, open_slot, read_header, view_of
+from keepstep.snapshot.contents import Contents
+from keepstep.snapshot.format import MANIFEST, FileEntry, SavedTree, parse_manifest
+from keepstep.snapshot.layout import specs_from_json
+from keepstep.snapshot.slots import Part, copy_path, map_slot, open_slot, read_header, view_of
 from keepstep.snapshot.tree import LeafSpec, StateError, materialize, numpy_type, unflatten
 
 
@@ -63,26 +64,30 @@ def read_gathered(shm: Path, step: int, world_size: int) -> Restored:
 def read_staged(folder: Path, rank: int, world_size: int) -> Restored:
     """Read a checkpoint that was copied to this node and verified. Raises StateError and OSError."""
     manifest = parse_manifest((folder / MANIFEST).read_bytes())
-    arrays: dict[str, memoryview] = {}
-    for name in sorted(set(manifest.where.values())):
-        arrays.update(_arrays(folder / name))
-    shared = _assemble(manifest.shared, arrays)
+
+    def open_at(file: FileEntry, start: int) -> BinaryIO:
+        opened = (folder / file.name).open("rb")
+        opened.seek(start)
+        return opened
+
+    contents = Contents(manifest, open_at)
+    shared = _staged(folder, contents, 0, Part.SHARED, materialize)
     if manifest.world_size != world_size:
-        return Restored(manifest.step, shared, None, tuple(_own(folder, manifest, r, _view) for r in range(manifest.world_size)))
-    return Restored(manifest.step, shared, _own(folder, manifest, rank, materialize))
+        owns = tuple(_staged(folder, contents, r, Part.OWN, _view) for r in range(manifest.world_size))
+        return Restored(manifest.step, shared, None, owns)
+    return Restored(manifest.step, shared, _staged(folder, contents, rank, Part.OWN, materialize))
 
 
-def _own(folder: Path, manifest: Manifest, rank: int, make: Callable[[LeafSpec, memoryview], Any]) -> Any:
-    own = manifest.own.get(str(rank))
-    if own is None:
-        raise StateError(f"the checkpoint of step {manifest.step} has no state of rank {rank}")
-    return _assemble(own, _arrays(folder / rank_file(rank)) if own.leaves else {}, make)
+def _staged(folder: Path, contents: Contents, rank: int, part: Part, make: Callable[[LeafSpec, memoryview], Any]) -> Any:
+    files = {file.name: _mapped(folder / file.name) for file in contents.files(rank, part)}
+    arrays = {path: files[at.file][at.start : at.start + at.size] for path, at in contents.extents(rank, part).items()}
+    return _assemble(contents.tree(rank, part), arrays, make)
 
 
-def _arrays(file: Path) -> dict[str, memoryview]:
+def _mapped(file: Path) -> memoryview:
     with open(file, "rb") as opened:
         # Copy on write, so that arrays can be writable views without changing the file.
-        return locate(memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY)))
+        return memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY))
 
 
 def _view(spec: LeafSpec, data: memoryview) -> Any:

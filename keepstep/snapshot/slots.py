@@ -245,6 +245,15 @@ def discard_newer(shm: Path, ranks: Sequence[int], step: int) -> None:
             _put(path, AT_PINNED, 0)
 
 
+def invalidate(shm: Path, rank: int, step: int) -> bool:
+    """Mark a damaged snapshot, so that it is never used. Return False if it no longer exists."""
+    paths = [path for _, _, path, header in headers(shm, [rank]) if header.complete and header.step == step]
+    for path in paths:
+        _put(path, AT_STATE, INVALID)
+        _put(path, AT_PINNED, 0)
+    return bool(paths)
+
+
 def unpin(shm: Path, ranks: Sequence[int], step: int) -> None:
     """Allow ranks to overwrite the snapshots of ``step``."""
     for _, _, path, header in headers(shm, ranks):

@@ -22,7 +22,7 @@ from typing import BinaryIO
 import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.elastic import allows_elastic
+from keepstep.snapshot.contents import Contents
 from keepstep.snapshot.format import (
     COMMITTED,
     FOLDER,
@@ -36,9 +36,9 @@ from keepstep.snapshot.format import (
     folder_name,
     parse_manifest,
     parse_name,
-    rank_file,
 )
 from keepstep.snapshot.room import MARGIN, free_bytes
+from keepstep.snapshot.slots import Part
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.imported import CheckpointFolder, open_checkpoint
 from workers.checkpoint.owner import read_owner
@@ -177,8 +177,9 @@ def stage(
         _check_ranks(manifest, world_size)
         if manifest.world_size != world_size:
             ranks = range(manifest.world_size)
-        wanted = set(manifest.where.values()) | {rank_file(rank) for rank in ranks}
-        files = [file for file in manifest.files if file.name in wanted]
+        contents = contents_of(folder, manifest)
+        parts = [(0, Part.SHARED), *((rank, Part.OWN) for rank in ranks)]
+        files = list(dict.fromkeys(file for part in parts for file in contents.files(*part)))
         needed, free = round(MARGIN * sum(file.bytes for file in files)), free_bytes(shm)
         if needed > free:
             more = "enlarge shared memory or the memory limit, or use more nodes"
@@ -201,7 +202,7 @@ def stage(
 
 
 def _check_ranks(manifest: Manifest, world_size: int) -> None:
-    if manifest.world_size != world_size and not allows_elastic(manifest.own.values()):
+    if manifest.world_size != world_size and not manifest.allows_elastic():
         raise IncompatibleCheckpoint(
             f"it was written by {manifest.world_size} ranks, but this job has {world_size}; "
             f"use {manifest.world_size} ranks, or call run.restore(..., elastic=True) in the script"
@@ -285,6 +286,17 @@ def read_manifest(folder: CheckpointFolder) -> tuple[Manifest, bytes]:
     except FileNotFoundError:
         raise StateError("it has no manifest, so it was never committed") from None
     return parse_manifest(data), data
+
+
+def contents_of(folder: CheckpointFolder, manifest: Manifest) -> Contents:
+    """Return the way to read any part or range of a checkpoint in storage. It reads nothing yet."""
+
+    def open_at(file: FileEntry, start: int) -> RawIOBase | BinaryIO:
+        content = _open_whole(folder, file)
+        content.seek(start)
+        return content
+
+    return Contents(manifest, open_at)
 
 
 def _record(folder: CheckpointFolder) -> CheckpointRecord:

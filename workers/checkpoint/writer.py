@@ -5,19 +5,26 @@ We never overwrite a file and write the manifest last. If the shares disagree, w
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
-from itertools import chain
+import json
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
+import xxhash
+
+from keepstep.snapshot.file_index import FilePlan, RunningSums, plan_file
 from keepstep.snapshot.format import (
     COMMITTED,
     FOLDER,
-    LARGEST_MANIFEST,
     MANIFEST,
     FileEntry,
     Manifest,
     NodeShare,
+    SavedTree,
+    allows_elastic,
     folder_name,
     is_finite,
     manifest_bytes,
@@ -25,17 +32,31 @@ from keepstep.snapshot.format import (
     rank_file,
     shared_file,
 )
-from keepstep.snapshot.layout import lay_out, partition, specs_from_json
-from keepstep.snapshot.slots import open_slot
+from keepstep.snapshot.layout import partition, specs_from_json
+from keepstep.snapshot.slots import Part
 from keepstep.snapshot.tree import LeafSpec, StateError
 from workers.checkpoint.catalog import record_of
 from workers.checkpoint.nan_check import is_ruined, nan_bytes
 from workers.checkpoint.owner import FolderOwner, check
+from workers.checkpoint.pinned import PIECE_BYTES, PinnedPart, open_pinned
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, open_folder
 from workers.contract.messages import CheckpointRecord
 
-PIECE_BYTES = 8 << 20  # bytes between two progress reports
+MOST_SHARED_FILES = 64  # every node of a restart opens all of them
+MOST_THREADS = 8  # files that a node writes at once
 Progress = Callable[[int, int], None]  # (bytes written, total bytes); an exception from it aborts the write
+
+
+@dataclass(frozen=True)
+class _File:
+    """A file to write. ``holders``: the slot of each array, by path."""
+
+    name: str
+    plan: FilePlan
+    holders: Mapping[str, PinnedPart]
+
+    def nan_bytes(self) -> int:
+        return nan_bytes(self.plan.specs, {spec.path: self.holders[spec.path].slot.arrays[spec.path] for spec in self.plan.specs})
 
 
 def write_share(
@@ -51,28 +72,43 @@ def write_share(
 ) -> NodeShare:
     """Write this node's share of the checkpoint of ``step``. The slots of its ``ranks`` must be pinned at that step.
 
-    The nodes split the shared arrays by size. Raises StateError (no such snapshot, storage full, already committed), OSError."""
+    Raises DamagedSnapshot, StateError (no such snapshot, storage full, already committed), OSError."""
     folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation))
     if folder.size(MANIFEST) is not None:
         raise StateError(f"{folder.url} is committed already; KeepStep never overwrites a checkpoint")
-    with ExitStack() as stack:
-        slots = {rank: stack.enter_context(open_slot(shm, rank, step)) for rank in ranks}
-        tree = slots[ranks[0]].shared.tree
-        for rank, slot in slots.items():
-            if slot.shared.tree != tree:
+    with open_pinned(shm, ranks, step) as slots:
+        shared, own = ([slots[rank][part] for rank in ranks] for part in (Part.SHARED, Part.OWN))
+        tree, tied = shared[0].slot.tree, {path: first for part in shared for path, first in part.slot.tied.items()}
+        for rank, part in zip(ranks, shared, strict=True):
+            if part.slot.tree != tree:
                 raise StateError(f"step {step}: ranks {ranks[0]} and {rank} differ in state that must be the same on all ranks")
-        specs = specs_from_json(tree.leaves)
-        owner = partition({s.path: s.size for s in specs}, node_count)
-        own_share = [s for s in specs if owner[s.path] == node_index]
-        shared = {path: data for slot in slots.values() for path, data in slot.shared.arrays.items()}
-        own = {str(rank): slot.own.tree for rank, slot in slots.items()}
-        own_specs = {rank: specs_from_json(slot.own.tree.leaves) for rank, slot in slots.items()}
-        meter = _ProgressMeter(sum(s.size for s in [*own_share, *(s for specs in own_specs.values() for s in specs)]), progress)
-        files = [_write(folder, shared_file(node_index), own_share, shared, meter)] if own_share else []
-        files += [_write(folder, rank_file(rank), specs, slots[rank].own.arrays, meter) for rank, specs in own_specs.items() if specs]
-        nan = nan_bytes(own_share, shared) + sum(nan_bytes(specs, slots[rank].own.arrays) for rank, specs in own_specs.items())
-    where = {s.path: shared_file(node_index) for s in own_share}
-    return NodeShare(node_index, list(ranks), files, tree, own, where, nan)
+        files = _shared_files(shared, tied, node_index, node_count)
+        for rank, part in zip(ranks, own, strict=True):
+            files.append(_file(rank_file(rank), _stored(part.slot.tree, part.slot.tied), part.slot.tied, part.slot.tree, [part]))
+        entries = _write_all(folder, files, node_index, progress)
+        nan, trees = sum(file.nan_bytes() for file in files), [part.slot.tree for part in own]
+    agreed = xxhash.xxh3_64_hexdigest(json.dumps([vars(tree), sorted(tied.items())]).encode())
+    return NodeShare(node_index, node_count, list(ranks), entries, agreed, is_finite(trees), allows_elastic(trees), nan)
+
+
+def _shared_files(parts: Sequence[PinnedPart], tied: Mapping[str, str], node_index: int, node_count: int) -> list[_File]:
+    """The first nodes split the shared arrays by size. Node 0 also writes their description."""
+    tree = parts[0].slot.tree
+    specs = _stored(tree, tied)
+    owner = partition({spec.path: spec.size for spec in specs}, min(node_count, MOST_SHARED_FILES))
+    mine = [spec for spec in specs if owner[spec.path] == node_index]
+    return [_file(shared_file(node_index), mine, tied, None if node_index else tree, parts)] if mine or not node_index else []
+
+
+def _stored(tree: SavedTree, tied: Mapping[str, str]) -> list[LeafSpec]:
+    return [spec for spec in specs_from_json(tree.leaves) if spec.path not in tied]
+
+
+def _file(name: str, specs: Sequence[LeafSpec], tied: Mapping[str, str], tree: SavedTree | None, parts: Sequence[PinnedPart]) -> _File:
+    holders = {path: part for part in parts for path in part.extents}
+    if missing := [spec.path for spec in specs if spec.path not in holders]:
+        raise StateError(f"this node's snapshots lack {len(missing)} arrays, such as {missing[0]}")
+    return _File(name, plan_file(specs, tied, tree), holders)
 
 
 def commit(
@@ -93,17 +129,14 @@ def commit(
     Raises StateError if the shares are incomplete, Fenced if a later generation owns the folder, Abandoned, OSError."""
     root = open_folder(storage_url).child(FOLDER)
     folder = root.child(folder_name(step, attempt, generation))
-    shared, own, where, files = merge(shares, world_size)
+    nodes, files = merge(shares, world_size)
+    sizes = {file.name: file.size for file in folder.files()}
     for file in files:
-        found = folder.size(file.name)
-        if found != file.bytes:
+        if (found := sizes.get(file.name)) != file.bytes:
             raise StateError(f"{folder.url}/{file.name} has {found} bytes, but its writer reported {file.bytes}; not committed")
-    nodes = [share.ranks for share in sorted(shares, key=lambda s: s.node_index)]
-    finite, ruined = is_finite(own), is_ruined(shares)
-    manifest = Manifest(job_id, attempt, generation, step, world_size, nodes, started_at, now, files, shared, own, where, finite, ruined)
+    facts = (all(share.finite for share in shares), is_ruined(shares), all(share.elastic for share in shares))
+    manifest = Manifest(job_id, attempt, generation, step, world_size, nodes, started_at, now, files, *facts)
     data = manifest_bytes(manifest)
-    if len(data) > LARGEST_MANIFEST:
-        raise StateError(f"its manifest has {len(data)} bytes, the limit is {LARGEST_MANIFEST}; use fewer ranks or larger arrays")
     check(storage_url, FolderOwner(job_id, attempt, generation))
     if not wanted():
         raise Abandoned(f"generation {generation} ended before the commit, or the write was abandoned")
@@ -119,29 +152,54 @@ class Abandoned(StateError):
 
 
 class _ProgressMeter:
-    """Counts the written bytes and reports them."""
+    """Counts the bytes that all threads have written, and reports them. After ``failure`` is set, it stops every thread."""
 
     def __init__(self, total: int, progress: Progress) -> None:
-        self._total, self._progress, self._written = total, progress, 0
+        self._total, self._progress, self._written, self._lock = total, progress, 0, threading.Lock()
+        self.failure: BaseException | None = None
         progress(0, total)
 
-    def pieces(self, data: memoryview) -> Iterator[memoryview]:
-        for start in range(0, len(data), PIECE_BYTES):
-            piece = data[start : start + PIECE_BYTES]
-            yield piece
-            self._written += len(piece)
+    def add(self, count: int) -> None:
+        with self._lock:
+            if self.failure is not None:
+                raise Abandoned("another file of this share could not be written")
+            self._written += count
             self._progress(self._written, self._total)
 
 
-def _write(
-    folder: LocalFolder | RemoteFolder, name: str, specs: Sequence[LeafSpec], arrays: dict[str, memoryview], meter: _ProgressMeter
-) -> FileEntry:
-    missing = [s.path for s in specs if s.path not in arrays]
-    if missing:
-        raise StateError(f"this node's snapshots lack {len(missing)} arrays, such as {missing[0]}")
-    layout = lay_out(specs)
-    # In the order of the file.
-    ordered = sorted(range(len(specs)), key=lambda i: (layout.offsets[i], specs[i].size))
-    body = (piece for i in ordered for piece in meter.pieces(arrays[specs[i].path]))
-    size, xxh3 = folder.write(name, chain([layout.prefix], body))
-    return FileEntry(name, size, xxh3)
+def _write_all(folder: LocalFolder | RemoteFolder, files: Sequence[_File], node_index: int, progress: Progress) -> list[FileEntry]:
+    total = sum(spec.size for file in files for spec in file.plan.specs)
+    meter = _ProgressMeter(total, progress)
+    if total <= PIECE_BYTES:
+        return [_write(folder, file, node_index, meter) for file in files]
+
+    def write(file: _File) -> FileEntry | None:
+        try:
+            return _write(folder, file, node_index, meter)
+        except Exception as error:
+            meter.failure = meter.failure or error
+            return None
+
+    with ThreadPoolExecutor(MOST_THREADS, "checkpoint") as pool:
+        entries = [entry for entry in pool.map(write, files) if entry is not None]
+    if meter.failure is not None:
+        raise meter.failure
+    return entries
+
+
+def _write(folder: LocalFolder | RemoteFolder, file: _File, node_index: int, meter: _ProgressMeter) -> FileEntry:
+    plan, running = file.plan, RunningSums()
+
+    def chunks() -> Iterator[bytes | memoryview]:
+        running.add(plan.prefix)
+        yield plan.prefix
+        for spec in plan.specs:
+            for piece in file.holders[spec.path].pieces(spec.path):
+                running.add(piece)
+                yield piece
+                meter.add(len(piece))
+        yield running.sums() + plan.text
+
+    size, xxh3 = folder.write(file.name, chunks())
+    index = running.sums() + plan.text
+    return FileEntry(file.name, size, xxh3, node_index, len(index), xxhash.xxh3_64_hexdigest(index))

@@ -73,7 +73,7 @@ def test_download_is_a_tar_of_the_whole_checkpoint(ask: Ask, job: tuple[str, lis
     assert (answer.status_code, answer.headers["content-type"]) == (200, "application/x-tar")
     with tarfile.open(fileobj=io.BytesIO(answer.content)) as tar:
         names = [Path(name).name for name in tar.getnames()]
-        assert names == ["manifest.json", "shared-0.safetensors"]
+        assert names == ["manifest.json", "shared-0.safetensors", "rank-0.safetensors"]
         contents = [file.read() for member in tar.getmembers() if (file := tar.extractfile(member)) is not None]
     assert json.loads(contents[0])["manifest"]["step"] == 20
     assert load(contents[1])["shared/w"].tolist() == (np.arange(70_000) + 20).tolist()

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from keepstep.frameworks.plain import Plain
-from keepstep.snapshot.elastic import adapt, allows_elastic
-from keepstep.snapshot.format import SavedTree
+from keepstep.snapshot.elastic import adapt
+from keepstep.snapshot.format import SavedTree, allows_elastic
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.shards import SCATTERED, boxes, sharded
 from keepstep.snapshot.tree import StateError, flatten

@@ -28,8 +28,7 @@ from keepstep.snapshot.slots import holdings, read_header, slot_path, unpin
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from tests.workers.make import NOW, group, look, spec, status
 from workers.agent.peer_transfer import PeerTransfer
-from workers.checkpoint import peer_copies
-from workers.checkpoint import writer as writing
+from workers.checkpoint import peer_copies, pinned
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share
 from workers.contract.agent_messages import CheckpointProblem, RestoreOrder
@@ -343,7 +342,7 @@ def save_slowly(shm: Path, storage: Path) -> tuple[int, int]:
 
 def test_a_save_that_is_killed_at_any_moment_counts_whole_or_not_at_all(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """kill -9 at 20 moments of a save: the last complete state is restored, and the skipped one is reported."""
-    monkeypatch.setattr(writing, "PIECE_BYTES", 1024)
+    monkeypatch.setattr(pinned, "PIECE_BYTES", 1024)
     for rank in (0, 1):
         writer = SnapshotWriter(shm, RankPosition(rank, 2, rank, 2, 3), 0)
         for step in (30, 40):

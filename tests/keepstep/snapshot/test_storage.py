@@ -96,9 +96,8 @@ def test_save_list_stage(shm: Path, url: str) -> None:
 
 def test_record_and_files(shm: Path, tmp_path: Path) -> None:
     folder = Path(save(shm, str(tmp_path), 100))
-    assert sorted(p.name for p in folder.iterdir()) == [
-        "manifest.json", "rank-1.safetensors", "rank-2.safetensors", "rank-3.safetensors", "shared-0.safetensors", "shared-1.safetensors",
-    ]  # fmt: skip
+    ranks = [f"rank-{rank}.safetensors" for rank in range(WORLD)]
+    assert sorted(p.name for p in folder.iterdir()) == ["manifest.json", *ranks, "shared-0.safetensors", "shared-1.safetensors"]
     sizes = [(folder / f"shared-{n}.safetensors").stat().st_size for n in range(NODES)]
     assert max(sizes) < 1.5 * min(sizes)
     from safetensors.numpy import load_file
@@ -184,7 +183,7 @@ def test_newer_format_is_refused(shm: Path, tmp_path: Path, monkeypatch: pytest.
     (folder / "manifest.json").write_text(json.dumps(outer))
     (ref,) = catalog(str(tmp_path))
     assert ref.problem == CheckpointProblem(
-        Unfit.UNSUITED, "the manifest has format 99, but this version reads only up to 1. Use a newer KeepStep"
+        Unfit.UNSUITED, "the manifest has format 99, but this version reads only up to 2. Use a newer KeepStep"
     )
     assert verify(str(folder)) == ref.problem
 

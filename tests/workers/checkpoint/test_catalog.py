@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.snapshot.format import FOLDER, MANIFEST, NodeShare, SavedTree, folder_name
+from keepstep.snapshot.format import FOLDER, MANIFEST, NodeShare, folder_name
 from tests.workers.make import rank, spec, status
 from workers.checkpoint.owner import OWNER, Fenced, FolderOwner, claim, read_owner
 from workers.checkpoint.writer import commit
@@ -49,7 +49,7 @@ def given(tmp_path: Path) -> GroupSpec:
 
 def write(given: GroupSpec, step: int, attempt: int = 3, generation: int = 4) -> CheckpointRecord:
     """A whole checkpoint, of a state without arrays."""
-    share = NodeShare(0, [0], [], SavedTree({"step": step}, []), {}, {})
+    share = NodeShare(0, 1, [0], [], "")
     return commit(given.storage_url, given.job_id, attempt, generation, step, 1, [share], 1.0, 2.0)
 
 

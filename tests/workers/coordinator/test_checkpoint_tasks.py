@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.snapshot.format import NodeShare, SavedTree
+from keepstep.snapshot.format import NodeShare
 from tests.workers.make import GENERATION, spec
 from workers.checkpoint.catalog import catalog
 from workers.checkpoint.storage import LocalFolder
@@ -40,7 +40,7 @@ from workers.policy.checkpoint_actions import (
     TryRestore,
 )
 
-SHARE = NodeShare(0, [0], [], SavedTree({"step": 40}, []), {}, {})
+SHARE = NodeShare(0, 1, [0], [], "")
 SAVE = SaveCheckpoint(GENERATION, 40)
 
 
