@@ -11,14 +11,14 @@ import os
 import threading
 from collections.abc import Collection, Iterator, Sequence
 from concurrent import futures
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.blocks import BLOCK, SUM
-from keepstep.snapshot.slots import Header, Part
+from keepstep.snapshot.slots import COMPLETE, Header, Part
 from keepstep.snapshot.tree import StateError
 from workers.contract.agent_messages import Member
 from workers.state.channel import Channel
@@ -87,7 +87,7 @@ class Parity:
 
     def _protect(self, step: int, local: int) -> None:
         give_way()
-        if (target := self._choose(step, self._files[local])) is None:
+        if (target := self._choose(step, local)) is None:
             return
         with contextlib.ExitStack() as stack:
             feeds = [stack.enter_context(self._feed(step, local, n)) for n, member in enumerate(self._members) if local < len(member.ranks)]
@@ -107,12 +107,15 @@ class Parity:
                 self._check()
                 target.memory[:HEAD] = head.pack()
 
-    def _choose(self, step: int, files: Sequence[ParityFile]) -> ParityFile | None:
+    def _choose(self, step: int, local: int) -> ParityFile | None:
         """Return the file to overwrite: the oldest that is not kept. None if ``step`` has its parity already."""
-        heads = {file: file.head() for file in files}
-        if any(head and (head.step, head.world_size) == (step, self._world_size) for head in heads.values()):
+        heads = {file: file.head() for file in self._files[local]}
+        ranks = tuple(member.ranks[local] if local < len(member.ranks) else None for member in self._members)
+        if any(head and (head.step, head.world_size, head.ranks) == (step, self._world_size, ranks) for head in heads.values()):
             return None
-        free = {file: head.step if head else -1 for file, head in heads.items() if head is None or head.step not in self._kept}
+        ages = {file: (head.step, head.generation) if head else (-1, -1) for file, head in heads.items()}
+        newest = dict(sorted(ages.values()))  # by step; if the groups have changed, the restored step has parity of two generations
+        free = {file: age for file, age in ages.items() if age[0] not in self._kept or age[1] < newest[age[0]]}
         if not free:
             raise StateError(f"there is no place for the parity of step {step}, because that of steps {sorted(self._kept)} must stay")
         return min(free, key=free.__getitem__)
@@ -126,7 +129,7 @@ class Parity:
                 self._check()
                 self._channels.add(channel)
             channel.send(Read(address, 0, 0))
-            header = channel.receive(Found).header
+            header = replace(channel.receive(Found).header, state=COMPLETE, pinned=False, sequence=0)  # the same on all holders
             channel.send(Read(address, header.own_arrays, header.own_text))
             channel.receive(Found)
             if xxhash.xxh3_64_intdigest(description := channel.receive_bytes(header.own_text)) != header.own_xxh3:

@@ -41,6 +41,10 @@ class Head:
     writes: int
 
     @property
+    def ranks(self) -> tuple[int | None, ...]:
+        return tuple(None if header is None else header.rank for header in self.covered)
+
+    @property
     def stripes(self) -> list[Stripe]:
         return [Stripe(header, number, len(self.covered)) for number, header in enumerate(self.covered) if header is not None]
 
@@ -103,7 +107,7 @@ def held_parity(shm: Path) -> tuple[HeldParity, ...]:
     found = defaultdict(list)
     for _, _, head in parity_files(shm):
         if head is not None:
-            found[head.step, head.world_size].append(tuple(None if header is None else header.rank for header in head.covered))
+            found[head.step, head.world_size].append(head.ranks)
     return tuple(HeldParity(step, world_size, tuple(covers)) for (step, world_size), covers in sorted(found.items()))
 
 

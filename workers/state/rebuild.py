@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -102,11 +102,14 @@ def serve_parity(port: Port, shm: Path) -> None:
             channel.send_bytes(description)
 
     def rebuild(request: RebuildStripe, channel: Channel) -> None:
-        with _covering(shm, request.stripe.address) as (file, head, lost), contextlib.ExitStack() as stack:
-            if (lost.number, lost.count) != (request.stripe.number, request.stripe.count):
-                raise StateError(f"this node's parity covers another stripe of rank {lost.header.rank} at step {head.step}")
+        lost = request.stripe
+
+        def fits(head: Head) -> bool:
+            return lost in head.stripes and all(stripe == lost or stripe.header.rank in request.others for stripe in head.stripes)
+
+        with _covering(shm, lost.address, fits) as (file, head, _), contextlib.ExitStack() as stack:
             spans = _spans(lost, request.start, request.stop)
-            others = {s: stack.enter_context(_rows_of(s, list(spans), request.others)) for s in head.stripes if s != lost}
+            others = {s: stack.enter_context(_rows_of(s, list(spans), request.others[s.header.rank])) for s in head.stripes if s != lost}
             channel.send(Found(lost.header))
             _forward(file, spans, others, channel)
 
@@ -115,10 +118,10 @@ def serve_parity(port: Port, shm: Path) -> None:
 
 
 @contextlib.contextmanager
-def _covering(shm: Path, address: Address) -> Iterator[tuple[int, Head, Stripe]]:
+def _covering(shm: Path, address: Address, fits: Callable[[Head], bool] = bool) -> Iterator[tuple[int, Head, Stripe]]:
     """Yield the open file that covers a part, its head, and the part's stripe."""
     for _, file, head in parity_files(shm):
-        if head and (stripe := next((s for s in head.stripes if s.address == address), None)):
+        if head and fits(head) and (stripe := next((s for s in head.stripes if s.address == address), None)):
             yield file, head, stripe
             return
     raise StateError(f"this node has no parity for the {address.part} part of rank {address.rank} at step {address.step}")
@@ -131,12 +134,10 @@ def _spans(stripe: Stripe, start: int, stop: int) -> dict[int, range]:
 
 
 @contextlib.contextmanager
-def _rows_of(stripe: Stripe, rows: list[int], places: Mapping[int, InboxAddress]) -> Iterator[Channel]:
+def _rows_of(stripe: Stripe, rows: list[int], node: InboxAddress) -> Iterator[Channel]:
     """Yield a channel on which the blocks of another covered rank arrive."""
     header = stripe.header
-    if header.rank not in places:
-        raise StateError(f"the parity of step {header.step} also covers rank {header.rank}, whose state no node has")
-    with contextlib.closing(Channel.open(places[header.rank])) as channel:
+    with contextlib.closing(Channel.open(node)) as channel:
         channel.send(ReadRows(stripe, rows, urgent=True))
         if channel.receive(Found).header.own_xxh3 != header.own_xxh3:
             raise StateError(f"the snapshot of rank {header.rank} at step {header.step} is not the one that parity covers")

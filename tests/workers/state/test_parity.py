@@ -141,6 +141,19 @@ def test_two_steps_take_two_stripes_of_memory_and_the_kept_one_is_never_touched(
     assert [held.step for held in held_parity(nodes.shm[0])] == [1]
 
 
+def test_new_groups_protect_the_restored_step_again_and_then_reuse_its_old_parity(make: Make) -> None:
+    nodes = make(EVEN)
+    nodes.protect(1)
+    for generation, ranks, held in ((1, (1, 2), ((1, 2),)), (2, (2, 1), ((1, 2), (2, 1)))):
+        parity = Parity(nodes.shm[0], [Member(nodes.ports[rank], (rank,)) for rank in ranks], 3, generation, restored=1)
+        parity.protect(1)
+        assert held_parity(nodes.shm[0]) == (HeldParity(1, 3, held),)
+        assert nodes.accepted(1, 1) == nodes.original(1, 1)
+    nodes.snapshot(2)
+    parity.protect(2)
+    assert held_parity(nodes.shm[0]) == (HeldParity(1, 3, ((2, 1),)), HeldParity(2, 3, ((2, 1),)))
+
+
 def test_only_rows_that_changed_are_sent_again(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = make([[12 * BLOCK]] * 4)
     nodes.protect(1)
