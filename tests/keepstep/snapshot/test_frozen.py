@@ -1,0 +1,122 @@
+"""A snapshot writes only what has changed, stores tied arrays once, and never misses a change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from keepstep.snapshot.blocks import BLOCK, SUM
+from keepstep.snapshot.fingerprint import WORDS, fingerprints
+from keepstep.snapshot.layout import LARGE
+from keepstep.snapshot.reader import read_snapshot
+from keepstep.snapshot.slots import HEADER, holdings, open_slot, slot_path
+from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+
+LAYERS = 6
+BASE = {f"shared/base{i}" for i in range(LAYERS)}
+CHANGES = LAYERS * LARGE  # bytes
+
+
+class Adapted:
+    """A rank whose large frozen weights alternate with small ones that train."""
+
+    def __init__(self, shm: Path) -> None:
+        self.shm, self.step, self.state = shm, 0, {}
+        for i in range(LAYERS):
+            self.state |= {f"base{i}": torch.nn.Parameter(torch.rand(600, 500), requires_grad=False), f"adapter{i}": torch.rand(LARGE // 4)}
+        self.restart()
+
+    def restart(self) -> None:
+        self.writer = SnapshotWriter(self.shm, RankPosition(0, 1, 0, 1, generation=self.step), self.step)
+
+    def train(self, steps: int = 1) -> int:
+        """Take steps, and check their snapshots. Return the bytes that the last one wrote."""
+        for _ in range(steps):
+            self.step += 1
+            for i in range(LAYERS):
+                self.state[f"adapter{i}"] += 1
+            assert self.writer.write(self.step, self.state, {}, pin=False)
+            assert {one.step: one.valid for one in holdings(self.shm, [0], verify=True)}[self.step]
+            saved = read_snapshot(self.shm, 0, [0], self.step).shared
+            assert all(torch.equal(saved[name], value) for name, value in self.state.items())
+        return self.writer.bytes_written
+
+    def described(self) -> tuple[frozenset[str], bytes]:
+        with open_slot(self.shm, 0, self.step) as slot:
+            return slot.shared.frozen, bytes(slot.shared.sums)
+
+
+def test_frozen_arrays_are_not_written_again_and_keep_their_blocks(shm: Path) -> None:
+    rank = Adapted(shm)
+    assert rank.train() > 10 * CHANGES
+    assert rank.described()[0] == set()
+    rank.train()
+    frozen, before = rank.described()
+    assert frozen == BASE
+    assert CHANGES < rank.train() < 1.1 * CHANGES
+    assert CHANGES < BLOCK
+    assert rank.described()[1][SUM:] == before[SUM:]
+    rank.restart()
+    assert rank.train() < 1.1 * CHANGES
+    assert rank.described()[0] == BASE
+
+
+@pytest.mark.parametrize("row", [0, 300, 599])  # at its ends, an array shares blocks with others
+def test_a_hidden_change_of_one_element_is_saved_without_a_new_layout(shm: Path, row: int) -> None:
+    rank = Adapted(shm)
+    rank.train(3)
+    rank.state["base2"].data[row, 7] += 1
+    assert rank.train() <= 1.1 * CHANGES + BLOCK
+    assert rank.described()[0] == BASE - {"shared/base2"}
+    rank.train(3)
+    assert (rank.described()[0], rank.writer.shape_changes) == (BASE - {"shared/base2"}, 1)
+
+
+@pytest.mark.parametrize("at", [20, 5 * BLOCK])  # in the list of arrays, and in a frozen one
+def test_the_next_snapshot_repairs_a_flipped_bit(shm: Path, at: int) -> None:
+    rank = Adapted(shm)
+    rank.train(4)
+    with slot_path(shm, 0, 0).open("r+b") as file:
+        byte = file.read()[HEADER + at]
+        file.seek(HEADER + at)
+        file.write(bytes([byte ^ 1]))
+    rank.train(2)
+    assert rank.described()[0] == BASE
+
+
+@pytest.mark.parametrize("make", [torch.rand, np.random.default_rng(0).random])
+def test_tied_arrays_are_stored_once_until_they_part(shm: Path, make: Callable[..., Any]) -> None:
+    weight = make((20, 20))
+    state = {"embedding": weight, "other": make((21, 20)), "head": weight[:], "transposed": weight.T, "top": weight[:10]}
+    writers = [SnapshotWriter(shm, RankPosition(rank, 2, rank, 2, 0), 0) for rank in range(2)]
+    for step, tied in ((1, {"shared/head": "shared/embedding"}), (2, {})):
+        stored = 0
+        for rank, writer in enumerate(writers):
+            writer.write(step, state, {}, pin=False)
+            with open_slot(shm, rank, step) as slot:
+                assert slot.shared.tied == tied
+                stored += len(slot.shared.image)
+        assert stored // weight.nbytes == 4 - len(tied)
+        saved = read_snapshot(shm, 0, range(2), step).shared
+        assert all((saved[name] == value).all() for name, value in state.items())
+        state["head"] = weight + 1
+
+
+def test_a_fingerprint_sees_every_bit_and_every_move() -> None:
+    original = torch.rand(WORDS + 8)
+    changed = [original.clone() for _ in range(6)]
+    changed[1].view(torch.int32)[-1] ^= 1
+    changed[2][:2] *= -1  # two top bits would cancel in 32 bits
+    changed[3][[0, 1]] = original[[1, 0]]
+    changed[4][[0, WORDS]] = original[[WORDS, 0]]
+    changed[5][5] = -0.0
+    original[5] = changed[0][5] = changed[1][5] = changed[2][5] = changed[3][5] = changed[4][5] = 0.0
+    found = fingerprints(dict(enumerate([*changed, original])))
+    assert (found[0], len(set(found.values()))) == (found[6], 6)
+    odd = {0: torch.ones(7, dtype=torch.bfloat16), 1: torch.ones(9, dtype=torch.bool)[1:], 2: torch.ones(3, 4).T, 3: torch.ones(8)[::2]}
+    assert set(fingerprints(odd)) == {0, 1, 2}
