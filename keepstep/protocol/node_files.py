@@ -45,6 +45,12 @@ class NodeFiles:
     def collective_question(self, rank: int) -> Path:
         return self.shm / f"collective-{rank}.ask"
 
+    def verdict(self) -> Path:
+        return self.shm / "verdict"
+
+    def bell(self) -> Path:
+        return self.shm / "bell"
+
     # Written by the launcher
 
     def launcher_output(self) -> Path:

@@ -1,0 +1,48 @@
+"""How a node's ranks and their agent talk about rounds: the agent leaves its verdict in a file, and ranks ring a bell, which is a pipe."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from dataclasses import astuple
+from pathlib import Path
+
+from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.snapshot.slot_rule import Verdict
+
+
+class RoundFiles:
+    def __init__(self, shm: Path) -> None:
+        self._verdict, self._bell = NodeFiles(shm).verdict(), NodeFiles(shm).bell()
+
+    def verdict(self) -> Verdict | None:
+        """Return None until the first round begins."""
+        return Verdict(*map(int, self._verdict.read_bytes().split())) if os.access(self._verdict, os.F_OK) else None
+
+    def publish(self, verdict: Verdict) -> None:
+        """Raises OSError."""
+        write_whole(self._verdict, b"%d %d %d" % astuple(verdict))
+
+    @property
+    def has_bell(self) -> bool:
+        """Whether an agent runs rounds once a rank rings."""
+        return self._bell.exists()
+
+    def ring(self) -> None:
+        """Wake the agent, because a snapshot is complete. It never blocks."""
+        with contextlib.suppress(OSError):
+            bell = os.open(self._bell, os.O_RDWR | os.O_NONBLOCK)  # as a reader too, so that there is no SIGPIPE
+            try:
+                os.write(bell, b"!")
+            finally:
+                os.close(bell)
+
+    def install_bell(self) -> int:
+        """Return the file from which the agent reads the rings. Raises OSError."""
+        os.mkfifo(self._bell, 0o600)
+        return os.open(self._bell, os.O_RDWR)
+
+    def clear(self) -> None:
+        """Remove what an earlier generation has left. Call it while no rank runs."""
+        self._verdict.unlink(missing_ok=True)
+        self._bell.unlink(missing_ok=True)

@@ -1,0 +1,224 @@
+"""One agent's part in the rounds of a generation: threads and connections around ``round_rules``.
+
+Nothing happens until a rank rings with a large snapshot. That news climbs the tree, and the root then keeps one call open. A node holds its
+answer back until it has something to say, so a round costs a few messages, and no node polls.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Callable, Collection, Sequence
+from concurrent.futures import Future, wait
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+from keepstep.protocol.round_files import RoundFiles
+from keepstep.snapshot.neighbor import InboxAddress
+from keepstep.snapshot.slots import Header, headers
+from keepstep.snapshot.tree import StateError
+from workers.state.channel import Channel
+from workers.state.port import Port
+from workers.state.round_rules import Answer, Call, Root, collected, decide, merged
+from workers.system.background import start_thread
+
+HOLD_S = 2.0  # a node answers after this long even without news, which shows that it is alive
+SILENCE_S = 10.0
+PAUSE_S = 0.1  # after a node did not answer
+RETRY_PARITY_S = 1.0
+STUCK_S = 60.0  # without an answer of all nodes, before we warn
+END_S = 2.0  # for an interrupted parity to return
+
+UNPROTECTED = "Parity does not protect the newest steps, so losing a node may cost all steps since the last checkpoint. The reason: {}"
+STUCK = "No step has become safe for {:.0f} s, so a failure costs more steps than usual. An agent does not answer: {}"
+
+
+class Protector(Protocol):
+    """See ``workers.state.parity``."""
+
+    def protect(self, step: int) -> None: ...
+    def interrupt(self) -> None: ...
+    def keep(self, steps: Collection[int]) -> None: ...
+
+
+@dataclass(frozen=True)
+class Begin:
+    """Asks a parent for rounds. It has no answer: the sender repeats it until it is called."""
+
+    generation: int
+
+
+@dataclass(frozen=True)
+class Member:
+    """A node's place in the rounds of one generation. ``restored``: the step from which that starts."""
+
+    generation: int
+    restored: int
+    ranks: Sequence[int]
+    world_size: int
+    parent: InboxAddress | None = None
+    children: Sequence[InboxAddress] = ()
+
+
+class Rounds:
+    """Create it before the ranks start. ``parity`` is None on a single node. Raises OSError.
+
+    Its threads call ``progress`` for the newest step that a rank of this node has finished, and ``warn`` with a message for the user."""
+
+    def __init__(
+        self, shm: Path, member: Member, parity: Protector | None, progress: Callable[[], int], warn: Callable[[str], None]
+    ) -> None:
+        self._shm, self._member, self._parity, self._progress, self._warn = shm, member, parity, progress, warn
+        self._files = RoundFiles(shm)
+        self.call: Call | None = None  # the newest one
+        self._news = threading.Condition()
+        self._answering = threading.Lock()  # a parent that has lost patience calls again on a new connection
+        self._ended = threading.Event()
+        self._channels: dict[InboxAddress, Channel] = {}
+        self._protection: Future[None] | None = None  # of ``call.verdict.agreed``
+        self._bell = self._files.install_bell()
+        if any(header.complete and header.large for slots in self._headers() for header in slots):
+            self._files.publish(Root.first(member.generation, member.restored).call.verdict)  # ranks must hold the restored step
+            self._files.ring()
+        start_thread(self._listen)
+
+    def end(self) -> None:
+        """Give no more verdicts, and leave parity alone. It blocks for a moment."""
+        with self._news:
+            if not self._ended.is_set():
+                self._ended.set()
+                os.write(self._bell, b"!")
+            self._news.notify_all()
+        for channel in list(self._channels.values()):
+            channel.interrupt()
+        self._end_protection(END_S)
+
+    def _listen(self) -> None:
+        running = None
+        while os.read(self._bell, 4096):
+            with self._news:
+                if self._ended.is_set():
+                    os.close(self._bell)
+                    return
+                self._news.notify_all()
+            running = running or start_thread(self._lead if self._member.parent is None else self._ask_parent)
+
+    def _ask_parent(self) -> None:
+        assert self._member.parent is not None
+        while self.call is None and not self._ended.is_set():
+            with contextlib.suppress(ConnectionError), contextlib.closing(Channel.open(self._member.parent, SILENCE_S)) as channel:
+                channel.send(Begin(self._member.generation))
+            self._ended.wait(HOLD_S / 4)
+
+    def begin(self, request: Begin) -> None:
+        if request.generation == self._member.generation and not self._ended.is_set():
+            self._files.ring()
+
+    def _lead(self) -> None:
+        root, answered_at, warned = Root.first(self._member.generation, self._member.restored), time.monotonic(), set[str]()
+        while not self._ended.is_set():
+            try:
+                answer = self.answer(root.call)
+            except StateError as error:
+                if time.monotonic() - answered_at > STUCK_S and STUCK not in warned:
+                    warned.add(STUCK)
+                    self._warn(STUCK.format(STUCK_S, error))
+                self._ended.wait(PAUSE_S)
+                continue
+            root = decide(root, answer, answered_at := time.monotonic())
+            if root.problem and UNPROTECTED not in warned:
+                warned.add(UNPROTECTED)
+                self._warn(UNPROTECTED.format(root.problem))
+
+    def answer(self, call: Call) -> Answer:
+        """Act on ``call``, and return the answer of this node and all below it. Raises StateError if one of them gives none."""
+        with self._answering:
+            if call.generation != self._member.generation or (self.call and call.number < self.call.number):
+                raise StateError(f"call {call.number} of generation {call.generation} is out of date")
+            try:
+                for child in self._member.children:
+                    if child not in self._channels:
+                        self._channels[child] = Channel.open(child, SILENCE_S)
+                    self._channels[child].send(call)
+                answers = [self._own_answer(call), *(self._channels[child].receive(Answer) for child in self._member.children)]
+            except (OSError, StateError) as error:
+                while self._channels:
+                    self._channels.popitem()[1].close()
+                raise StateError(str(error)) from error
+            return merged([*answers, Answer(progress=self._progress())])
+
+    def _own_answer(self, call: Call) -> Answer:
+        if call != self.call:
+            self._follow(call)
+        with self._news:
+            self._news.wait_for(lambda: self._ended.is_set() or not self._look(call).waiting, HOLD_S)
+            self._refuse_if_ended()
+        return self._look(call)
+
+    def _refuse_if_ended(self) -> None:
+        if self._ended.is_set():
+            raise StateError(f"generation {self._member.generation} has ended")
+
+    def _follow(self, call: Call) -> None:
+        """Raises OSError, StateError."""
+        with self._news:
+            self._refuse_if_ended()
+            self._files.publish(call.verdict)
+        if not call.attempt:
+            self._end_protection(HOLD_S)
+        with self._news:
+            self._refuse_if_ended()
+            if self._parity and not call.attempt:
+                self._parity.keep(call.parity_steps)
+            elif self._parity and (self._protection is None or (self._protection.done() and self._protection.exception())):
+                self._protection = start_thread(self._protect, self._parity, call)
+                self._protection.add_done_callback(self._wake)
+            self.call = call
+
+    def _protect(self, parity: Protector, call: Call) -> None:
+        if not self._ended.wait(RETRY_PARITY_S if call.attempt > 1 else 0):
+            parity.protect(call.verdict.agreed)
+
+    def _wake(self, _: object) -> None:
+        with self._news:
+            self._news.notify_all()
+
+    def _end_protection(self, limit_s: float) -> None:
+        protection, self._protection = self._protection, None
+        if self._parity and protection and not protection.done():
+            self._parity.interrupt()
+            wait([protection], limit_s)
+
+    def _look(self, call: Call) -> Answer:
+        if not call.attempt:
+            return collected(self._headers(), call.verdict)
+        if self._parity is None:
+            return Answer()
+        protection = self._protection
+        if protection is None or not protection.done():
+            return Answer(waiting=True)
+        error = protection.exception()
+        return Answer(problem=(str(error) or type(error).__name__) if error else None)
+
+    def _headers(self) -> list[list[Header]]:
+        member = self._member
+        return [[h for *_, h in headers(self._shm, [rank]) if h.world_size == member.world_size] for rank in member.ranks]
+
+
+def serve_rounds(port: Port, current: Callable[[], Rounds | None]) -> None:
+    """Pass the requests of other nodes to the rounds of the current generation."""
+
+    def answer(call: Call, channel: Channel) -> None:
+        if (rounds := current()) is None:
+            raise StateError(f"generation {call.generation} has not started")
+        channel.send(rounds.answer(call))
+
+    def begin(request: Begin, _: Channel) -> None:
+        if (rounds := current()) is not None:
+            rounds.begin(request)
+
+    port.handle(Call, answer)
+    port.handle(Begin, begin)
