@@ -168,6 +168,11 @@ class StatusPage:
         self._put(_AT_METRICS, sequence + 2)
 
     @property
+    def step(self) -> int:
+        """The newest finished step, or 0."""
+        return min(MAX_STEP, self._get(_AT_STEP))
+
+    @property
     def checkpoint_request(self) -> int:
         """The step whose snapshot the agent wants pinned, or 0."""
         return self._get(_AT_REQUEST)

@@ -16,6 +16,7 @@ from keepstep.rank.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.reasons import EventReason
 from keepstep.snapshot.admission import NoRoomForSnapshots, no_room, shortage_warning
 from keepstep.snapshot.interval import SnapshotInterval, decides_at
+from keepstep.snapshot.slot_rule import is_behind
 from keepstep.snapshot.slots import SLOTS
 from keepstep.snapshot.writer import SnapshotWriter, Written
 from keepstep.stages.sequence import Stages
@@ -63,13 +64,15 @@ class Snapshots:
         if stage.epoch_ends.is_now:
             self.overdue |= self._agreement.stop_at == step
             return
+        verdict, stops = self.writer.verdict(), self._agreement.stop_at == step
+        due = self.overdue or (verdict is not None and is_behind(verdict, step, self.interval.every))
         # Ranks that do not wait for each other may be steps apart, and no step would be complete on all. Then only pinned snapshots help.
-        due = self.overdue and not self._framework.ranks_may_drift(stage.parts) and not stage.feeds.may_clear_up()
-        if pin or self._agreement.stop_at == step or due:
+        due = due and not self._framework.ranks_may_drift(stage.parts) and not stage.feeds.may_clear_up()
+        if pin or stops or due:
             self.overdue = False
             is_staged = self._is_staged()
             try:
-                self._take(pin, is_regular=True)
+                self._take(pin or (stops and verdict is not None), is_regular=True, is_last=stops)
             except NoRoomForSnapshots as error:
                 if self._environment.unprotected:
                     self._give_up(error)
@@ -88,7 +91,7 @@ class Snapshots:
 
         ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step."""
         try:
-            self._take(pin, is_regular)
+            self._take(pin, is_regular, is_last=True)
         except NoRoomForSnapshots as error:
             self._give_up(error)
 
@@ -98,9 +101,9 @@ class Snapshots:
         text = f"{str(error).splitlines()[0]} Until the next restart, the job continues without snapshots and checkpoints"
         self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
 
-    def _take(self, pin: bool, is_regular: bool) -> None:
+    def _take(self, pin: bool, is_regular: bool, is_last: bool) -> None:
         assert self.writer is not None
-        if not self.writer.takes(pin):
+        if not self.writer.takes(self._stage.job_steps, pin, is_last):
             return
         if queue := self._reporter.queue:  # the device still trains, so this wait counts as training time
             begun = time.perf_counter()

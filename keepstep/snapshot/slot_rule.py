@@ -7,9 +7,9 @@ in common, however late each one sees a verdict.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from keepstep.snapshot.slots import Header
+from keepstep.snapshot.slots import NOTHING, Header
 
 
 @dataclass(frozen=True)
@@ -35,11 +35,20 @@ def wants(headers: Sequence[Header], verdict: Verdict, step: int) -> bool:
     return step >= verdict.next and not any(is_pending(header, verdict) for header in headers)
 
 
-def free_slots(headers: Sequence[Header], verdict: Verdict, urgent: bool = False) -> list[int]:
-    """Return the indexes of the slots that may be overwritten, best first. ``urgent``: give up the safe step if all have a newer one."""
+def choose(headers: Sequence[Header], verdict: Verdict, limit: int, urgent: bool) -> int | None:
+    """Return the index of the slot for a snapshot, or None. A slot that does not exist has the header NOTHING, and ``limit`` may exist.
+
+    ``urgent``: as a last resort, give up the safe step if all ranks have a newer one."""
+    missing = [i for i, header in enumerate(headers) if header is NOTHING]
+    new = missing if len(headers) - len(missing) < limit else []
+    last_resort = free_slots(headers, replace(verdict, safe=verdict.agreed)) if urgent else []
+    return next(iter([*free_slots(headers, verdict), *new, *last_resort]), None)
+
+
+def free_slots(headers: Sequence[Header], verdict: Verdict) -> list[int]:
+    """Return the indexes of the existing slots that may be overwritten, best first."""
     complete = [header.step for header in headers if header.complete and not is_pending(header, verdict)]
     safe = verdict.safe if verdict.safe in complete else min(complete, default=None)  # before the first round, ranks may share the oldest
-    if urgent and verdict.agreed > verdict.safe:
-        safe = verdict.agreed
-    free = [i for i, h in enumerate(headers) if not (h.complete and (h.pinned or h.step == safe or is_pending(h, verdict)))]
+    held = [h.complete and (h.pinned or h.step == safe or is_pending(h, verdict)) for h in headers]
+    free = [i for i, header in enumerate(headers) if header is not NOTHING and not held[i]]
     return sorted(free, key=lambda i: (headers[i].complete, headers[i].sequence))

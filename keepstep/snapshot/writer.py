@@ -1,16 +1,20 @@
 """Writes snapshots: it copies the newest training state into shared memory, which outlives the process.
 
-- The newest complete slot and a pinned slot are never overwritten. A slot becomes COMPLETE only after its last byte.
+- A pinned slot is never overwritten, nor the newest complete one. For large states, ``slot_rule`` says which slots stay instead.
+- A slot becomes COMPLETE only after its last byte.
 - The ranks of a node divide the shared arrays among themselves, so that their slots of one step together hold one copy.
 - Memory is reserved before use, so that a full /dev/shm raises OSError instead of causing SIGBUS.
 """
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from keepstep.protocol.round_files import RoundFiles
+from keepstep.snapshot import slot_rule
 from keepstep.snapshot.admission import slots_that_fit
 from keepstep.snapshot.blocks import sums_size
 from keepstep.snapshot.download import devices_of
@@ -27,6 +31,9 @@ from keepstep.snapshot.slots import (
     frozen_in,
     slot_path,
 )
+
+ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
+ROUND_POLL_S = 0.002
 
 
 @dataclass(frozen=True)
@@ -58,15 +65,33 @@ class SnapshotWriter:
         self._plan: Plan | None = None
         self._frozen = Frozen(frozen_in(shm, place.rank, restored))
         self.bytes_written = 0  # by the last snapshot; a slot keeps what has not changed
-        self._shm = shm
+        self._shm, self._rounds = shm, RoundFiles(shm)
         self.shape_changes = 0  # number of times that the state's structure changed
         self.size = 0  # size in bytes of the last slot that was admitted
         self.limit = SLOTS  # number of slots that fit into memory
         self.newest = max((s.header.step for s in self._slots if s.header.complete), default=0)
 
-    def takes(self, pin: bool) -> bool:
-        """Whether there is room for another snapshot now."""
-        return self._choose(pin) is not None
+    def verdict(self) -> slot_rule.Verdict | None:
+        """Return what the agents' rounds have settled, or None if this rank takes part in none."""
+        verdict = self._rounds.verdict()
+        if verdict is None and any(slot.header.large for slot in self._slots) and self._rounds.has_bell:
+            self._rounds.ring()
+            return slot_rule.Verdict()
+        return verdict
+
+    def takes(self, step: int, pin: bool, is_last: bool = False) -> bool:
+        """Whether a snapshot of ``step`` is of use and has a slot.
+
+        A last snapshot, or a checkpoint's without room for a third slot, may wait until a round has found out which steps all ranks have."""
+        if (verdict := self.verdict()) is None or self.limit < 2:
+            return self._choose(pin) is not None
+        self._newest()
+        if not is_last and not (pin and not self._pinned()):
+            return slot_rule.wants([slot.header for slot in self._slots], verdict, step) and self._choose(False) is not None
+        deadline = time.monotonic() + ROUND_WAIT_S
+        while (slot := self._choose(pin)) is None and time.monotonic() < deadline:
+            time.sleep(ROUND_POLL_S)
+        return slot is not None
 
     def write(self, step: int, shared: Any, own: Any, pin: bool) -> Written | None:
         """Save the state of ``step``. ``shared`` is equal on all ranks, ``own`` belongs to this rank.
@@ -90,11 +115,13 @@ class SnapshotWriter:
         pin = pin and not self._pinned()
         counts = (self._place.rank, self._place.world_size, step, self._place.generation, self._sequence)
         header = Header(COMPLETE, pin, *counts, sizes[0], sizes[1], sizes[2], sizes[3], 0, 0)
-        header = replace(header, large=self._neighbor is not None and header.own_bytes > MAX_BYTES)
+        header = replace(header, large=(self._neighbor is not None and header.own_bytes > MAX_BYTES) or self.verdict() is not None)
         devices = devices_of(arrays)
         cold = slot.reserve(header.end, plan, devices)
         self.bytes_written = slot.fill(header, arrays, texts, devices)
-        if self._neighbor is not None and not header.large:
+        if header.large:
+            self._rounds.ring()
+        elif self._neighbor is not None:
             self._neighbor.send(slot.own_message())
         self.newest = step
         return Written(pin, cold)
@@ -107,6 +134,8 @@ class SnapshotWriter:
         self.limit = min(self.limit, max(has_one, slots_that_fit(self._shm, size, self._place.local_world_size)))
         made = [s for s in self._slots if s.exists]
         spare = [s for s in made if s is not newest and not (s.header.complete and s.header.pinned)]
+        if (verdict := self.verdict()) is not None and self.limit > 1:
+            spare = [self._slots[i] for i in slot_rule.free_slots([slot.header for slot in self._slots], verdict)]
         for slot in spare[: max(0, len(made) - max(1, self.limit))]:
             slot.drop()
 
@@ -134,6 +163,9 @@ class SnapshotWriter:
         if self.limit == 0:
             return None
         newest = self._newest()
+        if self.limit > 1 and (verdict := self.verdict()) is not None:
+            index = slot_rule.choose([slot.header for slot in self._slots], verdict, self.limit, urgent=pin)
+            return None if index is None else self._slots[index]
         usable = [s for s in self._slots if s.exists and s is not newest and not (s.header.complete and s.header.pinned)]
         if usable:
             return min(usable, key=lambda s: (s.header.complete, s.header.sequence))

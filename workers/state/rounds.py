@@ -11,7 +11,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -30,7 +30,6 @@ SILENCE_S = 10.0
 PAUSE_S = 0.1  # after a node did not answer
 RETRY_PARITY_S = 1.0
 STUCK_S = 60.0  # without an answer of all nodes, before we warn
-END_S = 2.0  # for an interrupted parity to return
 
 UNPROTECTED = "Parity does not protect the newest steps, so losing a node may cost all steps since the last checkpoint. The reason: {}"
 STUCK = "No step has become safe for {:.0f} s, so a failure costs more steps than usual. An agent does not answer: {}"
@@ -52,7 +51,7 @@ class Begin:
 
 
 @dataclass(frozen=True)
-class Member:
+class Seat:
     """A node's place in the rounds of one generation. ``restored``: the step from which that starts."""
 
     generation: int
@@ -69,9 +68,9 @@ class Rounds:
     Its threads call ``progress`` for the newest step that a rank of this node has finished, and ``warn`` with a message for the user."""
 
     def __init__(
-        self, shm: Path, member: Member, parity: Protector | None, progress: Callable[[], int], warn: Callable[[str], None]
+        self, shm: Path, seat: Seat, parity: Protector | None, progress: Callable[[], int], warn: Callable[[str], None]
     ) -> None:
-        self._shm, self._member, self._parity, self._progress, self._warn = shm, member, parity, progress, warn
+        self._shm, self._seat, self._parity, self._progress, self._warn = shm, seat, parity, progress, warn
         self._files = RoundFiles(shm)
         self.call: Call | None = None  # the newest one
         self._news = threading.Condition()
@@ -79,14 +78,14 @@ class Rounds:
         self._ended = threading.Event()
         self._channels: dict[InboxAddress, Channel] = {}
         self._protection: Future[None] | None = None  # of ``call.verdict.agreed``
+        self._protecting = threading.Lock()  # the parity of a step that the root has given up may still be running
         self._bell = self._files.install_bell()
         if any(header.complete and header.large for slots in self._headers() for header in slots):
-            self._files.publish(Root.first(member.generation, member.restored).call.verdict)  # ranks must hold the restored step
-            self._files.ring()
+            self._files.ring()  # the restored step may lack parity
         start_thread(self._listen)
 
     def end(self) -> None:
-        """Give no more verdicts, and leave parity alone. It blocks for a moment."""
+        """Give no more verdicts, and write no more parity."""
         with self._news:
             if not self._ended.is_set():
                 self._ended.set()
@@ -94,7 +93,8 @@ class Rounds:
             self._news.notify_all()
         for channel in list(self._channels.values()):
             channel.interrupt()
-        self._end_protection(END_S)
+        if self._parity:
+            self._parity.interrupt()
 
     def _listen(self) -> None:
         running = None
@@ -104,21 +104,21 @@ class Rounds:
                     os.close(self._bell)
                     return
                 self._news.notify_all()
-            running = running or start_thread(self._lead if self._member.parent is None else self._ask_parent)
+            running = running or start_thread(self._lead if self._seat.parent is None else self._ask_parent)
 
     def _ask_parent(self) -> None:
-        assert self._member.parent is not None
+        assert self._seat.parent is not None
         while self.call is None and not self._ended.is_set():
-            with contextlib.suppress(ConnectionError), contextlib.closing(Channel.open(self._member.parent, SILENCE_S)) as channel:
-                channel.send(Begin(self._member.generation))
+            with contextlib.suppress(ConnectionError), contextlib.closing(Channel.open(self._seat.parent, SILENCE_S)) as channel:
+                channel.send(Begin(self._seat.generation))
             self._ended.wait(HOLD_S / 4)
 
     def begin(self, request: Begin) -> None:
-        if request.generation == self._member.generation and not self._ended.is_set():
+        if request.generation == self._seat.generation and not self._ended.is_set():
             self._files.ring()
 
     def _lead(self) -> None:
-        root, answered_at, warned = Root.first(self._member.generation, self._member.restored), time.monotonic(), set[str]()
+        root, answered_at, warned = Root.first(self._seat.generation, self._seat.restored), time.monotonic(), set[str]()
         while not self._ended.is_set():
             try:
                 answer = self.answer(root.call)
@@ -136,14 +136,14 @@ class Rounds:
     def answer(self, call: Call) -> Answer:
         """Act on ``call``, and return the answer of this node and all below it. Raises StateError if one of them gives none."""
         with self._answering:
-            if call.generation != self._member.generation or (self.call and call.number < self.call.number):
+            if call.generation != self._seat.generation or (self.call and call.number < self.call.number):
                 raise StateError(f"call {call.number} of generation {call.generation} is out of date")
             try:
-                for child in self._member.children:
+                for child in self._seat.children:
                     if child not in self._channels:
                         self._channels[child] = Channel.open(child, SILENCE_S)
                     self._channels[child].send(call)
-                answers = [self._own_answer(call), *(self._channels[child].receive(Answer) for child in self._member.children)]
+                answers = [self._own_answer(call), *(self._channels[child].receive(Answer) for child in self._seat.children)]
             except (OSError, StateError) as error:
                 while self._channels:
                     self._channels.popitem()[1].close()
@@ -160,18 +160,15 @@ class Rounds:
 
     def _refuse_if_ended(self) -> None:
         if self._ended.is_set():
-            raise StateError(f"generation {self._member.generation} has ended")
+            raise StateError(f"generation {self._seat.generation} has ended")
 
     def _follow(self, call: Call) -> None:
         """Raises OSError, StateError."""
         with self._news:
             self._refuse_if_ended()
             self._files.publish(call.verdict)
-        if not call.attempt:
-            self._end_protection(HOLD_S)
-        with self._news:
-            self._refuse_if_ended()
             if self._parity and not call.attempt:
+                self._protection = None
                 self._parity.keep(call.parity_steps)
             elif self._parity and (self._protection is None or (self._protection.done() and self._protection.exception())):
                 self._protection = start_thread(self._protect, self._parity, call)
@@ -179,18 +176,13 @@ class Rounds:
             self.call = call
 
     def _protect(self, parity: Protector, call: Call) -> None:
-        if not self._ended.wait(RETRY_PARITY_S if call.attempt > 1 else 0):
+        self._ended.wait(RETRY_PARITY_S if call.attempt > 1 else 0)
+        with self._protecting:
             parity.protect(call.verdict.agreed)
 
     def _wake(self, _: object) -> None:
         with self._news:
             self._news.notify_all()
-
-    def _end_protection(self, limit_s: float) -> None:
-        protection, self._protection = self._protection, None
-        if self._parity and protection and not protection.done():
-            self._parity.interrupt()
-            wait([protection], limit_s)
 
     def _look(self, call: Call) -> Answer:
         if not call.attempt:
@@ -204,8 +196,8 @@ class Rounds:
         return Answer(problem=(str(error) or type(error).__name__) if error else None)
 
     def _headers(self) -> list[list[Header]]:
-        member = self._member
-        return [[h for *_, h in headers(self._shm, [rank]) if h.world_size == member.world_size] for rank in member.ranks]
+        seat = self._seat
+        return [[h for *_, h in headers(self._shm, [rank]) if h.world_size == seat.world_size] for rank in seat.ranks]
 
 
 def serve_rounds(port: Port, current: Callable[[], Rounds | None]) -> None:

@@ -86,7 +86,7 @@ def test_with_two_slots_a_pinned_one_pauses_snapshots(shm: Path, leave: Leave) -
     writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
     assert [write(writer, 1), write(writer, 2, pin=True), write(writer, 3)] == [True, True, True]
     assert writer.limit == 2
-    assert not writer.takes(pin=True)
+    assert not writer.takes(4, pin=True)
     assert not write(writer, 4)
     assert steps(shm) == [2, 3]
     unpin(shm, [0], 2)
