@@ -82,7 +82,7 @@ class SnapshotWriter:
     def takes(self, step: int, pin: bool, is_last: bool = False) -> bool:
         """Whether a snapshot of ``step`` is of use and has a slot.
 
-        A last snapshot, or a checkpoint's without room for a third slot, may wait until a round has found out which steps all ranks have."""
+        A last snapshot, or a checkpoint's without room for a third slot, may wait until a round has compared the ranks' steps."""
         if (verdict := self.verdict()) is None or self.limit < 2:
             return self._choose(pin) is not None
         self._newest()

@@ -22,6 +22,7 @@ from workers.contract.orders import (
 )
 from workers.contract.secrets import Secrets
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
+from workers.coordinator.wiring import wired
 from workers.policy.actions import (
     Action,
     StopRanks,
@@ -134,8 +135,9 @@ class Led:
         self.generation += 1
         self.group = replace(self.group, generation=self.generation)
         order = LaunchOrder(self.generation, restore, restore.step + 1, "127.0.0.1", 1, False)
-        for agent in self.agents:
-            await agent.apply(1, LaunchRanks(order), SavedGroup(1, self.generation, self.group))
+        orders = wired(order, self.spec, [agent.port.address for agent in self.agents if agent.port])
+        for agent, own in zip(self.agents, orders, strict=True):
+            await agent.apply(1, LaunchRanks(own), SavedGroup(1, self.generation, self.group))
 
     async def stop(self) -> None:
         for agent in self.agents:

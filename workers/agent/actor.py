@@ -164,6 +164,7 @@ class Agent(Supervisor):
         discard_newer(self.shm, self.ranks.numbers, restored)
         drop_parity(self.shm, lambda head: head.step <= restored)
         self.parity = Parity(self.shm, order.parity_group, self.spec.world_size, order.generation, restored)
+        self.protection.begin(order, restored, self.parity)
         self.peer_transfer.start_from(order.restore.step)
         self.links.connect(order.neighbors)
         self.survey.clear()

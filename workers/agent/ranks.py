@@ -353,6 +353,10 @@ class Ranks:
             return rank.board.read().metrics if rank is not None and rank.board is not None else {}
         return {}
 
+    def finished_step(self) -> int:
+        """Return the newest step that a rank has finished. Any thread may call it."""
+        return max((board.step for rank in list(self._ranks.values()) if (board := rank.board)), default=0)
+
     def pids(self) -> dict[int, int]:
         """Return the process of each running rank."""
         return {n: r.report.pid for n, r in self._ranks.items() if r.report.ended_at is None and r.report.pid is not None}

@@ -33,6 +33,7 @@ from workers.agent.network_interface import addresses_of, interface_of
 from workers.agent.peer_transfer import PeerTransfer
 from workers.agent.peers import PeerAgent
 from workers.agent.profiling import Profiling
+from workers.agent.protection import Protection
 from workers.agent.rank_environment import node_environment
 from workers.agent.ranks import LOG_FLUSH_S, Ranks
 from workers.agent.ray_settings import copy_parent_settings
@@ -53,6 +54,7 @@ from workers.state.inbox import Inbox
 from workers.state.parity import Parity
 from workers.state.port import Port
 from workers.state.rebuild import serve_parity
+from workers.state.rounds import serve_rounds
 from workers.state.sources import MemorySource, serve
 from workers.state.stripes import serve_stripes
 from workers.system.background import in_thread
@@ -122,6 +124,7 @@ class Supervisor:
         self.inbox = Inbox()
         self.port = Port(address, self.inbox.receive) if spec.resources.nodes > 1 else None
         self.parity = Parity(self.shm)  # each launch makes a new one
+        self.protection = Protection(self.ranks, self.inbox, changed)
         self.links = Links(spec.timeouts.network_s)
         self._severed: Link | None = None  # the broken link for which we ended this generation
         self._adopt(spec if self.keeper.newest is None else replace(spec, nodes=self.keeper.newest.group.spec.nodes))
@@ -132,6 +135,7 @@ class Supervisor:
             serve(self.port, MemorySource(self.shm))
             serve_stripes(self.port, MemorySource(self.shm))
             serve_parity(self.port, self.shm)
+            serve_rounds(self.port, lambda: self.protection.rounds)
             self._tasks.append(asyncio.create_task(self.port.serve()))
             self._tasks.append(asyncio.create_task(self._watch_links()))
 
@@ -293,6 +297,7 @@ class Supervisor:
             severed=self._severed,
             addresses=self.addresses,
             preparing=self.preparation.doing,
+            safe=self.protection.safe_steps() if self.ranks.living else None,
             input_changed=self._input_changed,
         )
         return self.ranks.mask.message(status)
@@ -310,7 +315,7 @@ class Supervisor:
         async with self._order:
             self.fenced = max(self.fenced, generation)
             if self.ranks.generation <= generation and (self.survey.generation < self.ranks.generation or self.ranks.living):
-                self.parity.interrupt()
+                self.protection.end()
                 self.stuck = await self.ranks.stop(generation)
                 if self.ranks.all_succeeded and self.recorder.check.pending:  # the job ends, so later warnings would reach no user
                     await asyncio.to_thread(self.recorder.finish_check)
@@ -333,7 +338,7 @@ class Supervisor:
     async def _close(self) -> list[int]:
         self._closed = True
         self.links.connect(())
-        self.parity.interrupt()
+        self.protection.end()
         await self.peer_transfer.end_fetch()
         self.execs.close()
         left = self.ranks.close()

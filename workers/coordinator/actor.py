@@ -44,6 +44,7 @@ from workers.coordinator.arguments import joined
 from workers.coordinator.change_notifier import ChangeNotifier
 from workers.coordinator.checkpoint_listing import Listing
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
+from workers.coordinator.wiring import wired
 from workers.policy.accounting import timesheet
 from workers.policy.actions import (
     Action,
@@ -60,7 +61,6 @@ from workers.policy.checkpoint_schedule import save_progress
 from workers.policy.checkpointing import committing
 from workers.policy.group import REPEAT_S, AgentSeen, EndRequest, Note, Observation, SavedGroup, Stage, new_group, ranks_of
 from workers.policy.lineup import node_report
-from workers.policy.parity_groups import covered_members
 from workers.policy.restart import decide_group
 from workers.system.clock import StallDetector, SteadyClock
 
@@ -250,17 +250,7 @@ class Coordinator:
             return
         order, state = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous), self._kept()
         inboxes = [a.status.inbox for a in self._observation().agents if a.status and a.status.inbox]
-        ring, groups = len(inboxes) > 1, covered_members(spec, inboxes)
-        orders = [
-            replace(
-                order,
-                peers=peers,
-                hosts=hosts,
-                neighbors=(inboxes[(at + 1) % len(inboxes)], inboxes[at - 1]) if ring else (),
-                parity_group=groups[at],
-            )
-            for at in range(len(spec.nodes))
-        ]
+        orders = wired(replace(order, peers=peers, hosts=hosts), spec, inboxes)
         await asyncio.gather(
             *(self.agents.call_one(index, LaunchRanks(own), state) for index, own in zip(spec.lineup, orders, strict=True))
         )

@@ -6,6 +6,7 @@ We keep the newest messages in this process, and write them to shared memory onl
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import defaultdict, deque
 
 from keepstep.snapshot.neighbor import MAX_BYTES
@@ -15,6 +16,12 @@ from keepstep.snapshot.slots import PACKED_HEADER, SLOTS, Header, parse_header
 class Inbox:
     def __init__(self) -> None:
         self._received: dict[int, deque[tuple[Header, bytes]]] = defaultdict(lambda: deque(maxlen=SLOTS))  # by rank
+        self._arrived_at: dict[int, float] = {}
+
+    def newest(self, rank: int, generation: int) -> tuple[int, float]:
+        """Return the newest step that ``rank`` has sent in ``generation``, and the monotonic time of its arrival. Both are 0 if none."""
+        header = messages[-1][0] if (messages := self._received.get(rank)) else None
+        return (header.step, self._arrived_at[rank]) if header and header.generation == generation else (0, 0.0)
 
     def take(self, generation: int) -> list[tuple[Header, bytes]]:
         """Empty the inbox. Return (header, own arrays and description) of the newest snapshots of ``generation``."""
@@ -27,3 +34,4 @@ class Inbox:
         while (header := parse_header(await reader.readexactly(PACKED_HEADER))) and header.sound and header.own_bytes <= MAX_BYTES:
             data = await reader.readexactly(header.own_bytes)
             self._received[header.rank].append((header, data))
+            self._arrived_at[header.rank] = time.monotonic()

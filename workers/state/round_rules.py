@@ -25,9 +25,9 @@ MAX_MISSES = 16.0
 FORGIVEN = 0.25  # misses, by each round that succeeds
 
 
-def parent_of(position: int) -> int | None:
-    """Positions count in the lineup. The first node is the root."""
-    return (position - 1) // FAN_OUT if position else None
+def parent_of(position: int) -> int:
+    """Positions count in the lineup. The first node is the root, and has no parent."""
+    return (position - 1) // FAN_OUT
 
 
 def children_of(position: int, nodes: int) -> range:

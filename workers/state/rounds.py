@@ -67,9 +67,7 @@ class Rounds:
 
     Its threads call ``progress`` for the newest step that a rank of this node has finished, and ``warn`` with a message for the user."""
 
-    def __init__(
-        self, shm: Path, seat: Seat, parity: Protector | None, progress: Callable[[], int], warn: Callable[[str], None]
-    ) -> None:
+    def __init__(self, shm: Path, seat: Seat, parity: Protector | None, progress: Callable[[], int], warn: Callable[[str], None]) -> None:
         self._shm, self._seat, self._parity, self._progress, self._warn = shm, seat, parity, progress, warn
         self._files = RoundFiles(shm)
         self.call: Call | None = None  # the newest one

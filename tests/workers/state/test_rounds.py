@@ -1,0 +1,151 @@
+"""Rounds between real agents, whose real ranks take a step only when the test allows it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+from keepstep.protocol.report import Source
+from keepstep.protocol.round_files import RoundFiles
+from keepstep.reasons import EventReason
+from keepstep.snapshot.slot_rule import Verdict
+from keepstep.snapshot.slots import holdings
+from keepstep.snapshot.tree import StateError
+from tests.workers.local_agents import Led, led, led_spec
+from workers.contract.agent_messages import RestoreOrder, SafeSteps
+from workers.state import round_rules, rounds
+from workers.state.channel import Channel
+from workers.state.parity_file import held_parity
+from workers.state.round_rules import Answer, Call
+
+SCRIPT = """
+import os, time
+import numpy as np
+import keepstep
+run = keepstep.start()
+size = {sizes}[run.rank]
+state = run.restore(state={{"w": np.zeros(size)}}).state
+while True:
+    while not os.path.exists(f"{gate}/{{run.steps + 1}}") or os.path.exists(f"{gate}/hold-{{run.rank}}"):
+        time.sleep(0.002)
+    state = {{"w": state["w"] + 1}}
+    run.step(state=state)
+"""
+SMALL, LARGE = 100, 600_000
+
+
+class Job:
+    def __init__(self, group: Led, gate: Path) -> None:
+        self.group, self.agents, self._gate, self.step = group, group.agents, gate, 0
+
+    async def train(self, steps: int = 1) -> None:
+        for self.step in range(self.step + 1, self.step + steps + 1):  # noqa: B020
+            (self._gate / str(self.step)).touch()
+        await self.until(lambda: self.group.steps() == self.step)
+
+    async def until(self, holds: Callable[[], object]) -> None:
+        await self.group.until(holds, look=False)
+
+    async def shows(self, in_memory: int, on_peers: int) -> None:
+        await self.until(lambda: {agent.status().safe for agent in self.agents} == {SafeSteps(self.step, in_memory, on_peers)})
+
+    async def train_until_safe(self, protected: bool = True) -> None:
+        """Take the steps up to the next one that a round wants."""
+        files = [RoundFiles(agent.shm) for agent in self.agents]
+        await self.until(lambda: all((each.verdict() or Verdict()).next > self.step for each in files))
+        await self.train((files[0].verdict() or Verdict()).next - self.step)
+        await self.until(lambda: all((each.verdict() or Verdict()).safe == self.step for each in files))
+        await self.shows(self.step, self.step if protected else 0)
+
+    def held(self) -> list[set[int]]:
+        return [{h.step for h in holdings(agent.shm, agent.ranks.numbers, verify=True) if h.valid} for agent in self.agents]
+
+    def warnings(self) -> list[str]:
+        return [text for agent in self.agents for _, reason, text in agent.status().notes if reason is EventReason.SNAPSHOTS_DEGRADED]
+
+
+def run(tmp_path: Path, sizes: list[int], test: Callable[[Job], Awaitable[None]]) -> None:
+    async def main() -> None:
+        async with led(led_spec(tmp_path, nodes=len(sizes)), SCRIPT.format(sizes=sizes, gate=tmp_path)) as group:
+            await group.launch()
+            await test(Job(group, tmp_path))
+
+    asyncio.run(main())
+
+
+def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The tree is a chain, and only the rank at its far end is large."""
+    monkeypatch.setattr(round_rules, "FAN_OUT", 1)
+    monkeypatch.setattr(rounds, "HOLD_S", 0.2)
+
+    async def test(job: Job) -> None:
+        (tmp_path / "hold-2").touch()
+        (tmp_path / "1").touch()
+        await job.until(lambda: job.held() == [{1}, {1}, set()])
+        (tmp_path / "hold-2").unlink()
+        await job.train()
+        await job.until(lambda: all(RoundFiles(agent.shm).verdict() for agent in job.agents))
+        await job.train()
+        await job.train_until_safe()
+        for step in range(job.step + 1, job.step + 4):
+            await job.train_until_safe()
+            assert job.step == step
+
+        safe, stalled = job.step, job.agents[1].protection.rounds
+        assert stalled is not None
+        with stalled._protecting:
+            await job.train(20)
+            await job.shows(safe + 1, safe)
+            assert job.held() == [{safe, safe + 1}] * 3
+            assert all(safe in {held.step for held in held_parity(agent.shm)} for agent in job.agents)
+        await job.shows(safe + 1, safe + 1)
+        await job.train_until_safe()
+
+        await job.group.launch(RestoreOrder(Source.MEMORY, job.step))
+        await job.until(lambda: all(a.protection.rounds and a.protection.safe_steps().on_peers == job.step for a in job.agents))
+        assert job.agents[1].port is not None
+        with contextlib.closing(await asyncio.to_thread(Channel.open, job.agents[1].port.address)) as channel:
+            channel.send(Call(0, 10**6, Verdict(99, 99, 100)))
+            with pytest.raises(StateError, match="generation 0 is out of date"):
+                await asyncio.to_thread(channel.receive, Answer)
+        await job.train_until_safe()
+        assert job.warnings() == []
+
+    run(tmp_path, [SMALL, SMALL, LARGE], test)
+
+
+def test_if_parity_keeps_failing_steps_become_safe_without_it_and_the_user_hears_why(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rounds, "RETRY_PARITY_S", 0.01)
+
+    async def test(job: Job) -> None:
+        await job.train_until_safe()
+        (job.agents[1].shm / "parity-0-1").mkdir()
+        for _ in range(3):
+            await job.train_until_safe(protected=False)
+        (warning,) = job.warnings()
+        assert "losing a node may cost all steps since the last checkpoint" in warning
+        assert "parity-0-1" in warning
+        (job.agents[1].shm / "parity-0-1").rmdir()
+
+    run(tmp_path, [LARGE, LARGE], test)
+
+
+def test_small_ranks_have_no_rounds_and_a_neighbor_counts_only_while_it_receives(tmp_path: Path) -> None:
+    async def test(job: Job) -> None:
+        await job.train(3)
+        await job.shows(3, 3)
+        assert [RoundFiles(agent.shm).verdict() for agent in job.agents] == [None, None]
+        for agent in job.agents:
+            assert agent.port is not None
+            for caller in agent.port._callers:
+                caller.cancel()
+        await job.train(3)
+        await job.shows(6, 0)
+
+    run(tmp_path, [SMALL, SMALL], test)
