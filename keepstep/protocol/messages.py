@@ -54,12 +54,8 @@ class OpenStore(Order):
 
 @dataclass(frozen=True)
 class CheckRestore(Order):
-    """Test the checkpoint in the folder ``staged`` of shared memory, for at most ``limit_s`` seconds."""
+    """Test the trees of a checkpoint in ``NodeFiles.restore_trees``, for at most ``limit_s`` seconds."""
 
-    staged: str
-    step: int
-    ranks: list[int]
-    world_size: int
     limit_s: int
 
 
@@ -124,11 +120,9 @@ class RestoreCheckEnded(Report):
 
 @dataclass(frozen=True)
 class RestoreChecked(Message):
-    """``problem``: why a restart would fail. ``damaged``: because of wrong bytes. ``compared``: the snapshot was still there."""
+    """``problem``: why a restart would fail."""
 
     problem: str | None
-    damaged: bool
-    compared: bool
 
 
 @dataclass(frozen=True)

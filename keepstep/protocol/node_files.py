@@ -35,8 +35,9 @@ class NodeFiles:
         """A folder with a checkpoint from storage, for a restart."""
         return self.shm / f"staged-{checkpoint}"
 
-    def staged_for_test(self, key: str) -> Path:
-        return self.shm / f"trial-{key}"
+    def restore_trees(self) -> Path:
+        """The descriptions that a restore test has read from storage."""
+        return self.shm / "trial-trees.json"
 
     def trace(self, rank: int) -> Path:
         """A link to the folder for a profile. The folder is on disk, because snapshots need the shared memory."""

@@ -11,6 +11,7 @@ from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
+from keepstep.snapshot.slots import Part, headers
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share
 
@@ -28,6 +29,16 @@ def resumed_run(shm: Path, step: int) -> Run:
 
 def note_texts(shm: Path, reason: str) -> str:
     return "\n".join(text for _, kind, text in notes(shm, ()).values() if kind == reason)
+
+
+def flip_in_slot(shm: Path, rank: int, step: int, part: Part, at: int) -> None:
+    """Flip a bit in byte ``at`` of a part's image. A negative ``at`` counts from the end of its description."""
+    ((path, header),) = ((path, header) for _, _, path, header in headers(shm, [rank]) if header.step == step)
+    image, text = header.sections(part)
+    data = bytearray(path.read_bytes())
+    data[(image.start if at >= 0 else text.stop) + at] ^= 1
+    with path.open("r+b") as file:
+        file.write(data)
 
 
 def store_checkpoint(shm: Path, storage: Path, step: int, ranks: int) -> str:

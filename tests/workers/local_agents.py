@@ -7,6 +7,7 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -65,7 +66,8 @@ class Led:
         self.spec = given
         self.agents = [Agent(given, node, "127.0.0.1", adopts=False, secrets=secrets, owner="tests") for node in given.nodes]
         self.group: Group = replace(new_group(given, time.time()), stage=Stage.TRAINING, training=True, started_at=time.time())
-        self.tasks = CheckpointTasks(given, self.call, lambda: save_progress(self.seen().agents), time.time, lambda: None)
+        each = [partial(agent.apply, 1) for agent in self.agents]
+        self.tasks = CheckpointTasks(given, self.call, lambda: each, lambda: save_progress(self.seen().agents), time.time, lambda: None)
         self.generation = -1
 
     async def call(self, order: AgentOrder[Any]) -> dict[int, Any]:

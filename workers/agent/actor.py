@@ -21,7 +21,7 @@ from keepstep.snapshot.slots import discard_newer, unpin
 from workers.agent.gpu_memory import GpuOccupied
 from workers.agent.supervisor import Supervisor
 from workers.checkpoint.catalog import staged_name
-from workers.contract.agent_messages import AgentStatus, LaunchOrder, Offer, OutputsResult, RestoreTestResult
+from workers.contract.agent_messages import AgentStatus, CheckpointProblem, LaunchOrder, Offer, OutputsResult, RestoreTestResult
 from workers.contract.execs import ExecInput, ExecOutput
 from workers.contract.messages import FailureClass
 from workers.contract.orders import (
@@ -41,6 +41,7 @@ from workers.contract.orders import (
     ShowStacks,
     TakeProfile,
     TryShare,
+    VerifyShare,
     WriteShare,
 )
 from workers.evidence.stacks import describe_ranks
@@ -267,6 +268,10 @@ class Agent(Supervisor):
     @_handles(TryShare)
     async def try_restore(self, order: TryShare) -> RestoreTestResult | None:
         return await self.ranks.restore_tester.run(order.url, order.step, self.ranks.numbers, self.spec.world_size)
+
+    @_handles(VerifyShare)
+    async def verify_share(self, order: VerifyShare) -> CheckpointProblem | None:
+        return await self.shares.verify(order.url, order.files)
 
     @_handles(ShareFiles)
     async def share_files(self, order: ShareFiles) -> OutputsResult:

@@ -1,4 +1,4 @@
-"""Write this node's share of a checkpoint from pinned snapshots, in a thread, while training continues.
+"""Write this node's share of a checkpoint from pinned snapshots, in a thread, while training continues. Read it back.
 
 Only one write at a time has a caller that waits for it. An abandoned write stops at its next piece. If storage hangs, it cannot stop, so we
 allow at most MAX_HANGING of those.
@@ -7,16 +7,20 @@ allow at most MAX_HANGING of those.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from pathlib import Path
 
-from keepstep.snapshot.format import NodeShare
+from keepstep.snapshot.format import FileEntry, NodeShare
 from keepstep.snapshot.tree import StateError
+from workers.checkpoint.catalog import verify
 from workers.checkpoint.writer import write_share
+from workers.contract.agent_messages import CheckpointProblem
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
-from workers.system.background import in_thread
+from workers.system.background import Calls, in_thread
 
 MAX_HANGING = 2  # abandoned writes that still wait for storage
+MAX_READING = 4  # read-backs at a time, those that hang included
 
 
 class ShareWrite:
@@ -42,6 +46,7 @@ class ShareWriter:
     def __init__(self, spec: GroupSpec, index: int, shm: Path) -> None:
         self._spec, self._index, self._shm = spec, index, shm
         self._writing: ShareWrite | None = None
+        self._reads = Calls(MAX_READING)
         self.stuck: list[ShareWrite] = []  # abandoned, but still waiting for storage
 
     @property
@@ -77,6 +82,10 @@ class ShareWriter:
             abandoned.cancel()
             if self._writing is writing:
                 self._writing = None
+
+    async def verify(self, url: str, files: Sequence[FileEntry]) -> CheckpointProblem | None:
+        """Read files of a checkpoint back. Raises TimeoutError if too many earlier reads still wait for storage."""
+        return await asyncio.wrap_future(self._reads.begin(verify, url, files))
 
     def abandon(self, step: int) -> None:
         if self._writing is not None and self._writing.progress.step == step:

@@ -42,7 +42,7 @@ from keepstep.snapshot.slots import Part
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.imported import CheckpointFolder, open_checkpoint
 from workers.checkpoint.owner import read_owner
-from workers.checkpoint.storage import CHUNK, open_folder, read_small
+from workers.checkpoint.storage import CHUNK, LocalFolder, open_folder, read_small
 from workers.contract.agent_messages import CheckpointProblem, Unfit
 from workers.contract.messages import CheckpointRecord
 
@@ -111,7 +111,7 @@ def inspect(url: str, world_size: int | None) -> int:
     manifest = parse_manifest(read_small(folder, MANIFEST, LARGEST_MANIFEST))
     for file in manifest.files:
         _open_whole(folder, file).close()
-    _check_ranks(manifest, world_size or manifest.world_size)
+    check_ranks(manifest, world_size or manifest.world_size)
     return manifest.step
 
 
@@ -142,16 +142,24 @@ def problem_of(error: Exception) -> CheckpointProblem:
 _NOT_DAMAGED: dict[type[StateError], Unfit] = {IncompatibleCheckpoint: Unfit.UNSUITED, NoRoom: Unfit.NO_ROOM}
 
 
-def verify(url: str) -> CheckpointProblem | None:
-    """Read and check every byte. Returns None if all are correct."""
+def verify(url: str, files: Sequence[FileEntry] | None = None) -> CheckpointProblem | None:
+    """Read and check every byte of a checkpoint, or only of its ``files``. Returns None if all are correct."""
     try:
         folder = open_checkpoint(url)
-        for file in read_manifest(folder)[0].files:
+        for file in read_manifest(folder)[0].files if files is None else files:
+            _uncache(folder, file)
             for _ in checked_chunks(folder, file):
                 pass
     except Exception as error:
         return problem_of(error)
     return None
+
+
+def _uncache(folder: CheckpointFolder, file: FileEntry) -> None:
+    """Drop a file from this machine's page cache. Otherwise its writer would verify its own memory, not the storage."""
+    if isinstance(folder, LocalFolder):
+        with suppress(OSError), _open_whole(folder, file) as content:
+            os.posix_fadvise(content.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def staged_name(url: str) -> str:
@@ -174,7 +182,7 @@ def stage(
     try:
         folder = open_checkpoint(url)
         manifest, data = read_manifest(folder)
-        _check_ranks(manifest, world_size)
+        check_ranks(manifest, world_size)
         if manifest.world_size != world_size:
             ranks = range(manifest.world_size)
         contents = contents_of(folder, manifest)
@@ -201,7 +209,8 @@ def stage(
     return None
 
 
-def _check_ranks(manifest: Manifest, world_size: int) -> None:
+def check_ranks(manifest: Manifest, world_size: int) -> None:
+    """Raise IncompatibleCheckpoint unless ``world_size`` ranks can use the checkpoint."""
     if manifest.world_size != world_size and not manifest.allows_elastic():
         raise IncompatibleCheckpoint(
             f"it was written by {manifest.world_size} ranks, but this job has {world_size}; "
@@ -216,9 +225,9 @@ def unstage(shm: Path, name: str) -> None:
 
 def clear_staged(shm: Path) -> None:
     """Remove what a killed agent had staged completely or in part."""
-    for pattern in (NodeFiles(shm).staged("*").name, NodeFiles(shm).staged_for_test("*").name):
-        for folder in (*shm.glob(pattern), *shm.glob(f".{pattern}")):
-            shutil.rmtree(folder, ignore_errors=True)
+    pattern = NodeFiles(shm).staged("*").name
+    for folder in (*shm.glob(pattern), *shm.glob(f".{pattern}")):
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def sweep(storage_url: str, attempt: int, generation: int) -> list[str]:

@@ -13,18 +13,18 @@ import xxhash
 
 from keepstep.snapshot.blocks import BLOCK, matches
 from keepstep.snapshot.layout import extents
-from keepstep.snapshot.slots import Part, SlotPart, headers, invalidate, open_slot
+from keepstep.snapshot.slots import Part, SlotPart, SlotView, headers, invalidate, open_slot
 from keepstep.snapshot.tree import StateError
 
 PIECE_BYTES = 8 << 20  # bytes between two progress reports
 
 
-class DamagedSnapshot(StateError):
-    """Bytes of a slot have changed since its rank wrote them."""
+class UnusableSnapshot(StateError):
+    """A snapshot is damaged or gone. Storage is not to blame, and another step may work."""
 
 
 class PinnedPart:
-    """One part of a slot. The description in ``slot`` is verified, but its arrays only through ``pieces``. Raises DamagedSnapshot."""
+    """One part of a slot. The description in ``slot`` is verified, but its arrays only through ``pieces``. Raises UnusableSnapshot."""
 
     def __init__(self, slot: SlotPart, checksum: int, shm: Path, rank: int, step: int) -> None:
         self.slot, self._snapshot = slot, (shm, rank, step)
@@ -46,22 +46,34 @@ class PinnedPart:
             self._verified.add(at)
         return image[start : start + size]
 
-    def _damaged(self) -> StateError:
+    def _damaged(self) -> UnusableSnapshot:
         if not invalidate(*self._snapshot):
-            return StateError(f"the {self.slot.name} was overwritten while it was read")
+            return UnusableSnapshot(f"the {self.slot.name} was overwritten while it was read")
         remedy = "KeepStep will not use it. If this happens again, test this node's memory"
-        return DamagedSnapshot(f"the {self.slot.name} does not match its checksum, so its bytes changed in shared memory. {remedy}")
+        return UnusableSnapshot(f"the {self.slot.name} does not match its checksum, so its bytes changed in shared memory. {remedy}")
 
 
 @contextmanager
 def open_pinned(shm: Path, ranks: Sequence[int], step: int) -> Iterator[dict[int, dict[Part, PinnedPart]]]:
-    """Open the snapshots of ``step``, by rank. Raises StateError if one is missing or damaged, or is overwritten meanwhile."""
-    found = {rank: header for rank, _, _, header in reversed(list(headers(shm, ranks))) if header.complete and header.step == step}
+    """Open the snapshots of ``step``, by rank. Raises UnusableSnapshot if one is missing or damaged, or is overwritten meanwhile."""
     with ExitStack() as stack:
-        slots = {rank: stack.enter_context(open_slot(shm, rank, step)) for rank in ranks}
-        if len(found) < len(slots):
-            raise StateError(f"the snapshots of step {step} in {shm} were not complete yet")
-        yield {
-            rank: {part: PinnedPart(slot.part(part), found[rank].checksum(part), shm, rank, step) for part in Part}
-            for rank, slot in slots.items()
-        }
+        with _blaming_the_snapshot():
+            slots = {rank: _parts(stack.enter_context(open_slot(shm, rank, step)), shm, rank, step) for rank in ranks}
+        yield slots
+        with _blaming_the_snapshot():
+            stack.close()
+
+
+def _parts(slot: SlotView, shm: Path, rank: int, step: int) -> dict[Part, PinnedPart]:
+    for _, _, _, header in headers(shm, [rank]):
+        if header.complete and header.step == step:
+            return {part: PinnedPart(slot.part(part), header.checksum(part), shm, rank, step) for part in Part}
+    raise StateError(f"the {slot.own.name} was overwritten while it was read")
+
+
+@contextmanager
+def _blaming_the_snapshot() -> Iterator[None]:
+    try:
+        yield
+    except StateError as error:
+        raise UnusableSnapshot(str(error)) from error

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -41,6 +40,7 @@ from workers.checkpoint.owner import FolderOwner, check
 from workers.checkpoint.pinned import PIECE_BYTES, PinnedPart, open_pinned
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, open_folder
 from workers.contract.messages import CheckpointRecord
+from workers.system.background import start_thread
 
 MOST_SHARED_FILES = 64  # every node of a restart opens all of them
 MOST_THREADS = 8  # files that a node writes at once
@@ -72,7 +72,7 @@ def write_share(
 ) -> NodeShare:
     """Write this node's share of the checkpoint of ``step``. The slots of its ``ranks`` must be pinned at that step.
 
-    Raises DamagedSnapshot, StateError (no such snapshot, storage full, already committed), OSError."""
+    Raises UnusableSnapshot, StateError (storage full, already committed), OSError."""
     folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation))
     if folder.size(MANIFEST) is not None:
         raise StateError(f"{folder.url} is committed already; KeepStep never overwrites a checkpoint")
@@ -173,15 +173,18 @@ def _write_all(folder: LocalFolder | RemoteFolder, files: Sequence[_File], node_
     if total <= PIECE_BYTES:
         return [_write(folder, file, node_index, meter) for file in files]
 
+    places = threading.Semaphore(MOST_THREADS)
+
     def write(file: _File) -> FileEntry | None:
         try:
-            return _write(folder, file, node_index, meter)
+            with places:
+                return _write(folder, file, node_index, meter)
         except Exception as error:
             meter.failure = meter.failure or error
             return None
 
-    with ThreadPoolExecutor(MOST_THREADS, "checkpoint") as pool:
-        entries = [entry for entry in pool.map(write, files) if entry is not None]
+    writes = [start_thread(write, file) for file in files]
+    entries = [entry for call in writes if (entry := call.result()) is not None]
     if meter.failure is not None:
         raise meter.failure
     return entries

@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Generic, TypeVar
 
-from keepstep.snapshot.format import NodeShare
-from workers.contract.agent_messages import AgentStatus, LaunchOrder, OutputsResult, RestoreTestResult
+from keepstep.snapshot.format import FileEntry, NodeShare
+from workers.contract.agent_messages import AgentStatus, CheckpointProblem, LaunchOrder, OutputsResult, RestoreTestResult
 from workers.contract.execs import ExecOrder
 from workers.contract.profiles import Profile
 
@@ -88,6 +88,15 @@ class TryShare(AgentOrder[RestoreTestResult | None]):
     long = True
     url: str
     step: int
+
+
+@dataclass(frozen=True)
+class VerifyShare(AgentOrder[CheckpointProblem | None]):
+    """Read these files of a checkpoint back from storage. Answer None if every byte is correct."""
+
+    long = True
+    url: str
+    files: tuple[FileEntry, ...]
 
 
 @dataclass(frozen=True)

@@ -92,7 +92,7 @@ class Coordinator:
         self._fence = fence
         self._notes: list[Note] = []
         self._lapse_s = 0.0  # stalls that no decision has accounted for yet
-        self.checkpoints = CheckpointTasks(spec, self.agents.call, self._save_progress, self.clock.now, self._wake.set)
+        self.checkpoints = CheckpointTasks(spec, self.agents.call, self.agents.each, self._save_progress, self.clock.now, self._wake.set)
         self._running: dict[Action, asyncio.Task[None]] = {}
         self._notifier = ChangeNotifier()
         self._tasks = [asyncio.create_task(self._lead()), asyncio.create_task(self._stay_attentive())]

@@ -7,8 +7,9 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from ray.exceptions import ActorDiedError, RayActorError, RayTaskError
@@ -248,6 +249,10 @@ class Agents:
                 raise answer
             by_node[index] = answer
         return by_node
+
+    def each(self) -> list[Callable[[AgentOrder[Any]], Awaitable[Any]]]:
+        """Return ``call_one`` for each agent of the lineup, in its order."""
+        return [partial(self.call_one, index) for index in self._spec.lineup]
 
     # ending
 

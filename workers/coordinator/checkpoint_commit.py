@@ -19,6 +19,7 @@ from keepstep.snapshot.format import NodeShare
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.catalog import committed, discard
 from workers.checkpoint.owner import FolderOwner, claim
+from workers.checkpoint.pinned import UnusableSnapshot
 from workers.checkpoint.writer import Abandoned, commit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord, SaveProgress
@@ -94,6 +95,8 @@ class Committer:
     def _failure(self, task: SaveCheckpoint, error: BaseException) -> Failed:
         if isinstance(error, TimeoutError):
             return Failed(task, str(error) or self._hung())
+        if isinstance(error, UnusableSnapshot):
+            return Failed(task, str(error), unusable=True)
         if isinstance(error, RayActorError):
             return Failed(task, "KeepStep's agent on a node died during the write", agent_died=True)
         return Failed(task, _failure_text(error, self.spec.storage_url), unwanted=isinstance(error, Abandoned))

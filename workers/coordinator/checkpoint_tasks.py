@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 
-from workers.checkpoint.catalog import catalog, remove, verify
+from workers.checkpoint.catalog import catalog, remove
 from workers.checkpoint.damage import corrupt_byte
 from workers.contract.agent_messages import Unfit
 from workers.contract.group_spec import GroupSpec
@@ -19,6 +19,7 @@ from workers.contract.orders import (
 )
 from workers.coordinator.checkpoint_commit import STALL_S, CallAll, Committer
 from workers.coordinator.checkpoint_listing import found_in
+from workers.coordinator.checkpoint_read_back import Reader, read_back
 from workers.policy.checkpoint_actions import (
     BytesRead,
     Copied,
@@ -34,22 +35,22 @@ from workers.policy.checkpoint_actions import (
     TryRestore,
 )
 
-MIN_BYTES_PER_S = 10e6  # slowest accepted speed of reading back, bytes per second
 RESTORE_TEST_S = 330.0  # for a restore test; agents give up sooner
 
 
 class CheckpointTasks:
-    """``progress``: see Committer; ``changed`` is called after each result and each task."""
+    """``each``: see Agents; ``progress``: see Committer; ``changed`` is called after each result and each task."""
 
     def __init__(
         self,
         spec: GroupSpec,
         call: CallAll,
+        each: Callable[[], Sequence[Reader]],
         progress: Callable[[], SaveProgress | None],
         now: Callable[[], float],
         changed: Callable[[], None],
     ) -> None:
-        self._spec, self._call, self._changed = spec, call, changed
+        self._spec, self._call, self._each, self._changed = spec, call, each, changed
         self.committer = Committer(spec, call, progress, self._report, now)
         self._calls = self.committer.calls
         self._results: list[Result] = []
@@ -104,7 +105,7 @@ class CheckpointTasks:
 
     async def _read_back(self, task: ReadBack) -> BytesRead:
         begun = time.monotonic()
-        problem = await self._calls.make(verify, task.url, limit_s=STALL_S + task.bytes / MIN_BYTES_PER_S)
+        problem = await read_back(task.url, self._each(), self._calls)
         if problem is not None and problem.why is not Unfit.DAMAGED:
             raise OSError(f"{task.url}: {problem}")
         seconds = time.monotonic() - begun
@@ -138,5 +139,5 @@ class CheckpointTasks:
         except Exception:
             self._drilled.discard(newest.url)
             raise
-        self.start(ReadBack(newest.url, newest.record.bytes, drilled=True))
+        self.start(ReadBack(newest.url, drilled=True))
         return f"step {newest.step}: {done}. The event StateUnusable follows when KeepStep notices. A restart uses the previous checkpoint"

@@ -57,10 +57,9 @@ class TryRestore:
 
 @dataclass(frozen=True)
 class ReadBack:
-    """Task: verify every byte of a checkpoint, then list all in storage. ``drilled``: a drill damaged it."""
+    """Task: let the nodes verify all bytes of a checkpoint, then list all in storage. ``drilled``: a drill damaged it."""
 
     url: str
-    bytes: int
     drilled: bool = False
 
 
@@ -77,12 +76,14 @@ Task = SaveCheckpoint | CopyToPeers | TryRestore | ReadBack | Prune
 
 @dataclass(frozen=True)
 class Failed:
-    """``unwanted``: the generation ended first, so storage is not to blame; ``agent_died``: its successor finds the same snapshots."""
+    """``unwanted``: the generation ended first, so storage is not to blame; ``agent_died``: its successor finds the same snapshots;
+    ``unusable``: a snapshot of this step is damaged or gone, so only another step can be saved."""
 
     task: Task
     problem: str
     unwanted: bool = False
     agent_died: bool = False
+    unusable: bool = False
 
 
 @dataclass(frozen=True)
@@ -143,4 +144,5 @@ class CheckpointState:
     read_back: str | None = None  # URL of the last checkpoint that was read back, whatever its result
     copies_fail: bool = False  # reported once, until copies work again
     last_problem: str | None = None  # why the final state is not in storage
+    last_unusable: tuple[int, ...] = ()  # steps that could not become the final checkpoint, newest first
     last_tries: int = 0  # failed writes of the final checkpoint

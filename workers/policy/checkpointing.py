@@ -98,7 +98,7 @@ def _next_check(group: Group) -> ReadBack | None:
     newest, state = _newest(group), group.checkpointing
     if newest is None or state.restores is False or state.read_back == newest.url:
         return None
-    return ReadBack(newest.url, newest.bytes)
+    return ReadBack(newest.url)
 
 
 def _newest(group: Group) -> CheckpointRecord | None:
@@ -115,10 +115,12 @@ def _unpin(steps: set[int]) -> tuple[Unpin, ...]:
 def save_last(group: Group, seen: Observation, late: bool) -> tuple[Action, ...] | str | None:
     """Save the newest snapshot of all ranks after they have ended. Return the next actions (empty: wait), a message if it cannot be saved,
     or None when it is stored. ``late``: do not wait until it is read back."""
-    step = newest_in_memory(group, seen)
+    unusable = group.checkpointing.last_unusable
+    step = newest_in_memory(group, seen, without=unusable)
     stored = step is None or step <= (group.checkpoint_step or 0)
+    short = _short_of(unusable[0], group.checkpoint_step) if unusable else None
     if late and stored and step is not None:
-        return None
+        return short
     if not all(a.missing_since is None and a.status and a.status.stopped and a.status.fenced >= group.generation for a in seen.agents):
         return (StopRanks(group.generation),)
     if busy(seen):
@@ -127,11 +129,15 @@ def save_last(group: Group, seen: Observation, late: bool) -> tuple[Action, ...]
         return "the job was changing its nodes, and the new ones did not have the state yet"
     if stored or step is None:
         check = _next_check(group)
-        return None if check is None else (check,)
+        return short if check is None else (check,)
     if group.checkpointing.last_problem is not None:
         return group.checkpointing.last_problem
     bad = next((c.url for c in group.checkpoints if (c.generation, c.step) == (group.generation, step)), None)
     return f"step {step}: the checkpoint at {bad} is damaged" if bad else (SaveCheckpoint(group.generation, step, last=True),)
+
+
+def _short_of(step: int, stored: int | None) -> str:
+    return f"a snapshot of step {step} was damaged" + ("" if stored is None else f", so the newest checkpoint has step {stored}")
 
 
 # results
@@ -237,10 +243,13 @@ def _take_failure(group: Group, failed: Failed, now: float) -> Group:
         case SaveCheckpoint(generation, step, last):
             text = f"step {step}: {failed.problem}"
             group = _note(group, failed=(generation, step))
-            if not failed.unwanted:
+            if not (failed.unwanted or failed.unusable):
                 failures = group.checkpointing.failures + 1
                 group = _note(group, failures=failures, retry_at=now + pause(failures))
-            if last:
+            if last and failed.unusable:
+                group = _note(group, last_unusable=(*group.checkpointing.last_unusable, step))
+                text += ". KeepStep saves an older step instead, if all ranks have one"
+            elif last:
                 tries = group.checkpointing.last_tries + 1
                 group = _note(group, last_tries=tries, last_problem=None if failed.agent_died and tries < LAST_TRIES else text)
             return group.say(now, EventReason.CHECKPOINT_FAILED, text)

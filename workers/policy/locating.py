@@ -28,8 +28,8 @@ class FromPeers:
     world_size: int | None = None
 
 
-def newest_in_memory(group: Group, seen: Observation) -> int | None:
-    """Return the newest step of which every rank has a valid snapshot on its own node."""
+def newest_in_memory(group: Group, seen: Observation, without: tuple[int, ...] = ()) -> int | None:
+    """Return the newest step of which every rank has a valid snapshot on its own node, apart from the steps ``without``."""
     held: dict[int, set[int]] = {}
     for agent in seen.agents:
         for h in agent.status.holdings if agent.status else ():
@@ -37,7 +37,7 @@ def newest_in_memory(group: Group, seen: Observation) -> int | None:
                 held.setdefault(h.rank, set()).add(h.step)
     if len(held) < group.spec.world_size:
         return None
-    return max(set.intersection(*held.values()), default=None)
+    return max(set.intersection(*held.values()).difference(without), default=None)
 
 
 def without_storage(group: Group, seen: Observation) -> RestoreOrder | None:

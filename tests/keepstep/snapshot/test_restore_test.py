@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import threading
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,8 +15,9 @@ import pytest
 import torch
 
 from keepstep.frameworks.plain import random_state
-from keepstep.launcher.restore_test import first_difference
+from keepstep.snapshot.slots import Part
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from tests.keepstep.local_runs import flip_in_slot
 from tests.keepstep.restore_testing import try_restore
 from workers.agent import restore_tester
 from workers.checkpoint.catalog import remove
@@ -41,6 +42,11 @@ def save(shm: Path, url: str, step: int, **more: Any) -> str:
         state = {"w": torch.arange(9000.0) * step, "n": np.int64(4)}
         SnapshotWriter(shm, RankPosition(rank, 2, rank, 2, 0), 0 if step == 10 else 10).write(step, state, own(rank, **more), pin=False)
     return commit(url, "job", 1, 0, step, 2, [write_share(shm, url, step, 1, 0, 0, 1, [0, 1])], 1.0, 2.0).url
+
+
+def saved_alone(shm: Path, storage: Path, state: Any) -> str:
+    SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0).write(1, state, {}, pin=False)
+    return commit(str(storage), "job", 1, 0, 1, 1, [write_share(shm, str(storage), 1, 1, 0, 0, 1, [0])], 1.0, 2.0).url
 
 
 def left(shm: Path) -> list[str]:
@@ -81,14 +87,36 @@ def test_generators_that_do_not_take_their_state_fail_the_test(shm: Path, tmp_pa
     assert "RNG state" in (try_restore(shm, url, 10, [0, 1], 2).problem or "")
 
 
-def test_it_takes_no_room_from_snapshots(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    url = save(shm, str(tmp_path), 10)
-    free = os.statvfs(shm).f_bavail * os.statvfs(shm).f_frsize
-    monkeypatch.setattr(restore_tester, "MIN_FREE_FACTOR", free // 36_000)
-    assert "free bytes" in (try_restore(shm, url, 10, [0, 1], 2).skipped or "")
+def test_a_node_reads_only_its_share_and_needs_no_memory_for_it(shm: Path, tmp_path: Path) -> None:
+    shares, size = [], 10 << 20
+    for node in (0, 1):
+        (folder := shm / str(node)).mkdir()
+        state = {name: np.zeros(size, np.uint8) for name in "ab"}
+        SnapshotWriter(folder, RankPosition(node, 2, 0, 1, 0), 0).write(10, state, own(node) | {"shard": np.ones(size, np.uint8)}, pin=True)
+        shares.append(write_share(folder, str(tmp_path), 10, 1, 0, node, 2, [node]))
+    url = commit(str(tmp_path), "job", 1, 0, 10, 2, shares, 1.0, 2.0).url
+    for name in ("shared-1", "rank-1"):
+        with open(f"{url}/{name}.safetensors", "r+b") as file:
+            file.seek(size // 2)
+            file.write(b"?")
+    assert "shared-1.safetensors does not match" in (try_restore(shm / "1", url, 10, [1], 2).problem or "")
+    tracemalloc.start()
+    try:
+        found = try_restore(shm / "0", url, 10, [0], 2)
+        assert tracemalloc.get_traced_memory()[1] < size
+    finally:
+        tracemalloc.stop()
+    assert (found.problem, found.compared) == (None, True)
 
 
-def test_a_restart_ends_the_test_while_it_copies(shm: Path, tmp_path: Path) -> None:
+def test_a_damaged_snapshot_is_not_blamed_on_the_checkpoint(shm: Path, tmp_path: Path) -> None:
+    url = saved_alone(shm, tmp_path, {"a": np.zeros(200_000)})
+    flip_in_slot(shm, 0, 1, Part.SHARED, 1_500_000)
+    found = try_restore(shm, url, 1, [0], 1)
+    assert (found.problem, found.compared) == (None, False)
+
+
+def test_a_restart_ends_the_test_while_it_reads(shm: Path, tmp_path: Path) -> None:
     url, orders = save(shm, str(tmp_path), 10), []
     tester = restore_tester.RestoreTester(shm, orders.append)
 
@@ -105,18 +133,26 @@ def test_a_restart_ends_the_test_while_it_copies(shm: Path, tmp_path: Path) -> N
     assert (orders, left(shm)) == ([], [])
 
 
+DESCRIPTION, LONG = "the description of its shared state", np.arange(200_000.0)
+
+
 @pytest.mark.parametrize(
     ("one", "other", "place"),
     [
         ({"a": np.zeros(3)}, {"a": np.zeros(3)}, None),
-        ({"a": np.zeros(3)}, {"a": -np.zeros(3)}, "r/a"),
-        ({"a": np.zeros(3)}, {"a": np.zeros(3, np.float32)}, "r/a"),
-        ({"a": np.zeros(4)}, {"a": np.zeros((2, 2))}, "r/a"),
-        ({"a": torch.zeros(3)}, {"a": np.zeros(3, np.float32)}, "r/a"),
-        ({"a": 1, "b": 2}, {"a": 1, "b": 3}, "r"),
-        ({"a": 1}, {"a": 1, "b": np.zeros(1)}, "r"),
-        ({"a": torch.tensor([float("nan")])}, {"a": torch.tensor([float("nan")])}, None),
+        ({"a": np.zeros(3)}, {"a": -np.zeros(3)}, "shared/a"),
+        ({"a": np.zeros(3)}, {"a": np.zeros(3, np.float32)}, DESCRIPTION),
+        ({"a": np.zeros(4)}, {"a": np.zeros((2, 2))}, DESCRIPTION),
+        ({"a": torch.zeros(3)}, {"a": np.zeros(3, np.float32)}, DESCRIPTION),
+        ({"a": 1, "b": 2}, {"a": 1, "b": 3}, DESCRIPTION),
+        ({"a": 1}, {"a": 1, "b": np.zeros(1)}, DESCRIPTION),
+        ({"a": torch.tensor([float("nan")]), "b": float("nan")}, {"a": torch.tensor([float("nan")]), "b": float("nan")}, None),
+        ({"a": LONG, "tied": LONG, "b": LONG + 1, "none": np.zeros(0)},) * 2 + (None,),
+        ({"a": LONG, "b": LONG + 1}, {"a": LONG, "b": np.append(LONG[1:], [200_001])}, "shared/b"),
     ],
 )
-def test_trees_differ_by_their_bits(one: Any, other: Any, place: str | None) -> None:
-    assert first_difference(one, other, "r") == place
+def test_states_differ_by_their_bits(shm: Path, tmp_path: Path, one: Any, other: Any, place: str | None) -> None:
+    url = saved_alone(shm, tmp_path, one)
+    (changed := shm / "changed").mkdir()
+    SnapshotWriter(changed, RankPosition(0, 1, 0, 1, 0), 0).write(1, other, {}, pin=False)
+    assert try_restore(changed, url, 1, [0], 1).problem == (place and f"rank 0: {place} differs from the snapshot of step 1")

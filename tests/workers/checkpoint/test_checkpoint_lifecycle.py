@@ -16,7 +16,9 @@ import pytest
 
 from keepstep.protocol.report import Source
 from keepstep.snapshot.format import FOLDER, folder_name
+from keepstep.snapshot.slots import Part
 from keepstep.snapshot.tree import StateError
+from tests.keepstep.local_runs import flip_in_slot
 from tests.workers.local_agents import SCRIPT, Led, led, led_spec
 from workers.checkpoint import storage as stored
 from workers.checkpoint.catalog import catalog, pin, verify
@@ -44,7 +46,7 @@ def test_a_checkpoint_is_committed_tried_and_checked(tmp_path: Path) -> None:
             assert group.group.checks
             assert {c.problem for c in group.group.checks} == {None}
             assert 2 <= len(catalog(str(tmp_path))) <= 4
-            assert not list(group.agents[0].shm.glob("*trial*/*"))
+            assert not list(group.agents[0].shm.glob("trial-*"))
             assert not group.group.damaged
             await group.until(lambda: save_progress(group.seen().agents) is None)
             assert read_owner(str(tmp_path)) == FolderOwner(group.spec.job_id, 1, 0)
@@ -228,6 +230,19 @@ def test_the_final_save_is_in_storage(tmp_path: Path) -> None:
             assert await group.save_last() is None
             (ref,) = catalog(str(tmp_path))
             assert (ref.step, verify(ref.url)) == (30, None)
+
+    asyncio.run(run())
+
+
+def test_a_bit_that_flips_in_the_last_snapshot_costs_one_step(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path), ends_at(30)) as group:
+            await group.launch()
+            await ended(group)
+            flip_in_slot(group.agents[0].shm, 0, 30, Part.OWN, 200_000)
+            assert await group.save_last() == "a snapshot of step 30 was damaged, so the newest checkpoint has step 29"
+            assert group.heard("CheckpointFailed", "the snapshot of rank 0 at step 30 does not match its checksum")
+            assert [(ref.step, verify(ref.url)) for ref in catalog(str(tmp_path))] == [(29, None)]
 
     asyncio.run(run())
 

@@ -51,7 +51,7 @@ class Site:
         self.storage = storage
         self.orders: list[AgentOrder[Any]] = []
         self.answers: dict[type, Callable[[], Any]] = {WriteShare: lambda: SHARE}
-        self.tasks = CheckpointTasks(spec(nodes=1, storage_url=str(storage)), self.call, lambda: None, time.time, lambda: None)
+        self.tasks = CheckpointTasks(spec(nodes=1, storage_url=str(storage)), self.call, list, lambda: None, time.time, lambda: None)
         self.tasks.committer.leading = GENERATION
 
     async def call(self, order: AgentOrder[Any]) -> dict[int, Any]:
@@ -153,7 +153,7 @@ def fails() -> None:
     raise OSError("no")
 
 
-@pytest.mark.parametrize("task", [SAVE, CopyToPeers(GENERATION, 40, None), TryRestore("/c/40", 40), ReadBack("memory://nowhere", 8)])
+@pytest.mark.parametrize("task", [SAVE, CopyToPeers(GENERATION, 40, None), TryRestore("/c/40", 40), ReadBack("memory://nowhere")])
 def test_whatever_happens_a_task_ends_with_a_result(tmp_path: Path, task: Task) -> None:
     site = Site(tmp_path)
     site.answers = dict.fromkeys((WriteShare, CopySlots, TryShare), fails)

@@ -18,6 +18,7 @@ from tests.workers.make import (
     ended,
     found,
     group,
+    held,
     look,
     rank,
     ranks_seen,
@@ -51,7 +52,7 @@ from workers.policy.restart import decide_group
 
 AT_40 = committed(40)
 SAVE, COPY, GUARD = SaveCheckpoint(GENERATION, 40), CopyToPeers(GENERATION, 40, 20), CopyToPeers(GENERATION, 40, 20, guard=True)
-TRY, READ, DRILL = TryRestore(AT_40.url, 40), ReadBack(AT_40.url, 8), ReadBack(AT_40.url, 8, drilled=True)
+TRY, READ, DRILL = TryRestore(AT_40.url, 40), ReadBack(AT_40.url), ReadBack(AT_40.url, drilled=True)
 UNPIN = Unpin((40,))
 TESTED = CheckpointState(restores=True, tried=AT_40.url)
 KEPT = replace(TESTED, read_back=AT_40.url)
@@ -283,6 +284,18 @@ def test_the_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: An
     assert decision.actions == (STOP if actions is None else actions)
     assert decision.group.outcome == (Outcome.SUCCEEDED if actions is None else None)
     assert expected in decision.group.message
+
+
+def test_after_a_damaged_snapshot_the_step_before_is_saved_and_the_job_says_so() -> None:
+    left = [status(n, holdings=(held(n, 39), held(n, 40))) for n in range(2)]
+    damaged, at_39 = Failed(LAST, "flipped", unusable=True), committed(39)
+    first = decide_group(group(Stage.FINISHING), look(*left, results=(damaged,)), NOW)
+    assert first.actions == (replace(LAST, step=39),)
+    assert first.group.events[-1].message == "step 40: flipped. KeepStep saves an older step instead, if all ranks have one"
+    end = decide_group(first.group, look(*left, results=(Saved(at_39), BytesRead(ReadBack(at_39.url), None, 0.1))), NOW).group
+    assert (end.outcome, end.unsaved) == (Outcome.SUCCEEDED, "a snapshot of step 40 was damaged, so the newest checkpoint has step 39")
+    without_older = decide_group(group(Stage.FINISHING), look(*LEFT_40, results=(damaged,)), NOW).group
+    assert without_older.unsaved == "a snapshot of step 40 was damaged"
 
 
 def test_a_generation_that_has_failed_starts_no_checkpoint() -> None:
