@@ -30,7 +30,7 @@ def learn(d: JobDecision, report: GroupReport) -> None:
     generation = max(d.job.generation, report.generation)
     d.learn_attempt(
         report_version=max(d.attempt.report_version, report.version),
-        ranks=report.ranks,
+        ranks=report.ranks or d.attempt.ranks,
         generation=max(d.attempt.generation, report.generation),
         started_at=d.attempt.started_at or report.started_at,
     )
@@ -47,7 +47,7 @@ def learn(d: JobDecision, report: GroupReport) -> None:
         started_at=d.job.started_at or report.started_at or _ran_since(report),
     )
     if report.timesheet is not None:
-        d.learn(pace=d.job.pace.after(report.attempt, len(report.ranks), report.timesheet))
+        d.learn(pace=d.job.pace.after(report.attempt, len(d.attempt.ranks), report.timesheet))
     d.learn(open_incidents=known_open(d.job.open_incidents, report.incidents))
     if report.started_at is not None:
         _close(d, report, report.started_at)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import pickle
 import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -21,7 +22,7 @@ from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
 from workers.coordinator import agents
 from workers.coordinator.actor import Coordinator
-from workers.coordinator.arguments import cut
+from workers.coordinator.arguments import Pickled, cut
 
 
 class Actor:
@@ -33,7 +34,7 @@ class Actor:
         self.answers.set()
 
     def __getattr__(self, order: str) -> Any:
-        return SimpleNamespace(remote=lambda *args: asyncio.ensure_future(self._answer(order, *args)))
+        return SimpleNamespace(remote=lambda *args: asyncio.ensure_future(self._answer(order, *pickle.loads(pickle.dumps(args)))))
 
     async def _answer(self, order: str, *args: Any) -> Any:
         await self.answers.wait()
@@ -64,7 +65,7 @@ class Group:
     def lead(self, fence: int = 1) -> None:
         self.coordinator = Coordinator(*cut(self.spec, NO_SECRETS, fence))
 
-    def _make_agent(self, spec: GroupSpec, place: NodePlace, secrets: Secrets) -> Actor:
+    def _make_agent(self, spec: Pickled[GroupSpec], place: NodePlace, secrets: Secrets) -> Actor:
         """Called in a thread; the agent's tasks belong to the loop."""
         return asyncio.run_coroutine_threadsafe(self._agent(place.index, secrets), self._loop).result()
 

@@ -26,6 +26,7 @@ from workers.contract.execs import ExecInput, ExecOutput
 from workers.contract.messages import FailureClass
 from workers.contract.orders import (
     AbandonShare,
+    Adopt,
     AgentOrder,
     Answer,
     Close,
@@ -49,7 +50,6 @@ from workers.logs.retention import remove_old
 from workers.policy.actions import (
     FetchPeers,
     PauseRanks,
-    Regroup,
     RestartRank,
     StageCheckpoint,
     StopRanks,
@@ -59,12 +59,11 @@ from workers.policy.actions import (
     Unstage,
 )
 from workers.policy.checkpoint_actions import RequestCheckpoint, Unpin
-from workers.policy.group import SavedGroup
+from workers.policy.group import Found, SavedGroup, Stamp
 from workers.state.parity import Parity
 from workers.state.parity_file import drop_parity
 from workers.system.background import in_thread
 
-HEARTBEAT_S = 0.5  # a poll answers after this time even if nothing has changed
 LAUNCH_WAIT_S = 20.0  # a launch waits this long for the job's files, and again for its GPUs; then the coordinator repeats it
 
 _Handler = TypeVar("_Handler", bound=Callable[..., Awaitable[Any]])
@@ -82,25 +81,25 @@ def _handles(order: type[AgentOrder[Any]]) -> Callable[[_Handler], _Handler]:
 class Agent(Supervisor):
     # calls of the coordinator
 
-    async def follow(self, term: int) -> tuple[AgentStatus, int, SavedGroup | None]:
-        """Accept a new coordinator. Returns the status, the previous highest term, and the newest state that a coordinator left here."""
+    async def follow(self, term: int) -> Found:
+        """Accept a new coordinator. Term 0 only asks."""
         previous_term = self.leader.term
         self.leader.accept(term if term > previous_term else previous_term)
         async with self._order:
             if self.survey.generation < self.ranks.generation and not self.ranks.reports():
                 await self._survey()  # this process has not launched anything yet
-        return self.status(), previous_term, self.keeper.newest
+        return Found(self.status(), previous_term, self.keeper.kept.state, self.keeper.kept.stamp)
 
-    async def poll(self, term: int, version: int) -> AgentStatus:
-        """Return at the next change after ``version``, or after HEARTBEAT_S."""
+    async def poll(self, term: int, version: int, heartbeat_s: float) -> AgentStatus:
+        """Return at the next change after ``version``, or after ``heartbeat_s``."""
         self.leader.accept(term)
         if self.version <= version:
             self._change.clear()
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._change.wait(), HEARTBEAT_S)
+                await asyncio.wait_for(self._change.wait(), heartbeat_s)
         return self.status()
 
-    async def apply(self, term: int, order: AgentOrder[Answer], state: SavedGroup | None = None) -> Answer:
+    async def apply(self, term: int, order: AgentOrder[Answer], state: SavedGroup | Stamp | None = None) -> Answer:
         """Carry out an order. ``state``: the coordinator's, from which the order follows. Raises StaleLeader."""
         self.leader.accept(term)
         if state is not None:
@@ -159,7 +158,8 @@ class Agent(Supervisor):
     def _launch(self, order: LaunchOrder) -> None:
         if self.survey.generation < self.ranks.generation or self.ranks.living:
             raise RuntimeError(f"generation {order.generation} cannot start before generation {self.ranks.generation} is stopped")
-        self._trust(order.hosts)
+        self._hosts = order.hosts or self._hosts
+        self._trust(self._hosts)
         from_memory = order.restore.source in (Source.MEMORY, Source.PEER)
         restored = order.restore.step if from_memory else 0
         discard_newer(self.shm, self.ranks.numbers, restored)
@@ -195,12 +195,13 @@ class Agent(Supervisor):
                 self.ranks.restart(order.rank, order.restarts)
         return self.status()
 
-    @_handles(Regroup)
-    async def regroup(self, order: Regroup) -> AgentStatus:
-        """Adopt the newest lineup. Does nothing while ranks run."""
+    @_handles(Adopt)
+    async def regroup(self, order: Adopt) -> AgentStatus:
+        self._adoption = max(self._adoption, order, key=lambda one: one.stamp)  # orders may overtake each other
         self.recorder.flush_soon()  # rank 0 may move to another node, which compares its metrics with these
         async with self._order:
-            nodes = self.keeper.newest.group.spec.nodes if self.keeper.newest else self.spec.nodes
+            known = {place.index: place for place in (*self.spec.nodes, *self._adoption.newcomers)}
+            nodes = tuple(known[index] for index in self._adoption.lineup)
             if nodes != self.spec.nodes and not (self.ranks.living or self.stuck):
                 await self.peer_transfer.end_fetch()
                 await self.staging.clear()

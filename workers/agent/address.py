@@ -1,6 +1,10 @@
-"""Ask Ray for the address of a group's node."""
+"""Ask Ray for the address of a group's node. Ray only lists all nodes, so callers share its answers."""
 
 from __future__ import annotations
+
+import math
+import threading
+import time
 
 import ray
 
@@ -11,9 +15,27 @@ class NodeGone(Exception):
     """Ray reports that the node is not alive."""
 
 
-def address_of(node_id: str) -> str:
-    """Return the IP address of a node of the group. Raises NodeGone."""
-    node = next((n for n in ray.nodes() if n["NodeID"] == node_id), None)
-    if node is None or not node["Alive"]:
+class _Listing:
+    """The addresses of the living nodes, and when we asked for them."""
+
+    def __init__(self) -> None:
+        self.newest: tuple[float, dict[str, str]] = (-math.inf, {})
+        self._asking = threading.Lock()
+
+    def since(self, at: float) -> dict[str, str]:
+        with self._asking:
+            if self.newest[0] < at:
+                self.newest = time.monotonic(), {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
+            return self.newest[1]
+
+
+_listing = _Listing()
+
+
+def address_of(node_id: str, age_s: float = 0.0) -> str:
+    """Return the IP address of a node that was alive at most ``age_s`` seconds ago. Raises NodeGone."""
+    now = time.monotonic()
+    address = _listing.since(now - age_s).get(node_id) or _listing.since(now).get(node_id)
+    if address is None:
         raise NodeGone(f"node {short_id(node_id)} has left the cluster")
-    return str(node["NodeManagerAddress"])
+    return address

@@ -60,7 +60,7 @@ class CompiledKernels:
 
     @property
     def _position(self) -> int:
-        return self._ranks.spec.lineup.index(self._ranks.index)
+        return self._ranks.spec.positions[self._ranks.index]
 
     def _all_run(self) -> bool:
         reports = self._ranks.reports()

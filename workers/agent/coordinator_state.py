@@ -5,39 +5,55 @@ The newest state wins, in whatever order calls arrive. The file is written atomi
 
 from __future__ import annotations
 
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
 from keepstep.protocol.node_files import NodeFiles, write_whole
-from workers.policy.group import SavedGroup
+from workers.contract.messages import NodePlace
+from workers.policy.group import SavedGroup, Stamp
 
-_KEPT = TypeAdapter(SavedGroup)
+
+@dataclass(frozen=True)
+class Kept:
+    """``stamp``: of the newest state that this node has heard of; ``nodes``: the lineup that its agent has adopted."""
+
+    state: SavedGroup | None = None
+    stamp: Stamp = (0, 0)
+    nodes: tuple[NodePlace, ...] = ()
+
+
+_KEPT = TypeAdapter(Kept)
 
 
 class StateKeeper:
     def __init__(self, shm: Path) -> None:
         self._file = NodeFiles(shm).coordinator_state()
-        self.newest = self._written = self._read()
+        self.kept = self._written = self._read()
 
-    def update(self, state: SavedGroup) -> None:
-        if self.newest is None or (state.term, state.sequence) > (self.newest.term, self.newest.sequence):
-            self.newest = state
+    def update(self, state: SavedGroup | Stamp) -> None:
+        if isinstance(state, SavedGroup):
+            if self.kept.state is None or state.stamp > self.kept.state.stamp:
+                self.kept = replace(self.kept, state=state, stamp=max(state.stamp, self.kept.stamp))
+        elif state > self.kept.stamp:
+            self.kept = replace(self.kept, stamp=state)
+
+    def adopt(self, nodes: tuple[NodePlace, ...]) -> None:
+        self.kept = replace(self.kept, nodes=nodes)
 
     @property
     def behind(self) -> bool:
         """Return whether the file lacks the newest state."""
-        return self.newest is not self._written
+        return self.kept is not self._written
 
     def write(self) -> None:
         """Write the newest state to the file. Raises OSError, and does not try again with the same state."""
-        state = self._written = self.newest
-        if state is None:
-            return
-        write_whole(self._file, _KEPT.dump_json(state))
+        kept = self._written = self.kept
+        write_whole(self._file, _KEPT.dump_json(kept))
 
-    def _read(self) -> SavedGroup | None:
+    def _read(self) -> Kept:
         try:
             return _KEPT.validate_json(self._file.read_bytes())
         except (OSError, ValidationError):
-            return None
+            return Kept()

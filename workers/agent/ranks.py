@@ -227,7 +227,7 @@ class Ranks:
 
     def launch(self, order: LaunchOrder, staged: str | None) -> None:
         """Start the ranks of a generation. Their pids follow later. Raises ConnectionError if the launcher has exited."""
-        position = self.spec.lineup.index(self.index)
+        position = self.spec.positions[self.index]
         self.generation, self._uses_own_store, self._never_forked = order.generation, order.agent_store and position == 0, False
         recent = {number: rank.window.recent for number, rank in self._ranks.items()}
         self.evidence, self._ranks = Evidence(), {}

@@ -94,7 +94,7 @@ class ShareWriter:
     async def _write(self, writing: ShareWrite) -> NodeShare:
         spec = self._spec
         checkpoint = (spec.storage_url, writing.progress.step, spec.attempt, writing.generation)
-        place = (spec.lineup.index(self._index), spec.training_nodes, spec.ranks_on(self._index))
+        place = (spec.positions[self._index], spec.training_nodes, spec.ranks_on(self._index))
         try:
             return await in_thread(write_share, self._shm, *checkpoint, *place, writing.report_progress)
         finally:

@@ -46,6 +46,7 @@ from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import AgentStatus, Link
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import FailureClass, NodePlace
+from workers.contract.orders import Adopt
 from workers.contract.secrets import Secrets
 from workers.metrics.recorder import MetricRecorder
 from workers.preparation.context import CannotPrepare, ChangedInput, Preparation, UnusableJob
@@ -127,7 +128,9 @@ class Supervisor:
         self.protection = Protection(self.ranks, self.inbox, changed)
         self.links = Links(spec.timeouts.network_s)
         self._severed: Link | None = None  # the broken link for which we ended this generation
-        self._adopt(spec if self.keeper.newest is None else replace(spec, nodes=self.keeper.newest.group.spec.nodes))
+        self._hosts: tuple[str, ...] = ()  # of the newest launch
+        self._adoption = Adopt((0, 0), (), ())  # the newest such order
+        self._adopt(replace(spec, nodes=self.keeper.kept.nodes or spec.nodes))
         self._tasks = [asyncio.create_task(t) for t in (self._prepare(), self._watch(), self._exit_without_leader(), self.kernels.keep())]
         if strategy_of(spec.framework, spec.strategy).peer_variables:
             self._tasks.append(asyncio.create_task(self._watch_ports()))
@@ -142,6 +145,7 @@ class Supervisor:
     def _adopt(self, spec: GroupSpec) -> None:
         """Take this node's place in the lineup of ``spec``. It does not count as stopped until it has surveyed its snapshots again."""
         self.spec = self.ranks.spec = spec
+        self.keeper.adopt(spec.nodes)
         self.survey = SnapshotSurvey(self.shm, self.ranks.numbers, spec.world_size, spec.first_generation - 2)
         self.staging = Staging(self.shm, self.ranks.numbers, spec.world_size, spec.timeouts.start_s)
         self.shares = ShareWriter(spec, self.index, self.shm)

@@ -203,7 +203,7 @@ class LaunchOrder:
     store_secret: str = field(default="", repr=False)  # signs entries, because users of the job's other nodes can write too
     neighbors: tuple[InboxAddress, ...] = ()  # of the next and the previous node
     peers: tuple[str, ...] = ()  # "host:port" of each rank, if the strategy needs them
-    hosts: tuple[str, ...] = ()  # the addresses of all nodes in the lineup; connections from others are refused
+    hosts: tuple[str, ...] = ()  # the addresses of the lineup, which alone may connect; empty: as at the agent's last launch
     parity_group: tuple[Member, ...] = ()  # the other nodes, in the order of the stripes that this one covers
     parent: InboxAddress | None = None  # in the tree of the rounds
     children: tuple[InboxAddress, ...] = ()

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
+from functools import cached_property
 from typing import Literal
 
 from keepstep.frameworks.trials import Trial
@@ -145,7 +146,7 @@ class GroupSpec:
         """Number of ranks on all nodes, including serving ones."""
         return len(self.nodes) * self.resources.processes_per_node
 
-    @property
+    @cached_property
     def world_size(self) -> int:
         """Number of training ranks."""
         return self.processes - sum(map(serves, self.roles))
@@ -155,10 +156,19 @@ class GroupSpec:
         """Number of nodes with a training rank. They come first in the lineup."""
         return math.ceil(self.world_size / self.resources.processes_per_node)
 
-    @property
+    @cached_property
     def lineup(self) -> tuple[int, ...]:
         """Indexes of ``nodes``."""
         return tuple(place.index for place in self.nodes)
+
+    @cached_property
+    def positions(self) -> dict[int, int]:
+        """The position of each node in the lineup, by index."""
+        return {index: position for position, index in enumerate(self.lineup)}
+
+    def __getstate__(self) -> dict[str, object]:
+        """Leave the cached values out of messages."""
+        return {one.name: getattr(self, one.name) for one in fields(self)}
 
     def ranks_on(self, index: int) -> tuple[int, ...]:
         """Return the training ranks of a node."""
@@ -169,14 +179,14 @@ class GroupSpec:
 
     def processes_on(self, index: int) -> tuple[int, ...]:
         """Return all ranks of a node; none if it is not in the lineup."""
-        if index not in self.lineup:
+        if index not in self.positions:
             return ()
-        first = self.lineup.index(index) * self.resources.processes_per_node
+        first = self.positions[index] * self.resources.processes_per_node
         return tuple(range(first, first + self.resources.processes_per_node))
 
     def neighbor(self, index: int, side: int) -> int:
         """Return the index of the next (``side`` = 1) or previous (-1) node. The lineup forms a ring."""
-        return self.lineup[(self.lineup.index(index) + side) % len(self.nodes)]
+        return self.lineup[(self.positions[index] + side) % len(self.nodes)]
 
     @property
     def key(self) -> str:

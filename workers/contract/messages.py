@@ -321,7 +321,7 @@ class GroupReport:
     phase: GroupPhase
     reason: str  # of the outcome; empty until then
     message: str
-    ranks: tuple[RankReport, ...] = ()
+    ranks: tuple[RankReport, ...] = ()  # empty: keep the last ones; a large job sends them seldom
     step: int | None = None  # newest step finished by every rank
     best_step: int | None = None
     longest_pause: float = 0.0  # longest harmless time between two steps, seconds

@@ -1,4 +1,4 @@
-"""The orders that a coordinator sends to ``Agent.apply``. Each is safe to repeat, and its size does not depend on the number of nodes.
+"""The orders that a coordinator sends to ``Agent.apply``. Each is safe to repeat.
 
 Actions of ``workers.policy`` that go to the agents unchanged are orders too.
 """
@@ -11,6 +11,7 @@ from typing import ClassVar, Generic, TypeVar
 from keepstep.snapshot.format import FileEntry, NodeShare
 from workers.contract.agent_messages import AgentStatus, CheckpointProblem, LaunchOrder, OutputsResult, RestoreTestResult
 from workers.contract.execs import ExecOrder
+from workers.contract.messages import NodePlace
 from workers.contract.profiles import Profile
 
 Answer = TypeVar("Answer")
@@ -25,6 +26,16 @@ class AgentOrder(Generic[Answer]):
 @dataclass(frozen=True)
 class Keep(AgentOrder[None]):
     """Only keep the coordinator's state that comes with this order."""
+
+
+@dataclass(frozen=True)
+class Adopt(AgentOrder[AgentStatus]):
+    """Take the node's place in a new lineup, unless ranks run. ``newcomers``: its nodes that were not in the group's first lineup.
+    ``stamp``: of the state that has this lineup."""
+
+    stamp: tuple[int, int]
+    lineup: tuple[int, ...]
+    newcomers: tuple[NodePlace, ...]
 
 
 @dataclass(frozen=True)

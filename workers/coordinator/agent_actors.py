@@ -18,10 +18,12 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.names import agent_name, reservation_name
 from workers.contract.secrets import Secrets
+from workers.coordinator.arguments import Pickled
 from workers.system.node_tasks import living_machines, start_on_node
 from workers.system.processes import sweep
 
 SWEEP_S = 60.0
+LISTED_S = 1.0  # agents that are made within this time share one list of Ray's nodes
 
 
 def reserve(spec: GroupSpec, place: NodePlace) -> None:
@@ -41,9 +43,10 @@ def reserved(key: str) -> list[NodePlace]:
     return [NodePlace(int(match[1]), match[2]) for name in names if (match := pattern.fullmatch(name))]
 
 
-def make_agent(spec: GroupSpec, place: NodePlace, secrets: Secrets) -> Any:
+def make_agent(pickled: Pickled[GroupSpec], place: NodePlace, secrets: Secrets) -> Any:
     """Return the agent of a node. Create it if it does not exist. Raises NodeGone."""
-    address, reservation = address_of(place.node_id), _reservation(spec.key, place)
+    spec = pickled.value
+    address, reservation = address_of(place.node_id, LISTED_S), _reservation(spec.key, place)
     if reservation is None:
         raise NodeGone(f"node {place.label} was released")
     options: dict[str, Any] = {
@@ -57,7 +60,7 @@ def make_agent(spec: GroupSpec, place: NodePlace, secrets: Secrets) -> Any:
         "scheduling_strategy": PlacementGroupSchedulingStrategy(reservation, placement_group_bundle_index=0),
     }
     owner = ray.get_runtime_context().namespace
-    return ray.remote(Agent).options(**options).remote(spec, place, address, adopts=True, secrets=secrets, owner=owner)
+    return ray.remote(Agent).options(**options).remote(pickled, place, address, adopts=True, secrets=secrets, owner=owner)
 
 
 def release(key: str, place: NodePlace) -> None:

@@ -24,11 +24,15 @@ from workers.contract.orders import (
     AgentOrder,
     Answer,
     Close,
+    Keep,
 )
 from workers.contract.secrets import Secrets
 from workers.coordinator.agent_actors import make_agent, release, reserved, sweep_machine
+from workers.coordinator.arguments import Pickled
 from workers.coordinator.clock_offsets import Offset, on_our_clock
-from workers.policy.group import AgentSeen, Group, Note, SavedGroup
+from workers.coordinator.shell import FIND_S, patience
+from workers.policy.group import AgentSeen, Found, Group, Note, SavedGroup, Stamp
+from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.lost_nodes import RANKS_END_S
 from workers.system.background import in_thread
 from workers.system.clock import SteadyClock
@@ -37,40 +41,36 @@ from workers.system.processes import CLUSTER_MARK, sweep
 _log = logging.getLogger(__name__)
 
 FOLLOW_S = 5.0  # for an agent to accept a new coordinator; then try again
-POLL_S = 3.0  # an agent that does not answer a poll by then is missing
+POLL_S = 2.5  # an agent whose heartbeat is this late is missing
 RAY_TIMEOUT_S = 2.0  # for Ray to report on a node
 ORDER_S = 60.0
 CLOSE_S = 15.0  # for the agent of a retired node to clean up
 RETURN_CHECK_S = 15.0  # between checks whether a lost machine is back
-TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
-FIND_S = 60.0  # the same for a new group
 
-Found = tuple[AgentStatus, int, SavedGroup | None]  # see Agent.follow
-
-
-def newest_state(answers: Mapping[int, Found]) -> SavedGroup | None:
-    return max((kept for _, _, kept in answers.values() if kept is not None), key=lambda k: (k.term, k.sequence), default=None)
+State = Pickled[SavedGroup] | Stamp | None  # what an order carries
 
 
 class Agents:
-    """All agents of a group. Calls ``changed()`` on news and ``say(note)`` for events."""
+    """All agents of a group. Calls ``changed(urgent)`` on news and ``say(note)`` for events."""
 
     def __init__(
         self,
         spec: GroupSpec,
         secrets: Secrets,
         clock: SteadyClock,
-        changed: Callable[[], None],
+        changed: Callable[[bool], None],
         say: Callable[[Note], None],
     ) -> None:
         self.term = 0
+        self._key = spec.key
         self.closed = False
         self.seen: dict[int, AgentSeen] = {}
-        self._spec, self._secrets, self._clock, self._changed, self._say = spec, secrets, clock, changed, say
+        self._spec, self._secrets, self._clock, self._changed, self._say = Pickled(spec), secrets, clock, changed, say
         self.released: set[int] = set()
         self._places: dict[int, NodePlace] = {}
         self._agents: dict[int, Any] = {}
         self._watchers: dict[int, asyncio.Task[None]] = {}  # one for each member
+        self._saves: list[asyncio.Task[None]] = []
         self._sweepers: list[asyncio.Task[None]] = []
         self._offsets: dict[int, Offset] = {}  # clock offsets of the nodes
         self._add(spec.nodes)
@@ -86,20 +86,18 @@ class Agents:
         """Find or create the agents. Return the answers that arrived in time, by node. ``ending``: whether the group was asked to end."""
         answers: dict[int, Found] = {}
         started = time.monotonic()
-        self._add(await asyncio.to_thread(reserved, self._spec.key))
+        self._add(await asyncio.to_thread(reserved, self._key))
         missing = list(self.seen)
         limit = FIND_S
         while missing and not self.closed and time.monotonic() - started < limit:
             found = await asyncio.gather(*(self._find_agent(i) for i in missing))
             answers |= {index: answer for index, answer in zip(missing, found, strict=True) if answer is not None}
             missing = [i for i in missing if i not in answers and not self.seen[i].node_lost]
-            # A silent node that is not in the saved lineup may have replaced one, and know a newer state.
-            kept = newest_state(answers)
-            limit = TAKE_OVER_S if (kept is not None and set(missing) <= set(kept.group.spec.lineup)) or ending() else FIND_S
-            for index in answers:  # or they would end themselves while we wait for the others
-                self._agents[index].follow.remote(0)
+            limit = patience(answers.values(), missing, ending())
             if missing:
-                await asyncio.sleep(0.2)
+                for index in answers:  # or they would end themselves while we wait for the others
+                    self._agents[index].follow.remote(0)
+                await asyncio.sleep(0.4 * self._heartbeat_s)
         return answers
 
     async def _find_agent(self, index: int) -> Found | None:
@@ -118,16 +116,16 @@ class Agents:
     async def lead(self, term: int, answers: Mapping[int, Found]) -> None:
         """Make the agents follow ``term`` from now on."""
         self.term = term
-        for index, (status, _, _) in answers.items():
-            self.heard(index, status)
-            with contextlib.suppress(Exception):
-                await asyncio.wait_for(self._agents[index].follow.remote(term), FOLLOW_S)
+        for index, found in answers.items():
+            self.heard(index, found.status)
+        await asyncio.gather(*(asyncio.wait_for(self._agents[i].follow.remote(term), FOLLOW_S) for i in answers), return_exceptions=True)
 
     # watching
 
     def track(self, group: Group) -> None:
         """Watch exactly the members of the group, and create agents on new ones."""
-        self._spec = group.spec
+        if group.spec is not self._spec.value:
+            self._spec = Pickled(group.spec)
         self._add(group.members)
         members = {place.index for place in group.members}
         for index in self._watchers.keys() - members:
@@ -135,15 +133,18 @@ class Agents:
         for index in members - self._watchers.keys():
             self._watchers[index] = asyncio.create_task(self._watch(index))
 
+    @property
+    def _heartbeat_s(self) -> float:
+        return heartbeat_s(len(self._spec.value.nodes))
+
     async def _watch(self, index: int) -> None:
         """Poll one agent until the group closes or the node is lost. Replace the agent if its process dies."""
         while not (self.closed or self.seen[index].node_lost):
             agent = self._agents.get(index)
-            status = self.seen[index].status
             try:
                 if agent is None:
                     raise LookupError(f"agent {index} was never created")
-                self.heard(index, await asyncio.wait_for(agent.poll.remote(self.term, status.version if status else 0), POLL_S))
+                await self._poll(index, agent)
             except TimeoutError:
                 self._missed(index, died=False)
                 await self._look_for_node(index)
@@ -161,18 +162,26 @@ class Agents:
                 await self._look_for_node(index)
                 await asyncio.sleep(0.1)
 
+    async def _poll(self, index: int, agent: Any) -> None:
+        known, wait_s = self.seen[index].status, self._heartbeat_s
+        version = known.version if known else 0
+        status = await asyncio.wait_for(agent.poll.remote(self.term, version, wait_s), wait_s + POLL_S)
+        self.heard(index, status)
+        if status.version != version and wait_s > SHORTEST_S:  # the node's other ranks will change too, and one answer can cover all
+            await asyncio.sleep(wait_s / 8)
+
     async def _replace_agent(self, index: int) -> None:
         if self.closed:  # it ended on request
             return
         had_one = self.seen[index].status is not None
         try:
             self._agents[index] = await asyncio.to_thread(make_agent, self._spec, self._places[index], self._secrets)
-            status, _, _ = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
+            found = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
             if had_one:
                 self._say(
                     Note(EventReason.COMPONENT_RESTARTED, f"node {self._places[index].label} has a new agent; its launcher is warming up")
                 )
-            self.heard(index, status)
+            self.heard(index, found.status)
         except NodeGone:
             await self._lost(index)
         except Exception as error:
@@ -196,9 +205,9 @@ class Agents:
     async def _lost(self, index: int) -> None:
         if not self.seen[index].node_lost:
             # In an embedded cluster, all nodes are on this machine, so we can end the ranks ourselves.
-            ended = CLUSTER_MARK in os.environ and not await asyncio.to_thread(sweep, f"{self._spec.key}.{index}")
+            ended = CLUSTER_MARK in os.environ and not await asyncio.to_thread(sweep, f"{self._key}.{index}")
             self.seen[index] = replace(self.seen[index], node_lost=True, ranks_ended_by=self._clock.now() + (0.0 if ended else RANKS_END_S))
-            self._changed()
+            self._changed(True)
 
     def heard(self, index: int, status: AgentStatus) -> None:
         if self.seen[index].node_lost:  # a late answer
@@ -215,13 +224,14 @@ class Agents:
         now = self._clock.now()
         offset = self._offsets.setdefault(index, Offset())
         offset.heard(status, now)
+        routine = known is not None and same and known.version == status.version and self.seen[index].missing_since is None
         self.seen[index] = AgentSeen(index, on_our_clock(status, offset.seconds), heard_at=now)
-        self._changed()
+        self._changed(not routine)
 
     def _missed(self, index: int, died: bool) -> None:
         known = self.seen[index]
         self.seen[index] = replace(known, missing_since=known.missing_since or self._clock.now(), died=died or known.died)
-        self._changed()
+        self._changed(True)
 
     def excuse(self, lapse_s: float) -> None:
         """Ignore a stall of this process in the silence of agents."""
@@ -231,7 +241,7 @@ class Agents:
 
     # orders
 
-    async def call_one(self, index: int, order: AgentOrder[Answer], state: SavedGroup | None = None) -> Answer:
+    async def call_one(self, index: int, order: AgentOrder[Answer], state: State = None) -> Answer:
         """Send an order to one agent and return its answer. Raises Ray's errors and TimeoutError."""
         agent = self._agents[index]
         answer: Answer = await asyncio.wait_for(agent.apply.remote(self.term, order, state), None if order.long else ORDER_S)
@@ -239,10 +249,14 @@ class Agents:
             self.heard(index, answer)
         return answer
 
-    async def call(self, order: AgentOrder[Answer], state: SavedGroup | None = None, everyone: bool = False) -> Mapping[int, Answer]:
-        """Send an order to the lineup, or to all members, and return the answers by node. Raises the first error after all answered."""
-        indexes = [index for index in (self._agents if everyone else self._spec.lineup) if index in self._agents]
-        answers = await asyncio.gather(*(self.call_one(i, order, state) for i in indexes), return_exceptions=True)
+    async def call(self, order: AgentOrder[Answer], everyone: bool = False) -> Mapping[int, Answer]:
+        """Send an order to the lineup, or to all agents. See ``call_each``."""
+        return await self.call_each(dict.fromkeys(self._agents if everyone else self._spec.value.lineup, order))
+
+    async def call_each(self, orders: Mapping[int, AgentOrder[Answer]], state: State = None) -> Mapping[int, Answer]:
+        """Send each node that has an agent its order, and return the answers by node. Raises the first error after all answered."""
+        indexes = [index for index in orders if index in self._agents]
+        answers = await asyncio.gather(*(self.call_one(i, orders[i], state) for i in indexes), return_exceptions=True)
         by_node: dict[int, Answer] = {}
         for index, answer in zip(indexes, answers, strict=True):
             if isinstance(answer, BaseException):
@@ -252,7 +266,19 @@ class Agents:
 
     def each(self) -> list[Callable[[AgentOrder[Any]], Awaitable[Any]]]:
         """Return ``call_one`` for each agent of the lineup, in its order."""
-        return [partial(self.call_one, index) for index in self._spec.lineup]
+        return [partial(self.call_one, index) for index in self._spec.value.lineup]
+
+    def save(self, state: SavedGroup, keepers: Iterable[int]) -> asyncio.Event:
+        """Send a state to its keepers. The event is set once one of them has it."""
+        pickled, accepted = Pickled(state), asyncio.Event()
+
+        async def send(index: int) -> None:
+            with contextlib.suppress(Exception):
+                await self.call_one(index, Keep(), pickled)
+                accepted.set()
+
+        self._saves = [task for task in self._saves if not task.done()] + [asyncio.create_task(send(index)) for index in keepers]
+        return accepted
 
     # ending
 
@@ -263,7 +289,7 @@ class Agents:
             clean = True
         except Exception:
             clean = False
-        await asyncio.to_thread(release, self._spec.key, place)
+        await asyncio.to_thread(release, self._key, place)
         self._agents.pop(place.index, None)
         if not clean and not await self._sweep(place):
             self._sweepers.append(asyncio.create_task(self._sweep_when_back(place)))
@@ -272,9 +298,9 @@ class Agents:
     async def _sweep(self, place: NodePlace) -> bool:
         """Clean up a node without its agent. Return False if its machine is gone."""
         if CLUSTER_MARK in os.environ:
-            await asyncio.to_thread(sweep, f"{self._spec.key}.{place.index}")
+            await asyncio.to_thread(sweep, f"{self._key}.{place.index}")
             return True
-        return await in_thread(sweep_machine, self._spec.key, place)
+        return await in_thread(sweep_machine, self._key, place)
 
     async def _sweep_when_back(self, place: NodePlace) -> None:
         """Orphan cleanup skips running groups, so the machine's snapshots would fill its memory until the job ends."""
@@ -286,6 +312,4 @@ class Agents:
 
     async def leave(self) -> None:
         """End the agents' processes. Their ranks must have ended."""
-        for agent in list(self._agents.values()):
-            with contextlib.suppress(RayActorError):
-                await asyncio.wait_for(agent.leave.remote(), ORDER_S)
+        await asyncio.gather(*(asyncio.wait_for(agent.leave.remote(), ORDER_S) for agent in self._agents.values()), return_exceptions=True)

@@ -1,15 +1,18 @@
-"""Splits the arguments of an actor into small pieces.
+"""Prepares the arguments of calls to actors.
 
-Ray moves arguments above 100 KiB to its object store. They may be lost from there before Ray restarts the actor.
+``cut`` splits them into small pieces, because Ray moves arguments above 100 KiB to its object store. They may be lost from there
+before Ray restarts the actor.
 """
 
 from __future__ import annotations
 
 import pickle
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 PIECE = 64 * 1024
+
+T = TypeVar("T")
 
 
 def cut(*arguments: object) -> list[bytes]:
@@ -20,3 +23,13 @@ def cut(*arguments: object) -> list[bytes]:
 def joined(pieces: Sequence[bytes]) -> Any:
     """Return the arguments of ``cut`` as a tuple."""
     return pickle.loads(b"".join(pieces))
+
+
+class Pickled(Generic[T]):
+    """An argument that is pickled once for many calls. The actor gets the value itself."""
+
+    def __init__(self, value: T) -> None:
+        self.value, self._data = value, pickle.dumps(value)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickle.loads, (self._data,)

@@ -42,7 +42,7 @@ class PauseRanks(AgentOrder[None]):
 
 
 @dataclass(frozen=True)
-class Regroup(AgentOrder[AgentStatus]):
+class Regroup:
     """Make agents adopt a new lineup. They keep snapshots that no longer belong to their ranks as copies."""
 
     lineup: tuple[int, ...]

@@ -9,8 +9,9 @@ from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import RankReport, SaveProgress
 from workers.policy.checkpoint_interval import auto_interval
 from workers.policy.group import AgentSeen, Group
+from workers.policy.heartbeats import heartbeat_s
 
-LEAD_S = 1.0  # request a step this far ahead, so that the request reaches every rank in time
+LEAD_HEARTBEATS = 2  # request a step this far ahead: one for the age of the reports, one for the request to reach every rank
 RETRY_S, RETRY_MAX_S = 10.0, 600.0
 
 
@@ -51,7 +52,8 @@ def step_to_ask(group: Group, ranks: Sequence[RankReport], asked: tuple[int, int
 def step_ahead(ranks: Sequence[RankReport]) -> int:
     """Return a step that no rank finishes before a request reaches it."""
     seconds = max(1e-3, max(r.step_seconds or 1.0 for r in ranks))
-    return max(r.step or 0 for r in ranks) + max(2, math.ceil(LEAD_S / seconds))
+    lead_s = LEAD_HEARTBEATS * heartbeat_s(len({r.node_index for r in ranks}))
+    return max(r.step or 0 for r in ranks) + max(2, math.ceil(lead_s / seconds))
 
 
 def pause(failures: int) -> float:

@@ -161,7 +161,8 @@ def close_group(group: Group, now: float, outcome: Outcome, reason: Reason, mess
 
 
 def closing(group: Group, seen: Observation, now: float) -> Decision:
-    present = [a for a in seen.agents if a.status is not None and a not in gone_agents(seen, now)]
+    gone = {a.index for a in gone_agents(seen, now)}
+    present = [a for a in seen.agents if a.status is not None and a.index not in gone]
     patient = now - group.since <= AGENT_RETURN_S and group.unsaved is None  # else the final checkpoint has waited already
     if copying(seen) and now - group.since <= FINAL_SAVE_S:
         return Decision(group, (StopRanks(group.generation),), "CopyingFiles", now + REPEAT_S)

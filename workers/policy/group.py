@@ -228,7 +228,8 @@ class Group:
         return (*self.spec.nodes, *(spare.place for spare in self.roster.spares), *self.roster.leaving)
 
     def place(self, index: int) -> NodePlace:
-        return next(place for place in self.members if place.index == index)
+        position = self.spec.positions.get(index)
+        return next(place for place in self.members if place.index == index) if position is None else self.spec.nodes[position]
 
     def report_of(self, rank: int | None) -> RankReport | None:
         return next((r for r in (*self.ranks, *self.serving) if r.rank == rank), None)
@@ -315,14 +316,31 @@ class Group:
         return f"{text}; it leaves {draining} when a replacement is ready" if draining else text
 
 
+Stamp = tuple[int, int]  # (term, sequence) of a saved state; the highest is the newest
+
+
 @dataclass(frozen=True)
 class SavedGroup:
-    """A Group saved with an agent for the next coordinator. The highest (term, sequence) is the newest."""
+    """A Group saved with an agent for the next coordinator, without the reports of its ranks."""
 
     term: int
     sequence: int
     group: Group
     at: float = 0.0  # Unix time on the clock of the coordinator that saved it
+
+    @property
+    def stamp(self) -> Stamp:
+        return self.term, self.sequence
+
+
+@dataclass(frozen=True)
+class Found:
+    """What a new coordinator learns from an agent. ``term``: the highest that it has followed; ``stamp``: the newest that it has seen."""
+
+    status: AgentStatus
+    term: int
+    state: SavedGroup | None
+    stamp: Stamp
 
 
 def new_group(spec: GroupSpec, now: float) -> Group:

@@ -41,6 +41,8 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
     role = f", in role {blamed.role}" if blamed and blamed.role else ""
     where = f"{role}, on node {blamed.place.label}" if blamed else ""
     steps = [r.step for r in group.ranks if r.step and r.generation == group.generation]
+    if not steps and group.books.generation == group.generation:  # the coordinator was lost with all agents
+        steps = [group.books.step]
     restored = group.restore.step if group.restore is not None else 0
     return Incident(
         job_id=group.spec.job_id,

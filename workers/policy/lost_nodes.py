@@ -11,10 +11,11 @@ from dataclasses import dataclass
 
 from workers.contract.agent_messages import Link
 from workers.policy.group import AgentSeen, Group, Observation
+from workers.policy.heartbeats import heartbeat_s
 
 # After Ray lost a node: its agent ends the ranks after 10 s without a coordinator, plus 9 s in which Ray has not confirmed the node.
 RANKS_END_S = 25.0
-UNHEARD_S = 2.0  # agents report twice a second
+UNHEARD_S = 1.5  # after a heartbeat was due
 FENCE_MARGIN_S = 1.0  # for the other end of a link to notice the break and end its ranks
 SPLIT_S = 10.0  # if two nodes respond but cannot reach each other for this long, one of them is replaced
 
@@ -39,7 +40,9 @@ class Break:
 
 def breaks(seen: Observation, now: float) -> list[Break]:
     """Return the broken links that responding agents report."""
-    links = [(a, link) for a in seen.agents if a.status and a.status.broken_links and _heard(a, now) for link in a.status.broken_links]
+    links = [
+        (a, link) for a in seen.agents if a.status and a.status.broken_links and _heard(a, seen, now) for link in a.status.broken_links
+    ]
     peers = {a.status.inbox: a for a in seen.agents if a.status} if links else {}
     return [Break(witness, peers[link.to], link) for witness, link in links if link.to in peers]
 
@@ -47,15 +50,18 @@ def breaks(seen: Observation, now: float) -> list[Break]:
 def losses(group: Group, seen: Observation, now: float) -> dict[int, Loss]:
     """Return the lost nodes among those that train, by index."""
     broken = breaks(seen, now)
+    by_peer: dict[int, list[Break]] = {}
+    for one in broken:
+        by_peer.setdefault(one.peer.index, []).append(one)
     found = {}
     for agent in seen.agents:
-        to_it = [b for b in broken if b.peer is agent]
+        to_it = by_peer.get(agent.index, [])
         if agent.node_lost:
             found[agent.index] = Loss(f"node {_name(group, agent)} left the cluster", _is_over(group, agent, to_it, now))
-        elif to_it and not agent.died and not _heard(agent, now):
+        elif to_it and not agent.died and not _heard(agent, seen, now):
             evidence = f"node {_name(group, agent)} is cut off from its coordinator and from node {_name(group, to_it[0].witness)}"
             found[agent.index] = Loss(evidence, _is_over(group, agent, to_it, now))
-    split = [b for b in broken if b.link.silent_s >= SPLIT_S and _heard(b.peer, now)]
+    split = [b for b in broken if b.link.silent_s >= SPLIT_S and _heard(b.peer, seen, now)]
     if split and not found:
         # Choose the node with the most broken links. On a tie, choose the older one: the newer one may have replaced the wrong end.
         counts = Counter(b.peer.index for b in split)
@@ -83,8 +89,9 @@ def _is_over(group: Group, agent: AgentSeen, broken: list[Break], now: float) ->
     return launched and any(b.link.silent_s >= status.network_s + FENCE_MARGIN_S for b in broken)
 
 
-def _heard(agent: AgentSeen, now: float) -> bool:
-    return not (agent.died or agent.node_lost) and agent.heard_at is not None and now - agent.heard_at < UNHEARD_S
+def _heard(agent: AgentSeen, seen: Observation, now: float) -> bool:
+    limit_s = heartbeat_s(len(seen.agents)) + UNHEARD_S
+    return not (agent.died or agent.node_lost) and agent.heard_at is not None and now - agent.heard_at < limit_s
 
 
 def _name(group: Group, agent: AgentSeen) -> str:

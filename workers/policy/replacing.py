@@ -104,7 +104,8 @@ def _has_stopped(group: Group, status: AgentStatus | None) -> bool:
 
 def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
     roster, before = group.roster, group.spec.nodes
-    out, new = [place for place in before if place not in lineup], [place for place in lineup if place not in before]
+    staying = set(before) & set(lineup)
+    out, new = [place for place in before if place not in staying], [place for place in lineup if place not in staying]
     changes = "; ".join(f"{what}: {_names(places)}" for what, places in (("out", out), ("in", new)) if places)
     if len(lineup) == len(before):
         action, text = FollowUp.REPLACE, changes
@@ -115,7 +116,7 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
         faults = [fault for fault in _faults(group, out) if fault not in incident.message]  # the monitor may be slower than a rank's crash
         group = amend(group, action=action, action_reason=text, hint="; ".join(filter(None, (incident.hint, *faults))))
     group = group.with_roster(
-        spares=tuple(spare for spare in roster.spares if spare.place not in lineup),
+        spares=tuple(spare for spare in roster.spares if spare.place not in new),
         leaving=(*roster.leaving, *(place for place in out if place.index not in roster.lost)),
         retired=(*roster.retired, *(place for place in out if place.index in roster.lost)),
         lost=frozenset(),

@@ -14,12 +14,13 @@ from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import RankReport
 from workers.policy.group import Group, Observation
 from workers.policy.hangs import STOPPED, Silence
+from workers.policy.heartbeats import heartbeat_s
 
 EXIT_S = 5.0  # a rank whose script raised an exception has this long to exit
 QUIET_S = 1.0  # a script that has not called keepstep.start() by then reports no steps
 HANG_S, HANG_FACTOR = 600.0, 3.0  # ``auto``: HANG_FACTOR times the longest harmless pause, at least HANG_S
 SUSPICIOUS_S, SUSPICIOUS_STEPS = 8.0, 3.0
-REPORT_DELAY_S = 1.0  # after this long without an agent's report, the agent is silent, not its ranks
+REPORT_DELAY_S = 0.5  # if a heartbeat is this late, the agent is silent, not its ranks
 
 
 def settled(rank: RankReport, now: float) -> RankReport:
@@ -72,8 +73,9 @@ def silence(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now:
 
 def _age(group: Group, seen: Observation, alive: dict[int, RankReport], now: float, of: Callable[[AgentStatus], dict[int, float]]) -> float:
     """Return the youngest age that the agents report, in seconds."""
+    oldest_s = heartbeat_s(len(seen.agents)) + REPORT_DELAY_S
     ages = {
-        rank: age + min(max(0.0, now - (agent.heard_at or now)), REPORT_DELAY_S)
+        rank: age + min(max(0.0, now - (agent.heard_at or now)), oldest_s)
         for agent in seen.agents
         if (status := agent.status) is not None and status.generation == group.generation
         for rank, age in of(status).items()

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import ray
@@ -29,13 +30,13 @@ from orchestrator.errors import LeaseLost, Unavailable
 from workers.agent.address import NodeGone
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import Grant, StaleServer
+from workers.contract.messages import Grant, NodePlace, StaleServer
 from workers.contract.names import JOB, agent_name, coordinator_name, group_key
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.actor import Coordinator
 from workers.coordinator.agent_actors import make_agent, release, reserve, reserved
-from workers.coordinator.arguments import cut
+from workers.coordinator.arguments import Pickled, cut
 from workers.system.node_tasks import living_machines, start_on_node
 from workers.system.processes import clean_up_groups
 
@@ -44,6 +45,8 @@ _log = logging.getLogger(__name__)
 REPORT_S = 2.0
 DRILL_S = 20.0  # one kind of drill reads and writes storage
 EXEC_S = 5.0
+NODE_S = 0.02  # to reserve one more node
+HEAD_START = 16  # agents that the server creates itself
 CLOSE_S = 15.0
 SWEEP_S = 15.0  # then the call fails; the node continues, and the next call checks again
 KERNEL_S = 30.0  # how long to wait for killed processes that hang in the kernel
@@ -120,13 +123,12 @@ class RayGroups:
         return found | _keys(name for name in names if _keys([name]) - found and _is_ours(name))
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        answer(lambda: self._create(replace(spec, warm=spec.framework in self._warm), secrets, fence), 10.0)
+        answer(lambda: self._create(replace(spec, warm=spec.framework in self._warm), secrets, fence), 10.0 + NODE_S * len(spec.nodes))
 
     def _create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         if _coordinator(spec.key) is not None:  # it may have released some of these nodes by now
             return
-        for place in spec.nodes:
-            reserve(spec, place)
+        _each(partial(reserve, spec), spec.nodes)
         ray.remote(Coordinator).options(
             name=coordinator_name(spec.key),
             lifetime="detached",
@@ -137,9 +139,10 @@ class RayGroups:
             max_task_retries=0,
             max_concurrency=1000,
         ).remote(*cut(spec, secrets, fence))
-        for node in spec.nodes:  # saves time: the coordinator makes missing agents, but its own process must start first
+        pickled = Pickled(spec)
+        for node in spec.nodes[:HEAD_START]:  # saves time: the coordinator makes missing agents, but its own process must start first
             with contextlib.suppress(NodeGone):
-                make_agent(spec, node, secrets)
+                make_agent(pickled, node, secrets)
 
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
         def ask() -> None:
@@ -220,8 +223,7 @@ class RayGroups:
             ray.kill(coordinator)
         for actor in _agents(key):
             ray.kill(actor)
-        for place in places:
-            release(key, place)
+        _each(partial(release, key), places)
         if not clean:
             self._sweep(key, self._placed.get(key, set()))
         deadline = time.monotonic() + 5.0
@@ -249,6 +251,12 @@ class RayGroups:
             raise Unavailable("; ".join(killed + unknown))
         if killed:
             _log.warning("group %s counts as ended, although %s", key, "; ".join(killed))
+
+
+def _each(call: Callable[[NodePlace], None], places: Sequence[NodePlace]) -> None:
+    """Make a call to Ray for each node, several at a time. Raises the first error."""
+    with ThreadPoolExecutor(8, "nodes") as pool:
+        list(pool.map(call, places))
 
 
 def _coordinator(key: str) -> Any | None:

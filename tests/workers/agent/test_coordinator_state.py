@@ -7,7 +7,7 @@ from pathlib import Path
 
 from keepstep.protocol.report import Source
 from tests.workers.make import NOW, ended, group, rank, ranks_seen
-from workers.agent.coordinator_state import StateKeeper
+from workers.agent.coordinator_state import Kept, StateKeeper
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, RestoreOrder, Unfit
 from workers.contract.messages import CheckpointRecord
 from workers.policy.group import EndRequest, SavedGroup, Stage
@@ -28,16 +28,19 @@ def test_everything_comes_back_as_it_was(tmp_path: Path) -> None:
     keeper = StateKeeper(tmp_path)
     keeper.update(kept)
     keeper.update(replace(kept, sequence=16))  # an older call that comes late
+    keeper.update((3, 19))
+    keeper.update((3, 18))
+    keeper.adopt(full.spec.nodes)
     assert keeper.behind
     keeper.write()
-    assert (keeper.behind, StateKeeper(tmp_path).newest) == (False, kept)
+    assert (keeper.behind, StateKeeper(tmp_path).kept) == (False, Kept(kept, (3, 19), full.spec.nodes))
 
 
 def test_a_missing_or_partial_state_counts_as_none(tmp_path: Path) -> None:
     keeper = StateKeeper(tmp_path)
-    assert keeper.newest is None
+    assert keeper.kept.state is None
     keeper.update(SavedGroup(1, 1, group(Stage.PLACING)))
     keeper.write()
     data = (tmp_path / "group.json").read_bytes()
     (tmp_path / "group.json").write_bytes(data[: len(data) // 2])
-    assert StateKeeper(tmp_path).newest is None
+    assert StateKeeper(tmp_path).kept.state is None

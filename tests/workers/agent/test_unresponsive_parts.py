@@ -72,7 +72,7 @@ def test_an_exception_with_undecodable_bytes_is_saved_and_reported(tmp_path: Pat
             keeper = StateKeeper(one.shm)
             keeper.update(SavedGroup(1, 1, group(Stage.STOPPING, ranks=(report,))))
             keeper.write()
-            kept = StateKeeper(one.shm).newest
+            kept = StateKeeper(one.shm).kept.state
             assert kept is not None
             assert kept.group.ranks == (report,)
             return report.error.message

@@ -112,7 +112,7 @@ def test_the_one_that_is_being_restored_outlives_retention(tmp_path: Path) -> No
 
 
 def test_by_time_at_the_interval_that_cost_and_failures_ask_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checkpoint_schedule, "LEAD_S", 0.1)
+    monkeypatch.setattr(checkpoint_schedule, "LEAD_HEARTBEATS", 0.2)
     monkeypatch.setattr("workers.policy.checkpoint_interval.FIRST_S", 0.2)
     monkeypatch.setattr("workers.policy.checkpoint_interval.LEAST_S", 0.1)
     monkeypatch.setattr("workers.policy.checkpoint_interval.PRIOR_S", 0.5)

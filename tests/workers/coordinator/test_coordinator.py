@@ -84,7 +84,7 @@ def test_a_group_asked_to_end_during_agent_discovery_saves_its_state(tmp_path: P
 
 def test_a_coordinator_that_was_paused_blames_no_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It wakes on a busy machine after 100 s, while an agent is about to answer."""
-    monkeypatch.setattr("workers.coordinator.agents.POLL_S", 1.0)
+    monkeypatch.setattr("workers.coordinator.agents.POLL_S", 0.5)
 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
@@ -93,8 +93,8 @@ def test_a_coordinator_that_was_paused_blames_no_agent(tmp_path: Path, monkeypat
             agent.answers.clear()
             await group.until(lambda: coordinator.agents.seen[0].missing_since)
             monkeypatch.setattr(clock, "seconds_since_boot", lambda: elapsed() + 100)
-            coordinator._wake.set()
-            await group.until(lambda: not coordinator._wake.is_set())  # it has decided
+            coordinator._pace.wake()
+            await group.until(lambda: not coordinator._pace.woken.is_set())  # it has decided
             agent.answers.set()
             await group.until(lambda: coordinator.agents.seen[0].missing_since is None)
             assert coordinator.group.incidents == ()
@@ -152,7 +152,7 @@ def test_a_server_that_does_not_lead_any_more_is_refused(tmp_path: Path, monkeyp
                 with pytest.raises(StaleServer, match="lease 4 of this server has expired; the server with lease 5 leads"):
                     await order(4)
             (agent,) = group.actors.values()
-            await group.until(lambda: agent.agent.keeper.newest.group.fence == 5)
+            await group.until(lambda: agent.agent.keeper.kept.state.group.fence == 5)
             group.kill()
             group.lead(fence=1)
             await trains(group)

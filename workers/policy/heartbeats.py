@@ -1,0 +1,11 @@
+"""PURE: how often agents report while nothing changes. They report every change that matters at once."""
+
+from __future__ import annotations
+
+SHORTEST_S = 0.5
+PER_SECOND = 512  # heartbeats that a coordinator gets at most
+
+
+def heartbeat_s(nodes: int) -> float:
+    """Return the seconds between two heartbeats of an agent: 0.5 up to 256 nodes, and 2 with 1,024."""
+    return max(SHORTEST_S, nodes / PER_SECOND)
