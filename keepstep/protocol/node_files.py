@@ -31,6 +31,10 @@ class NodeFiles:
     def parity(self, local_rank: int | str, slot: int | str) -> Path:
         return self.shm / f"parity-{local_rank}-{slot}"
 
+    def restore_pending(self) -> Path:
+        """While this file exists, the snapshots to restore are not complete and verified on all nodes."""
+        return self.shm / "restore-pending"
+
     def staged(self, checkpoint: str) -> Path:
         """A folder with a checkpoint from storage, for a restart."""
         return self.shm / f"staged-{checkpoint}"

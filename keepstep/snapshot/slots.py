@@ -5,7 +5,8 @@ safetensors image. A description has the checksums of the image's blocks, then J
 shared part is this rank's portion of the state that is equal on all ranks. A replica from another node can replace it alone.
 
 - The writer sets WRITING first and COMPLETE last. Readers use only complete slots, so a writer killed in between does no harm.
-- Only the rank writes a slot, except that an agent may clear ``pinned`` and set ``state`` to INVALID.
+- Only the rank writes a slot, except that an agent may clear ``pinned`` and set ``state`` to INVALID. It also completes
+  and repairs slots, before the rank has restored.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import json
 import mmap
 import os
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cached_property
@@ -64,6 +65,7 @@ class StoredSnapshot:
     shared_valid: bool
     own_valid: bool
     problem: str | None = None
+    verified: bool = True
 
     @property
     def valid(self) -> bool:
@@ -226,14 +228,16 @@ def parse_header(data: bytes) -> Header | None:
     return Header(state, bool(pinned), *fields)
 
 
-def holdings(shm: Path, ranks: Sequence[int], verify: bool) -> list[StoredSnapshot]:
-    """Return the complete snapshots of ``ranks``. With ``verify``, check every byte against its checksum."""
+def holdings(shm: Path, ranks: Sequence[int], verify: bool | Callable[[Header], bool]) -> list[StoredSnapshot]:
+    """Return the complete snapshots of ``ranks``. ``verify``: whether to check every byte, of all or of a given one."""
     found = []
     for rank, slot, path, header in headers(shm, ranks):
         if header.state == COMPLETE:
-            shared, own = _problems(path, header) if verify or not header.sound else (None, None)
+            verified = not header.sound or (verify(header) if callable(verify) else verify)
+            shared, own = _problems(path, header) if verified else (None, None)
             problem = "; ".join(dict.fromkeys(p for p in (shared, own) if p)) or None
-            found.append(StoredSnapshot(rank, header.step, header.generation, slot, header.pinned, shared is None, own is None, problem))
+            valid = (shared is None, own is None)
+            found.append(StoredSnapshot(rank, header.step, header.generation, slot, header.pinned, *valid, problem, verified))
     return found
 
 

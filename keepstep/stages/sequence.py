@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import astuple, replace
 from typing import Any
 
 from keepstep.frameworks.plain import is_generator
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig, RestoreFrom
 from keepstep.protocol.report import Source
 from keepstep.rank.restoring import read_state, stages_of
@@ -20,6 +22,7 @@ from keepstep.stages.handover import Handover, Outcome, has_finished, hold, note
 from keepstep.stages.keys import StageKey, find_stage, guess_stage
 from keepstep.stages.saved import SavedStage, pack, unpack
 
+PENDING_POLL_S = 0.002
 BROKEN_OFF = (
     "keepstep.start: an earlier process of this rank failed or was killed during training, but the job's shell script went on. "
     "Put `set -e` at the top of that script, so that KeepStep sees the failure and can resume"
@@ -187,6 +190,8 @@ class Stages:
     def _read_restored(self, begin: RestoreFrom) -> Restored:
         if self._restored is None:
             assert self._environment.shm is not None
+            while NodeFiles(self._environment.shm).restore_pending().exists():  # if the state cannot be had, the agent ends this rank
+                time.sleep(PENDING_POLL_S)
             staged = begin.staged and hold(self._environment.shm, begin.staged)
             self._restored = read_state(self._environment, replace(begin, staged=staged))
         return self._restored

@@ -1,24 +1,30 @@
-"""Nodes with shared memory, snapshots and an exchange, without Ray and without processes."""
+"""Nodes with shared memory, snapshots, a real port and the agent's fetch, without Ray and without processes."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
-from collections.abc import Awaitable, Callable, Sequence
+import shutil
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.reader import read_snapshot
-from keepstep.snapshot.slots import Header, holdings, read_header, slot_path, unpin
+from keepstep.snapshot.slots import Header, Part, holdings, read_header, slot_path
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from tests.workers.make import group, look, spec, status
-from workers.agent.peer_transfer import PeerTransfer
-from workers.checkpoint import peer_copies
-from workers.checkpoint.peer_copies import SHARED
-from workers.policy.group import Stage
-from workers.policy.locating import from_peers, whole_in_memory
+from tests.workers.state.ports import listening
+from workers.agent.state_fetch import StateFetch
+from workers.contract.agent_messages import AgentStatus, RestoreOrder
+from workers.contract.group_spec import GroupSpec
+from workers.policy.group import AgentSeen, Group, Observation, Stage
+from workers.policy.locating import plan_fetches, without_storage
+from workers.state.copies import copies, keep_own
 
 PER_NODE = 2
 GENERATION = 3
@@ -37,52 +43,41 @@ def own(step: int, rank: int) -> dict[str, Any]:
 
 
 class Node:
-    """A node's shared memory, its ranks' snapshots and its agent's exchange; ``reach`` stands between it and the others."""
+    """``verifies``: it verifies its snapshots when ranks stop, as for small ones."""
 
-    def __init__(self, index: int, shm: Path, nodes: list[Node], count: int) -> None:
-        self.index, self.shm = index, shm
-        self.ranks = [index * PER_NODE + i for i in range(PER_NODE)]
-        self.writers = [self._writer(rank, count * PER_NODE, restored=0) for rank in self.ranks]
-        self.trains = True
-        self.reach: Callable[[PeerTransfer], Any] = lambda other: other
-        self.exchange = PeerTransfer(
-            shm,
-            index,
-            spec(count, processes_per_node=PER_NODE),
-            lambda node: self.reach(nodes[node].exchange),
-            lambda generation: self.trains,
-            self._fetched,
-        )
-        self.done = asyncio.Event()
+    def __init__(self, index: int, shm: Path, given: GroupSpec, port: InboxAddress) -> None:
+        self.index, self.shm, self.port, self.verifies = index, shm, port, True
+        self.adopt(given)
+        self.writers: list[SnapshotWriter] = []
 
-    def _writer(self, rank: int, world_size: int, restored: int) -> SnapshotWriter:
-        self.shm.mkdir(exist_ok=True)
-        return SnapshotWriter(self.shm, RankPosition(rank, world_size, rank % PER_NODE, PER_NODE, GENERATION), restored)
+    def adopt(self, given: GroupSpec) -> None:
+        self.spec, self.ranks = given, given.ranks_on(self.index)
+        self.fetch = StateFetch(self.shm, self.index, given, lambda: None)
 
-    async def _fetched(self, ranks: Sequence[int], step: int | None) -> None:
-        self.done.set()
+    def train_from(self, step: int) -> None:
+        places = [RankPosition(rank, self.spec.world_size, rank % PER_NODE, PER_NODE, GENERATION) for rank in self.ranks]
+        self.writers = [SnapshotWriter(self.shm, place, step) for place in places]
 
     def step(self, step: int, pin: bool = False) -> None:
         for rank, writer in zip(self.ranks, self.writers, strict=True):
             writer.write(step, shared(step), own(step, rank), pin)
 
-    def status(self) -> Any:
-        held = tuple(holdings(self.shm, self.ranks, verify=True))
-        return status(self.index, holdings=held, copies=peer_copies.copies(self.shm), unfetched=dict(self.exchange.unfetched))
+    def status(self, **changes: Any) -> AgentStatus:
+        held = tuple(holdings(self.shm, self.ranks, self.verifies))
+        return status(self.index, holdings=held, copies=copies(self.shm), inbox=self.port, fetch=self.fetch.status, **changes)
 
     def slot(self, rank: int, step: int) -> tuple[Path, Header]:
         found = [(slot_path(self.shm, rank, n), read_header(slot_path(self.shm, rank, n))) for n in range(3)]
         return next((path, header) for path, header in found if header is not None and header.step == step)
 
-    def damage(self, rank: int, step: int, part: str, path: Path | None = None) -> None:
+    def damage(self, rank: int, step: int, part: Part, path: Path | None = None) -> None:
         slot, header = self.slot(rank, step) if path is None else (path, read_header(path))
         assert header is not None
-        arrays, _ = header.shared_sections() if part == SHARED else header.own_sections()
-        with open(slot, "r+b") as file:
-            file.seek(arrays.stop - 40)
-            byte = file.read(1)
-            file.seek(-1, os.SEEK_CUR)
-            file.write(bytes([byte[0] ^ 1]))
+        flip(slot, header.sections(part)[0].stop - 40)
+
+    def wipe(self) -> None:
+        shutil.rmtree(self.shm)
+        self.shm.mkdir()
 
     def check(self, step: int) -> None:
         """Every rank of this node reads what it had at ``step``."""
@@ -96,62 +91,66 @@ class Node:
                 assert found.shared["model"][name].tobytes() == value.tobytes()
 
 
-def start(shm: Path, count: int) -> list[Node]:
-    made: list[Node] = []
-    made.extend(Node(i, shm / f"node{i}", made, count) for i in range(count))
-    for node in made:
-        node.step(39)
-        node.step(40)
-    return made
+def flip(path: Path, at: int) -> None:
+    with open(path, "r+b", buffering=0) as file:
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, at)[0] ^ 1]), at)
 
 
-async def mirror(nodes: list[Node], step: int, complete: int | None = None) -> list[str | None]:
-    """What a coordinator orders for a memory checkpoint; ranks have pinned the step."""
-    said = [await node.exchange.copy(step, GENERATION, complete) for node in nodes]
-    said += [await node.exchange.guard(step, GENERATION, complete) for node in nodes]
-    for node in nodes:
-        unpin(node.shm, node.ranks, step)
-    return said
+@contextlib.contextmanager
+def connected(shm: Path, count: int) -> Iterator[list[Node]]:
+    """Yield nodes with whatever their folders hold."""
+    given, folders = spec(count, processes_per_node=PER_NODE), [shm / f"node{index}" for index in range(count)]
+    with contextlib.ExitStack() as ports:
+        for folder in folders:
+            folder.mkdir(exist_ok=True)
+        yield [Node(index, folder, given, ports.enter_context(listening(folder)).address) for index, folder in enumerate(folders)]
 
 
-def plan(nodes: list[Node]) -> Any:
-    """What the rule makes of what the nodes hold."""
-    seen = look(*(node.status() for node in nodes))
-    return from_peers(group(Stage.LOCATING, given=spec(len(nodes), processes_per_node=PER_NODE)), seen)
+@contextlib.contextmanager
+def trained(shm: Path, count: int) -> Iterator[list[Node]]:
+    """Yield nodes whose slots hold steps 39 and 40. The next node has received their own state of step 39."""
+    with connected(shm, count) as nodes:
+        for node in nodes:
+            node.train_from(0)
+            node.step(39)
+            node.step(40)
+        send_own(nodes, 39)
+        yield nodes
 
 
-async def fetch(nodes: list[Node]) -> int:
-    """Find the newest step that the nodes can make whole, and let them do it; returns it."""
-    found = plan(nodes)
-    assert found is not None
-    for node in nodes:
-        await node.exchange.fetch(found.step, found.fetches)
-    for node in nodes:
-        if any(f.rank in node.ranks for f in found.fetches):
-            await asyncio.wait_for(node.done.wait(), 20)
-            await node.exchange.end_fetch()
-    return int(found.step)
+def send_own(nodes: Sequence[Node], step: int) -> None:
+    """Leave what the inboxes leave when ranks stop."""
+    for node, following in zip(nodes, [*nodes[1:], nodes[0]], strict=True):
+        for path, header in (node.slot(rank, step) for rank in node.ranks):
+            keep_own(following.shm, header, b"".join(path.read_bytes()[section] for section in header.own_sections()))
 
 
-def whole(nodes: list[Node], step: int) -> bool:
-    seen = look(*(node.status() for node in nodes))
-    return whole_in_memory(group(Stage.FETCHING, given=spec(len(nodes), processes_per_node=PER_NODE)), seen, step)
+def seen_in(nodes: Sequence[Node], state: Group) -> Observation:
+    agents = {node.index: AgentSeen(node.index, node.status()) for node in nodes}
+    return look(*map(agents.pop, state.spec.lineup), others=tuple(agents.values()))
 
 
-def run(work: Awaitable[Any]) -> Any:
-    async def limited() -> Any:
-        return await asyncio.wait_for(work, 30)
+async def fetch(nodes: Sequence[Node], state: Group) -> list[str]:
+    """Let the nodes fetch ``state.restore`` as planned, and return their problems."""
+    lineup = {node.index: node for node in nodes if node.index in state.spec.lineup}
+    assert state.restore is not None
+    for node in lineup.values():
+        node.fetch.hold_ranks()
+    for index, fetches in plan_fetches(state, seen_in(nodes, state)).items():
+        lineup[index].fetch.start(state.restore, fetches)
+    await asyncio.wait_for(asyncio.gather(*(node.fetch._task for node in lineup.values())), 60)
+    problems = [node.fetch.status.problem for node in lineup.values() if not node.fetch.status.done]
+    for node in lineup.values():
+        node.fetch.release_ranks()
+    return problems
 
-    return asyncio.run(limited())
 
-
-def two_steps_after_a_memory_checkpoint(shm: Path, count: int) -> list[Node]:
-    """Step 41 is copied and guarded, snapshots of 42 and 43 are in the slots."""
-    nodes = start(shm, count)
-    for node in nodes:
-        node.step(41, pin=True)
-    run(mirror(nodes, 41))
-    for node in nodes:
-        node.step(42)
-        node.step(43)
-    return nodes
+def recover(nodes: Sequence[Node], state: Group | None = None) -> tuple[RestoreOrder | None, list[str]]:
+    """Try the steps in the order of the rules. Return the one that all nodes have in the end, and why others failed."""
+    state, problems = state or group(Stage.LOCATING, given=nodes[0].spec), []
+    while (restore := without_storage(state, seen_in(nodes, state))) and restore.pending:
+        if not (failed := asyncio.run(fetch(nodes, replace(state, restore=restore)))):
+            break
+        assert restore.step not in state.unfetched
+        state, problems = replace(state, unfetched=(*state.unfetched, restore.step)), problems + failed
+    return restore, problems

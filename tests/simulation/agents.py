@@ -16,6 +16,8 @@ from workers.contract.agent_messages import (
     CheckpointProblem,
     Copy,
     Fetch,
+    FetchStatus,
+    Holder,
     Link,
     ProcessStack,
     RankStacks,
@@ -103,11 +105,13 @@ class SimAgent:
     snapshot: int | None = None
     pinned: int | None = None  # a step that is kept until it is in storage
     damaged: bool = False  # the part of the snapshot that all nodes share
+    large: bool = False  # its snapshots are not verified when ranks stop
+    restore: RestoreOrder | None = None
     received: int | None = None  # newest step in its inbox
     copies: set[Copy] = field(default_factory=set)
     gathered: int | None = None
     wiped: bool = False  # its memory was harmed since the last launch, perhaps after the coordinator chose a state
-    unfetched: dict[int, str] = field(default_factory=dict)
+    fetching: FetchStatus | None = None
     staged: dict[str, CheckpointProblem | None] = field(default_factory=dict)
     stacks_of: float | None = None  # the request for stacks that it has answered
     last_status: AgentStatus | None = None
@@ -133,18 +137,13 @@ class SimAgent:
 
     def dies(self, now: float, back_in: float) -> None:
         self.back_at = now + back_in
-        self.ranks, self.staged, self.unfetched, self.generation = [], {}, {}, -1
+        self.ranks, self.staged, self.fetching, self.generation = [], {}, None, -1
         self.neighbors, self.silent_since, self.received, self.severed = {}, {}, None, None
 
     def loses_memory(self) -> None:
         """Its machine went away, or its shared memory was cleaned."""
         self.snapshot = self.pinned = self.gathered = None
         self.copies, self.wiped = set(), True
-
-    def copy(self, step: int, *, of_neighbor: bool) -> None:
-        """Keep a copy of its own ranks, or of the own state of the previous node's ranks."""
-        ranks = self.spec.ranks_on(self.spec.neighbor(self.index, -1)) if of_neighbor else self.numbers
-        self.copies |= {Copy(rank, step, not of_neighbor, self.spec.world_size) for rank in ranks}
 
     def regroup(self, spec: GroupSpec) -> None:
         if self.living or spec.nodes == self.spec.nodes:
@@ -153,33 +152,46 @@ class SimAgent:
         if self.snapshot is not None and (spec.ranks_on(self.index), spec.world_size) != (self.numbers, self.spec.world_size):
             self.copies |= {Copy(rank, self.snapshot, not self.damaged, self.spec.world_size) for rank in self.numbers}
             self.snapshot = None
-        self.spec, self.unfetched, self.staged, self.gathered = spec, {}, {}, None
+        self.spec, self.fetching, self.staged, self.gathered = spec, None, {}, None
 
     def _empty_inbox(self) -> None:
         if self.received is not None and len(self.spec.nodes) > 1:
-            self.copy(self.received, of_neighbor=True)
+            senders = self.spec.ranks_on(self.spec.neighbor(self.index, -1))
+            self.copies |= {Copy(rank, self.received, False, self.spec.world_size) for rank in senders}
         self.received = None
 
-    def fetch(self, step: int, fetches: tuple[Fetch, ...], gather: bool, agents: Mapping[int, SimAgent]) -> None:
-        """Take the parts from the nodes that the order names, if they still have them."""
-        mine = [f for f in fetches if gather or f.rank in self.numbers]
-        if not mine or step in self.unfetched or self.living:
+    def fetch(self, generation: int, fetches: tuple[Fetch, ...], agents: Mapping[int, SimAgent]) -> None:
+        """Take what is missing or damaged from the nodes that the order names, if they still have it."""
+        if not (self.generation == generation > self.fenced and self.fetching == FetchStatus() and self.restore):
             return
-        if not all(self._can(step, f, agents) for f in mine):
-            self.unfetched[step] = "it is gone"
-        elif gather:
-            self.copies |= {Copy(f.rank, step, f.rank < self.spec.resources.processes_per_node, len(fetches)) for f in mine}
+        step, gather, has_own = self.restore.step, self.restore.world_size is not None, self.snapshot == self.restore.step
+        if has_own and not self.damaged and not gather:
+            self.fetching = FetchStatus(done=True)
+            return
+        if any(not agents[holder.node].answers for f in fetches for holder in (*f.own, *f.shared)[:1]):
+            return  # it tries again, until an order names other sources
+        if not all((has_own or _has(f.own, step, agents, False)) and _has(f.shared, step, agents, True) for f in fetches):
+            self.fetching = FetchStatus(problem="it is gone")
+            return
+        if gather:
+            self.copies |= {Copy(f.rank, step, f.rank < self.spec.resources.processes_per_node, len(fetches)) for f in fetches}
             self.gathered = step
         else:
             self.snapshot, self.damaged = step, False
+        self.fetching = FetchStatus(done=True, from_peers=True)
 
-    def _can(self, step: int, f: Fetch, agents: Mapping[int, SimAgent]) -> bool:
-        own = any(a.answers and any((c.rank, c.step) == (f.rank, step) for c in a.copies) for a in map(agents.__getitem__, f.own))
-        shared = any(a.answers and a._has_shared(step) for a in map(agents.__getitem__, f.shared))
-        return shared and (own or (not f.own and self.snapshot == step))
+    @property
+    def has_state(self) -> bool:
+        """Whether its ranks would find the state that they are to restore."""
+        if self.restore is None or self.restore.source not in (Source.MEMORY, Source.PEER) or self.wiped:
+            return True
+        return self.restore.step == (self.gathered if self.restore.world_size else None if self.damaged else self.snapshot)
 
-    def _has_shared(self, step: int) -> bool:
-        return (self.snapshot == step and not self.damaged) or any(c.whole and c.step == step for c in self.copies)
+    def allow_restore(self) -> None:
+        restore = self.restore
+        assert restore is not None
+        self.snapshot = restore.step if restore.source in (Source.MEMORY, Source.PEER) and restore.world_size is None else None
+        self.copies, self.fetching = {copy for copy in self.copies if copy.step <= restore.step}, None
 
     def advance(self, now: float, ranks_outlive_node: bool) -> None:
         if self.made_at is not None and now >= self.made_at:
@@ -215,9 +227,8 @@ class SimAgent:
 
     def launch(self, generation: int, restore: RestoreOrder, await_step: int, neighbors: list[SimAgent], now: float) -> None:
         self.generation, self.neighbors = generation, {other.inbox: other for other in neighbors if other is not self}
-        self.snapshot = restore.step if restore.source in (Source.MEMORY, Source.PEER) and restore.world_size is None else None
-        self.copies = {copy for copy in self.copies if copy.step <= restore.step}
-        self.unfetched, self.wiped = {}, False
+        self.restore, self.fetching = restore, FetchStatus()
+        self.wiped = self.wiped and not restore.pending
         self.stacks_of = self.gathered = self.severed = self.received = None
         self.ranks = [SimRank(number, n, now, restore.step, await_step) for n, number in enumerate(self.numbers)]
 
@@ -245,12 +256,11 @@ class SimAgent:
             fenced=self.fenced,
             copies=tuple(self.copies),
             lineup=self.spec.lineup if stopped else None,
-            gathered=self.gathered,
             inbox=self.inbox,
             broken_links=self._broken(now),
             network_s=self.network_s,
             severed=self.severed,
-            unfetched=dict(self.unfetched),
+            fetch=self.fetching,
             at=now,
             silent={rank.rank: now - (rank.step_at or rank.started_at) for rank in self.ranks},
             stacks_of=self.stacks_of,
@@ -258,7 +268,7 @@ class SimAgent:
         )
 
     def _holding(self, rank: int, step: int) -> StoredSnapshot:
-        return StoredSnapshot(rank, step, self.generation, 0, False, shared_valid=not self.damaged, own_valid=True)
+        return StoredSnapshot(rank, step, self.generation, 0, False, self.large or not self.damaged, True, verified=not self.large)
 
     def _report(self, rank: SimRank) -> RankReport:
         ended = rank.ended_at is not None
@@ -281,7 +291,7 @@ class SimAgent:
             signaled_by_us=rank.signaled_by_us,
             reports_steps=True,
             restored=rank.restored,
-            restored_at=rank.started_at,
+            restored_at=None if self.fetching else rank.started_at,
             first_step_at=rank.first_step_at,
             elastic=self.elastic,
             os_state="S" if not ended else None,
@@ -290,6 +300,14 @@ class SimAgent:
             new_step_at=rank.new_step_at,
             error=rank.error,
         )
+
+
+def _has(holders: tuple[Holder, ...], step: int, agents: Mapping[int, SimAgent], shared: bool) -> bool:
+    def has(agent: SimAgent, rank: int) -> bool:
+        in_slot = agent.snapshot == step and rank in agent.numbers and not (shared and agent.damaged)
+        return in_slot or any((c.rank, c.step) == (rank, step) and (c.whole or not shared) for c in agent.copies)
+
+    return any(agents[holder.node].answers and has(agents[holder.node], holder.rank) for holder in holders)
 
 
 def _stacks(rank: SimRank) -> RankStacks:

@@ -12,8 +12,6 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord
 from workers.policy.checkpoint_actions import (
     BytesRead,
-    Copied,
-    CopyToPeers,
     Failed,
     Prune,
     Pruned,
@@ -85,15 +83,6 @@ class SimTasks:
                 if generation != self.committing:
                     return Failed(task, "its generation has ended", unwanted=True)
                 return Failed(task, "storage is full") if self.dice.fault(0.1) else Saved(self._commit(generation, step, now))
-            case CopyToPeers(step=step):
-                if self.dice.fault(0.1):
-                    return Copied(task, "no memory is free")
-                if task.generation != self.committing:
-                    return Copied(task, "its generation has ended")
-                for agent in agents:
-                    agent.copies = {copy for copy in agent.copies if copy.step in (step, task.complete)}
-                    agent.copy(step, of_neighbor=task.guard)
-                return Copied(task, None)
             case TryRestore():
                 return RestoreTried(task, tuple(RestoreTestResult(0.1, compared=True) for _ in agents))
             case ReadBack():

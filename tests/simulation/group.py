@@ -9,16 +9,16 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 
-from keepstep.protocol.report import Source
 from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank
 from tests.simulation.checkpoint_tasks import SimTasks, Storage
 from tests.simulation.clock import Dice
-from workers.contract.agent_messages import CheckpointFound
+from workers.contract.agent_messages import CheckpointFound, FetchStatus
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import FailureClass, Grant, GroupReport, NodePlace
 from workers.policy.accounting import timesheet
 from workers.policy.actions import (
-    FetchPeers,
+    AllowRestore,
+    FetchState,
     Launch,
     PauseRanks,
     ReadCatalog,
@@ -34,6 +34,7 @@ from workers.policy.checkpoint_actions import RequestCheckpoint, Task, Unpin
 from workers.policy.checkpointing import committing
 from workers.policy.group import EndRequest, Observation, Stage, new_group
 from workers.policy.lineup import node_report
+from workers.policy.locating import plan_fetches
 from workers.policy.restart import decide_group
 
 CHECKPOINT_EVERY = 20
@@ -125,7 +126,7 @@ class SimGroup:
                 for rank in ranks:
                     rank.end(now, exit_code=1, error=GLOO)
             return
-        if any(rank.paused_at for rank in ranks):
+        if any(rank.paused_at for rank in ranks) or any(agent.fetching for agent in self.agents):
             return
         before = min(rank.step for rank in ranks)
         after = min(self.total, before + max(1, int(seconds * self.rate)))
@@ -133,6 +134,7 @@ class SimGroup:
             rank.reach(after, now)
         for agent in self.agents:
             agent.snapshot, agent.damaged, agent.received = after, False, None if self.sharded else after
+            agent.large, agent.wiped = self.sharded, False
         pins = [step for step in range(before + 1, after + 1) if step % CHECKPOINT_EVERY == 0 or step == self.requested]
         for agent in self.agents:
             agent.pinned = agent.pinned or next(iter(pins), None)
@@ -205,6 +207,8 @@ class SimGroup:
                     if agent.may_launch(generation, now):
                         self._check_launch(agent, action, spec, now)
                         agent.launch(generation, restore, await_step, [self.everyone[spec.neighbor(agent.index, s)] for s in (1, -1)], now)
+                        if not restore.pending:
+                            self._allow_restore(agent, spec)
             case PauseRanks(generation, step):
                 self.pause = (generation, step)
             case Regroup():
@@ -223,10 +227,15 @@ class SimGroup:
             case Unstage():
                 for agent in reachable:
                     agent.staged.clear()
-            case FetchPeers(step, fetches, gather):
+            case FetchState(generation):
+                plan = plan_fetches(self.group, self._seen(now)) if generation == self.group.generation else {}
                 for agent in reachable:
-                    if not self.dice.fault(0.2):  # else the order is lost
-                        agent.fetch(step, fetches, gather, self.everyone)
+                    if agent.index in plan and not self.dice.fault(0.2):  # else the order is lost
+                        agent.fetch(generation, plan[agent.index], self.everyone)
+            case AllowRestore(generation):
+                for agent in reachable:
+                    if agent.generation == generation > agent.fenced and agent.fetching:
+                        self._allow_restore(agent, spec)
             case RequestCheckpoint(step):
                 self.requested = step
             case Unpin(steps):
@@ -236,9 +245,8 @@ class SimGroup:
                 self.tasks.start(action, now)
 
     def _check_launch(self, agent: SimAgent, launch: Launch, spec: GroupSpec, now: float) -> None:
-        restore, resources = launch.restore, spec.resources
+        resources = spec.resources
         others = [a for a in self.everyone.values() if a is not agent]
-        held = agent.snapshot if restore.world_size is None else agent.gathered
         rules = {
             "never two live copies of a rank": not any(
                 (a.living and a.generation != launch.generation) or (a.ghosts_until > now and a.index not in spec.lineup) for a in others
@@ -248,9 +256,14 @@ class SimGroup:
             "a job has one agent per node": len({place.node_id for place in spec.nodes}) == len(spec.nodes),
             "a job shrinks only as far as allowed": ((self.elastic and resources.min_nodes) or resources.nodes) <= len(spec.nodes),
             "a job never grows beyond its spec": len(spec.nodes) <= resources.nodes,
-            "ranks find their state": restore.source not in (Source.MEMORY, Source.PEER) or held == restore.step or agent.wiped,
         }
         self.violations += [f"{rule}: node {agent.index} of {self.key}, {launch}" for rule, holds in rules.items() if not holds]
+
+    def _allow_restore(self, agent: SimAgent, spec: GroupSpec) -> None:
+        lineup = [a for a in map(self.everyone.__getitem__, spec.lineup) if a.generation == agent.generation and a.fetching]
+        if not all(a.has_state for a in lineup):
+            self.violations.append(f"ranks restore only when all nodes have the state: node {agent.index} of {self.key}, {agent.restore}")
+        agent.allow_restore()
 
     def _listed(self) -> tuple[CheckpointFound, ...]:
         """Its own checkpoints; as long as there are none, those of the job that it starts from."""
@@ -327,7 +340,7 @@ class SimGroup:
             if how == "wipe":
                 agent.loses_memory()
             else:
-                agent.damaged = True
+                agent.damaged, agent.wiped = True, agent.wiped or not agent.large or agent.fetching != FetchStatus()
 
     def agent_dies(self, now: float, back_in: float) -> None:
         if self.agents:

@@ -34,6 +34,7 @@ class Moment:
     stage: Stage
     way: Callable[[Scene, SimGroup], None] | None = None
     ends: JobState = JobState.SUCCEEDED  # without a further fault
+    fetching: bool = False  # only while ranks wait for their state
 
 
 @dataclass(frozen=True)
@@ -64,7 +65,8 @@ class Scene:
                 self.moment.way(self, group)
             return
         self.left |= self.moment.way is None or group.group.stage is not Stage.TRAINING
-        if self.left and not self.reached and group.group.stage is self.moment.stage and acted is self.fault.acted:
+        is_there = group.group.stage is self.moment.stage and group.group.fetching >= self.moment.fetching
+        if self.left and not self.reached and is_there and acted is self.fault.acted:
             self.reached = True
             self.fault.happens(self, group)
 
@@ -153,15 +155,15 @@ MOMENTS = {
     "locating": Moment(Stage.LOCATING),
     "locating again": Moment(Stage.LOCATING, _forgets_and_fails(slice(None))),
     "staging": Moment(Stage.STAGING, _forgets_and_fails(slice(None))),
-    "fetching": Moment(Stage.FETCHING, _forgets_and_fails(slice(1, None))),
+    "fetching": Moment(Stage.TRAINING, _forgets_and_fails(slice(1, None)), fetching=True),
     "launching": Moment(Stage.LAUNCHING),
     "launching again": Moment(Stage.LAUNCHING, _fails("kill")),
     "training": Moment(Stage.TRAINING),
     "training again": Moment(Stage.TRAINING, _fails("kill")),
     "stopping": Moment(Stage.STOPPING, _fails("kill")),
     "replacing": Moment(Stage.REPLACING, _node_for_good),
-    "fetching for a newcomer": Moment(Stage.FETCHING, _node_for_good),
-    "fetching from a drained node": Moment(Stage.FETCHING, _drain),
+    "fetching for a newcomer": Moment(Stage.TRAINING, _node_for_good, fetching=True),
+    "fetching from a drained node": Moment(Stage.TRAINING, _drain, fetching=True),
     "finishing": Moment(Stage.FINISHING),
     "ending": Moment(Stage.ENDING, _cancel, JobState.CANCELLED),
     "saving": Moment(Stage.SAVING, _suspend),

@@ -18,7 +18,6 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.orders import (
     AgentOrder,
     Close,
-    CopySlots,
     LaunchRanks,
 )
 from workers.contract.secrets import Secrets
@@ -72,8 +71,6 @@ class Led:
 
     async def call(self, order: AgentOrder[Any]) -> dict[int, Any]:
         """Send an order to all agents. As with Ray, an agent finishes it even if the caller stops waiting."""
-        if isinstance(order, CopySlots) and order.guard:
-            raise ConnectionError("agents find each other through Ray, which is not here")
         orders = [asyncio.ensure_future(agent.apply(1, order)) for agent in self.agents]
         answers = await asyncio.gather(*map(asyncio.shield, orders), return_exceptions=True)
         for answer in answers:

@@ -21,7 +21,7 @@ from keepstep.snapshot.slots import discard_newer, unpin
 from workers.agent.gpu_memory import GpuOccupied
 from workers.agent.supervisor import Supervisor
 from workers.checkpoint.catalog import staged_name
-from workers.contract.agent_messages import AgentStatus, CheckpointProblem, LaunchOrder, Offer, OutputsResult, RestoreTestResult
+from workers.contract.agent_messages import AgentStatus, CheckpointProblem, LaunchOrder, OutputsResult, RestoreTestResult
 from workers.contract.execs import ExecInput, ExecOutput
 from workers.contract.messages import FailureClass
 from workers.contract.orders import (
@@ -30,9 +30,8 @@ from workers.contract.orders import (
     AgentOrder,
     Answer,
     Close,
-    CopySlots,
     Drill,
-    DropCopies,
+    FetchParts,
     Keep,
     LaunchRanks,
     OpenExec,
@@ -48,7 +47,7 @@ from workers.contract.orders import (
 from workers.evidence.stacks import describe_ranks
 from workers.logs.retention import remove_old
 from workers.policy.actions import (
-    FetchPeers,
+    AllowRestore,
     PauseRanks,
     RestartRank,
     StageCheckpoint,
@@ -60,6 +59,7 @@ from workers.policy.actions import (
 )
 from workers.policy.checkpoint_actions import RequestCheckpoint, Unpin
 from workers.policy.group import Found, SavedGroup, Stamp
+from workers.state.copies import drop_other_lineups, keep_for
 from workers.state.parity import Parity
 from workers.state.parity_file import drop_parity
 from workers.system.background import in_thread
@@ -133,7 +133,6 @@ class Agent(Supervisor):
 
     @_handles(LaunchRanks)
     async def launch(self, order: LaunchRanks) -> AgentStatus:
-        await self.peer_transfer.end_fetch()
         if self._may_launch(order.launch) and await self._equipped(order.launch.generation):
             async with self._order:
                 if self._may_launch(order.launch):
@@ -160,15 +159,11 @@ class Agent(Supervisor):
             raise RuntimeError(f"generation {order.generation} cannot start before generation {self.ranks.generation} is stopped")
         self._hosts = order.hosts or self._hosts
         self._trust(self._hosts)
-        from_memory = order.restore.source in (Source.MEMORY, Source.PEER)
-        restored = order.restore.step if from_memory else 0
-        discard_newer(self.shm, self.ranks.numbers, restored)
-        drop_parity(self.shm, lambda head: head.step <= restored)
-        self.parity = Parity(self.shm, order.parity_group, self.spec.world_size, order.generation, restored)
-        self.protection.begin(order, restored, self.parity)
-        self.peer_transfer.start_from(order.restore.step)
+        if order.restore.pending:
+            self.fetch.hold_ranks()
+        else:
+            self._start_from(order)
         self.links.connect(order.neighbors)
-        self.survey.clear()
         self._missing = self._severed = None
         staged = staged_name(order.restore.url) if order.restore.url else None
         self.recorder.check.launched(self.spec, order.generation, order.restore.step if 0 in self.ranks.numbers else 0)
@@ -178,13 +173,24 @@ class Agent(Supervisor):
             asyncio.get_running_loop().call_later(0.2, self._open_next_store, order.generation + 1)
         self._changed()
 
+    def _start_from(self, order: LaunchOrder) -> None:
+        """Let the ranks restore. Every node has the state by now, so we can remove what was kept in case it failed."""
+        restored = order.restore.step if order.restore.source in (Source.MEMORY, Source.PEER) else 0
+        discard_newer(self.shm, self.ranks.numbers, restored)
+        keep_for(self.shm, self.ranks.numbers, self.spec.world_size, order.restore.step)
+        drop_parity(self.shm, lambda head: head.step <= restored)
+        self.parity = Parity(self.shm, order.parity_group, self.spec.world_size, order.generation, restored)
+        self.protection.begin(order, restored, self.parity)
+        self.survey.clear()
+        self.fetch.release_ranks()
+
     def _open_next_store(self, generation: int) -> None:
         if self.ranks.generation == generation - 1 and self.ranks.launcher_lives:
             self._run_in_background(self.ranks.stores.open(generation, self.address))
 
     @_handles(StopRanks)
     async def stop(self, order: StopRanks) -> AgentStatus:
-        """End all ranks up to ``generation`` and verify the snapshots they left."""
+        """End all ranks up to ``generation`` and list the snapshots they left."""
         await self._stop(order.generation)
         return self.status()
 
@@ -203,7 +209,7 @@ class Agent(Supervisor):
             known = {place.index: place for place in (*self.spec.nodes, *self._adoption.newcomers)}
             nodes = tuple(known[index] for index in self._adoption.lineup)
             if nodes != self.spec.nodes and not (self.ranks.living or self.stuck):
-                await self.peer_transfer.end_fetch()
+                self.fetch.cancel()
                 await self.staging.clear()
                 self._adopt(replace(self.spec, nodes=nodes))
                 await self._survey()
@@ -241,21 +247,19 @@ class Agent(Supervisor):
         self._changed()
         return self.status()
 
-    @_handles(FetchPeers)
-    async def fetch(self, order: FetchPeers) -> AgentStatus:
-        """Complete the snapshots of ``step`` from other nodes' memory. The result appears in ``holdings`` or ``unfetched``."""
-        self._make_folders()
-        await self.peer_transfer.fetch(order.step, order.fetches, order.gather)
+    @_handles(FetchParts)
+    async def fetch_parts(self, order: FetchParts) -> AgentStatus:
+        if self._has_run(order.generation) and self.ranks.order is not None:
+            self.fetch.start(self.ranks.order.restore, order.fetches)
         return self.status()
 
-    @_handles(CopySlots)
-    async def copy_slots(self, order: CopySlots) -> str | None:
-        copy = self.peer_transfer.guard if order.guard else self.peer_transfer.copy
-        return await copy(order.step, order.generation, order.complete)
-
-    @_handles(DropCopies)
-    async def drop_copies(self, order: DropCopies) -> None:
-        await asyncio.to_thread(self.peer_transfer.drop, {order.keep})
+    @_handles(AllowRestore)
+    async def allow_restore(self, order: AllowRestore) -> AgentStatus:
+        if self._has_run(order.generation) and self.ranks.order is not None and self.fetch.status is not None:
+            self._start_from(self.ranks.order)
+            self.ranks.excuse_silence()
+            self._changed()
+        return self.status()
 
     @_handles(WriteShare)
     async def write_share(self, order: WriteShare) -> NodeShare | None:
@@ -290,7 +294,7 @@ class Agent(Supervisor):
         for step in order.steps:
             unpin(self.shm, self.ranks.numbers, step)
         if self.ranks.living and self.ranks.all_training:
-            await asyncio.to_thread(self.peer_transfer.drop_other_lineups)
+            await asyncio.to_thread(drop_other_lineups, self.shm, self.ranks.numbers, self.spec.world_size)
 
     @_handles(RequestCheckpoint)
     async def request_checkpoint(self, order: RequestCheckpoint) -> None:
@@ -330,14 +334,6 @@ class Agent(Supervisor):
 
     async def end_exec(self, token: str) -> None:
         self.execs.end(token)
-
-    # calls from other agents
-
-    async def offer(self, rank: int, step: int, part: str) -> Offer | None:
-        return await self.peer_transfer.offer(rank, step, part)
-
-    async def give(self, name: str, at: int, size: int) -> Any:
-        return await self.peer_transfer.give(name, at, size)
 
     # shutdown
 

@@ -26,7 +26,7 @@ class Protection:
         self._has_parity = False
 
     def begin(self, order: LaunchOrder, restored: int, parity: Parity) -> None:
-        """Call it before the ranks start. ``restored``: the step in their slots, or 0. Raises OSError."""
+        """Call it before the ranks restore. ``restored``: the step in their slots, or 0. Raises OSError."""
         self.end()
         ranks, self._has_parity = self._ranks, bool(order.parity_group)
         RoundFiles(ranks.shm).clear()

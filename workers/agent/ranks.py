@@ -71,6 +71,7 @@ class Ranks:
         self.spec, self.mark, self.index, self.shm, self.tmp, self.logs = spec, mark, index, shm, tmp, logs
         self._files = NodeFiles(shm)
         self.generation = spec.first_generation - 1
+        self.order: LaunchOrder | None = None  # of that generation
         self.ready = False
         self.problem: str | None = None
         self.lacks_framework = False  # ``problem`` is that the job's own runtime has never imported it
@@ -230,7 +231,7 @@ class Ranks:
         position = self.spec.positions[self.index]
         self.generation, self._uses_own_store, self._never_forked = order.generation, order.agent_store and position == 0, False
         recent = {number: rank.window.recent for number, rank in self._ranks.items()}
-        self.evidence, self._ranks = Evidence(), {}
+        self.order, self.evidence, self._ranks = order, Evidence(), {}
         for number in self.spec.processes_on(self.index):
             self._start(number, order, staged, recent_times=recent.get(number))
 
@@ -368,6 +369,11 @@ class Ranks:
     def silent(self) -> dict[int, float]:
         """Return the seconds since each rank last reported a step or phase."""
         return {number: rank.signs.silent_s for number, rank in self._ranks.items()}
+
+    def excuse_silence(self) -> None:
+        """Count the ranks' silence from now on, because they had to wait for us."""
+        for rank in self._ranks.values():
+            rank.signs.shown_at = time.monotonic()
 
     def idle(self) -> dict[int, float]:
         """Return the seconds since each rank last showed any progress."""

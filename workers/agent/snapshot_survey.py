@@ -1,4 +1,7 @@
-"""The snapshots in a node's memory. We read their pins while ranks train, and verify their content once the ranks have stopped."""
+"""The snapshots in a node's memory. We read their pins while ranks train, and list them once the ranks have stopped.
+
+Only small ones are verified then. A large one is verified if it is chosen, while the ranks start.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +13,15 @@ from pathlib import Path
 
 from keepstep.reasons import EventReason
 from keepstep.snapshot.slots import Header, StoredSnapshot, holdings, pinned_steps, unpin
-from workers.checkpoint import peer_copies
 from workers.contract.agent_messages import Copy
+from workers.state.copies import copies, keep_own, set_aside
+
+SMALL = 16 << 20  # bytes of a snapshot that takes no longer to verify than an order takes to arrive
 
 
 @dataclass
 class SnapshotSurvey:
-    """``generation``: the newest one that has certainly ended, and whose snapshots were verified."""
+    """``generation``: the newest one that has certainly ended, and whose snapshots were listed."""
 
     shm: Path
     ranks: Sequence[int]  # of this node
@@ -31,35 +36,28 @@ class SnapshotSurvey:
         before, self.pinned = self.pinned, {r: s for r, s in pinned_steps(self.shm, self.ranks).items() if s is not None}
         return self.pinned != before
 
-    async def verify(self, generation: int, saving: int | None, received: Sequence[tuple[Header, bytes]]) -> None:
-        """Verify all snapshots that ``generation`` left. Removes pins, except those of the step that is being saved.
+    async def take(self, generation: int, saving: int | None, received: Sequence[tuple[Header, bytes]]) -> None:
+        """List the snapshots that ``generation`` left. Removes pins, except those of the step that is being saved.
 
         ``received``: the content of the inbox, which becomes copies."""
-        found = await asyncio.to_thread(self._sort_and_verify, received)
+        found = await asyncio.to_thread(self._sort, received)
         for holding in found:
             if holding.pinned and holding.step != saving:
                 unpin(self.shm, self.ranks, holding.step)
-        self.pinned, self.held, self.copies = {}, tuple(found), peer_copies.copies(self.shm)
+        self.pinned, self.held, self.copies = {}, tuple(found), copies(self.shm)
         self.generation = generation
 
-    def _sort_and_verify(self, received: Sequence[tuple[Header, bytes]]) -> list[StoredSnapshot]:
-        peer_copies.set_aside(self.shm, self.ranks, self.world_size)
+    def _sort(self, received: Sequence[tuple[Header, bytes]]) -> list[StoredSnapshot]:
+        set_aside(self.shm, self.ranks, self.world_size)
         with contextlib.suppress(OSError):  # shared memory is full or was removed
             for header, data in received:
-                peer_copies.keep_own(self.shm, header, data)
-        return holdings(self.shm, self.ranks, True)
+                keep_own(self.shm, header, data)
+        return holdings(self.shm, self.ranks, lambda header: header.end <= SMALL)
 
     def damaged(self) -> list[tuple[int, EventReason, str]]:
         """Return (rank, reason, sentence) for each damaged snapshot."""
         bad = (held for held in self.held if held.problem)
         return [(held.rank, EventReason.STATE_UNUSABLE, f"the snapshot of step {held.step} is damaged: {held.problem}") for held in bad]
-
-    async def fetched(self, ranks: Sequence[int], step: int | None) -> None:
-        """Add the fetched snapshots of ``step``, which are already verified. If it is None, the fetch failed, so verify them all again."""
-        found = await asyncio.to_thread(holdings, self.shm, ranks, step is None)
-        new = {(h.rank, h.slot): h for h in found if step in (None, h.step)}
-        kept = [h for h in self.held if (h.rank, h.slot) not in new and not (step is None and h.rank in ranks)]
-        self.held, self.copies = (*kept, *new.values()), peer_copies.copies(self.shm)
 
     def clear(self) -> None:
         """Forget everything, because ranks are about to overwrite it."""

@@ -13,7 +13,7 @@ import logging
 import os
 import time
 import uuid
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -30,8 +30,6 @@ from workers.agent.job_files import JobFiles
 from workers.agent.leader import Leader
 from workers.agent.links import PROBE_S, Links
 from workers.agent.network_interface import addresses_of, interface_of
-from workers.agent.peer_transfer import PeerTransfer
-from workers.agent.peers import PeerAgent
 from workers.agent.profiling import Profiling
 from workers.agent.protection import Protection
 from workers.agent.rank_environment import node_environment
@@ -40,6 +38,7 @@ from workers.agent.ray_settings import copy_parent_settings
 from workers.agent.share_writer import ShareWriter
 from workers.agent.snapshot_survey import SnapshotSurvey
 from workers.agent.staging import Staging
+from workers.agent.state_fetch import StateFetch
 from workers.agent.warm_launchers import WarmLauncher, node_folder
 from workers.agent.working_dir import home_of, missing, prepare
 from workers.checkpoint.catalog import clear_staged
@@ -149,14 +148,7 @@ class Supervisor:
         self.survey = SnapshotSurvey(self.shm, self.ranks.numbers, spec.world_size, spec.first_generation - 2)
         self.staging = Staging(self.shm, self.ranks.numbers, spec.world_size, spec.timeouts.start_s)
         self.shares = ShareWriter(spec, self.index, self.shm)
-        self.peer_transfer = PeerTransfer(
-            self.shm,
-            self.index,
-            spec,
-            functools.cache(lambda node: PeerAgent(spec.key, node)),
-            lambda generation: self.ranks.generation == generation > self.fenced and not self._closed,
-            self._fetched,
-        )
+        self.fetch = StateFetch(self.shm, self.index, spec, self._changed)
 
     def _changed(self) -> None:
         self.version += 1
@@ -274,7 +266,7 @@ class Supervisor:
             generation=self.ranks.generation,
             stopped=stopped,
             ranks=self.ranks.reports(),
-            holdings=self.survey.held if stopped else (),
+            holdings=self.survey.held,
             staged=dict(self.staging.answers),
             pinned=dict(self.survey.pinned),
             metrics=self.ranks.metrics(),
@@ -289,12 +281,11 @@ class Supervisor:
             stacks=self.ranks.evidence.stacks,
             notes=tuple(self.ranks.notes),
             jumps=tuple(self.recorder.check.warnings),
-            copies=self.survey.copies if stopped else (),
-            unfetched=dict(self.peer_transfer.unfetched),
+            copies=self.survey.copies,
+            fetch=self.fetch.status,
             saving=self.shares.progress,
             fenced=self.fenced,
             lineup=self.spec.lineup if stopped else None,
-            gathered=self.peer_transfer.gathered,
             inbox=self.port.address if self.port else None,
             broken_links=self.links.broken(),
             network_s=self.links.limit_s,
@@ -320,6 +311,7 @@ class Supervisor:
             self.fenced = max(self.fenced, generation)
             if self.ranks.generation <= generation and (self.survey.generation < self.ranks.generation or self.ranks.living):
                 self.protection.end()
+                self.fetch.cancel()
                 self.stuck = await self.ranks.stop(generation)
                 if self.ranks.all_succeeded and self.recorder.check.pending:  # the job ends, so later warnings would reach no user
                     await asyncio.to_thread(self.recorder.finish_check)
@@ -332,18 +324,14 @@ class Supervisor:
 
     async def _survey(self) -> None:
         generation, saving = self.ranks.generation, self.shares.progress
-        await self.survey.verify(generation, saving.step if saving else None, self.inbox.take(generation))
+        await self.survey.take(generation, saving.step if saving else None, self.inbox.take(generation))
         self.ranks.notes += [note for note in self.survey.damaged() if note not in self.ranks.notes]
-
-    async def _fetched(self, ranks: Sequence[int], step: int | None) -> None:
-        await self.survey.fetched(ranks, step)
-        self._changed()
 
     async def _close(self) -> list[int]:
         self._closed = True
         self.links.connect(())
         self.protection.end()
-        await self.peer_transfer.end_fetch()
+        self.fetch.cancel()
         self.execs.close()
         left = self.ranks.close()
         self.preparation.close()

@@ -76,21 +76,33 @@ class Copy:
 
 
 @dataclass(frozen=True)
-class Fetch:
-    """The nodes that can complete a rank's snapshot, nearest first. ``own``: empty if the rank still has its own part.
-    ``shared``: empty if it trains alone and shares no state."""
+class Holder:
+    """A node that has a part in its snapshot of ``rank``. ``port``: None in a job with one node."""
 
+    node: int
     rank: int
-    own: tuple[int, ...]
-    shared: tuple[int, ...]
+    port: InboxAddress | None
+
+
+OwnSource = Holder  # where a rank's own part can come from
 
 
 @dataclass(frozen=True)
-class Offer:
-    """A valid part of a snapshot that another agent can copy: the file in shared memory, and its header."""
+class Fetch:
+    """A snapshot that a node needs, and where to get the parts that it lacks or finds damaged, best source first."""
 
-    name: str
-    header: bytes
+    rank: int
+    own: tuple[OwnSource, ...]
+    shared: tuple[Holder, ...]
+
+
+@dataclass(frozen=True)
+class FetchStatus:
+    """How far a node is with the state for which its ranks wait. ``problem``: why it cannot complete that state."""
+
+    done: bool = False  # it has verified every byte
+    from_peers: bool = False
+    problem: str | None = None
 
 
 @dataclass(frozen=True)
@@ -139,7 +151,7 @@ class AgentStatus:
     generation: int  # newest generation launched here, -1 before
     stopped: bool  # no rank runs here
     ranks: tuple[RankReport, ...]
-    holdings: tuple[StoredSnapshot, ...]  # snapshots in memory, verified when stopped
+    holdings: tuple[StoredSnapshot, ...]  # snapshots in memory, from a stop until ranks may restore
     staged: dict[Identifier, CheckpointProblem | None]  # checkpoint URL -> problem; None: ready to restore
     pinned: dict[int, int]  # rank -> step of its pinned snapshot
     metrics: dict[str, float]
@@ -153,13 +165,12 @@ class AgentStatus:
     stacks: tuple[RankStacks, ...] = ()
     notes: tuple[tuple[int, EventReason, str], ...] = ()  # events as (rank, reason, message), oldest first
     jumps: tuple[tuple[int, str], ...] = ()  # resumes at which a curve jumped, as (the generation before, message), oldest first
-    copies: tuple[Copy, ...] = ()  # memory checkpoints, reported when stopped
-    unfetched: dict[int, str] = field(default_factory=dict)  # step -> why it cannot be completed from other nodes
+    copies: tuple[Copy, ...] = ()  # reported as long as ``holdings``
+    fetch: FetchStatus | None = None  # None unless the ranks wait for their state
     saving: SaveProgress | None = None  # this node's share of a checkpoint
     problem_kind: FailureClass = FailureClass.UNKNOWN  # who is to blame for ``problem``, as far as one node can tell
     fenced: int = -1  # generations up to this one were stopped and never start again
     lineup: tuple[int, ...] | None = None  # the one by which it has sorted its snapshots; None while ranks run
-    gathered: int | None = None  # it has verified copies of all ranks at this step
     inbox: InboxAddress | None = None
     broken_links: tuple[Link, ...] = ()
     network_s: float = math.inf  # it ends its ranks when a link is silent for this long
@@ -182,12 +193,13 @@ class OutputsResult:
 
 @dataclass(frozen=True)
 class RestoreOrder:
-    """The state that all ranks of a generation restore."""
+    """The state that all ranks of a generation restore. ``pending``: they must wait until all nodes have fetched and verified it."""
 
     source: Source
     step: int
     url: str | None = None  # checkpoint folder, if the source is storage
     world_size: int | None = None  # if another number of ranks took the snapshots
+    pending: bool = False
 
 
 @dataclass(frozen=True)

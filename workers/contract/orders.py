@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Generic, TypeVar
 
 from keepstep.snapshot.format import FileEntry, NodeShare
-from workers.contract.agent_messages import AgentStatus, CheckpointProblem, LaunchOrder, OutputsResult, RestoreTestResult
+from workers.contract.agent_messages import AgentStatus, CheckpointProblem, Fetch, LaunchOrder, OutputsResult, RestoreTestResult
 from workers.contract.execs import ExecOrder
 from workers.contract.messages import NodePlace
 from workers.contract.profiles import Profile
@@ -61,19 +61,11 @@ class LaunchRanks(AgentOrder[AgentStatus]):
 
 
 @dataclass(frozen=True)
-class CopySlots(AgentOrder[str | None]):
-    """Copy the pinned snapshots. With ``guard``, store the own state of the previous node's ranks. Answer with the reason of a failure."""
+class FetchParts(AgentOrder[AgentStatus]):
+    """Verify and complete the snapshots for which the node's ranks wait. The result appears in ``fetch`` of the status."""
 
-    long = True
-    step: int
     generation: int
-    complete: int | None
-    guard: bool
-
-
-@dataclass(frozen=True)
-class DropCopies(AgentOrder[None]):
-    keep: int | None
+    fetches: tuple[Fetch, ...]
 
 
 @dataclass(frozen=True)

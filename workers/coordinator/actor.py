@@ -28,6 +28,7 @@ from workers.contract.orders import (
     Answer,
     Close,
     Drill,
+    FetchParts,
     LaunchRanks,
     OpenExec,
     OpenRendezvous,
@@ -48,6 +49,8 @@ from workers.coordinator.shell import Shell
 from workers.coordinator.wiring import wired
 from workers.policy.actions import (
     Action,
+    AllowRestore,
+    FetchState,
     Launch,
     ReadCatalog,
     Regroup,
@@ -61,6 +64,7 @@ from workers.policy.checkpoint_schedule import save_progress
 from workers.policy.checkpointing import committing
 from workers.policy.group import REPEAT_S, AgentSeen, Group, Note, Observation, Stage
 from workers.policy.lineup import node_report
+from workers.policy.locating import plan_fetches
 from workers.system.clock import StallDetector, SteadyClock
 
 _log = logging.getLogger(__name__)
@@ -184,7 +188,7 @@ class Coordinator:
     async def _do(self, action: Action) -> None:
         try:
             match action:
-                case StopRanks() | RestartRank():
+                case StopRanks() | RestartRank() | AllowRestore():
                     await self._send_with_state(dict.fromkeys(self.shell.recipients(action), action))
                 case Regroup():
                     await self._send_with_state(dict.fromkeys(self.shell.recipients(action), self._adoption()))
@@ -192,6 +196,8 @@ class Coordinator:
                     await self.agents.release(place)
                 case Launch():
                     await self._launch(action)
+                case FetchState():
+                    await self._fetch(action)
                 case ReadCatalog(asked_at):
                     await self.listing.read(asked_at)
                 case StoreOutputs():
@@ -242,6 +248,11 @@ class Coordinator:
         launches = {index: LaunchRanks(own if index in informed else replace(own, hosts=hosts)) for index, own in orders.items()}
         answers = await self._send_with_state(launches)
         trusting.update(status.incarnation for index, status in answers.items() if status.generation == orders[index].generation)
+
+    async def _fetch(self, action: FetchState) -> None:
+        if action.generation == self.group.generation:
+            plan = plan_fetches(self.group, self._observation())
+            await self.agents.call_each({index: FetchParts(action.generation, own) for index, own in plan.items()})
 
     async def _store_outputs(self, order: StoreOutputs) -> None:
         shared = await self.agents.call(ShareFiles(order.generation))

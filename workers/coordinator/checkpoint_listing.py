@@ -24,7 +24,7 @@ from workers.system.background import in_thread
 
 _log = logging.getLogger(__name__)
 READ_S = 30.0  # list again after this long without an answer
-USED_IN = frozenset({Stage.LOCATING, Stage.STAGING, Stage.FETCHING})
+USED_IN = frozenset({Stage.LOCATING, Stage.STAGING})
 
 
 @dataclass

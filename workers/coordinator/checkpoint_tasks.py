@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable, Collection, Sequence
 
@@ -13,8 +12,6 @@ from workers.contract.agent_messages import Unfit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
 from workers.contract.orders import (
-    CopySlots,
-    DropCopies,
     TryShare,
 )
 from workers.coordinator.checkpoint_commit import STALL_S, CallAll, Committer
@@ -22,8 +19,6 @@ from workers.coordinator.checkpoint_listing import found_in
 from workers.coordinator.checkpoint_read_back import Reader, read_back
 from workers.policy.checkpoint_actions import (
     BytesRead,
-    Copied,
-    CopyToPeers,
     Failed,
     Prune,
     Pruned,
@@ -79,8 +74,6 @@ class CheckpointTasks:
             match task:
                 case SaveCheckpoint():
                     await self.committer.save(task)
-                case CopyToPeers():
-                    self._report(await self._copy(task))
                 case TryRestore(url, step):
                     answers = await asyncio.wait_for(self._call(TryShare(url, step)), RESTORE_TEST_S)
                     self._report(RestoreTried(task, tuple(answers[index] for index in sorted(answers))))
@@ -93,15 +86,6 @@ class CheckpointTasks:
         finally:
             del self.running[task]
             self._changed()
-
-    async def _copy(self, task: CopyToPeers) -> Copied:
-        """Copy a memory checkpoint. Drop the previous one if this one is complete on all nodes, else drop this one."""
-        answers = await self._call(CopySlots(task.step, task.generation, task.complete, task.guard))
-        problem = next((f"node {index}: {problem}" for index, problem in answers.items() if problem), None)
-        if self.committer.leading == task.generation and (problem or task.guard):
-            with contextlib.suppress(Exception):  # the next copy removes what is left
-                await self._call(DropCopies(task.complete if problem else task.step))
-        return Copied(task, problem)
 
     async def _read_back(self, task: ReadBack) -> BytesRead:
         begun = time.monotonic()

@@ -14,7 +14,7 @@ from keepstep.reasons import EventReason, Reason
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import TERM_NUMBERS, Grant, GroupPhase, GroupReport, Outcome, StaleServer
 from workers.policy.accounting import timesheet
-from workers.policy.actions import Action, Launch, Regroup, RestartRank, StopRanks
+from workers.policy.actions import Action, AllowRestore, Launch, Regroup, RestartRank, StopRanks
 from workers.policy.checkpoint_schedule import save_progress
 from workers.policy.group import AgentSeen, Decision, EndRequest, Found, Group, Observation, SavedGroup, new_group, ranks_of
 from workers.policy.lineup import node_report
@@ -26,7 +26,7 @@ BOOKS_S = 60.0  # between saves, if only steps and books change
 TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
 FIND_S = 60.0  # the same for a new group, or while an agent may know a newer state
 
-FollowsState = StopRanks | Launch | Regroup | RestartRank  # the state must be saved before these orders, or with them
+FollowsState = StopRanks | Launch | Regroup | RestartRank | AllowRestore  # the state is saved before these orders, or with them
 
 
 def _newest(found: Collection[Found]) -> tuple[SavedGroup | None, bool]:

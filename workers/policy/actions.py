@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from workers.contract.agent_messages import AgentStatus, Fetch, OutputsResult, RestoreOrder
+from workers.contract.agent_messages import AgentStatus, OutputsResult, RestoreOrder
 from workers.contract.messages import NodePlace
 from workers.contract.orders import AgentOrder
 from workers.policy.checkpoint_actions import Order, Task
@@ -92,12 +92,17 @@ class Unstage(AgentOrder[AgentStatus]):
 
 
 @dataclass(frozen=True)
-class FetchPeers(AgentOrder[AgentStatus]):
-    """Complete the snapshots of ``step`` from other nodes' memory. ``gather``: every node needs those of all ranks, after a resize."""
+class FetchState:
+    """Send each node that still needs it its part of ``locating.plan_fetches``."""
 
-    step: int
-    fetches: tuple[Fetch, ...]
-    gather: bool = False
+    generation: int
+
+
+@dataclass(frozen=True)
+class AllowRestore(AgentOrder[AgentStatus]):
+    """Let the waiting ranks of ``generation`` read their state, and remove newer snapshots."""
+
+    generation: int
 
 
 @dataclass(frozen=True)
@@ -109,4 +114,5 @@ class StoreOutputs(AgentOrder[OutputsResult]):
 
 
 RankAction = StopRanks | TerminateRanks | RestartRank | PauseRanks | TakeStacks | Launch
-Action = RankAction | Regroup | Release | ReadCatalog | StageCheckpoint | Unstage | FetchPeers | StoreOutputs | Order | Task
+StateAction = ReadCatalog | StageCheckpoint | Unstage | FetchState | AllowRestore
+Action = RankAction | StateAction | Regroup | Release | StoreOutputs | Order | Task

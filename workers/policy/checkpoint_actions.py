@@ -37,17 +37,6 @@ class SaveCheckpoint:
 
 
 @dataclass(frozen=True)
-class CopyToPeers:
-    """Task: copy pinned snapshots within each node's memory; with ``guard``, fetch the copies of the previous node. ``complete``: step of
-    the newest memory checkpoint on all nodes."""
-
-    generation: int
-    step: int
-    complete: int | None
-    guard: bool = False
-
-
-@dataclass(frozen=True)
 class TryRestore:
     """Task: restore a checkpoint on every node as a test."""
 
@@ -71,7 +60,7 @@ class Prune:
 
 
 Order = RequestCheckpoint | Unpin
-Task = SaveCheckpoint | CopyToPeers | TryRestore | ReadBack | Prune
+Task = SaveCheckpoint | TryRestore | ReadBack | Prune
 
 
 @dataclass(frozen=True)
@@ -92,14 +81,6 @@ class Saved:
 
     record: CheckpointRecord
     late: bool = False
-
-
-@dataclass(frozen=True)
-class Copied:
-    """``problem``: why a node has no copy."""
-
-    task: CopyToPeers
-    problem: str | None
 
 
 @dataclass(frozen=True)
@@ -128,7 +109,7 @@ class Pruned:
     stuck: tuple[str, ...]
 
 
-Result = Saved | Copied | RestoreTried | BytesRead | Pruned | Failed
+Result = Saved | RestoreTried | BytesRead | Pruned | Failed
 
 
 @dataclass(frozen=True)
@@ -142,7 +123,6 @@ class CheckpointState:
     restores: bool | None = None  # result of the last restore test
     tried: str | None = None  # URL of the last checkpoint with a restore test, whatever its result
     read_back: str | None = None  # URL of the last checkpoint that was read back, whatever its result
-    copies_fail: bool = False  # reported once, until copies work again
     last_problem: str | None = None  # why the final state is not in storage
     last_unusable: tuple[int, ...] = ()  # steps that could not become the final checkpoint, newest first
     last_tries: int = 0  # failed writes of the final checkpoint

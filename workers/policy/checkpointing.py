@@ -1,12 +1,11 @@
-"""PURE: decides when to request, save, test, copy and remove checkpoints.
+"""PURE: decides when to request, save, test and remove checkpoints.
 
 ``take_results`` applies the results of finished tasks to the group. ``tend`` returns the next actions while ranks train, ``save_last``
 after they have ended. ``coordinator.checkpoint_tasks`` runs the tasks.
 
     RequestCheckpoint -> ranks pin the step -> SaveCheckpoint -> TryRestore -> Unpin -> ReadBack -> Prune
-                                               CopyToPeers --------------------^ -> CopyToPeers(guard)
 
-One checkpoint is in progress at a time. Snapshots stay pinned until they are stored, tested and copied. Old checkpoints are removed only
+One checkpoint is in progress at a time. Snapshots stay pinned until they are stored and tested. Old checkpoints are removed only
 after a newer one was read back without errors. A failure costs the checkpoint, never the training.
 """
 
@@ -20,8 +19,6 @@ from workers.contract.messages import CheckpointRecord
 from workers.policy.actions import Action, StopRanks
 from workers.policy.checkpoint_actions import (
     BytesRead,
-    Copied,
-    CopyToPeers,
     Failed,
     Prune,
     Pruned,
@@ -50,7 +47,7 @@ def committing(group: Group) -> int | None:
 
 def busy(seen: Observation) -> bool:
     """Return whether a task is running that the next one must wait for."""
-    return any(not (isinstance(t, CopyToPeers) and t.guard) and not (isinstance(t, ReadBack) and t.drilled) for t in seen.tasks)
+    return any(not (isinstance(t, ReadBack) and t.drilled) for t in seen.tasks)
 
 
 # while ranks train
@@ -73,9 +70,7 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
     if done or check is not None:
         return group, (*_unpin(done), *(() if check is None else (check,)))
     if step is not None:
-        copies = len(group.spec.nodes) > 1 and not any(isinstance(t, CopyToPeers) for t in seen.tasks)
-        copy = (CopyToPeers(group.generation, step, group.mirrored),) if copies else ()
-        return group, (SaveCheckpoint(group.generation, step), *copy)
+        return group, (SaveCheckpoint(group.generation, step),)
     if stale:
         text = f"step {min(stale)} was not saved: storage is slower than the checkpoint interval, or a rank was already past this step"
         return _say_once(group, now, EventReason.CHECKPOINT_FAILED, text), _unpin(stale)
@@ -153,8 +148,6 @@ def take_results(group: Group, seen: Observation, now: float) -> Follow:
         match result:
             case Saved():
                 group, more = _take_saved(group, result, now)
-            case Copied():
-                group, more = _take_copied(group, result, now)
             case RestoreTried():
                 group, more = _take_trial(group, result, now), ()
             case BytesRead():
@@ -177,20 +170,6 @@ def _take_saved(group: Group, result: Saved, now: float) -> Follow:
     group = replace(group, checkpoints=(*group.checkpoints, record)[-KEPT_RECORDS:])
     size = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
     return group.say(now, EventReason.CHECKPOINT_COMMITTED, f"step {record.step}: {size}"), ()
-
-
-def _take_copied(group: Group, result: Copied, now: float) -> Follow:
-    task = result.task
-    if task.generation != group.generation:
-        return group, ()
-    if result.problem is not None:
-        if group.checkpointing.copies_fail or group.stage is not Stage.TRAINING:  # ending the ranks interrupts copies
-            return group, ()
-        text = f"step {task.step} was not copied to other nodes' memory: {result.problem}"
-        return _note(group, copies_fail=True).say(now, EventReason.CHECKPOINT_FAILED, text), ()
-    if not task.guard:
-        return group, (replace(task, guard=True),)
-    return _note(replace(group, mirrored=task.step), copies_fail=False), ()
 
 
 def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
@@ -262,7 +241,6 @@ def _take_failure(group: Group, failed: Failed, now: float) -> Group:
             return _note(group, read_back=url).say(now, EventReason.RETENTION_FAILED, f"old checkpoints were not removed: {failed.problem}")
         case Prune():
             return _say_once(group, now, EventReason.RETENTION_FAILED, f"old checkpoints were not removed: {failed.problem}")
-    return group  # an agent is gone, which has its own event
 
 
 def _note(group: Group, **changes: Any) -> Group:

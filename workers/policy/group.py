@@ -46,7 +46,6 @@ class Stage(StrEnum):
     WARMING = "WARMING"  # launchers import the framework, agents unpack the working directory
     LOCATING = "LOCATING"  # looking for the state to start from
     STAGING = "STAGING"  # agents read and verify a checkpoint
-    FETCHING = "FETCHING"  # agents copy missing state from other nodes' memory
     LAUNCHING = "LAUNCHING"
     TRAINING = "TRAINING"
     STOPPING = "STOPPING"  # after a failure or for a move: ranks are being stopped, a new generation follows
@@ -64,7 +63,6 @@ SHOWN: dict[Stage, tuple[GroupPhase, GroupPhase, str]] = {
     Stage.WARMING: (GroupPhase.WARMING, GroupPhase.RECOVERING, "importing the framework"),
     Stage.LOCATING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "looking for the newest valid state"),
     Stage.STAGING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "reading and verifying a checkpoint"),
-    Stage.FETCHING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "copying state from other nodes' memory"),
     Stage.LAUNCHING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "starting the ranks"),
     Stage.STOPPING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "stopping the ranks"),
     Stage.REPLACING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "replacing a node"),
@@ -122,7 +120,7 @@ class Roster:
 
     next_index: int
     spares: tuple[Spare, ...] = ()
-    leaving: tuple[NodePlace, ...] = ()  # they offer their snapshots until the next launch
+    leaving: tuple[NodePlace, ...] = ()  # they offer their snapshots until the lineup has its state
     retired: tuple[NodePlace, ...] = ()  # their agents and reservations are being removed
     lost: frozenset[int] = frozenset()  # indexes in the lineup; a node that is cut off may come back
     draining: frozenset[int] = frozenset()  # indexes
@@ -194,8 +192,7 @@ class Group:
     restore: RestoreOrder | None = None
     excluded: tuple[CheckpointFound, ...] = ()  # damaged or unwanted checkpoints that this attempt ignores
     away_since: float | None = None  # since when a listed checkpoint cannot be read
-    unfetched: tuple[int, ...] = ()  # steps that could not be completed from other nodes in this recovery
-    mirrored: int | None = None  # step of the newest memory checkpoint that is complete on all nodes
+    unfetched: tuple[int, ...] = ()  # steps that could not be completed from the nodes' memory in this recovery
     checkpoints: tuple[CheckpointRecord, ...] = ()  # committed by this attempt, oldest first
     pruned: tuple[str, ...] = ()  # urls that retention removed
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
@@ -282,6 +279,11 @@ class Group:
         return self.started_at is None
 
     @property
+    def fetching(self) -> bool:
+        """Whether ranks start while their nodes still verify or fetch the state."""
+        return self.restore is not None and self.restore.pending and self.stage in (Stage.LAUNCHING, Stage.TRAINING)
+
+    @property
     def stepping(self) -> bool:
         """Whether every rank of this generation has finished a step, new or repeated."""
         stepped = [r for r in self.ranks if r.generation == self.generation and r.step]
@@ -301,6 +303,8 @@ class Group:
             if self.training:
                 return GroupPhase.RUNNING, self._training_text()
             phase = GroupPhase.STARTING if first else GroupPhase.RECOVERING
+            if self.fetching:
+                return phase, "verifying the state, and copying missing parts from other nodes' memory"
             if self.stepping and self.restore is not None and self.best_step is not None:
                 return phase, f"repeating steps {self.restore.step + 1} to {self.best_step}"
             return phase, "waiting for the first new step"

@@ -1,7 +1,8 @@
-"""PURE: finds the newest step that the nodes' memory can restore, and skips unusable checkpoints.
+"""PURE: finds the newest step that the nodes' memory can restore, plans who fetches what, and skips unusable checkpoints.
 
 A step is usable if some node has each rank's own part and each part of the shared arrays. Every node splits shared arrays over its ranks
 in the same way, so ranks with the same local rank hold the same part. After a resize, every node needs the own parts of all old ranks.
+Unverified parts count as sound. ``workers.policy.fetching`` handles the case that they are not.
 """
 
 from __future__ import annotations
@@ -9,27 +10,21 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
-from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Fetch, RestoreOrder, Unfit
+from keepstep.snapshot.neighbor import InboxAddress
+from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Fetch, Holder, OwnSource, RestoreOrder, Unfit
 from workers.policy.group import Group, Observation, holders
 
-SOURCES = 8  # nodes to try for one part
+SOURCES = 4  # nodes to try for one part
+NAMED_RANGES = 8  # of ranks, in a message
 NONFINITE = CheckpointProblem(Unfit.UNWANTED, "its metrics were NaN or infinite")
 
 
-@dataclass(frozen=True)
-class FromPeers:
-    """A step that is complete once these ranks have fetched the missing parts. ``world_size``: that of the snapshots, if it differs."""
-
-    step: int
-    fetches: tuple[Fetch, ...]
-    world_size: int | None = None
-
-
 def newest_in_memory(group: Group, seen: Observation, without: tuple[int, ...] = ()) -> int | None:
-    """Return the newest step of which every rank has a valid snapshot on its own node, apart from the steps ``without``."""
+    """Return the newest step of which every rank has a snapshot on its own node, apart from the steps ``without``. It may be unverified."""
     held: dict[int, set[int]] = {}
     for agent in seen.agents:
         for h in agent.status.holdings if agent.status else ():
@@ -42,30 +37,61 @@ def newest_in_memory(group: Group, seen: Observation, without: tuple[int, ...] =
 
 def without_storage(group: Group, seen: Observation) -> RestoreOrder | None:
     """Return the newest state that the nodes' memory can restore."""
-    peers, memory = from_peers(group, seen), newest_in_memory(group, seen)
-    if peers is not None:
-        return RestoreOrder(Source.PEER, peers.step, world_size=peers.world_size)
-    return RestoreOrder(Source.MEMORY, memory) if memory is not None else None
-
-
-def whole_in_memory(group: Group, seen: Observation, step: int) -> bool:
-    """Return whether every rank has a valid snapshot of ``step`` on its own node."""
-    held = {h.rank for a in seen.agents if a.status for h in a.status.holdings if h.valid and h.step == step}
-    return len(held) == group.spec.world_size
-
-
-def from_peers(group: Group, seen: Observation) -> FromPeers | None:
-    """Return the newest step that needs copies from other nodes. None if no such step is newer than the complete ones."""
-    parts, ours = _parts(group, seen), group.spec.world_size
-    for step, world_size in sorted(parts, key=lambda key: (key[0], key[1] == ours), reverse=True):
-        if len(parts[step, world_size].whole) == ours:
-            return None
-        if step in group.unfetched:
-            continue
-        fetches = _fetches(group, parts[step, world_size], world_size)
-        if fetches is not None:
-            return FromPeers(step, fetches, None if world_size == ours else world_size)
+    found, ours = _parts(group, seen), group.spec.world_size
+    for step, world_size in sorted(found, key=lambda key: (key[0], key[1] == ours), reverse=True):
+        parts = found[step, world_size]
+        if len(parts.whole) == ours and not (parts.unverified and step in group.unfetched):
+            return RestoreOrder(Source.MEMORY, step, pending=parts.unverified)
+        if step not in group.unfetched and not _gone(group, parts, world_size):
+            return RestoreOrder(Source.PEER, step, world_size=None if world_size == ours else world_size, pending=True)
     return None
+
+
+def plan_fetches(group: Group, seen: Observation) -> dict[int, tuple[Fetch, ...]]:
+    """Return the snapshots that each node needs, with their sources. Leaves out the nodes that are done."""
+    restore, spec = group.restore, group.spec
+    if restore is None or not restore.pending:
+        return {}
+    nodes = [a.index for a in seen.agents if a.status and a.status.fetch and not a.status.fetch.done]
+    world_size, per_node, lineup = restore.world_size or spec.world_size, spec.resources.processes_per_node, spec.lineup
+    parts = _parts(group, seen)[restore.step, world_size]
+    ports = {a.index: a.status.inbox for a in holders(group, seen) if a.status}
+    replicas = {local: _Replicas(by_node, ports) for local, by_node in parts.shared.items()}
+
+    def fetch(rank: int) -> Fetch:
+        position, local = divmod(rank, per_node)
+        shared = replicas[local].nearest(lineup[position % len(lineup)]) if local in replicas else ()
+        if rank in parts.repairable:  # its own slot cannot repair itself
+            shared = tuple(holder for holder in shared if (holder.node, holder.rank) != (lineup[position], rank))
+        return Fetch(rank, tuple(parts.own.get(rank, ())), shared)
+
+    if restore.world_size is not None:
+        return dict.fromkeys(nodes, tuple(map(fetch, range(world_size))))
+    first = {node: position * per_node for position, node in enumerate(lineup)}
+    return {node: tuple(map(fetch, range(first[node], min(first[node] + per_node, world_size)))) for node in nodes}
+
+
+def report_gone(group: Group, seen: Observation, now: float, restore: RestoreOrder) -> Group:
+    """Record an event if ``restore`` loses more than a step because the state of some ranks is in no node's memory."""
+    if restore.source not in (Source.STORAGE, Source.NONE) or group.roll_back is not None:
+        return group
+    newer = {key: parts for key, parts in _parts(group, seen).items() if key[0] > restore.step + 1}
+    gone = {step: _gone(group, parts, world_size) for (step, world_size), parts in newer.items()}
+    step = min(gone, key=lambda step: (len(gone[step]), -step), default=None)
+    if step is None or not gone[step]:  # if a fetch has failed, its event says why
+        return group
+    instead = f"the checkpoint of step {restore.step}" if restore.source is Source.STORAGE else "its start"
+    text = (
+        f"no node has the state of {_name_ranks(gone[step])} at step {step}, so the job goes back to {instead}. "
+        "That state was lost or damaged together with what protected it on other nodes, or it was not protected yet"
+    )
+    return group.say(now, EventReason.STATE_UNUSABLE, text)
+
+
+def _name_ranks(ranks: list[int]) -> str:
+    runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ranks), lambda pair: pair[1] - pair[0])]
+    named = ", ".join(f"{run[0]} to {run[-1]}" if len(run) > 1 else str(run[0]) for run in runs[:NAMED_RANGES])
+    return f"rank{'s' * (len(ranks) > 1)} {named}{' and others' * (len(runs) > NAMED_RANGES)}"
 
 
 @dataclass
@@ -73,54 +99,53 @@ class _Parts:
     """Which nodes and ranks hold the parts of one step."""
 
     whole: set[int] = field(default_factory=set)  # ranks with a complete snapshot
+    unverified: bool = False  # some of these
     repairable: set[int] = field(default_factory=set)  # ranks that have their own part
-    own: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))  # rank -> nodes with a copy of its own part
-    shared: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))  # the same for shared arrays, by local rank
+    own: dict[int, list[OwnSource]] = field(default_factory=lambda: defaultdict(list))  # by rank: other sources of its own part
+    shared: dict[int, dict[int, int]] = field(default_factory=lambda: defaultdict(dict))  # local rank -> node -> rank of its snapshot
 
 
 def _parts(group: Group, seen: Observation) -> dict[tuple[int, int], _Parts]:
     """Return the parts by (step, world size)."""
     found: dict[tuple[int, int], _Parts] = defaultdict(_Parts)
-    per_node = group.spec.resources.processes_per_node
+    per_node, ours = group.spec.resources.processes_per_node, group.spec.world_size
     for agent in seen.agents:
         for held in agent.status.holdings if agent.status else ():
-            parts = found[held.step, group.spec.world_size]
+            parts = found[held.step, ours]
+            parts.unverified |= not held.verified
             if held.valid:
                 parts.whole.add(held.rank)
             if held.own_valid:
                 parts.repairable.add(held.rank)
             if held.shared_valid:
-                parts.shared[held.rank % per_node].add(agent.index)
-    for agent in holders(group, seen):
-        for copy in agent.status.copies if agent.status else ():
+                parts.shared[held.rank % per_node][agent.index] = held.rank
+    for status in (agent.status for agent in holders(group, seen) if agent.status):
+        for copy in status.copies:
             parts = found[copy.step, copy.world_size]
-            parts.own[copy.rank].add(agent.index)
+            parts.own[copy.rank].append(Holder(status.index, copy.rank, status.inbox))
             if copy.whole:
-                parts.shared[copy.rank % per_node].add(agent.index)
+                parts.shared[copy.rank % per_node].setdefault(status.index, copy.rank)
     return found
 
 
-def _fetches(group: Group, parts: _Parts, world_size: int) -> tuple[Fetch, ...] | None:
-    """Return what each rank must fetch and from where; None if a part is missing on all nodes."""
-    fetches, lineup = [], group.spec.lineup
-    replicas = {local: sorted(nodes) for local, nodes in parts.shared.items()}
-    for rank in range(world_size):
-        if rank in parts.whole:
-            continue
-        position, local = divmod(rank, group.spec.resources.processes_per_node)
-        home = lineup[position % len(lineup)]
-        own = () if rank in parts.repairable else _nearest(home, sorted(parts.own[rank]))
-        shared = _nearest(home, replicas.get(local, []))
-        if not (shared or group.spec.roles) or (not own and rank not in parts.repairable):
-            return None
-        fetches.append(Fetch(rank, own, shared))
-    return tuple(fetches)
+def _gone(group: Group, parts: _Parts, world_size: int) -> list[int]:
+    """Return the ranks of which a part is missing on all nodes. Ranks with roles share no state."""
+    per_node, roles = group.spec.resources.processes_per_node, group.spec.roles
+    lacking = (rank for rank in range(world_size) if rank not in parts.whole)
+    return [r for r in lacking if not ((r in parts.repairable or r in parts.own) and (roles or r % per_node in parts.shared))]
 
 
-def _nearest(home: int, nodes: list[int]) -> tuple[int, ...]:
-    """Return the first of the sorted ``nodes`` from the rank's own on, which spreads the load."""
-    first = bisect_left(nodes, home)
-    return tuple(nodes[(first + n) % len(nodes)] for n in range(min(SOURCES, len(nodes))))
+class _Replicas:
+    """The nodes that have one part of the shared arrays."""
+
+    def __init__(self, ranks: dict[int, int], ports: dict[int, InboxAddress | None]) -> None:
+        self._nodes = sorted(ranks)
+        self._ring = tuple(Holder(node, ranks[node], ports[node]) for node in self._nodes) * 2
+
+    def nearest(self, home: int) -> tuple[Holder, ...]:
+        """Return the first ones from node ``home`` on, which spreads the load."""
+        first = bisect_left(self._nodes, home)
+        return self._ring[first : first + min(SOURCES, len(self._nodes))]
 
 
 def skip_nonfinite(group: Group, now: float, catalog: tuple[CheckpointFound, ...]) -> Group:

@@ -1,6 +1,6 @@
 """PURE: changes the nodes of a running group: replaces lost and draining ones, shrinks and grows. ``lineup`` chooses the nodes.
 
-    a node is lost ---------------------------------> REPLACING -> STOPPING -> LOCATING -> FETCHING -> LAUNCHING
+    a node is lost ---------------------------------> REPLACING -> STOPPING -> LOCATING -> LAUNCHING
     a better lineup is ready -> ranks pause -> STOPPING --^
 
 The lineup changes only while no rank can run on any of its nodes, including the lost ones.

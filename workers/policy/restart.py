@@ -26,6 +26,7 @@ from workers.policy.failing import (
     start_timeout,
     stop_ranks,
 )
+from workers.policy.fetching import await_state
 from workers.policy.group import (
     AGENT_LOST_S,
     AGENT_RETURN_S,
@@ -46,7 +47,7 @@ from workers.policy.lineup import keep_roster
 from workers.policy.lost_nodes import breaks
 from workers.policy.outputs import await_outputs
 from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
-from workers.policy.restoring import fetch, locate, stage
+from workers.policy.restoring import locate, stage
 from workers.policy.serving import needed, restart_after, tend_restarts
 from workers.policy.verdict import failed, judge, judge_metrics, judge_success, judge_unseen_files, only_secondary, secondary
 from workers.policy.watching import has_served, report_nonfinite, settled, training_since
@@ -79,7 +80,7 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
         and not _end_must_wait(group, seen, now)
     ):
         group = replace(group, end=seen.end)
-    if group.end is not None and group.stage in _ENDS_AT_ONCE:
+    if group.end is not None and (group.stage in _ENDS_AT_ONCE or group.fetching):
         group = end_idle(group, now)
     if group.roster.lost and group.stage in _BETWEEN_GENERATIONS:
         return after_loss(group, seen, now)
@@ -87,8 +88,8 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
 
 
 def _end_must_wait(group: Group, seen: Observation, now: float) -> bool:
-    """Return whether a request to save and end must wait, because the state is still on its way to a new lineup."""
-    changing = group.roster.untried or bool(group.roster.lost and group.roster.spares)
+    """Return whether a request to save and end must wait, because the state is still on its way to the nodes that train."""
+    changing = group.fetching or group.roster.untried or bool(group.roster.lost and group.roster.spares)
     return seen.end is not None and seen.end.save and changing and now - seen.end.at < SETTLE_S
 
 
@@ -187,7 +188,7 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
         return _all_exited(group, seen, ranks, now)
     if len(ranks) < group.spec.world_size and now - group.since > LAUNCH_S:
         return fail(group, now, launch_timeout(now))
-    return _watch(group, seen, ranks, now)
+    return await_state(group, seen, now) or _watch(group, seen, ranks, now)
 
 
 def _watch(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn:
@@ -261,16 +262,13 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
     return _start(group, seen, now)
 
 
-_BETWEEN_GENERATIONS = frozenset(
-    {Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.FETCHING, Stage.STOPPING, Stage.REPLACING}
-)
+_BETWEEN_GENERATIONS = frozenset({Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.STOPPING, Stage.REPLACING})
 _ENDS_AT_ONCE = _BETWEEN_GENERATIONS | {Stage.LAUNCHING}
 _HANDLERS: Mapping[Stage, Callable[[Group, Observation, float], Turn]] = {
     Stage.PLACING: _place,
     Stage.WARMING: _warm,
     Stage.LOCATING: locate,
     Stage.STAGING: stage,
-    Stage.FETCHING: fetch,
     Stage.LAUNCHING: _launch,
     Stage.TRAINING: _train,
     Stage.STOPPING: _stop,

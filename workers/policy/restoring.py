@@ -11,12 +11,13 @@ from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import CheckpointFound, RestoreOrder, Unfit
 from workers.contract.messages import Outcome
-from workers.policy.actions import Action, FetchPeers, ReadCatalog, Regroup, StageCheckpoint
+from workers.policy.actions import Action, ReadCatalog, Regroup, StageCheckpoint
 from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.failing import disturbance, fail, stop_ranks
+from workers.policy.fetching import state_is_ready
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, all_stopped, holders
 from workers.policy.incidents import SICK_NODE, lost_text, put, resumed
-from workers.policy.locating import NONFINITE, from_peers, newest_generation, skip_damaged, skip_nonfinite, whole_in_memory, without_storage
+from workers.policy.locating import NONFINITE, newest_generation, report_gone, skip_damaged, skip_nonfinite, without_storage
 from workers.policy.verdict import Verdict
 
 KEPT_SKIPPED = 20
@@ -37,7 +38,7 @@ def locate(group: Group, seen: Observation, now: float) -> Turn:
     if group.roll_back is not None and (newest.step if newest is not None else group.checkpoint_step or 0) >= group.roll_back - 1:
         return _roll_back(group, seen, now, group.roll_back)
     if newest is not None and newest.step >= (group.checkpoint_step or 0):
-        return _take(group, seen, now, newest)
+        return _launch_from(group, seen, now, newest)
     if seen.refused is not None:
         return close_group(group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, seen.refused)
     if (past := seen.run_ended) is not None:
@@ -57,7 +58,7 @@ def _from_storage(group: Group, seen: Observation, now: float, catalog: tuple[Ch
     left = [c for c in catalog if c.url not in barred]
     sound = [c for c in left if c.problem is None or c.problem.why is not Unfit.DAMAGED]
     if newest is not None and not any(c.step > newest.step for c in sound):
-        return _take(group, seen, now, newest)
+        return _launch_from(group, seen, now, newest)
     for c in left[: left.index(sound[0])] if sound else ():
         group = skip_damaged(group, now, c)
     if sound and sound[0].problem is not None:
@@ -123,39 +124,7 @@ def _storage_away(group: Group, seen: Observation, now: float, why: str) -> Turn
     if newest is None:
         return lose_group(group, now, Reason.STORAGE_UNAVAILABLE, why)
     group = group.say(now, Reason.STORAGE_UNAVAILABLE, f"{why}. Training continues from step {newest.step} in the nodes' memory instead")
-    return _take(group, seen, now, newest)
-
-
-def _take(group: Group, seen: Observation, now: float, newest: RestoreOrder) -> Turn:
-    if newest.source == Source.MEMORY:
-        return _launch_from(group, seen, now, newest)
-    return replace(group.go(Stage.FETCHING, now), restore=newest)
-
-
-def fetch(group: Group, seen: Observation, now: float) -> Turn:
-    """Complete the snapshots of a step from other nodes' memory. If that fails, look for the next best state."""
-    restore = group.restore
-    assert restore is not None
-    step = restore.step
-    if (disturbed := _disturbed(group, seen, now)) is not None:
-        return disturbed
-    gather = restore.world_size is not None
-    if all(a.status and a.status.gathered == step for a in seen.agents) if gather else whole_in_memory(group, seen, step):
-        group = group.say(now, EventReason.RESTORING, f"restored missing parts of step {step} from other nodes' memory")
-        return _launch_from(group, seen, now, restore)
-    problems = [f"node {a.index}: {a.status.unfetched[step]}" for a in seen.agents if a.status and step in a.status.unfetched]
-    peers = from_peers(group, seen)
-    if peers is not None and peers.step > step:
-        return group.go(Stage.LOCATING, now)
-    if now - group.since > group.spec.timeouts.start_s:
-        problems.append(f"not done within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s")
-    elif peers is None or (peers.step, peers.world_size) != (step, restore.world_size):
-        problems.append("a copy is gone")
-    if problems:
-        group = group.say(now, EventReason.STATE_UNUSABLE, f"step {step} cannot be restored from other nodes' memory: {problems[0]}")
-        return replace(group.go(Stage.LOCATING, now), unfetched=(*group.unfetched, step))
-    assert peers is not None
-    return Decision(group, (FetchPeers(step, peers.fetches, gather),), "FetchingFromPeers", now + REPEAT_S)
+    return _launch_from(group, seen, now, newest)
 
 
 def stage(group: Group, seen: Observation, now: float) -> Turn:
@@ -194,28 +163,27 @@ def _report_skipped(group: Group, now: float, restore: RestoreOrder) -> Group:
 
 
 def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOrder) -> Group:
-    group = _report_skipped(group, now, restore)
+    group = _report_skipped(report_gone(group, seen, now, restore), now, restore)
     recovery = group.recovery
     if recovery is not None:
         if recovery.incident.last_step is not None:  # else the script reports no steps, and restores nothing
             recovery = replace(recovery, incident=resumed(recovery.incident, restore.step, restore.source))
         group = put(group, recovery.incident)
-    if group.move is not None and (recovery is None or recovery.incident.cause == SICK_NODE):
+    if (group.move is not None or group.unfetched) and (recovery is None or recovery.incident.cause == SICK_NODE):
         group = group.say(now, EventReason.RESTORING, _moved_text(group, restore))
     elif recovery is None and restore.source == Source.STORAGE:
         group = group.say(now, EventReason.RESTORING, f"resuming from the checkpoint of step {restore.step}")
-    return replace(
-        group.go(Stage.LAUNCHING, now).with_roster(leaving=(), retired=(*group.roster.retired, *group.roster.leaving)),
+    group = replace(
+        group.go(Stage.LAUNCHING, now),
         move=None,
         generation=newest_generation(group, seen) + 1,
         restore=restore,
         recovery=recovery,
         training=False,
-        unfetched=(),
         nonfinite=(),
         roll_back=None,
-        mirrored=group.mirrored if group.mirrored is not None and group.mirrored <= restore.step else None,
     )
+    return group if restore.pending else state_is_ready(group)
 
 
 def _moved_text(group: Group, restore: RestoreOrder) -> str:

@@ -63,7 +63,7 @@ class Seat:
 
 
 class Rounds:
-    """Create it before the ranks start. ``parity`` is None on a single node. Raises OSError.
+    """Create it before the ranks restore. ``parity`` is None on a single node. Raises OSError.
 
     Its threads call ``progress`` for the newest step that a rank of this node has finished, and ``warn`` with a message for the user."""
 

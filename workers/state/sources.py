@@ -9,7 +9,7 @@ import contextlib
 import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
@@ -133,6 +133,20 @@ class PeerSource:
             channel.send(Read(address, start, size))
             channel.receive(Found)
             yield channel.receive_into
+
+
+@dataclass(frozen=True)
+class Replica:
+    """The snapshots of ``rank`` in ``source``, in place of those that are asked for. Equal local ranks have equal shared parts."""
+
+    source: Source
+    rank: int
+
+    def header(self, address: Address) -> Header:
+        return self.source.header(replace(address, rank=self.rank))
+
+    def read(self, address: Address, start: int, size: int) -> AbstractContextManager[Fill]:
+        return self.source.read(replace(address, rank=self.rank), start, size)
 
 
 def serve(port: Port, memory: MemorySource) -> None:

@@ -13,7 +13,7 @@ import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -24,26 +24,26 @@ import pytest
 from keepstep.protocol.report import Source
 from keepstep.snapshot.format import FOLDER, folder_name
 from keepstep.snapshot.reader import Restored, read_snapshot, read_staged
-from keepstep.snapshot.slots import holdings, read_header, slot_path, unpin
+from keepstep.snapshot.slots import read_header, slot_path, unpin
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
-from tests.workers.make import NOW, group, look, spec, status
-from workers.agent.peer_transfer import PeerTransfer
-from workers.checkpoint import peer_copies, pinned
+from tests.keepstep.peer_nodes import Node, connected, fetch, send_own
+from tests.workers.make import NOW, group, look, spec
+from workers.checkpoint import pinned
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share
 from workers.contract.agent_messages import CheckpointProblem, RestoreOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Outcome
 from workers.coordinator.checkpoint_listing import read_catalog
-from workers.policy.actions import FetchPeers, Launch, ReadCatalog, StageCheckpoint
+from workers.policy.actions import Launch, ReadCatalog, StageCheckpoint
 from workers.policy.group import Decision, Group, Stage
 from workers.policy.restart import decide_group
 
 NODES, PER_NODE = 2, 2
 WORLD = NODES * PER_NODE
 CASES = 200
-# Newest first: two snapshots in the slots, the copies of step 30, the checkpoints.
-STATES = [(40, "slots"), (39, "slots"), (30, "copies"), (30, "storage"), (20, "storage"), (10, "storage")]
+# Newest first: two snapshots in the slots, the neighbor's copies of step 39, the checkpoints.
+STATES = [(40, "slots"), (39, "slots"), (39, "copies"), (30, "storage"), (20, "storage"), (10, "storage")]
 
 
 def shared(step: int) -> dict[str, Any]:
@@ -64,7 +64,6 @@ class Site:
     def __init__(self, home: Path) -> None:
         self.home, self.storage = home, home / "storage"
         self.shm = [home / f"node{n}" for n in range(NODES)]
-        self.exchanges: list[PeerTransfer] = []
 
     def train(self) -> None:
         writers = {}
@@ -75,37 +74,16 @@ class Site:
             self._write(writers, step, pin=True)
             shares = [write_share(shm, str(self.storage), step, 1, 3, n, NODES, ranks_of(n)) for n, shm in enumerate(self.shm)]
             commit(str(self.storage), "job-x", 1, 3, step, WORLD, shares, 1.0, 2.0)
-            if step == 30:
-                asyncio.run(self._mirror(step))
             for shm in self.shm:
                 unpin(shm, range(WORLD), step)
         for step in (38, 39, 40):
             self._write(writers, step, pin=False)
+        with connected(self.home, NODES) as nodes:
+            send_own(nodes, 39)
 
     def _write(self, writers: dict[int, SnapshotWriter], step: int, pin: bool) -> None:
         for rank, writer in writers.items():
             writer.write(step, shared(step), own(step, rank), pin)
-
-    def connect(self) -> None:
-        async def fetched(ranks: Sequence[int], step: int | None) -> None:
-            return None
-
-        self.exchanges = [
-            PeerTransfer(
-                shm,
-                n,
-                spec(NODES, processes_per_node=len(ranks_of(n))),
-                lambda node: self.exchanges[node],
-                lambda generation: True,
-                fetched,
-            )
-            for n, shm in enumerate(self.shm)
-        ]
-
-    async def _mirror(self, step: int) -> None:
-        self.connect()
-        assert [await e.copy(step, 3, None) for e in self.exchanges] == [None] * NODES
-        assert [await e.guard(step, 3, None) for e in self.exchanges] == [None] * NODES
 
     def checkpoint(self, step: int) -> Path:
         return self.storage / FOLDER / folder_name(step, 1, 3)
@@ -201,9 +179,8 @@ def _flip_within(path: Path, dice: random.Random, part: slice) -> None:
         file.write(bytes([byte ^ (1 << dice.randrange(8))]))
 
 
-def destroy(site: Site, state: tuple[int, str], dice: random.Random) -> None:
+def destroy(site: Site, state: tuple[int, str], rank: int, dice: random.Random) -> None:
     step, where = state
-    rank = dice.randrange(WORLD)
     if where == "slots":
         damage_own(site.slot(rank, step), dice)
     elif where == "copies":
@@ -218,30 +195,23 @@ def destroy(site: Site, state: tuple[int, str], dice: random.Random) -> None:
 
 
 class Driver:
-    def __init__(self, site: Site) -> None:
-        self.site = site
+    def __init__(self, site: Site, nodes: list[Node]) -> None:
+        self.site, self.nodes = site, nodes
         self.spec: GroupSpec = spec(NODES, processes_per_node=PER_NODE, storage_url=str(site.storage))
         self.group: Group = replace(group(Stage.LOCATING, given=self.spec), generation=3)
         self.staged: dict[int, dict[str, CheckpointProblem | None]] = {n: {} for n in range(NODES)}
         self.seen: dict[str, Any] = {}
 
     def statuses(self) -> list[Any]:
-        return [
-            status(
-                n,
-                holdings=tuple(holdings(shm, ranks_of(n), verify=True)),
-                copies=peer_copies.copies(shm),
-                unfetched=dict(self.site.exchanges[n].unfetched),
-                staged=dict(self.staged[n]),
-            )
-            for n, shm in enumerate(self.site.shm)
-        ]
+        return [node.status(staged=dict(self.staged[node.index])) for node in self.nodes]
 
     async def run(self) -> Decision:
-        self.site.connect()
         for turn in range(60):
             decision = decide_group(self.group, look(*self.statuses(), **self.seen), NOW + turn * 0.01)
             self.group = decision.group
+            if self.group.fetching and await fetch(self.nodes, self.group):
+                self.group = replace(self.group.go(Stage.LOCATING, NOW), unfetched=(*self.group.unfetched, self.group.restore.step))
+                continue
             if self.group.outcome is not None or any(isinstance(a, Launch) for a in decision.actions):
                 return decision
             for action in decision.actions:
@@ -256,12 +226,6 @@ class Driver:
             case StageCheckpoint(url):
                 for n, shm in enumerate(self.site.shm):
                     self.staged[n].setdefault(url, stage(url, shm, "staged", ranks_of(n), WORLD))
-            case FetchPeers(step, fetches):
-                for exchange in self.site.exchanges:
-                    await exchange.fetch(step, fetches)
-                for exchange in self.site.exchanges:
-                    if exchange._fetch is not None:
-                        await asyncio.wait([exchange._fetch])
             case _:
                 raise AssertionError(f"not expected here: {action}")
 
@@ -299,15 +263,17 @@ def site(trained: Path, shm: Path) -> Site:
 @pytest.mark.parametrize("seed", range(CASES))
 def test_the_newest_state_that_is_left_is_taken(site: Site, seed: int) -> None:
     dice = random.Random(seed)
+    rank = dice.randrange(WORLD)
     left = seed % (len(STATES) + 1)  # all states before this one are destroyed
     for state in STATES[:left]:
-        destroy(site, state, dice)
+        destroy(site, state, rank, dice)
     if left < len(STATES):
         for state in STATES[left + 1 :]:
             if dice.random() < 0.3:  # what lies deeper does not matter
-                destroy(site, state, dice)
-    driver = Driver(site)
-    decision = asyncio.run(driver.run())
+                destroy(site, state, rank, dice)
+    with connected(site.home, NODES) as nodes:
+        driver = Driver(site, nodes)
+        decision = asyncio.run(driver.run())
     if left == len(STATES):
         assert (decision.group.outcome, decision.reason) == (Outcome.FAILED, "NoValidCheckpoint")
         for step in (10, 20, 30):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,48 +9,36 @@ import pytest
 
 from keepstep.data import Batches
 from keepstep.snapshot.reader import read_gathered
-from keepstep.snapshot.slots import copy_path, read_header
-from tests.keepstep.peer_nodes import PER_NODE, own, run, shared, start
-from tests.workers.make import group, look, spec, status
-from workers.checkpoint import peer_copies
-from workers.policy.group import AgentSeen, Stage
-from workers.policy.locating import from_peers
+from keepstep.snapshot.slots import Part, copy_path, read_header
+from tests.keepstep.peer_nodes import own, recover, send_own, shared, trained
+from tests.workers.make import group
+from workers.policy.group import Stage
+from workers.state.copies import drop_other_lineups, keep_for, set_aside
 
 
 @pytest.mark.parametrize("memory", ["sound", "damaged", "empty"])
 def test_one_node_gathers_the_state_of_all_old_ranks(shm: Path, memory: str) -> None:
     """Node 1 stays, and nodes 0 and 2 leave. Node 2 has received the own state of node 1."""
-    nodes, before = start(shm, 3), spec(3, processes_per_node=PER_NODE)
-    after, stays = replace(before, nodes=before.nodes[1:2]), nodes[1]
-    for writer in stays.writers:
-        slot = writer._newest()
-        peer_copies.keep_own(nodes[2].shm, slot.header, slot.own_message()[-slot.header.own_bytes :])
-    if memory == "damaged":
-        stays.damage(2, 40, peer_copies.OWN)
-        stays.damage(3, 40, peer_copies.SHARED)
-    if memory == "empty":
-        shutil.rmtree(stays.shm)
-        stays.shm.mkdir()
-    for node in nodes:
-        node.exchange.spec = after
-        peer_copies.set_aside(node.shm, after.ranks_on(node.index), after.world_size)
-    seen = [AgentSeen(node.index, status(node.index, copies=peer_copies.copies(node.shm))) for node in nodes]
-    shrunk = group(Stage.LOCATING, given=after).with_roster(leaving=before.nodes[::2], next_index=3)
-    found = from_peers(shrunk, look(seen[1], others=tuple(seen[::2])))
-    assert (found.step, found.world_size) == (40, 6)
-
-    async def gather() -> None:
-        await stays.exchange.fetch(40, found.fetches, gather=True)
-        await stays.done.wait()
-
-    run(gather())
-    assert (stays.exchange.gathered, stays.exchange.unfetched) == (40, {})
-    stays.exchange.start_from(40)
+    with trained(shm, 3) as nodes:
+        before, stays = nodes[0].spec, nodes[1]
+        after = replace(before, nodes=before.nodes[1:2])
+        send_own(nodes, 40)
+        if memory == "damaged":
+            stays.damage(2, 40, Part.OWN)
+            stays.damage(3, 40, Part.SHARED)
+        if memory == "empty":
+            stays.wipe()
+        for node in nodes:
+            node.adopt(after)
+            set_aside(node.shm, node.ranks, after.world_size)
+        restore, problems = recover(nodes, group(Stage.LOCATING, given=after).with_roster(leaving=before.nodes[::2], next_index=3))
+    assert (restore.step, restore.world_size, problems) == (40, 6, [])
+    keep_for(stays.shm, stays.ranks, after.world_size, 40)
     state = read_gathered(stays.shm, 40, 6)
     assert [each["random"].tolist() for each in state.ranks] == [own(40, rank)["random"].tolist() for rank in range(6)]
     assert all((state.shared["model"][name] == value).all() for name, value in shared(40)["model"].items())
     assert read_header(copy_path(stays.shm, 2, 39)) is None
-    stays.exchange.drop_other_lineups()
+    drop_other_lineups(stays.shm, stays.ranks, after.world_size)
     assert not list(stays.shm.iterdir())
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import random
 from pathlib import Path
@@ -10,10 +9,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.snapshot.slots import read_header
-from tests.keepstep.peer_nodes import PER_NODE, Node, run, two_steps_after_a_memory_checkpoint, whole
-from tests.workers.make import group, look, spec
-from workers.policy.group import Stage
-from workers.policy.locating import from_peers, newest_in_memory
+from tests.keepstep.peer_nodes import PER_NODE, Node, recover, trained
 
 
 def corrupt(path: Path, other: Path, dice: random.Random) -> str:
@@ -45,8 +41,13 @@ def write(path: Path, at: int, data: bytes) -> None:
 @pytest.mark.parametrize("seed", [*range(40), *(pytest.param(n, marks=pytest.mark.slow) for n in range(40, 240))])
 def test_corrupted_snapshots_and_copies_give_the_newest_state_that_is_left(shm: Path, seed: int) -> None:
     """Up to four files of both nodes are damaged. What the nodes then call whole is right, and no older than intact files allow."""
-    dice = random.Random(seed)
-    nodes = two_steps_after_a_memory_checkpoint(shm, 2)
+    with trained(shm, 2) as nodes:
+        for node in nodes:
+            node.verifies = bool(seed % 2)
+        corrupt_and_recover(nodes, random.Random(seed))
+
+
+def corrupt_and_recover(nodes: list[Node], dice: random.Random) -> None:
     before = {path: path.read_bytes() for node in nodes for path in node.shm.glob("**/snap-*")}
     headers = {path: read_header(path) for path in before}
     damage = []
@@ -54,10 +55,11 @@ def test_corrupted_snapshots_and_copies_give_the_newest_state_that_is_left(shm: 
         files = sorted(path for path in before if path.exists() and path.stat().st_size)
         damage.append(corrupt(*dice.sample(files, 2), dice))
     intact = {(h.step, h.rank, path.parent) for path, h in headers.items() if h and path.exists() and path.read_bytes() == before[path]}
-    step = run(settle(nodes))
+    restore, _ = recover(nodes)
+    step = restore.step if restore else None
     assert (step or 0) >= newest_left(nodes, intact), damage
     if step is not None:
-        assert step in (41, 42, 43), damage
+        assert step in (39, 40), damage
         for node in nodes:
             node.check(step)
 
@@ -67,30 +69,8 @@ def newest_left(nodes: list[Node], intact: set[tuple[int, int, Path]]) -> int:
     homes = {rank: node.shm for node in nodes for rank in node.ranks}
 
     def left(step: int) -> bool:
-        whole = {rank for s, rank, folder in intact if s == step and folder.is_relative_to(homes[rank])}
+        whole = {rank for s, rank, folder in intact if s == step and folder == homes[rank]}
         held = {rank for s, rank, _ in intact if s == step}
         return held == set(homes) and {rank % PER_NODE for rank in whole} == set(range(PER_NODE))
 
-    return max((step for step in (41, 42, 43) if left(step)), default=0)
-
-
-async def settle(nodes: list[Node]) -> int | None:
-    """What the rule does until some step is whole; None: nothing is left."""
-    unfetched: tuple[int, ...] = ()
-    for _ in range(5):
-        seen = look(*(node.status() for node in nodes))
-        state = group(Stage.LOCATING, given=spec(len(nodes), processes_per_node=PER_NODE), unfetched=unfetched)
-        found = from_peers(state, seen)
-        if found is None:
-            return newest_in_memory(state, seen)
-        for node in nodes:
-            node.done.clear()
-            await node.exchange.fetch(found.step, found.fetches)
-        for node in nodes:
-            if any(f.rank in node.ranks for f in found.fetches):
-                await asyncio.wait_for(node.done.wait(), 20)
-        if whole(nodes, found.step):
-            return found.step
-        assert any(found.step in node.exchange.unfetched for node in nodes)
-        unfetched += (found.step,)
-    raise AssertionError("it does not come to an end")
+    return max((step for step in (39, 40) if left(step)), default=0)

@@ -15,7 +15,7 @@ import pytest
 from keepstep.snapshot.neighbor import MAX_BYTES, InboxAddress
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from workers.agent import links
-from workers.checkpoint import peer_copies
+from workers.state.copies import copies, keep_own
 from workers.state.inbox import Inbox
 from workers.state.port import Port
 from workers.system.processes import CLUSTER_MARK
@@ -41,11 +41,11 @@ def test_the_newest_small_states_arrive_and_strangers_are_ignored(tmp_path: Path
         while 5 not in [header.step for header, _ in inbox._received[1]]:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         for header, data in inbox.take(3):
-            peer_copies.keep_own(tmp_path, header, data if header.step != 3 else data[:-1] + b"!")
+            keep_own(tmp_path, header, data if header.step != 3 else data[:-1] + b"!")
         serving.cancel()
 
     asyncio.run(asyncio.wait_for(receive(), 60))
-    assert [(copy.rank, copy.step, copy.whole) for copy in peer_copies.copies(tmp_path)] == [(1, 2, False), (1, 5, False)]
+    assert [(copy.rank, copy.step, copy.whole) for copy in copies(tmp_path)] == [(1, 2, False), (1, 5, False)]
 
 
 @pytest.mark.parametrize("neighbor", ["never reads", "is gone"])

@@ -6,7 +6,6 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,16 +20,12 @@ from workers.contract.messages import CheckpointRecord
 from workers.contract.orders import (
     AbandonShare,
     AgentOrder,
-    CopySlots,
-    DropCopies,
     TryShare,
     WriteShare,
 )
 from workers.coordinator import checkpoint_commit
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
 from workers.policy.checkpoint_actions import (
-    Copied,
-    CopyToPeers,
     Failed,
     ReadBack,
     Result,
@@ -153,29 +148,10 @@ def fails() -> None:
     raise OSError("no")
 
 
-@pytest.mark.parametrize("task", [SAVE, CopyToPeers(GENERATION, 40, None), TryRestore("/c/40", 40), ReadBack("memory://nowhere")])
+@pytest.mark.parametrize("task", [SAVE, TryRestore("/c/40", 40), ReadBack("memory://nowhere")])
 def test_whatever_happens_a_task_ends_with_a_result(tmp_path: Path, task: Task) -> None:
     site = Site(tmp_path)
-    site.answers = dict.fromkeys((WriteShare, CopySlots, TryShare), fails)
+    site.answers = dict.fromkeys((WriteShare, TryShare), fails)
     (result,) = asyncio.run(site.run(task))
     assert result.task == task  # type: ignore[union-attr]
     assert not site.tasks.running
-
-
-COPY, GUARD = CopyToPeers(GENERATION, 40, 20), CopyToPeers(GENERATION, 40, 20, guard=True)
-
-
-@pytest.mark.parametrize(
-    ("task", "problem", "dropped"),
-    [
-        pytest.param(COPY, None, [], id="both are there until the next is complete"),
-        pytest.param(GUARD, None, [DropCopies(40)], id="complete: the one before goes"),
-        pytest.param(COPY, "no room", [DropCopies(20)], id="not complete: the one before stays"),
-        pytest.param(replace(GUARD, generation=2), "ranks ended", [], id="a recovery may need both"),
-    ],
-)
-def test_which_memory_checkpoint_is_dropped(tmp_path: Path, task: CopyToPeers, problem: str | None, dropped: Any) -> None:
-    site = Site(tmp_path)
-    site.answers = dict.fromkeys([CopySlots], lambda: problem)
-    assert asyncio.run(site.run(task)) == (Copied(task, problem and f"node 0: {problem}"),)
-    assert site.orders[1:] == dropped

@@ -23,7 +23,7 @@ from orchestrator.core.spec import MAX_SECRETS_BYTES
 from tests.workers.local_agents import led, led_spec
 from tests.workers.local_ranks import ranked
 from tests.workers.make import spec
-from workers.contract.agent_messages import AgentStatus, CheckpointProblem, ProcessStack, RankStacks, Unfit
+from workers.contract.agent_messages import AgentStatus, CheckpointProblem, FetchStatus, ProcessStack, RankStacks, Unfit
 from workers.contract.messages import RankReport, RankState
 from workers.contract.secrets import Secrets
 from workers.logs.capture import LogPump
@@ -110,7 +110,7 @@ def status_with(text: str) -> AgentStatus:
         missing_files=(name,),
         stacks=(stacks,),
         notes=((0, EventReason.RECORD_INCOMPLETE, text),),
-        unfetched={5: text},
+        fetch=FetchStatus(problem=text),
     )
 
 

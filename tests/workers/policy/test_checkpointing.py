@@ -32,8 +32,6 @@ from workers.contract.messages import CheckpointCheck, CheckpointRecord, Outcome
 from workers.policy.checkpoint_actions import (
     BytesRead,
     CheckpointState,
-    Copied,
-    CopyToPeers,
     Failed,
     Prune,
     Pruned,
@@ -51,7 +49,7 @@ from workers.policy.group import Group, Observation, Stage
 from workers.policy.restart import decide_group
 
 AT_40 = committed(40)
-SAVE, COPY, GUARD = SaveCheckpoint(GENERATION, 40), CopyToPeers(GENERATION, 40, 20), CopyToPeers(GENERATION, 40, 20, guard=True)
+SAVE = SaveCheckpoint(GENERATION, 40)
 TRY, READ, DRILL = TryRestore(AT_40.url, 40), ReadBack(AT_40.url), ReadBack(AT_40.url, drilled=True)
 UNPIN = Unpin((40,))
 TESTED = CheckpointState(restores=True, tried=AT_40.url)
@@ -65,7 +63,7 @@ def pins(*steps: int | None, **changes: Any) -> Observation:
 
 
 def trains(*records: CheckpointRecord, state: CheckpointState = KEPT, **changes: Any) -> Group:
-    return replace(TRAINS, checkpoints=records, checkpointing=state, mirrored=20, **changes)
+    return replace(TRAINS, checkpoints=records, checkpointing=state, **changes)
 
 
 @pytest.mark.parametrize(
@@ -73,15 +71,13 @@ def trains(*records: CheckpointRecord, state: CheckpointState = KEPT, **changes:
     [
         pytest.param(trains(), pins(None, None), (), id="no pin"),
         pytest.param(trains(), pins(40, None), (), id="one has not pinned yet"),
-        pytest.param(trains(), pins(40, 40), (SAVE, COPY), id="all have"),
+        pytest.param(trains(), pins(40, 40), (SAVE,), id="all have"),
         pytest.param(trains(spec=spec(1)), look(status(0, rank(0), pinned={0: 40})), (SAVE,), id="a single node has no peer to copy to"),
-        pytest.param(trains(), pins(40, 40, tasks=frozenset({GUARD})), (SAVE,), id="the copies before are still on their way"),
         pytest.param(trains(), pins(40, 40, tasks=frozenset({SAVE})), (), id="one in flight"),
-        pytest.param(trains(), pins(40, 40, tasks=frozenset({COPY})), (), id="pinned until it is copied"),
-        pytest.param(trains(), pins(40, 40, tasks=frozenset({DRILL})), (SAVE, COPY), id="the check of a drill holds up nothing"),
+        pytest.param(trains(), pins(40, 40, tasks=frozenset({DRILL})), (SAVE,), id="the check of a drill holds up nothing"),
         pytest.param(trains(), pins(40, 40, storage_hangs=True), (UNPIN,), id="storage hangs"),
         pytest.param(trains(state=CheckpointState(retry_at=NOW + 1)), pins(40, 40), (UNPIN,), id="storage failed a moment ago"),
-        pytest.param(trains(state=CheckpointState(retry_at=NOW)), pins(40, 40), (SAVE, COPY), id="it is tried again"),
+        pytest.param(trains(state=CheckpointState(retry_at=NOW)), pins(40, 40), (SAVE,), id="it is tried again"),
         pytest.param(trains(state=CheckpointState(failed=(GENERATION, 40))), pins(40, 40), (UNPIN,), id="but never the same step"),
         pytest.param(trains(AT_40, state=CheckpointState()), pins(40, 40), (TRY,), id="the first is tested while it is pinned"),
         pytest.param(trains(AT_40, state=CheckpointState(restores=False, tried="before")), pins(40, 40), (TRY,), id="and after a failure"),
@@ -140,12 +136,6 @@ OLD = Prune((found(10).url,))
         pytest.param(Saved(replace(AT_40, generation=2), late=True), (Prune((AT_40.url,)),), [], id="late, its generation has failed"),
         pytest.param(Saved(AT_40, late=True), (), ["CheckpointCommitted: step 40: 0.0 MiB in 0.10 s"], id="late, it still trains"),
         pytest.param(Failed(SAVE, "full"), (), ["CheckpointFailed: step 40: full"], id="failed"),
-        pytest.param(Copied(COPY, None), (GUARD,), [], id="copied on each node"),
-        pytest.param(
-            Copied(COPY, "no room"), (), ["CheckpointFailed: step 40 was not copied to other nodes' memory: no room"], id="not copied"
-        ),
-        pytest.param(Copied(replace(COPY, generation=2), None), (), [], id="copied too late"),
-        pytest.param(Failed(GUARD, "its agent is gone"), (), [], id="a lost agent is reported elsewhere"),
         pytest.param(
             trial(compared=True),
             (),
@@ -213,15 +203,10 @@ def test_results(result: Result, actions: Any, expected: list[str]) -> None:
     assert [f"{e.reason}: {e.message}" for e in decision.group.events] == expected
 
 
-def test_a_copy_interrupted_by_the_end_causes_no_event() -> None:
-    decision = decide_group(trains().go(Stage.FINISHING, NOW), pins(None, None, results=(Copied(COPY, "no such file"),)), NOW)
-    assert "CheckpointFailed" not in [event.reason for event in decision.group.events]
-
-
 def test_what_results_leave_in_the_group() -> None:
-    results = (Saved(AT_40), Saved(AT_40), Copied(GUARD, None), trial(problem="x", damaged=True), Pruned(("old",), ()))
+    results = (Saved(AT_40), Saved(AT_40), trial(problem="x", damaged=True), Pruned(("old",), ()))
     after = decide_group(trains(), pins(None, None, results=results), NOW).group
-    assert (after.checkpoints, after.mirrored, after.pruned) == ((AT_40,), 40, ("old",))
+    assert (after.checkpoints, after.pruned) == ((AT_40,), ("old",))
     assert after.checks == (CheckpointCheck(AT_40.url, NOW, "x"),)
     assert after.checkpoint_step is None
 

@@ -2,32 +2,44 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from keepstep.protocol.report import Source
-from tests.workers.make import NOW, committed, found, group, held, idle, look, recovery, said, short, spec, status, with_memory
-from workers.contract.agent_messages import AgentStatus, Copy, Fetch, RestoreOrder
-from workers.contract.messages import Outcome
-from workers.policy.actions import FetchPeers, Launch, ReadCatalog, StageCheckpoint
-from workers.policy.group import AgentSeen, Group, Observation, Stage
-from workers.policy.locating import from_peers, newest_in_memory
+from keepstep.snapshot.neighbor import InboxAddress
+from tests.workers.make import NOW, committed, found, group, held, idle, look, said, short, spec, status, with_memory
+from workers.contract.agent_messages import AgentStatus, Copy, Fetch, FetchStatus, Holder, RestoreOrder
+from workers.policy.actions import Launch, ReadCatalog, StageCheckpoint
+from workers.policy.group import AgentSeen, Observation, Stage
+from workers.policy.locating import SOURCES, newest_in_memory, plan_fetches, without_storage
 from workers.policy.restart import decide_group
 from workers.policy.restoring import STORAGE_S
 
-PEER_40 = RestoreOrder(Source.PEER, 40)
-
 
 def node(index: int, *holdings: Any, copies: tuple[tuple[int, int], ...] = (), kept: tuple[int, ...] = (), **changes: Any) -> AgentStatus:
-    """One rank per node. ``copies``: (rank, step) held for a neighbour; ``kept``: steps of its own memory checkpoints."""
+    """One rank per node. ``copies``: (rank, step) held for a neighbor; ``kept``: steps of which it has a whole copy of its own rank."""
     all_copies = (*(Copy(r, s, False, 2) for r, s in copies), *(Copy(index, s, True, 2) for s in kept))
     return status(index, holdings=holdings, copies=all_copies, **changes)
 
 
-# Node 1 has lost everything. Node 0 holds the memory checkpoint of step 20, including rank 1's own state.
-WIPED = look(node(0, held(0, 39), held(0, 40), kept=(20,), copies=((1, 20),)), node(1))
-FROM_GUARD = (Fetch(0, (0,), (0,)), Fetch(1, (0,), (0,)))
+def large(rank: int, step: int) -> Any:
+    return replace(held(rank, step), verified=False)
+
+
+def memory(step: int, pending: bool = False) -> RestoreOrder:
+    return RestoreOrder(Source.MEMORY, step, pending=pending)
+
+
+def peer(step: int) -> RestoreOrder:
+    return RestoreOrder(Source.PEER, step, pending=True)
+
+
+# Node 1 has lost everything. Node 0 has received rank 1's own state of step 20.
+WIPED = look(node(0, held(0, 20), held(0, 40), copies=((1, 20),)), node(1))
+REPAIR = look(node(0, held(0, 40, shared=False), held(0, 39)), node(1, held(1, 40), held(1, 39)))
+LARGE = look(node(0, large(0, 39), large(0, 40)), node(1, large(1, 39), large(1, 40)))
 
 
 @pytest.mark.parametrize(
@@ -48,65 +60,70 @@ def test_newest_step_that_all_ranks_hold(seen: Observation, step: int | None) ->
 
 
 @pytest.mark.parametrize(
-    ("seen", "step", "fetches"),
+    ("seen", "restore"),
     [
-        pytest.param(with_memory((39, 40), (39, 40)), None, (), id="whole in memory"),
+        pytest.param(with_memory((39, 40), (39, 40)), memory(40), id="whole in memory"),
+        pytest.param(LARGE, memory(40, pending=True), id="not verified yet"),
+        pytest.param(look(node(0, large(0, 30), large(0, 40)), node(1, large(1, 30))), memory(30, True), id="only some have the newer one"),
+        pytest.param(look(node(0, held(0, 40, shared=False)), node(1, held(1, 40))), peer(40), id="a shared part is damaged"),
+        pytest.param(REPAIR, peer(40), id="repair before the step that is whole"),
+        pytest.param(look(node(0, held(0, 40, own=False)), node(1, held(1, 40))), None, id="no node has a rank's own state"),
+        pytest.param(look(node(0, held(0, 40, shared=False)), node(1, held(1, 40, shared=False))), None, id="all replicas are damaged"),
         pytest.param(
-            look(node(0, held(0, 40, shared=False)), node(1, held(1, 40))), 40, (Fetch(0, (), (1,)),), id="a shared part is damaged"
+            look(node(0, held(0, 40, own=False), held(0, 39)), node(1, held(1, 40), held(1, 39))), memory(39), id="the step before is whole"
         ),
-        pytest.param(
-            look(node(0, held(0, 40, shared=False), held(0, 39)), node(1, held(1, 40), held(1, 39))),
-            40,
-            (Fetch(0, (), (1,)),),
-            id="repair before the step that is whole",
-        ),
-        pytest.param(look(node(0, held(0, 40, own=False)), node(1, held(1, 40))), None, (), id="no node has a rank's own state"),
-        pytest.param(look(node(0, held(0, 40, shared=False)), node(1, held(1, 40, shared=False))), None, (), id="all replicas are damaged"),
-        pytest.param(
-            look(node(0, held(0, 40, own=False), held(0, 39)), node(1, held(1, 40), held(1, 39))), None, (), id="the step before is whole"
-        ),
-        pytest.param(WIPED, 20, FROM_GUARD, id="a node lost its memory"),
-        pytest.param(
-            look(node(0, held(0, 40), kept=(40,), copies=((1, 40),)), node(1)), 40, (Fetch(1, (0,), (0,)),), id="only the lost one fetches"
-        ),
-        pytest.param(
-            look(node(0, kept=(20, 40), copies=((1, 20),)), node(1, kept=(20,))),
-            20,
-            (Fetch(0, (0,), (0, 1)), Fetch(1, (1, 0), (1, 0))),
-            id="a set",
-        ),
-        pytest.param(look(node(0, held(0, 40), kept=(40,)), node(1, held(1, 39))), None, (), id="no guard has it"),
-        pytest.param(look(node(0, kept=(20,), copies=((1, 20),)), AgentSeen(1, None)), 20, FROM_GUARD, id="the agent said nothing yet"),
+        pytest.param(WIPED, peer(20), id="a node lost its memory"),
+        pytest.param(look(node(0, kept=(20, 40), copies=((1, 20),)), node(1, kept=(20,))), peer(20), id="only copies"),
+        pytest.param(look(node(0, held(0, 40), kept=(40,)), node(1, held(1, 39))), None, id="no neighbor has it"),
+        pytest.param(look(node(0, kept=(20,), copies=((1, 20),)), AgentSeen(1, None)), peer(20), id="the agent said nothing yet"),
+        pytest.param(idle(), None, id="no memory"),
     ],
 )
-def test_what_nodes_can_make_whole_together(seen: Observation, step: int | None, fetches: tuple[Fetch, ...]) -> None:
-    plan = from_peers(group(Stage.LOCATING), seen)
-    assert (plan.step if plan else None, plan.fetches if plan else ()) == (step, fetches)
+def test_what_nodes_can_make_whole_together(seen: Observation, restore: RestoreOrder | None) -> None:
+    assert without_storage(group(Stage.LOCATING), seen) == restore
+
+
+def plan(*agents: AgentStatus, **changes: Any) -> dict[int, tuple[Fetch, ...]]:
+    seen = look(*(replace(a, inbox=port(a.index), fetch=a.fetch or FetchStatus()) for a in agents))
+    return plan_fetches(group(Stage.TRAINING, given=spec(len(agents), **changes), restore=peer(40)), seen)
+
+
+def port(index: int) -> InboxAddress:
+    return InboxAddress(f"10.0.0.{index}", 1, "token")
+
+
+def holder(index: int, rank: int) -> Holder:
+    return Holder(index, rank, port(index))
+
+
+def test_each_node_learns_only_the_sources_of_its_own_ranks() -> None:
+    assert plan(node(0, held(0, 40), copies=((1, 40),)), node(1)) == {
+        0: (Fetch(0, (), ()),),
+        1: (Fetch(1, (holder(0, 1),), (holder(0, 0),)),),
+    }
+    assert list(plan(node(0, held(0, 40), fetch=FetchStatus(done=True)), node(1))) == [1]
 
 
 def test_ranks_of_the_same_local_number_stand_in_for_each_other() -> None:
     """Two nodes with two ranks each: one lost the first half of the shared arrays, the other one the second half."""
     first = status(0, holdings=(held(0, 40, shared=False), held(1, 40)))
     second = status(1, holdings=(held(2, 40), held(3, 40, shared=False)))
-    plan = from_peers(group(Stage.LOCATING, given=spec(processes_per_node=2)), look(first, second))
-    assert plan is not None
-    assert plan.fetches == (Fetch(0, (), (1,)), Fetch(3, (), (0,)))
+    assert plan(first, second, processes_per_node=2) == {
+        0: (Fetch(0, (), (holder(1, 2),)), Fetch(1, (), ())),
+        1: (Fetch(2, (), ()), Fetch(3, (), (holder(0, 1),))),
+    }
 
 
-def test_a_node_asks_those_after_it_first() -> None:
-    agents = [status(i, holdings=(held(i, 40, shared=i not in (1, 2)),)) for i in range(4)]
-    plan = from_peers(group(Stage.LOCATING, given=spec(nodes=4)), look(*agents))
-    assert plan is not None
-    assert plan.fetches == (Fetch(1, (), (3, 0)), Fetch(2, (), (3, 0)))
-
-
-REPAIR = look(node(0, held(0, 40, shared=False), held(0, 39)), node(1, held(1, 40), held(1, 39)))
+def test_a_node_asks_a_few_of_those_after_it() -> None:
+    fetches = plan(*(status(i, holdings=(held(i, 40, shared=i not in (61, 62)),)) for i in range(64)))
+    assert [[h.node for h in fetches[index][0].shared] for index in (61, 62)] == [[63, *range(SOURCES - 1)]] * 2
 
 
 @pytest.mark.parametrize(
     ("seen", "changes", "stage", "actions", "reason"),
     [
-        pytest.param(REPAIR, {}, Stage.FETCHING, (FetchPeers(40, (Fetch(0, (), (1,)),)),), "FetchingFromPeers", id="repair"),
+        pytest.param(REPAIR, {}, Stage.LAUNCHING, (Launch(4, peer(40), 41),), "Launching", id="repair"),
+        pytest.param(LARGE, {"unfetched": (40,)}, Stage.LAUNCHING, (Launch(4, memory(39, True), 41),), "Launching", id="it was damaged"),
         pytest.param(
             REPAIR,
             {"unfetched": (40,)},
@@ -115,10 +132,8 @@ REPAIR = look(node(0, held(0, 40, shared=False), held(0, 39)), node(1, held(1, 4
             "Launching",
             id="the repair failed before",
         ),
-        pytest.param(WIPED, {}, Stage.FETCHING, (FetchPeers(20, FROM_GUARD),), "FetchingFromPeers", id="from the guard"),
-        pytest.param(
-            WIPED, {"checkpoints": (committed(20),)}, Stage.FETCHING, (FetchPeers(20, FROM_GUARD),), "FetchingFromPeers", id="tie"
-        ),
+        pytest.param(WIPED, {}, Stage.LAUNCHING, (Launch(4, peer(20), 41),), "Launching", id="from the neighbor"),
+        pytest.param(WIPED, {"checkpoints": (committed(20),)}, Stage.LAUNCHING, (Launch(4, peer(20), 41),), "Launching", id="tie"),
         pytest.param(
             WIPED, {"checkpoints": (committed(30),)}, Stage.LOCATING, (ReadCatalog(NOW - 10),), "ReadingCatalog", id="storage may be newer"
         ),
@@ -133,9 +148,9 @@ REPAIR = look(node(0, held(0, 40, shared=False), held(0, 39)), node(1, held(1, 4
         pytest.param(
             look(*(a.status for a in WIPED.agents if a.status), catalog=(found(30, "torn"), found(10))),
             {"checkpoints": (committed(30),)},
-            Stage.FETCHING,
-            (FetchPeers(20, FROM_GUARD),),
-            "FetchingFromPeers",
+            Stage.LAUNCHING,
+            (Launch(4, peer(20), 41),),
+            "Launching",
             id="the newer one in storage is torn",
         ),
         pytest.param(
@@ -144,7 +159,7 @@ REPAIR = look(node(0, held(0, 40, shared=False), held(0, 39)), node(1, held(1, 4
             Stage.STAGING,
             (StageCheckpoint(found(10).url),),
             "ReadingCheckpoint",
-            id="the guard's failed, an older one from storage",
+            id="the fetch failed, an older one from storage",
         ),
     ],
 )
@@ -152,59 +167,18 @@ def test_the_freshest_state_is_taken(seen: Observation, changes: dict[str, Any],
     assert short(decide_group(group(Stage.LOCATING, **changes), seen, NOW)) == (stage, actions, reason)
 
 
-def fetching(**changes: Any) -> Group:
-    return group(Stage.FETCHING, **{"restore": PEER_40, "recovery": recovery(last_step=40), "mirrored": 20} | changes)
-
-
-def test_ranks_start_once_every_node_is_whole() -> None:
-    decision = decide_group(fetching(unfetched=(41,)), with_memory((39, 40), (40,)), NOW)
-    assert short(decision) == (Stage.LAUNCHING, (Launch(4, PEER_40, 41),), "Launching")
-    assert said(decision) == ["Restoring"]
-    assert (decision.group.unfetched, decision.group.mirrored) == ((), 20)
-    recovering = decision.group.recovery
-    assert recovering is not None
-    incident = recovering.incident
-    assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.PEER, 40, 0)
-
-
-def test_memory_checkpoints_newer_than_the_restored_step_are_dropped() -> None:
-    after = decide_group(group(Stage.LOCATING, mirrored=60), with_memory((40,), (40,)), NOW).group
-    assert (after.stage, after.mirrored) == (Stage.LAUNCHING, None)
-
-
 @pytest.mark.parametrize(
-    ("seen", "since", "problem"),
+    ("steps", "text"),
     [
-        (look(node(0, held(0, 40, shared=False), unfetched={40: "no replica"}), node(1, held(1, 40))), NOW - 1, "node 0: no replica"),
-        (look(node(0, held(0, 40, shared=False)), node(1, held(1, 40))), NOW - 601, "not done within timeouts.start_s = 600 s"),
-        (look(node(0, held(0, 40, shared=False)), node(1)), NOW - 1, "a copy is gone"),
+        (((39, 40), (), (), (39, 40), ()), "no node has the state of ranks 1 to 2, 4 at step 40, so the job goes back to its start"),
+        (((1,), (), (1,), (1,), (1,)), None),
+        (((), (), (), (), ()), None),
     ],
 )
-def test_a_failed_fetch_is_reported_and_the_next_best_state_is_used(seen: Observation, since: float, problem: str) -> None:
-    decision = decide_group(fetching(since=since), seen, NOW)
-    assert short(decision) == (Stage.LOCATING, (ReadCatalog(NOW),), "ReadingCatalog")
-    assert said(decision) == ["StateUnusable"]
-    assert problem in decision.group.events[0].message
-
-
-def test_nothing_left_fails_with_the_list_of_storage() -> None:
-    seen = look(node(0, held(0, 40, shared=False), unfetched={40: "no"}), node(1, held(1, 40)), catalog=(found(30, "torn"),))
-    after = decide_group(fetching(), seen, NOW).group
-    assert (after.outcome, after.reason) == (Outcome.FAILED, "NoValidCheckpoint")
-
-
-@pytest.mark.parametrize(
-    ("seen", "stage"),
-    [
-        (look(node(0, held(0, 40, shared=False)), AgentSeen(1, node(1, held(1, 40)), NOW - 1, died=True)), Stage.STOPPING),
-        (look(node(0, held(0, 40, shared=False)), node(1, held(1, 40), stopped=False)), Stage.LOCATING),
-        (look(node(0, held(0, 41, shared=False)), node(1, held(1, 41))), Stage.FETCHING),
-    ],
-)
-def test_agents_die_or_report_new_state_during_a_fetch(seen: Observation, stage: Stage) -> None:
-    decision = decide_group(fetching(), seen, NOW)
-    assert decision.group.stage == stage
-    assert decision.group.unfetched == ()
+def test_an_event_names_the_ranks_whose_state_is_gone(steps: tuple[tuple[int, ...], ...], text: str | None) -> None:
+    before = group(Stage.LOCATING, given=spec(5), incarnations={index: f"i{index}" for index in range(5)})
+    events = decide_group(before, with_memory(*steps, catalog=()), NOW).group.events
+    assert [e.message.partition(". ")[0] for e in events if e.reason == "StateUnusable"] == ([text] if text else [])
 
 
 @pytest.mark.parametrize(
@@ -213,8 +187,8 @@ def test_agents_die_or_report_new_state_during_a_fetch(seen: Observation, stage:
         (with_memory((20,), (20,), catalog_problem="EIO"), Stage.LAUNCHING, (Launch(4, RestoreOrder(Source.MEMORY, 20), 41),)),
         (
             look(*(a.status for a in WIPED.agents if a.status), catalog_problem="EIO"),
-            Stage.FETCHING,
-            (FetchPeers(20, FROM_GUARD),),
+            Stage.LAUNCHING,
+            (Launch(4, peer(20), 41),),
         ),
     ],
 )
@@ -229,13 +203,3 @@ def test_an_older_state_in_memory_is_taken_where_storage_stays_away(seen: Observ
         group(Stage.STAGING, NOW - 601, checkpoints=newer, restore=RestoreOrder(Source.STORAGE, 30, found(30).url)), seen, NOW
     )
     assert short(stuck)[:2] == (stage, actions)
-
-
-def test_fetching_goes_on_until_it_is_seen_to_be_done() -> None:
-    decision = decide_group(fetching(), REPAIR, NOW)
-    assert short(decision) == (Stage.FETCHING, (FetchPeers(40, (Fetch(0, (), (1,)),)),), "FetchingFromPeers")
-    assert decision.look_again_at == NOW + 1
-
-
-def test_nothing_to_fetch_on_nodes_without_memory() -> None:
-    assert from_peers(group(Stage.LOCATING), idle()) is None

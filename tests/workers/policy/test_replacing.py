@@ -222,7 +222,7 @@ def test_a_suspension_that_cannot_wait_any_longer_says_what_it_lost() -> None:
     assert "changing its nodes" in decide_group(before, look(status(0), status(1), end=EndRequest(NOW - 301, 30, True)), NOW).group.unsaved
 
 
-@pytest.mark.parametrize(("silent_s", "reason"), [(44, "FetchingFromPeers"), (46, "ReadingCatalog")])
+@pytest.mark.parametrize(("silent_s", "reason"), [(44, "Launching"), (46, "ReadingCatalog")])
 def test_a_slow_leaving_node_keeps_the_only_copy(silent_s: float, reason: str) -> None:
     before = trained(Stage.LOCATING, (), {"leaving": (PLACES[2],)}, given=spec(1))
     leaving = AgentSeen(2, status(2, copies=(Copy(0, 40, True, 1),)), NOW - silent_s)

@@ -193,7 +193,6 @@ def test_nothing_is_launched_while_a_node_is_not_stopped(stage: Stage, agent: An
     [
         (Stage.LOCATING, "looking for the newest valid state"),
         (Stage.STAGING, "reading and verifying a checkpoint"),
-        (Stage.FETCHING, "copying state from other nodes' memory"),
     ],
 )
 @pytest.mark.parametrize("agent", [DIED, status(1, incarnation="other")])

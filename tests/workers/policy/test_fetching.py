@@ -1,0 +1,93 @@
+"""Ranks have started, and wait until every node has verified or fetched their state."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.report import RankPhase, Source
+from tests.workers.make import END, GENERATION, KILLED, NEXT, NOW, STOP, found, group, held, look, rank, recovery, said, short, status
+from workers.contract.agent_messages import FetchStatus, RestoreOrder
+from workers.contract.messages import NodePlace, Outcome
+from workers.policy.actions import AllowRestore, FetchState, Launch
+from workers.policy.group import AgentSeen, Group, Observation, Stage
+from workers.policy.restart import decide_group
+
+WORKS, DONE, FAILED = FetchStatus(), FetchStatus(done=True), FetchStatus(problem="no replica")
+FETCH, ALLOW = (FetchState(GENERATION),), (AllowRestore(GENERATION),)
+LEAVES = NodePlace(2, "n2")
+
+
+def fetching(source: Source = Source.PEER, **changes: Any) -> Group:
+    opened = recovery(resumed_step=40, lost_steps=0, restored_from=source)
+    fields = {"restore": RestoreOrder(source, 40, pending=True), "recovery": opened, "incidents": (opened.incident,), "started_at": 1.0}
+    return group(Stage.TRAINING, **fields | changes)
+
+
+def waiting(*fetches: FetchStatus | None, **changes: Any) -> Observation:
+    """The ranks have been silent for longer than any limit."""
+    before = {"step": None, "step_at": None, "restored_at": None, "new_step_at": None, "phase": RankPhase.RESTORE, "started_at": NOW - 9999}
+    return look(*(status(n, rank(n, **before), fetch=fetch) for n, fetch in enumerate(fetches)), **changes)
+
+
+def stopped(*steps: int, **changes: Any) -> Observation:
+    return look(*(status(n, holdings=tuple(replace(held(n, step), verified=False) for step in steps)) for n in range(2)), **changes)
+
+
+@pytest.mark.parametrize(
+    ("before", "seen", "expected"),
+    [
+        (fetching(), waiting(WORKS, DONE), (Stage.TRAINING, FETCH, "FetchingState")),
+        (fetching(), waiting(DONE, DONE), (Stage.TRAINING, ALLOW, "AllowingRestore")),
+        (fetching(restore=RestoreOrder(Source.PEER, 40)), waiting(None, DONE), (Stage.TRAINING, ALLOW, "AllowingRestore")),
+        (fetching(), waiting(WORKS, FAILED), (Stage.STOPPING, STOP, "StateUnusable")),
+        (fetching(since=NOW - 601), waiting(WORKS, DONE), (Stage.STOPPING, STOP, "StateUnusable")),
+        (fetching(), waiting(WORKS, DONE, end=replace(END, save=True)), (Stage.TRAINING, FETCH, "FetchingState")),
+        (fetching(), waiting(WORKS, DONE, end=END), (Stage.CLOSING, STOP, "StoppingRanks")),
+    ],
+)
+def test_ranks_restore_only_when_all_nodes_are_done(before: Group, seen: Observation, expected: Any) -> None:
+    assert short(decide_group(before, seen, NOW)) == expected
+
+
+def test_leaving_nodes_stay_until_all_nodes_are_done() -> None:
+    before, others = fetching(unfetched=(41,)).with_roster(leaving=(LEAVES,), next_index=3), (AgentSeen(2, status(2)),)
+    launched = decide_group(before.go(Stage.LOCATING, NOW), stopped(40, others=others), NOW).group
+    assert (launched.stage, launched.roster.leaving) == (Stage.LAUNCHING, (LEAVES,))
+    assert decide_group(before, waiting(WORKS, DONE, others=others), NOW).group.roster.leaving == (LEAVES,)
+    after = decide_group(before, waiting(DONE, DONE, others=others), NOW).group
+    assert (after.roster.leaving, after.roster.retired, after.unfetched) == ((), (LEAVES,), ())
+
+
+@pytest.mark.parametrize(("from_peers", "source", "events"), [(False, Source.MEMORY, []), (True, Source.PEER, ["Restoring"])])
+def test_the_incident_says_whether_other_nodes_had_to_help(from_peers: bool, source: Source, events: list[str]) -> None:
+    decision = decide_group(fetching(Source.MEMORY), waiting(DONE, replace(DONE, from_peers=from_peers)), NOW)
+    assert (decision.group.incidents[0].restored_from, said(decision)) == (source, events)
+
+
+def test_a_step_that_fails_costs_no_budget_and_is_not_chosen_again() -> None:
+    failed = decide_group(fetching(), waiting(WORKS, FAILED), NOW).group
+    assert failed.events[-1].message.endswith("node n1: no replica")
+    decision = decide_group(failed, stopped(30, 40), NOW)
+    assert decision.actions == (Launch(NEXT, RestoreOrder(Source.MEMORY, 30, pending=True), 41),)
+    (incident,) = decision.group.incidents
+    assert (incident.restored_from, incident.resumed_step, incident.lost_steps, decision.group.failures) == (Source.MEMORY, 30, 10, ())
+
+
+def test_a_move_whose_step_fails_says_what_it_lost() -> None:
+    failed = decide_group(fetching(recovery=None, incidents=()), waiting(WORKS, FAILED), NOW).group
+    assert decide_group(failed, stopped(30, 40), NOW).group.events[-1].message.endswith("after step 30, from memory; 10 steps lost")
+
+
+def test_nothing_left_fails_with_the_list_of_storage() -> None:
+    failed = decide_group(fetching(), waiting(WORKS, FAILED), NOW).group
+    after = decide_group(failed, stopped(40, catalog=(found(30, "torn"),)), NOW).group
+    assert (after.outcome, after.reason) == (Outcome.FAILED, "NoValidCheckpoint")
+
+
+@pytest.mark.parametrize("lost", [AgentSeen(1, status(1), NOW - 1, died=True), status(1, KILLED, fetch=WORKS)])
+def test_a_failure_during_a_fetch_is_not_held_against_the_step(lost: Any) -> None:
+    decision = decide_group(fetching(), look(waiting(FAILED).agents[0], lost), NOW)
+    assert (decision.reason, decision.group.unfetched) == ("Failure", ())

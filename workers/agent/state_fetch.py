@@ -1,0 +1,91 @@
+"""Get the state of a generation ready while its ranks start: verify the chosen step, and fetch what is missing or damaged.
+
+Ranks wait for the file ``restore-pending`` to go before they read their state. It goes only when every node is done. Until then no rank
+takes a snapshot, so nothing that another node fetches is overwritten, and older steps remain in case this one fails.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.snapshot.tree import StateError
+from workers.contract.agent_messages import Fetch, FetchStatus, Holder, OwnSource, RestoreOrder
+from workers.contract.group_spec import GroupSpec
+from workers.state.copies import copies
+from workers.state.fetcher import Fetcher, Wanted
+from workers.state.sources import MemorySource, PeerSource, Replica, Source
+from workers.system.background import in_thread
+
+AT_ONCE = 16  # snapshots, each with a thread
+
+
+class StateFetch:
+    """``status``: None unless ranks wait. ``changed`` is called when a fetch has ended."""
+
+    def __init__(self, shm: Path, index: int, spec: GroupSpec, changed: Callable[[], None]) -> None:
+        self._shm, self._index, self._spec, self._changed = shm, index, spec, changed
+        self.status: FetchStatus | None = None
+        self._fetcher = Fetcher(shm)
+        self._task: asyncio.Task[None] | None = None
+        self._fetches: Sequence[Fetch] | None = None
+
+    def hold_ranks(self) -> None:
+        """Make the ranks that start next wait before they read their state."""
+        NodeFiles(self._shm).restore_pending().touch(0o600)
+        self.status = FetchStatus()
+
+    def release_ranks(self) -> None:
+        self.cancel()
+        NodeFiles(self._shm).restore_pending().unlink(missing_ok=True)
+        self.status = None
+
+    def start(self, restore: RestoreOrder, fetches: Sequence[Fetch]) -> None:
+        """Begin to fetch, unless that has ended or runs with the same sources."""
+        if self.status == FetchStatus() and fetches != self._fetches:
+            self.cancel()
+            self._fetcher, self._fetches = Fetcher(self._shm), fetches
+            self._task = asyncio.create_task(self._fetch(self._fetcher, restore, fetches))
+
+    def cancel(self) -> None:
+        """End the fetch. Nothing is written after this call."""
+        self._fetcher.cancel()
+        if self._task is not None:
+            self._task.cancel()
+        self._task = self._fetches = None
+
+    async def _fetch(self, fetcher: Fetcher, restore: RestoreOrder, fetches: Sequence[Fetch]) -> None:
+        places = asyncio.Semaphore(AT_ONCE)
+
+        async def do(work: Callable[[], bool]) -> bool:
+            async with places:
+                return await in_thread(work)
+
+        try:
+            works = await in_thread(self._works, fetcher, restore, fetches)
+            self.status = FetchStatus(done=True, from_peers=any(await asyncio.gather(*map(do, works))))
+        except Exception as error:
+            fetcher.cancel()
+            self.status = FetchStatus(problem=str(error) if isinstance(error, StateError | OSError) else f"{type(error).__name__}: {error}")
+        self._changed()
+
+    def _works(self, fetcher: Fetcher, restore: RestoreOrder, fetches: Sequence[Fetch]) -> list[Callable[[], bool]]:
+        """Return a call for each snapshot. After a resize, those are copies: the own part of each old rank, and each shared part once."""
+        if restore.world_size is None:
+            return [partial(fetcher.slot, self._wanted(restore, fetch, whole=True)) for fetch in fetches]
+        per_node = self._spec.resources.processes_per_node
+        whole = {c.rank for c in copies(self._shm) if c.whole and (c.step, c.world_size) == (restore.step, restore.world_size)}
+        whole |= set(range(per_node)) - {rank % per_node for rank in whole}
+        return [partial(fetcher.copy, self._wanted(restore, fetch, fetch.rank in whole)) for fetch in fetches]
+
+    def _wanted(self, restore: RestoreOrder, fetch: Fetch, whole: bool) -> Wanted:
+        own, shared = [self._source(each) for each in fetch.own], [self._source(each) for each in fetch.shared] if whole else None
+        return Wanted(restore.step, restore.world_size or self._spec.world_size, fetch.rank, own, shared)
+
+    def _source(self, source: OwnSource) -> Source:
+        match source:
+            case Holder(node, rank, port):
+                return Replica(MemorySource(self._shm) if node == self._index or port is None else PeerSource(port), rank)
