@@ -4,6 +4,9 @@
 all ranks share), ``rank-<r>.safetensors`` (the state of one rank) and ``manifest.json``, written last and with its own checksum. A folder
 without it is not a checkpoint. The manifest only lists the files. Each file describes itself in its index: see ``file_index``.
 
+A file's frozen arrays may be in ``<storage>/checkpoints/frozen/frozen-<checksums>.safetensors`` instead, which checkpoints share. Readers
+look in the checkpoint's folder first, because a download has it there.
+
 Checkpoints sort by attempt, then generation, then step. So a replaced attempt that still writes never supersedes a later one.
 """
 
@@ -22,6 +25,7 @@ from keepstep.snapshot.tree import StateError, unflatten
 
 FORMAT = 2
 FOLDER = "checkpoints"
+FROZEN = "frozen"  # folder next to those of the checkpoints
 MANIFEST = "manifest.json"
 COMMITTED = "committed"  # file next to the folders, written once after the first manifest
 PINNED = "pinned"  # file in a checkpoint's folder that protects it from retention
@@ -29,7 +33,7 @@ LARGEST_MANIFEST = 128 << 20  # bytes; parsing needs 20 times as much memory
 MOST_RANKS = 1 << 16
 
 _NAME = re.compile(r"step-(\d{12})\.a(\d{1,9})\.g(\d{1,9})")
-_FILE = re.compile(r"(shared|rank)-\d{1,9}\.safetensors")
+_FILE = re.compile(r"((shared|rank)-\d{1,9}|frozen-[0-9a-f]{32})\.safetensors")
 _LARGEST_FILE, _LATEST = 1 << 46, 1 << 37  # bytes; Unix seconds, in the year 6325
 
 
@@ -127,6 +131,21 @@ def rank_file(rank: int) -> str:
     return f"rank-{rank}.safetensors"
 
 
+def frozen_file(xxh3: str, index_xxh3: str) -> str:
+    return f"{FROZEN}-{xxh3}{index_xxh3}.safetensors"
+
+
+def is_frozen(name: str) -> bool:
+    return name.startswith(FROZEN)
+
+
+def frozen_is_missing(name: str) -> StateError:
+    return StateError(
+        f"{name} is missing. It has the frozen arrays, which a job stores once, in the folder {FROZEN}/ beside its checkpoints. "
+        "Copy that folder along with the checkpoint's, or use a tar from `keepstep checkpoints download`, which is complete"
+    )
+
+
 def merge(shares: Sequence[NodeShare], world_size: int) -> tuple[list[list[int]], list[FileEntry]]:
     """Combine the shares of all nodes into (the ranks of each node, all files).
 
@@ -140,7 +159,8 @@ def merge(shares: Sequence[NodeShare], world_size: int) -> tuple[list[list[int]]
             raise StateError(f"{len(ordered)} nodes saved a share, but one did so as node {share.node_index} of {share.node_count}")
         if share.shared_xxh3 != ordered[0].shared_xxh3:
             raise StateError(f"nodes 0 and {index} differ in a part that must be equal on all ranks")
-    return [share.ranks for share in ordered], [file for share in ordered for file in share.files]
+    files = {file.name: file for share in ordered for file in share.files}  # ranks with equal frozen arrays name the same file
+    return [share.ranks for share in ordered], list(files.values())
 
 
 def _gaps(ranks: Sequence[int]) -> str:
@@ -197,7 +217,7 @@ def parse_manifest(data: bytes) -> Manifest:
 
 
 def _is_plausible(manifest: Manifest) -> bool:
-    """Whether KeepStep can have written it: files in its own folder, and numbers that fit the database. May raise TypeError."""
+    """Whether KeepStep can have written it: our own file names, and numbers that fit the database. May raise TypeError."""
     names = {file.name for file in manifest.files}
     of_files = (number for file in manifest.files for number in (file.bytes, file.node, file.index_bytes))
     numbers = (manifest.attempt, manifest.generation, manifest.step, *of_files)

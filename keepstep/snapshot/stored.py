@@ -16,7 +16,7 @@ import numpy as np
 import xxhash
 
 from keepstep.snapshot.contents import Contents, Extent
-from keepstep.snapshot.format import LARGEST_MANIFEST, MANIFEST, FileEntry, parse_manifest
+from keepstep.snapshot.format import FROZEN, LARGEST_MANIFEST, MANIFEST, FileEntry, frozen_is_missing, is_frozen, parse_manifest
 from keepstep.snapshot.shards import Box, plan_copies, whole
 from keepstep.snapshot.slots import Part
 from keepstep.snapshot.tar import tar_members
@@ -62,6 +62,10 @@ class StoredFiles:
         self._contents = Contents(self.manifest, self._open_at)
         self._extents = cache(self._contents.extents)
         for entry in self.manifest.files:
+            if is_frozen(entry.name) and entry.name not in self._places:
+                if not (beside := path.resolve().parent / FROZEN / entry.name).is_file():
+                    raise frozen_is_missing(entry.name)
+                self._places[entry.name] = beside, 0, beside.stat().st_size
             if entry.name not in self._places or self._places[entry.name][2] != entry.bytes:
                 raise StateError(f"{entry.name} is missing, or does not have {entry.bytes} bytes. Download the checkpoint again")
 

@@ -99,7 +99,7 @@ class SnapshotWriter:
         ``pin`` protects the slot until an agent unpins it, but has no effect while another slot is pinned. Returns None if no slot is free
         (see ``limit``). Raises StateError for a value that cannot be saved, and OSError if shared memory is full."""
         plan, (shared_arrays, shared_scalars), (own_arrays, own_scalars) = self._read_state(shared, own)
-        arrays = [shared_arrays[i] for i in plan.shared.indices], own_arrays
+        arrays = [shared_arrays[i] for i in plan.shared.indices], [own_arrays[i] for i in plan.own.indices]
         texts = plan.shared.describe(shared_scalars), plan.own.describe(own_scalars)
         sizes = (*plan.sizes, *(sums_size(image) + len(text) for image, text in zip(plan.sizes, texts, strict=True)))
         needed = pages(HEADER + sum(sizes))

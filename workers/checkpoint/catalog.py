@@ -34,12 +34,15 @@ from keepstep.snapshot.format import (
     Manifest,
     age_key,
     folder_name,
+    frozen_is_missing,
+    is_frozen,
     parse_manifest,
     parse_name,
 )
 from keepstep.snapshot.room import MARGIN, free_bytes
 from keepstep.snapshot.slots import Part
 from keepstep.snapshot.tree import StateError
+from workers.checkpoint.frozen_files import FrozenFiles, frozen_url, remove_unneeded
 from workers.checkpoint.imported import CheckpointFolder, open_checkpoint
 from workers.checkpoint.owner import read_owner
 from workers.checkpoint.storage import CHUNK, LocalFolder, open_folder, read_small
@@ -143,16 +146,30 @@ _NOT_DAMAGED: dict[type[StateError], Unfit] = {IncompatibleCheckpoint: Unfit.UNS
 
 
 def verify(url: str, files: Sequence[FileEntry] | None = None) -> CheckpointProblem | None:
-    """Read and check every byte of a checkpoint, or only of its ``files``. Returns None if all are correct."""
+    """Read and check every byte of a checkpoint. Returns None if all are correct.
+
+    ``files``: read back only this share, and of a frozen file that is known already, only the next slice."""
     try:
         folder = open_checkpoint(url)
         for file in read_manifest(folder)[0].files if files is None else files:
-            _uncache(folder, file)
-            for _ in checked_chunks(folder, file):
-                pass
+            if files is not None and is_frozen(file.name):
+                FrozenFiles(url).check(file)
+            else:
+                _verify_whole(folder, file)
     except Exception as error:
         return problem_of(error)
     return None
+
+
+def _verify_whole(folder: CheckpointFolder, file: FileEntry) -> None:
+    try:
+        _uncache(folder, file)
+        for _ in checked_chunks(folder, file):
+            pass
+    except StateError:
+        if is_frozen(file.name):
+            FrozenFiles(folder.url).distrust(file)
+        raise
 
 
 def _uncache(folder: CheckpointFolder, file: FileEntry) -> None:
@@ -247,6 +264,7 @@ def discard(storage_url: str, step: int, attempt: int, generation: int) -> None:
     folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation))
     if folder.size(MANIFEST) is None:
         folder.remove_all()
+        remove_unneeded(storage_url, attempt)
 
 
 def remove(url: str) -> bool:
@@ -331,7 +349,12 @@ def _open_whole(folder: CheckpointFolder, file: FileEntry) -> RawIOBase | Binary
     try:
         content = folder.open(file.name)
     except FileNotFoundError:
-        raise StateError(f"{file.name} is missing") from None
+        if not is_frozen(file.name):
+            raise StateError(f"{file.name} is missing") from None
+        try:
+            content = open_checkpoint(frozen_url(folder.url)).open(file.name)
+        except FileNotFoundError:
+            raise frozen_is_missing(file.name) from None
     if (found := content.seek(0, os.SEEK_END)) != file.bytes:
         content.close()
         raise StateError(f"{file.name} has {found} bytes instead of {file.bytes}; it was truncated")
@@ -353,4 +376,5 @@ def record_of(manifest: Manifest, url: str, size: int) -> CheckpointRecord:
         write_seconds=manifest.committed_at - manifest.started_at,
         finite=manifest.finite,
         ruined=manifest.ruined,
+        frozen_bytes=sum(file.bytes for file in manifest.files if is_frozen(file.name)),
     )

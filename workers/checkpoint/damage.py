@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from keepstep.snapshot.format import is_frozen
 from workers.checkpoint.catalog import files_of
 from workers.checkpoint.storage import LocalFolder, open_folder
 
 
 def corrupt_byte(url: str) -> str:
-    """Change one byte in the checkpoint's largest file, and say which. A second call does not undo it. Raises StateError, OSError."""
+    """Change one byte in the checkpoint's largest file, and say which. A second call does not undo it. Raises StateError, OSError.
+
+    It spares frozen files, because the previous checkpoint needs them too."""
     folder = open_folder(url)
-    largest = max(files_of(url), key=lambda file: file.bytes, default=None)
+    largest = max((file for file in files_of(url) if not is_frozen(file.name)), key=lambda file: file.bytes, default=None)
     if largest is None:
         raise FileNotFoundError(f"{url} has no array file that the drill could damage")
     at = largest.bytes // 2

@@ -1,6 +1,7 @@
 """Write pinned snapshots to storage as a checkpoint: each agent writes its node's share, then the coordinator commits the manifest.
 
-We never overwrite a file and write the manifest last. If the shares disagree, we commit nothing.
+We never overwrite a file and write the manifest last. If the shares disagree, we commit nothing. Frozen arrays go into files
+of their own, unless storage has them already: see ``frozen_files``.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from keepstep.snapshot.file_index import FilePlan, RunningSums, plan_file
 from keepstep.snapshot.format import (
     COMMITTED,
     FOLDER,
+    FROZEN,
     MANIFEST,
     FileEntry,
     Manifest,
@@ -25,7 +27,9 @@ from keepstep.snapshot.format import (
     SavedTree,
     allows_elastic,
     folder_name,
+    frozen_file,
     is_finite,
+    is_frozen,
     manifest_bytes,
     merge,
     rank_file,
@@ -35,6 +39,7 @@ from keepstep.snapshot.layout import partition, specs_from_json
 from keepstep.snapshot.slots import Part
 from keepstep.snapshot.tree import LeafSpec, StateError
 from workers.checkpoint.catalog import record_of
+from workers.checkpoint.frozen_files import FrozenFiles
 from workers.checkpoint.nan_check import is_ruined, nan_bytes
 from workers.checkpoint.owner import FolderOwner, check
 from workers.checkpoint.pinned import PIECE_BYTES, PinnedPart, open_pinned
@@ -44,19 +49,23 @@ from workers.system.background import start_thread
 
 MOST_SHARED_FILES = 64  # every node of a restart opens all of them
 MOST_THREADS = 8  # files that a node writes at once
+MIN_FROZEN_BYTES, MIN_FROZEN_SHARE = 8 << 20, 0.1  # of a file's arrays; less is not worth a file of its own
 Progress = Callable[[int, int], None]  # (bytes written, total bytes); an exception from it aborts the write
 
 
 @dataclass(frozen=True)
 class _File:
-    """A file to write. ``holders``: the slot of each array, by path."""
+    """A file to write. ``holders``: the slot of each array, by path. ``frozen``: the paths that go into a frozen file instead."""
 
     name: str
-    plan: FilePlan
+    specs: Sequence[LeafSpec]
+    frozen: frozenset[str]
+    tied: Mapping[str, str]
+    tree: SavedTree | None
     holders: Mapping[str, PinnedPart]
 
     def nan_bytes(self) -> int:
-        return nan_bytes(self.plan.specs, {spec.path: self.holders[spec.path].slot.arrays[spec.path] for spec in self.plan.specs})
+        return nan_bytes(self.specs, {spec.path: self.holders[spec.path].slot.arrays[spec.path] for spec in self.specs})
 
 
 def write_share(
@@ -85,7 +94,7 @@ def write_share(
         files = _shared_files(shared, tied, node_index, node_count)
         for rank, part in zip(ranks, own, strict=True):
             files.append(_file(rank_file(rank), _stored(part.slot.tree, part.slot.tied), part.slot.tied, part.slot.tree, [part]))
-        entries = _write_all(folder, files, node_index, progress)
+        entries = _write_all(folder, FrozenFiles(folder.url), files, node_index, progress)
         nan, trees = sum(file.nan_bytes() for file in files), [part.slot.tree for part in own]
     agreed = xxhash.xxh3_64_hexdigest(json.dumps([vars(tree), sorted(tied.items())]).encode())
     return NodeShare(node_index, node_count, list(ranks), entries, agreed, is_finite(trees), allows_elastic(trees), nan)
@@ -108,7 +117,10 @@ def _file(name: str, specs: Sequence[LeafSpec], tied: Mapping[str, str], tree: S
     holders = {path: part for part in parts for path in part.extents}
     if missing := [spec.path for spec in specs if spec.path not in holders]:
         raise StateError(f"this node's snapshots lack {len(missing)} arrays, such as {missing[0]}")
-    return _File(name, plan_file(specs, tied, tree), holders)
+    listed = {path for part in parts for path in part.slot.frozen}
+    frozen = {spec.path: spec.size for spec in specs if spec.path in listed}
+    pays = sum(frozen.values()) >= max(MIN_FROZEN_BYTES, MIN_FROZEN_SHARE * sum(spec.size for spec in specs))
+    return _File(name, specs, frozenset(frozen if pays else ()), tied, tree, holders)
 
 
 def commit(
@@ -130,10 +142,12 @@ def commit(
     root = open_folder(storage_url).child(FOLDER)
     folder = root.child(folder_name(step, attempt, generation))
     nodes, files = merge(shares, world_size)
-    sizes = {file.name: file.size for file in folder.files()}
+    places = [folder, root.child(FROZEN)] if any(is_frozen(file.name) for file in files) else [folder]
+    sizes = {file.name: file.size for place in places for file in place.files()}
     for file in files:
         if (found := sizes.get(file.name)) != file.bytes:
-            raise StateError(f"{folder.url}/{file.name} has {found} bytes, but its writer reported {file.bytes}; not committed")
+            url = places[is_frozen(file.name)].url
+            raise StateError(f"{url}/{file.name} has {found} bytes, but its writer reported {file.bytes}; not committed")
     facts = (all(share.finite for share in shares), is_ruined(shares), all(share.elastic for share in shares))
     manifest = Manifest(job_id, attempt, generation, step, world_size, nodes, started_at, now, files, *facts)
     data = manifest_bytes(manifest)
@@ -166,43 +180,92 @@ class _ProgressMeter:
             self._written += count
             self._progress(self._written, self._total)
 
+    @contextmanager
+    def reading(self) -> Iterator[Callable[[int], None]]:
+        """Show a pass that only reads as progress, so that it does not look like a stall. Then take it back."""
+        counts: list[int] = []
 
-def _write_all(folder: LocalFolder | RemoteFolder, files: Sequence[_File], node_index: int, progress: Progress) -> list[FileEntry]:
-    total = sum(spec.size for file in files for spec in file.plan.specs)
+        def add(count: int) -> None:
+            counts.append(count)
+            self.add(count)
+
+        try:
+            yield add
+        finally:
+            with self._lock:
+                self._written -= sum(counts)
+
+
+def _write_all(
+    folder: LocalFolder | RemoteFolder, frozen: FrozenFiles, files: Sequence[_File], node_index: int, progress: Progress
+) -> list[FileEntry]:
+    total = sum(spec.size for file in files for spec in file.specs)
     meter = _ProgressMeter(total, progress)
     if total <= PIECE_BYTES:
-        return [_write(folder, file, node_index, meter) for file in files]
+        return [entry for file in files for entry in _write(folder, frozen, file, node_index, meter)]
 
     places = threading.Semaphore(MOST_THREADS)
 
-    def write(file: _File) -> FileEntry | None:
+    def write(file: _File) -> list[FileEntry]:
         try:
             with places:
-                return _write(folder, file, node_index, meter)
+                return _write(folder, frozen, file, node_index, meter)
         except Exception as error:
             meter.failure = meter.failure or error
-            return None
+            return []
 
     writes = [start_thread(write, file) for file in files]
-    entries = [entry for call in writes if (entry := call.result()) is not None]
+    entries = [entry for call in writes for entry in call.result()]
     if meter.failure is not None:
         raise meter.failure
     return entries
 
 
-def _write(folder: LocalFolder | RemoteFolder, file: _File, node_index: int, meter: _ProgressMeter) -> FileEntry:
-    plan, running = file.plan, RunningSums()
+def _write(folder: LocalFolder | RemoteFolder, frozen: FrozenFiles, file: _File, node_index: int, meter: _ProgressMeter) -> list[FileEntry]:
+    """Write a file, and then its frozen file unless storage has a sound one. ``remove_unneeded`` relies on this order."""
+    changing = [spec for spec in file.specs if spec.path not in file.frozen]
+    kept = _Bytes(plan_file([spec for spec in file.specs if spec.path in file.frozen], file.tied, None), file.holders)
+    others = [kept.as_frozen(node_index, meter)] if file.frozen else []
+    main = _Bytes(plan_file(changing, file.tied, file.tree, [other.name for other in others]), file.holders)
+    entry = main.entry(file.name, *folder.write(file.name, main.chunks(meter.add)), node_index)
+    for other in others:
+        try:
+            with meter.reading() as report:
+                frozen.check(other, report)
+        except (StateError, OSError):
+            frozen.folder.write(other.name, kept.chunks(meter.add))
+        else:
+            meter.add(sum(spec.size for spec in kept.plan.specs))
+    return [entry, *others]
 
-    def chunks() -> Iterator[bytes | memoryview]:
-        running.add(plan.prefix)
-        yield plan.prefix
-        for spec in plan.specs:
-            for piece in file.holders[spec.path].pieces(spec.path):
+
+class _Bytes:
+    """The bytes of a file, straight from the slots."""
+
+    def __init__(self, plan: FilePlan, holders: Mapping[str, PinnedPart]) -> None:
+        self.plan, self._holders, self._index = plan, holders, b""
+
+    def chunks(self, report: Callable[[int], None]) -> Iterator[bytes | memoryview]:
+        running = RunningSums()
+        running.add(self.plan.prefix)
+        yield self.plan.prefix
+        for spec in self.plan.specs:
+            for piece in self._holders[spec.path].pieces(spec.path):
                 running.add(piece)
                 yield piece
-                meter.add(len(piece))
-        yield running.sums() + plan.text
+                report(len(piece))
+        self._index = running.sums() + self.plan.text
+        yield self._index
 
-    size, xxh3 = folder.write(file.name, chunks())
-    index = running.sums() + plan.text
-    return FileEntry(file.name, size, xxh3, node_index, len(index), xxhash.xxh3_64_hexdigest(index))
+    def entry(self, name: str, size: int, xxh3: str, node_index: int) -> FileEntry:
+        """Call it after the last chunk."""
+        return FileEntry(name, size, xxh3, node_index, len(self._index), xxhash.xxh3_64_hexdigest(self._index))
+
+    def as_frozen(self, node_index: int, meter: _ProgressMeter) -> FileEntry:
+        """Name the file by its content, without writing it."""
+        digest, size = xxhash.xxh3_64(), 0
+        with meter.reading() as report:
+            for chunk in self.chunks(report):
+                digest.update(chunk)
+                size += len(chunk)
+        return self.entry(frozen_file(digest.hexdigest(), xxhash.xxh3_64_hexdigest(self._index)), size, digest.hexdigest(), node_index)

@@ -285,6 +285,7 @@ class CheckpointRecord:
     write_seconds: float
     finite: bool = True  # False: metrics were NaN or infinite at this step
     ruined: bool = False  # NaN has spread through its arrays
+    frozen_bytes: int = 0  # the part of ``bytes`` that it shares with other checkpoints
 
 
 @dataclass(frozen=True)

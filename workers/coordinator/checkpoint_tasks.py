@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from workers.checkpoint.catalog import catalog, remove
 from workers.checkpoint.damage import corrupt_byte
+from workers.checkpoint.frozen_files import remove_unneeded
 from workers.contract.agent_messages import Unfit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
@@ -98,7 +99,7 @@ class CheckpointTasks:
         return BytesRead(task, None, seconds, found_in(await self._calls.make(catalog, self._spec.storage_url, limit_s=STALL_S)))
 
     async def _prune(self, urls: tuple[str, ...]) -> Pruned:
-        """Remove checkpoints. Continue after errors, but stop at a timeout."""
+        """Remove checkpoints, then the frozen files that only they needed. Continue after errors, but stop at a timeout."""
         gone, stuck = [], []
         for url in urls:
             try:
@@ -109,6 +110,11 @@ class CheckpointTasks:
                 break
             except OSError as error:
                 stuck.append(str(error))
+        else:
+            try:
+                await self._calls.make(remove_unneeded, self._spec.storage_url, self._spec.attempt, limit_s=STALL_S)
+            except OSError as error:  # also a timeout
+                stuck.append(f"frozen files that no checkpoint needs were not removed: {str(error) or 'storage did not respond in time'}")
         return Pruned(tuple(gone), tuple(stuck))
 
     async def corrupt_newest(self, damaged: Collection[str]) -> str:

@@ -169,6 +169,7 @@ def _take_saved(group: Group, result: Saved, now: float) -> Follow:
         return group, ()
     group = replace(group, checkpoints=(*group.checkpoints, record)[-KEPT_RECORDS:])
     size = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
+    size += f". Of these, {record.frozen_bytes / 2**20:.1f} MiB are frozen and stored once per job" if record.frozen_bytes else ""
     return group.say(now, EventReason.CHECKPOINT_COMMITTED, f"step {record.step}: {size}"), ()
 
 

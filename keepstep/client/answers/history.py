@@ -87,6 +87,7 @@ class Checkpoint(TypedDict):
     generation: int
     url: str
     bytes: int
+    """The size of all that it needs. This includes frozen arrays, which a job stores only once."""
     files: int
     world_size: int
     committed_at: Time

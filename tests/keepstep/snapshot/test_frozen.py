@@ -97,13 +97,13 @@ def test_tied_arrays_are_stored_once_until_they_part(shm: Path, make: Callable[.
     for step, tied in ((1, {"shared/head": "shared/embedding"}), (2, {})):
         stored = 0
         for rank, writer in enumerate(writers):
-            writer.write(step, state, {}, pin=False)
+            writer.write(step, state, state, pin=False)
             with open_slot(shm, rank, step) as slot:
                 assert slot.shared.tied == tied
                 stored += len(slot.shared.image)
         assert stored // weight.nbytes == 4 - len(tied)
-        saved = read_snapshot(shm, 0, range(2), step).shared
-        assert all((saved[name] == value).all() for name, value in state.items())
+        saved = read_snapshot(shm, 0, range(2), step)
+        assert all((part[name] == value).all() for part in (saved.shared, saved.own) for name, value in state.items())
         state["head"] = weight + 1
 
 

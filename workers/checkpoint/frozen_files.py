@@ -1,0 +1,107 @@
+"""The files with frozen arrays, which the checkpoints of a job share: how we know that one is sound, and when it may go.
+
+A damaged one ruins all checkpoints that need it. So each generation reads it once in full, and after that, every check reads the next
+slice. A note beside the file says how far the checks have come. Damage removes the note, so the next writer reads all, and writes the file
+again. It keeps its name, which repairs the older checkpoints too.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from contextlib import suppress
+
+from keepstep.snapshot.blocks import BLOCK, matches
+from keepstep.snapshot.file_index import changed, parse_index
+from keepstep.snapshot.format import (
+    FOLDER,
+    FROZEN,
+    LARGEST_MANIFEST,
+    MANIFEST,
+    FileEntry,
+    parse_manifest,
+    parse_name,
+)
+from keepstep.snapshot.tree import StateError
+from workers.checkpoint.owner import read_owner
+from workers.checkpoint.storage import CHUNK, LocalFolder, RemoteFolder, open_folder, read_small
+
+SLICES = 32  # a checkpoint checks two: one before it refers to the file, and one when it is read back
+NOTE = ".checked"  # suffix of the note, which has [its attempt and generation, the next slice]
+
+
+class FrozenFiles:
+    """The frozen files beside the checkpoint at ``url``, as its attempt and generation see them."""
+
+    def __init__(self, url: str) -> None:
+        self.folder, self._reader = open_folder(frozen_url(url)), url.rpartition(".a")[2]
+
+    def check(self, file: FileEntry, report: Callable[[int], None] = lambda size: None) -> None:
+        """Verify the file or its next slice, and ``report`` the bytes of each piece. Raises StateError, OSError."""
+        turn, blocks = self._turn(file), -(-(file.bytes - file.index_bytes) // BLOCK)
+        first, last = (0, blocks) if turn is None else (blocks * turn // SLICES, blocks * (turn + 1) // SLICES)
+        try:
+            self._read(file, first * BLOCK, last * BLOCK, report)
+        except (StateError, OSError):
+            self.distrust(file)
+            raise
+        with suppress(StateError, OSError):  # a full disk must not keep old checkpoints from being removed
+            self.folder.write(file.name + NOTE, [json.dumps([self._reader, 0 if turn is None else (turn + 1) % SLICES]).encode()])
+
+    def distrust(self, file: FileEntry) -> None:
+        """Make the next check read the whole file."""
+        with suppress(StateError, OSError):
+            self.folder.remove(file.name + NOTE)
+
+    def _turn(self, file: FileEntry) -> int | None:
+        """Return the next slice, or None if this generation has not read the whole file."""
+        with suppress(StateError, OSError, ValueError, TypeError, RecursionError):
+            reader, turn = json.loads(read_small(self.folder, file.name + NOTE))
+            return range(SLICES).index(turn) if reader == self._reader else None
+        return None
+
+    def _read(self, file: FileEntry, start: int, end: int, report: Callable[[int], None]) -> None:
+        if (found := self.folder.size(file.name)) != file.bytes:
+            raise StateError(f"{file.name} is missing" if found is None else f"{file.name} has {found} bytes instead of {file.bytes}")
+        with self.folder.open(file.name) as content:
+            if isinstance(self.folder, LocalFolder):  # read the storage, not this machine's page cache
+                with suppress(OSError):
+                    os.posix_fadvise(content.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            content.seek(index := file.bytes - file.index_bytes)
+            sums = parse_index(file, content.read(file.index_bytes)).sums
+            content.seek(start)
+            for at in range(start, min(end, index), CHUNK):
+                size = min(CHUNK, end - at, index - at)
+                if len(data := content.read(size)) != size or not matches(memoryview(data), sums, at):
+                    raise changed(file.name)
+                report(size)
+
+
+def frozen_url(checkpoint_url: str) -> str:
+    return f"{checkpoint_url.rstrip('/').rpartition('/')[0] or '.'}/{FROZEN}"
+
+
+def remove_unneeded(storage_url: str, attempt: int) -> None:
+    """Delete the frozen files that no checkpoint needs. Does nothing while one may be in progress, or once ``attempt`` is replaced.
+
+    A writer has a file in its checkpoint's folder before it looks for a frozen one, so we see every write that counts on one. The caller
+    starts no write meanwhile. Raises OSError."""
+    root = open_folder(storage_url).child(FOLDER)
+    names = [file.name for file in root.child(FROZEN).files()]
+    if not names or (owner := read_owner(storage_url)) is None or owner.attempt != attempt or (needed := _needed(root)) is None:
+        return
+    for name in names:
+        if name.removesuffix(NOTE) not in needed and read_owner(storage_url) == owner:
+            root.child(FROZEN).remove(name)
+
+
+def _needed(root: LocalFolder | RemoteFolder) -> set[str] | None:
+    """Return the names in all manifests, or None if we cannot know what some checkpoint needs."""
+    needed: set[str] = set()
+    for name in filter(parse_name, root.folders()):
+        try:
+            needed.update(file.name for file in parse_manifest(read_small(root.child(name), MANIFEST, LARGEST_MANIFEST)).files)
+        except (FileNotFoundError, StateError):  # in progress, too new, or damaged: retention removes that one in its turn
+            return None
+    return needed
