@@ -114,6 +114,10 @@ class EventReason(StrEnum):
     RECORD_INCOMPLETE = "RecordIncomplete"  # output, files, values of curves or events were left out, or may be incomplete
 
 
+# Part of each SnapshotsDegraded that is about time, not about memory.
+COPIES_BLOCK = "From now on, KeepStep copies the state inside run.step, so snapshots pause training for longer or come less often"
+
+
 class Affects(Enum):
     """Which resumes a warning puts in doubt."""
 

@@ -136,7 +136,8 @@ class Run:
     def phase(self, name: str) -> AbstractContextManager[None]:
         """Announce long work between steps, so that KeepStep does not take it for a hang: ``with run.phase("eval"):``.
 
-        Other phases are "compile", "save" and "restore"."""
+        Other phases are "compile", "save" and "restore". A phase begins by waiting for a snapshot that is still being copied."""
+        self._session.snapshots.background.before_change()  # an evaluation may swap the weights
         return self._session.reporter.phase(name)
 
     def _with_stage(self, metrics: dict[str, Any]) -> dict[str, Any]:

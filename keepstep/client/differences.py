@@ -22,7 +22,7 @@ CLOCK = re.compile(rf"(?<![a-z])({_CLOCK_WORDS})(?![a-z])|_s$|^metrics/.*/s$", r
 INDIRECT = re.compile(
     r"random/|data_position/(marks|own)/"  # random state
     r"|trainer/metrics/|trainer/callbacks/.*/current_score$"  # Lightning's copies of logged values
-    r"|attached/(location|settings|prefetching)|trainer/(location|folders)/"  # KeepStep's notes on how this process began
+    r"|attached/(location|settings|prefetching|interval)|trainer/(location|folders)/"  # KeepStep's notes on how this process began
 )
 NEARBY = 5  # steps before and after a step that show what is usual there
 SOON, SOON_FACTOR, LATER_FACTOR = 10, 5.0, 50.0  # allowed multiples of the noise, within SOON steps of a restart and later: noise grows

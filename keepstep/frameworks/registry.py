@@ -206,7 +206,7 @@ class Adapter(Protocol):
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
         """Called between two steps when a snapshot is due. Return the state that all ranks have in common and the state of this rank.
-        Live arrays are fine: they are copied before training goes on. Of the rank's state, fill at least ``parts`` and ``random``."""
+        Live arrays are fine: they are copied before they change. Of the rank's state, fill at least ``parts`` and ``random``."""
 
     def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
         """Called by ``restore`` with the two states that ``capture`` returned, if there is a saved state. Put it into the parts and return
@@ -272,6 +272,31 @@ class Queues(Protocol):
     """Optional for an ``Adapter`` that lets the host run ahead of its device."""
 
     queue: DeviceQueue | None  # None on the CPU
+
+
+class Gate(Protocol):
+    """Protects a copy that runs in the background. Any thread may call it."""
+
+    @property
+    def before_change(self) -> Callable[[], None]:
+        """Returns once steady tensors may change on the current stream."""
+
+    def before_free(self, start: int, end: int) -> None:
+        """Return once the memory between these addresses may be freed."""
+
+    def before_capture(self) -> None:
+        """Return once no other thread uses the device."""
+
+
+@runtime_checkable
+class Updates(Protocol):
+    """Optional for an ``Adapter`` of torch tensors. With it, large states are copied during the next step."""
+
+    def steady(self, parts: dict[str, Any]) -> Sequence[tuple[Any, Any]]:
+        """Return (tensor, each plain tensor inside it or else itself) for the tensors that only an optimizer's update should change."""
+
+    def announce(self, gate: Gate) -> AbstractContextManager[None]:
+        """Until the context ends, call the gate before each update, and before anything else that is known to change such tensors."""
 
 
 @runtime_checkable

@@ -83,6 +83,12 @@ def read_environment(env: Mapping[str, str] = os.environ) -> RankConfig:
     return RankConfig(place, master=master, **{name: variable.read(env) for name, variable in _VARIABLES.items()})
 
 
+def background_bytes(env: Mapping[str, str] = os.environ) -> int | None:
+    """Return the size from which a state is copied in the background; None: never. The user may set it. Raises BadEnvironment."""
+    megabytes = _Variable(BACKGROUND_VARIABLE, _whole, f'{_WHOLE}, or "never"', for_none="never").read(env)
+    return None if env.get(BACKGROUND_VARIABLE) == "never" else (BACKGROUND_MB if megabytes is None else megabytes) * 10**6
+
+
 def _number(env: Mapping[str, str], name: str, default: int) -> int:
     value: int = _Variable(name, _whole, _WHOLE, default=default).read(env)
     return value
@@ -116,6 +122,7 @@ class _Variable(NamedTuple):
             raise BadEnvironment(f"{self.name} is {text!r}, but must be {self.expected}") from error
 
 
+BACKGROUND_VARIABLE, BACKGROUND_MB = "KEEPSTEP_BACKGROUND_MB", 32
 _WHOLE = "a whole number, 0 or more"
 _VARIABLES = {  # by field of RankConfig
     "framework": _Variable("KEEPSTEP_FRAMEWORK"),

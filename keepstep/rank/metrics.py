@@ -60,6 +60,15 @@ class Metrics:
                     value.wait()
             self.publish_arrived()
 
+    def settle_until(self, step: int) -> None:
+        """Like ``settle`` for the steps up to ``step``. The thread that trains can publish meanwhile."""
+        with self._lock:
+            pending = [metrics for at, _, metrics in self._pending if at <= step]
+        for metrics in reversed(pending):
+            for value in _on_their_way(metrics):
+                value.wait()
+        self.publish_arrived()
+
     def salvage(self) -> None:
         """Publish what arrives within SALVAGE_S. After a failure, the device may be broken or stuck in a collective."""
         deadline = time.monotonic() + SALVAGE_S

@@ -60,6 +60,8 @@ class Session:
             if environment.shm:
                 self.snapshots.writer = SnapshotWriter(environment.shm, environment.place, stage.job_steps, environment.neighbor)
                 stage.watch_script(environment.place.world_size)
+                if saved:
+                    self.snapshots.resume(saved.own)
         if self.reporter.board and stage.elastic and (problem := indivisible(stage.parts)):
             self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
             stage.elastic = False
@@ -73,7 +75,7 @@ class Session:
     def first_step(self) -> None:
         """Note that the stage trains in this process. Raises StateError if the script has skipped ``run.restore``."""
         stage = self.stage
-        self.snapshots.overdue = self.stages.has_others  # their restored state is about to be freed
+        self.snapshots.overdue |= self.stages.has_others  # their restored state is about to be freed
         stage.first_step()
         if stage.restored:
             self.reporter.restored(stage.elastic)
@@ -89,6 +91,7 @@ class Session:
         self.reporter.settle_metrics()
         if not self.stage.restored:
             return
+        self.snapshots.land()
         if not self.stage.weights.changed_since_step():
             self.save_last_step(is_regular=False)
         self._hand_over()
@@ -97,6 +100,7 @@ class Session:
         self.reporter.set_phase(RankPhase.START)
 
     def _hand_over(self) -> None:
+        self.snapshots.background.close()
         regular = self.snapshots.regular_step
         last = regular if self.stage.weights.changed_since_step() else self.snapshots.newest_step
         self.stages.end(self.stage.job_steps, regular, last, self.stop.requested)
@@ -109,6 +113,7 @@ class Session:
         if self.stop.requested or stage.epoch_ends.is_now:
             return
         if writer is not None:
+            self.snapshots.land()
             # Gradients of an open accumulation window cannot be divided among another number of ranks.
             if self.framework.capture(stage.parts)[1].window and stage.job_steps < requested_step + LONGEST_WINDOW:
                 return
@@ -122,6 +127,7 @@ class Session:
     def save_last_step(self, is_regular: bool = True) -> None:
         """Take a snapshot of the last step now, unless the next step has begun. ``is_regular``: no other code has run since that step."""
         stage, writer = self.stage, self.snapshots.writer
+        self.snapshots.land()
         if stage.epoch_ends.is_now and (is_regular or self.stop.requested):
             return
         if writer is not None and writer.newest < stage.job_steps and not self.stages.is_replayed and self._between_steps():
@@ -144,6 +150,7 @@ class Session:
         if self._failed:
             if self.reporter.board and self.reporter.metrics:
                 self.reporter.metrics.salvage()  # NaN in the last steps decides where a restart resumes
+            self.snapshots.background.close()
             return
         self.reporter.settle_metrics()
         saved, snapshots = True, self.snapshots

@@ -2,25 +2,32 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
+from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.registry import Adapter
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase
 from keepstep.rank.agreement import LAG_STEPS, Agreement
+from keepstep.rank.background import Background
+from keepstep.rank.metrics import Metrics
 from keepstep.rank.reporter import Reporter
 from keepstep.rank.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.reasons import EventReason
 from keepstep.snapshot.admission import NoRoomForSnapshots, no_room, shortage_warning
+from keepstep.snapshot.draft import Draft
 from keepstep.snapshot.interval import SnapshotInterval, decides_at
+from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.slot_rule import is_behind
 from keepstep.snapshot.slots import SLOTS
-from keepstep.snapshot.writer import SnapshotWriter, Written
+from keepstep.snapshot.writer import SnapshotWriter
 from keepstep.stages.sequence import Stages
 from keepstep.stages.stage import Stage
+
+INTERVAL = "interval"  # name of the attached state
 
 
 class Snapshots:
@@ -39,14 +46,23 @@ class Snapshots:
         self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
         self._slots = SLOTS  # number that fit into memory, as last reported
+        self.background = Background(framework)
+        self._start_s = 0.0  # that it took to start the copy in the background
+        self._resumed_at: int | None = None  # the first step after a restart that has kept the interval
+
+    def resume(self, own: OwnState) -> None:
+        """Go on with the interval from before the restart. Rank 0 confirms it, because ranks may have saved different ones."""
+        if self.interval.auto and (every := own.attached.get(INTERVAL)):
+            self.interval.every, self._resumed_at = every, self._stage.job_steps + 1
+            self.overdue = True  # a new node's neighbor has nothing of it yet
 
     def agree_on_interval(self) -> None:
         """Call it after each step."""
         if self.interval.auto and self.writer is not None:
             step = self._stage.job_steps
-            if decides_at(step):
+            if decides_at(step) or step == self._resumed_at:
                 self._agreement.post_interval(step, self.interval.decide())
-            if step > LAG_STEPS and decides_at(step - LAG_STEPS):
+            if step > LAG_STEPS and (decides_at(step - LAG_STEPS) or step - LAG_STEPS == self._resumed_at):
                 self._undecided_step = step - LAG_STEPS
             if self._undecided_step is not None and (every := self._agreement.interval(self._undecided_step)):
                 self.interval.every, self._undecided_step = every, None
@@ -57,7 +73,9 @@ class Snapshots:
             return
         stage, board, every = self._stage, self._reporter.board, self._environment.every_steps
         assert board is not None
-        step = stage.job_steps
+        step, flight = stage.job_steps, self.background.flight
+        if flight and (flight.has_ended or flight.draft.header.pinned):  # the coordinator gives up on a pin that is two steps late
+            self.land()
         pin = (every is not None and step % every == 0) or board.checkpoint_request == step
         self.overdue = self.overdue or self.interval.due(step)
         pin, self._pin_overdue = pin or self._pin_overdue, pin and stage.epoch_ends.is_now
@@ -101,9 +119,29 @@ class Snapshots:
         text = f"{str(error).splitlines()[0]} Until the next restart, the job continues without snapshots and checkpoints"
         self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
 
+    def land(self) -> None:
+        """Wait for the copy in the background, if there is one. Only then is ``writer`` up to date."""
+        if flight := self.background.land():
+            assert self.writer is not None
+            if self.writer.newest == (step := flight.draft.header.step):
+                self.newest_step = self.regular_step = step
+            if flight.download:
+                self.interval.observe_backlog(flight.backlog_s)
+            if self.background.is_typical and not flight.draft.cold:
+                self.interval.observe_stall(self._start_s + flight.stall_s)
+        self._say_why_copies_block()
+
+    def _say_why_copies_block(self) -> None:
+        if self.background.problem:
+            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "blocking", self.background.problem)
+
     def _take(self, pin: bool, is_regular: bool, is_last: bool) -> None:
-        assert self.writer is not None
-        if not self.writer.takes(self._stage.job_steps, pin, is_last):
+        writer = self.writer
+        assert writer is not None
+        if self.background.flight and not (pin or is_last) and writer.verdict() is not None:
+            return  # its round has not even begun
+        self.land()
+        if not writer.takes(self._stage.job_steps, pin, is_last) or self._start(pin, is_last):
             return
         if queue := self._reporter.queue:  # the device still trains, so this wait counts as training time
             begun = time.perf_counter()
@@ -113,37 +151,81 @@ class Snapshots:
         self._save(pin, is_regular)
 
     @partial(STOPWATCH.timed, CHECKPOINT)
+    def _start(self, pin: bool, is_last: bool) -> bool:
+        """Start a copy in the background. Return False if the snapshot must block."""
+        writer, metrics, step, begun = self.writer, self._reporter.metrics, self._stage.job_steps, time.perf_counter()
+        assert writer is not None
+        assert metrics is not None
+        if is_last:
+            return False
+        owned = self.background.steady(self._stage.parts, writer.shape_changes)
+        self._say_why_copies_block()
+        if not owned:
+            return False
+        shared, own = self._capture()
+        with self._room():
+            draft = writer.draft(step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True)
+        if draft is None or not self.background.start(draft, owned, partial(_commit, writer, draft, metrics, own.nonfinite_since)):
+            return False
+        self._start_s = time.perf_counter() - begun
+        self._check(shared, own)
+        return True
+
+    @partial(STOPWATCH.timed, CHECKPOINT)
     def _save(self, pin: bool, is_regular: bool) -> None:
-        stage, writer, shm, metrics = self._stage, self.writer, self._environment.shm, self._reporter.metrics
+        stage, writer, begun = self._stage, self.writer, time.perf_counter()
+        assert writer is not None
+        shared, own = self._capture()
+        with self._room():
+            draft = writer.draft(stage.job_steps, *self._stages.pack(shared, own, stage.steps), pin, self.background.is_large)
+            written = draft and writer.copy(draft)
+        if written is not None:
+            self.newest_step = stage.job_steps
+            self.regular_step = stage.job_steps if is_regular else self.regular_step
+            if not written.cold:
+                self.interval.observe_stall(time.perf_counter() - begun)
+        self._check(shared, own)
+
+    def _capture(self) -> tuple[dict[str, Any], OwnState]:
+        shared, own = self._stage.capture()
+        own.nonfinite_since = self._reporter.metrics.nonfinite_since if self._reporter.metrics else 0
+        if self.interval.auto:
+            own.attached[INTERVAL] = self.interval.every
+        return shared, own
+
+    def _check(self, shared: dict[str, Any], own: OwnState) -> None:
+        """Warn about what a snapshot has revealed."""
+        stage, writer, shm = self._stage, self.writer, self._environment.shm
         assert writer is not None
         assert shm is not None
-        begun = time.perf_counter()
-        shared, own = stage.capture()
-        own.nonfinite_since = metrics.nonfinite_since if metrics else 0
-        written = self._write(writer, shm, self._stages.pack(shared, own, stage.steps), pin)
         if writer.shape_changes != self._shape_changes:
             self._shape_changes = writer.shape_changes
             stage.warn_if_structure_changed()
         if writer.limit < self._slots:
             slots = self._slots = writer.limit
             self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, str(slots), shortage_warning(slots, writer.size, shm))
-        if written is not None:
-            self.newest_step = stage.job_steps
-            self.regular_step = stage.job_steps if is_regular else self.regular_step
-            if not written.cold:
-                self.interval.observe_stall(time.perf_counter() - begun)
         if stage.watch and self._reporter.current_phase is RankPhase.STEP:  # otherwise the script has left its loop
             stage.watch.look_if_due(stage.steps, stage.parts, (shared, own))
 
-    def _write(self, writer: SnapshotWriter, shm: Path, state: tuple[Any, Any], pin: bool) -> Written | None:
-        """Raises NoRoomForSnapshots."""
-        failure = None
+    @contextlib.contextmanager
+    def _room(self) -> Iterator[None]:
+        """Raise NoRoomForSnapshots if the writer finds no memory."""
+        writer, shm, failure = self.writer, self._environment.shm, None
+        assert writer is not None
+        assert shm is not None
         try:
-            written = writer.write(self._stage.job_steps, *state, pin)
+            yield
             if writer.limit > 0:
-                return written
+                return
         except OSError as error:
             failure = error
         refusal = no_room(shm, writer.size, self._environment.place.local_world_size, failure)
         writer.readmit()
         raise refusal
+
+
+def _commit(writer: SnapshotWriter, draft: Draft, metrics: Metrics, nonfinite_since: int) -> None:
+    """Commit a copy in its thread, unless metrics that arrived meanwhile contradict it."""
+    metrics.settle_until(draft.header.step)  # a restart from this snapshot never reports these steps again
+    if metrics.nonfinite_since == nonfinite_since:
+        writer.commit(draft)

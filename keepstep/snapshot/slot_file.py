@@ -13,7 +13,7 @@ from typing import Any
 import xxhash
 
 from keepstep.snapshot.copying import Copier
-from keepstep.snapshot.download import PageLock, download
+from keepstep.snapshot.download import PageLock
 from keepstep.snapshot.plan import Plan
 from keepstep.snapshot.slots import (
     AT_PINNED,
@@ -88,30 +88,45 @@ class SlotFile:
             self.capacity = max(before, pages(size))
             if self.capacity > before:
                 os.posix_fallocate(fd, 0, self.capacity)
-            self.memory = mmap.mmap(fd, self.capacity)
+            self.memory = mmap.mmap(fd, self.capacity, mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))  # saves page faults
         finally:
             os.close(fd)
         return self.capacity > before
 
-    def fill(self, header: Header, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes], devices: set[Any]) -> int:
-        """Return the number of bytes that had to be written."""
-        memory, copiers, plan = self.memory, self._copiers, self._plan
+    @property
+    def copiers(self) -> tuple[Copier, Copier]:
+        """Those of the shared and the own part, after ``reserve``."""
+        assert self._copiers is not None
+        return self._copiers
+
+    @property
+    def is_locked(self) -> bool:
+        return self._page_lock is not None and self._page_lock.is_locked
+
+    def begin(self, header: Header) -> None:
+        """Give up what the slot holds. ``fill`` and ``complete`` follow."""
+        assert self.memory is not None
+        self.header = replace(header, state=WRITING, pinned=False)
+        _put_header(self.memory, self.header)
+
+    def fill(self, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes]) -> int:
+        """Copy and hash the arrays of both parts. Return the number of bytes that had to be written."""
+        memory, header, plan = self.memory, self.header, self._plan
         assert plan is not None
         assert memory is not None
-        assert copiers is not None
-        _put_header(memory, replace(header, state=WRITING, pinned=False))
-        if devices and self._page_lock:
-            arrays = download(zip(arrays, copiers, strict=True), devices, self._page_lock.is_locked)
         sums = []
         places = header.shared_sections()[1], header.own_sections()[1]
-        for copier, planned, part, text, place in zip(copiers, (plan.shared, plan.own), arrays, texts, places, strict=True):
+        for copier, planned, part, text, place in zip(self.copiers, (plan.shared, plan.own), arrays, texts, places, strict=True):
             memory[place] = copier.copy(part) + planned.settle(text)
             sums.append(xxhash.xxh3_64_intdigest(memory[place]))
-        done = replace(header, shared_xxh3=sums[0], own_xxh3=sums[1])
-        _put_header(memory, replace(done, state=WRITING))
-        _WORD.pack_into(memory, AT_STATE, COMPLETE)
-        self.header = replace(done, state=COMPLETE)
-        return sum(copier.written for copier in copiers) + header.shared_text + header.own_text
+        self.header = replace(header, shared_xxh3=sums[0], own_xxh3=sums[1])
+        return sum(copier.written for copier in self.copiers) + header.shared_text + header.own_text
+
+    def complete(self, pinned: bool) -> None:
+        assert self.memory is not None
+        _put_header(self.memory, replace(self.header, pinned=pinned))
+        _WORD.pack_into(self.memory, AT_STATE, COMPLETE)
+        self.header = replace(self.header, state=COMPLETE, pinned=pinned)
 
     def pin(self) -> None:
         if self.memory is not None:

@@ -17,7 +17,8 @@ from keepstep.protocol.round_files import RoundFiles
 from keepstep.snapshot import slot_rule
 from keepstep.snapshot.admission import slots_that_fit
 from keepstep.snapshot.blocks import sums_size
-from keepstep.snapshot.download import devices_of
+from keepstep.snapshot.download import download
+from keepstep.snapshot.draft import Draft
 from keepstep.snapshot.frozen import Frozen
 from keepstep.snapshot.neighbor import MAX_BYTES, InboxAddress, Neighbor
 from keepstep.snapshot.plan import Plan, plan_part
@@ -94,12 +95,19 @@ class SnapshotWriter:
         return slot is not None
 
     def write(self, step: int, shared: Any, own: Any, pin: bool) -> Written | None:
-        """Save the state of ``step``. ``shared`` is equal on all ranks, ``own`` belongs to this rank.
+        """Save the state of ``step`` now. See ``draft``."""
+        draft = self.draft(step, shared, own, pin)
+        return None if draft is None else self.copy(draft)
+
+    def draft(self, step: int, shared: Any, own: Any, pin: bool, large: bool = False) -> Draft | None:
+        """Lay out the state of ``step``, and choose its slot. ``shared`` is equal on all ranks, ``own`` belongs to this rank.
 
         ``pin`` protects the slot until an agent unpins it, but has no effect while another slot is pinned. Returns None if no slot is free
-        (see ``limit``). Raises StateError for a value that cannot be saved, and OSError if shared memory is full."""
+        (see ``limit``). Raises StateError for a value that cannot be saved, and OSError if shared memory is full.
+
+        Until the draft is committed or given up, call only ``verdict``, ``copy`` and ``commit``."""
         plan, (shared_arrays, shared_scalars), (own_arrays, own_scalars) = self._read_state(shared, own)
-        arrays = [shared_arrays[i] for i in plan.shared.indices], [own_arrays[i] for i in plan.own.indices]
+        arrays = [shared_arrays[i] for i in plan.shared.indices] + [own_arrays[i] for i in plan.own.indices]
         texts = plan.shared.describe(shared_scalars), plan.own.describe(own_scalars)
         sizes = (*plan.sizes, *(sums_size(image) + len(text) for image, text in zip(plan.sizes, texts, strict=True)))
         needed = pages(HEADER + sum(sizes))
@@ -115,16 +123,24 @@ class SnapshotWriter:
         pin = pin and not self._pinned()
         counts = (self._place.rank, self._place.world_size, step, self._place.generation, self._sequence)
         header = Header(COMPLETE, pin, *counts, sizes[0], sizes[1], sizes[2], sizes[3], 0, 0)
-        header = replace(header, large=(self._neighbor is not None and header.own_bytes > MAX_BYTES) or self.verdict() is not None)
-        devices = devices_of(arrays)
-        cold = slot.reserve(header.end, plan, devices)
-        self.bytes_written = slot.fill(header, arrays, texts, devices)
-        if header.large:
+        large = large or (self._neighbor is not None and header.own_bytes > MAX_BYTES) or self.verdict() is not None
+        return Draft(slot, replace(header, large=large), plan, arrays, texts)
+
+    def copy(self, draft: Draft) -> Written:
+        """Copy a draft now, and commit it. Raises OSError if shared memory is full."""
+        draft.open()
+        draft.fill(download(draft.parts(draft.arrays), draft.devices, draft.slot.is_locked) if draft.devices else draft.arrays)
+        self.commit(draft)
+        return Written(draft.header.pinned, draft.cold)
+
+    def commit(self, draft: Draft) -> None:
+        """Make a filled slot COMPLETE, and announce it."""
+        draft.slot.complete(draft.header.pinned)
+        if draft.header.large:
             self._rounds.ring()
         elif self._neighbor is not None:
-            self._neighbor.send(slot.own_message())
-        self.newest = step
-        return Written(pin, cold)
+            self._neighbor.send(draft.slot.own_message())
+        self.newest, self.bytes_written = draft.header.step, draft.written
 
     def _admit(self, size: int) -> None:
         """Check for room before creating or growing a slot, and free slots that no longer fit."""

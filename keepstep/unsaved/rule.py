@@ -28,7 +28,7 @@ from keepstep.unsaved.script import Script
 from keepstep.unsaved.walk import Found, Kind, Walk, fields_of, is_cursor, is_source
 
 SAMPLES = 128  # unsaved arrays that we read for each part or variable
-_NOT_STATE = ("settings", "prefetching")  # attached notes whose numbers could equal a counter by chance
+_NOT_STATE = ("settings", "prefetching", "interval")  # attached notes whose numbers could equal a counter by chance
 Trees = tuple[dict[str, Any], OwnState]  # from Adapter.capture
 
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 from itertools import takewhile
 
 from keepstep.protocol.report import RankPhase
-from keepstep.reasons import EventReason, Reason
+from keepstep.reasons import COPIES_BLOCK, EventReason, Reason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
 from workers.policy.actions import Action, PauseRanks, StopRanks, TerminateRanks
@@ -187,7 +187,7 @@ def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
 def _better_lineup(group: Group, seen: Observation, now: float) -> Lineup | None:
     """Return a lineup that is worth a restart. Growing is not, if ranks may lack the memory for a snapshot."""
     if group.roster.short_since is None:
-        notes = (reason for a in seen.agents if a.status for _, reason, _ in a.status.notes)
+        notes = (reason for a in seen.agents if a.status for _, reason, text in a.status.notes if COPIES_BLOCK not in text)
         if not group.roster.spares or EventReason.SNAPSHOTS_DEGRADED in notes:
             return None
     lineup = best_lineup(group, now)

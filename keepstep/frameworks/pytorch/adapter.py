@@ -57,7 +57,9 @@ from keepstep.frameworks.pytorch.sharded import (
 )
 from keepstep.frameworks.pytorch.timeouts import lift_timeouts
 from keepstep.frameworks.pytorch.timing import Timing
+from keepstep.frameworks.pytorch.updates import announced, steady_tensors
 from keepstep.frameworks.pytorch.wrapping import uncompiled, unwrap
+from keepstep.frameworks.registry import Gate
 from keepstep.position.sources import begin_restored_epoch
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
@@ -193,6 +195,12 @@ class Torch:
         self._windows.step_finished()
         for order in self._orders.values():
             order.step_finished()
+
+    def steady(self, parts: dict[str, Any]) -> list[tuple[Any, Any]]:
+        return steady_tensors(self._trainable.parameters(), parts)
+
+    def announce(self, gate: Gate) -> contextlib.AbstractContextManager[None]:
+        return announced(gate)
 
     def stepped_optimizers(self) -> Sequence[Any]:
         return self._windows.stepped

@@ -29,6 +29,10 @@ class Trainable:
             if isinstance(part, torch.nn.Module)
         }
 
+    def parameters(self) -> list[torch.nn.Parameter]:
+        """Return all that the modules had at first, frozen or not."""
+        return [param for initial in self._initial.values() for _, param, _ in initial]
+
     def state(self) -> dict[str, dict[str, bool]]:
         changed = {
             name: {key: param.requires_grad for key, param, before in initial if param.requires_grad is not before}

@@ -1,0 +1,160 @@
+"""Trains while each copy is held back, and checks every complete snapshot against the state of its step.
+
+Arguments: how it trains, a change that it makes right after ``run.step``, and the step after which it does that (0: each one).
+"""
+
+import os
+import sys
+import threading
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
+
+import keepstep
+from keepstep.frameworks.arrays import local
+from keepstep.snapshot.draft import Draft
+from keepstep.snapshot.slots import headers, open_slot
+
+STEPS, HOLD_S = 6, 0.05
+how, change, change_at = sys.argv[1], sys.argv[2], int(sys.argv[3])
+run, shm = keepstep.start(), Path(os.environ["KEEPSTEP_SHM"])
+go, fill, copied = threading.Event(), Draft.fill, {}
+
+
+def held_fill(draft, arrays):
+    """Copy once the script lets it, or seems to wait for it."""
+    in_thread = threading.current_thread() is not threading.main_thread()
+    if in_thread and change_at and run.device.type == "cpu":
+        go.wait(60 if draft.header.step == change_at and change in UNANNOUNCED else HOLD_S)
+    fill(draft, arrays)
+    copied[draft.header.step] = "thread" if in_thread else "blocking"
+    filled.set()
+
+
+Draft.fill, filled = held_fill, threading.Event()
+torch.manual_seed(0)
+layers = nn.Sequential(nn.Linear(200, 200), nn.BatchNorm1d(200), nn.Dropout(), nn.Linear(200, 3)).to(run.device)
+model = fully_shard(layers) if how == "fully_shard" else nn.parallel.DistributedDataParallel(layers) if how in ("ddp", "zero") else layers
+if how == "zero":
+    optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW)
+else:
+    optimizer = torch.optim.AdamW(model.parameters(), fused=how == "scaler" or None)
+scaler = torch.amp.GradScaler("cpu", enabled=how == "scaler")
+run.restore(model=model, optimizer=optimizer, scaler=scaler)
+weight = layers[0].weight
+alias = local(weight).data
+update = torch.compile(optimizer.step, backend="eager") if how == "compiled" else optimizer.step
+
+
+def backward():
+    optimizer.zero_grad()
+    loss = model(torch.randn(4, 200).to(run.device)).square().mean()
+    scaler.scale(loss).backward()
+    return loss
+
+
+def train():
+    if how == "closure":
+        return update(closure=backward)
+    loss = backward()
+    if how == "scaler":
+        scaler.step(optimizer)
+        scaler.update()
+    else:
+        update()
+    return loss
+
+
+def there_and_back():
+    before = alias.clone()
+    alias.add_(1)
+    go.set()
+    filled.wait()
+    alias.copy_(before)
+
+
+def free():
+    storage, before = alias.untyped_storage(), alias.clone()
+    size = storage.nbytes()
+    storage.resize_(0)
+    go.set()
+    filled.wait()
+    storage.resize_(size)
+    alias.copy_(before)
+
+
+def fork():
+    if not (child := os.fork()):
+        os._exit(weight.data is None)
+    assert os.waitpid(child, 0)[1] == 0
+
+
+def evaluate():
+    with run.phase("eval"):
+        alias.add_(1)
+
+
+def late():
+    filled.wait()
+    alias[3, 5] += 1
+
+
+UNANNOUNCED = {  # element (3, 5) is in no sample
+    "counted": lambda: nn.init.constant_(weight if how == "fully_shard" else weight[3, 5], 1),
+    "moment": lambda: optimizer.state[weight]["exp_avg"].data.zero_(),
+    "numpy": lambda: alias.numpy().__imul__(0.5),
+    "one_element": lambda: alias[3, 5].add_(1),
+    "there_and_back": there_and_back,
+}
+CHANGES = UNANNOUNCED | {
+    "nothing": lambda: None,
+    "data": lambda: weight.data[3, 5].add_(1),
+    "replaced": lambda: setattr(weight, "data", weight.detach() + 1),
+    "loaded": lambda: layers.load_state_dict({name: value + 1 for name, value in layers.state_dict().items()}),
+    "evaluate": evaluate,
+    "free": free,
+    "fork": fork,
+    "late": late,
+    "fail": lambda: 1 / 0,
+}
+
+
+def contents(tensors):
+    return {bytes(local(tensor).detach().to("cpu", copy=True).reshape(-1).view(torch.uint8).numpy()) for tensor in tensors}
+
+
+def check():
+    for _, _, _, header in headers(shm, [run.rank]):
+        if header.complete and header.step in states:
+            with open_slot(shm, run.rank, header.step) as slot:
+                saved = {
+                    path: bytes(data) for path, data in (slot.shared.arrays | slot.own.arrays).items() if "/random/" not in path and data
+                }
+            assert not [path for path, data in saved.items() if data not in states[header.step]], header.step
+            assert header.large
+            kept.add(header.step)
+
+
+states, kept = {}, set()
+while run.steps < STEPS:
+    loss = train()
+    moments = [value for entry in getattr(optimizer, "optim", optimizer).state.values() for value in entry.values()]
+    states[run.steps + 1] = contents([*layers.state_dict().values(), *moments])
+    run._session.snapshots.land()
+    check()
+    go.clear()
+    filled.clear()
+    run.step(loss=loss)
+    if change_at in (0, run.steps):
+        CHANGES[change]()
+        if change in UNANNOUNCED:
+            go.set()
+keepstep.start()
+check()
+assert "data" not in vars(nn.Parameter)
+print("kept=", *sorted(kept))
+print("threads=", *(step for step, where in copied.items() if where == "thread"))
+print("weights=", hash(tuple(local(weight).flatten().tolist())))

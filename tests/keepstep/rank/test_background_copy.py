@@ -1,0 +1,86 @@
+"""A large state is copied during the next step, and a script that changes it sooner never gets a wrong snapshot."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from keepstep.protocol.rank_config import BadEnvironment, background_bytes
+from keepstep.snapshot.slots import holdings
+from tests.keepstep.local_runs import note_texts
+from tests.keepstep.warm import Warm
+
+ALL = "1 2 3 4 5 6"
+
+
+def train(warm: Warm, shm: Path, arguments: str, ranks: int = 1, code: int = 0, step: int = 0, **variables: str) -> dict[str, str]:
+    restore = {"step": step, "source": "memory", "staged": None} if step else None
+    variables = {"KEEPSTEP_BACKGROUND_MB": "0"} | variables
+    return warm.run(shm, ranks, f"train_in_background.py {arguments}", [code] * ranks, restore, **variables)[-1]
+
+
+def warning(shm: Path) -> str:
+    return note_texts(shm, "SnapshotsDegraded")
+
+
+@pytest.mark.parametrize(
+    ("how", "ranks"),
+    [
+        ("closure", 1),
+        ("scaler", 1),
+        pytest.param("zero", 2, marks=pytest.mark.slow),
+        pytest.param("compiled", 1, marks=[pytest.mark.slow, pytest.mark.soak]),
+    ],
+)
+def test_the_update_waits_for_the_copy(warm: Warm, shm: Path, how: str, ranks: int) -> None:
+    rank = train(warm, shm, f"{how} nothing 1", ranks)
+    assert (rank["kept="], rank["threads="], warning(shm)) == (ALL, ALL, "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["ddp", "fully_shard"])
+def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: Warm, shm: Path, how: str) -> None:
+    whole = train(warm, shm, f"{how} nothing 1", 2)
+    assert (whole["kept="], whole["threads="], warning(shm)) == (ALL, ALL, "")
+    assert train(warm, shm, f"{how} nothing 1", 2, step=5)["weights="] == whole["weights="]
+
+
+@pytest.mark.parametrize("change", ["data", "replaced", "loaded", "evaluate", "free", "fork"])
+def test_an_announced_change_waits_for_the_copy(warm: Warm, shm: Path, change: str) -> None:
+    rank = train(warm, shm, f"plain {change} 4")
+    assert (rank["kept="], rank["threads="], warning(shm)) == (ALL, ALL, "")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "name"),
+    [
+        ("plain counted 4", "model/0.weight"),
+        ("plain moment 4", "optimizer/state/#0/exp_avg"),
+        ("plain numpy 4", "model/0.weight"),
+        ("plain there_and_back 4", "model/0.weight"),
+        ("plain one_element 4", "model/0.weight"),  # only the sums of a checkpoint's snapshot find it
+        pytest.param("fully_shard counted 4", "model/0.weight", marks=pytest.mark.slow),
+    ],
+)
+def test_any_other_change_costs_that_snapshot_and_makes_copies_block(warm: Warm, shm: Path, arguments: str, name: str) -> None:
+    rank = train(warm, shm, arguments, KEEPSTEP_EVERY_STEPS="4" if "one_element" in arguments else "")
+    assert (rank["kept="], rank["threads="]) == ("1 2 3 5 6", "1 2 3 4")
+    assert warning(shm).count(f"changed {name} after run.step of step 4") == 1
+
+
+def test_probation_finds_a_regular_change_that_comes_after_the_copy(warm: Warm, shm: Path) -> None:
+    assert train(warm, shm, "plain late 0")["threads="] == "1"
+    assert "changed model/0.weight after run.step of step 1" in warning(shm)
+
+
+def test_a_failing_script_lets_the_copy_end(warm: Warm, shm: Path) -> None:
+    train(warm, shm, "plain fail 4", code=1)
+    assert max(one.step for one in holdings(shm, [0], verify=True) if one.valid) == 4
+
+
+def test_the_user_sets_the_size_from_which_a_state_is_large() -> None:
+    sizes = [background_bytes({"KEEPSTEP_BACKGROUND_MB": text}) for text in ("", "0", "5", "never")]
+    assert sizes == [32_000_000, 0, 5_000_000, None]
+    with pytest.raises(BadEnvironment, match=r'KEEPSTEP_BACKGROUND_MB .* or "never"'):
+        background_bytes({"KEEPSTEP_BACKGROUND_MB": "no"})
