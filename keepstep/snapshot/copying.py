@@ -116,6 +116,7 @@ class Copier:
         with torch.no_grad() if torch is not None else contextlib.nullcontext():
             sums, held = self._copy(arrays, present)
             if damaged := {i for i in present if held[i] != self._held[i]}:
+                self._held = {}  # if the repair fails, the next copy downloads them
                 sums, held = self._copy([arrays[i] if i in damaged else self.targets.get(i) for i in range(len(arrays))], present - damaged)
         self._held = held
         for batch in self._large:

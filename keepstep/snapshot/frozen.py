@@ -24,10 +24,13 @@ class Frozen:
         self.paths = set(paths)
         self.changing: set[str] = set()
         self._seen: dict[str, tuple[Content, Hashable]] = {}
+        self._proven: dict[str, tuple[Content, Hashable]] = {}
 
     def observe(self, path: str, content: Content, fingerprint: Hashable = None) -> None:
         """Note what a snapshot has found in an array, with its fingerprint on a device if it was taken."""
-        before, _ = self._seen.get(path, (None, None))
+        before, earlier = self._seen.get(path, (None, None))
+        if (before, earlier) == (content, fingerprint):  # once is not enough: the script may write between fingerprint and download
+            self._proven[path] = content, fingerprint
         self._seen[path] = content, fingerprint
         if before == content:
             self.paths.add(path)
@@ -36,6 +39,6 @@ class Frozen:
             self.changing.add(path)
 
     def content_of(self, path: str, fingerprint: Hashable) -> Content | None:
-        """Return the content of the array if the last snapshot took the same fingerprint, else None."""
-        content, known = self._seen.get(path, (None, None))
+        """Return the content of the array with this fingerprint, or None if it is not known."""
+        content, known = self._proven.get(path, (None, None))
         return content if known == fingerprint else None

@@ -39,7 +39,7 @@ def test_a_snapshot_sees_side_streams_and_waits_once_for_its_copies(simulated: W
 
 def test_frozen_tensors_are_downloaded_only_if_they_or_their_slot_changed(simulated: Warm, shm: Path) -> None:
     (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/frozen_state.py", [0])
-    assert rank["downloads="] == "8 8 8 0 0 1 1 1 2 1"
+    assert rank["downloads="] == "8 8 8 8 0 1 1 1 2 1"
     assert rank["waits="] == "1"  # for the fingerprints of all tensors
 
 

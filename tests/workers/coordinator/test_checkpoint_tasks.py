@@ -27,6 +27,8 @@ from workers.coordinator import checkpoint_commit
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
 from workers.policy.checkpoint_actions import (
     Failed,
+    Prune,
+    Pruned,
     ReadBack,
     Result,
     SaveCheckpoint,
@@ -155,3 +157,15 @@ def test_whatever_happens_a_task_ends_with_a_result(tmp_path: Path, task: Task) 
     (result,) = asyncio.run(site.run(task))
     assert result.task == task  # type: ignore[union-attr]
     assert not site.tasks.running
+
+
+def test_pruning_removes_frozen_files_that_nothing_needs(tmp_path: Path) -> None:
+    async def run() -> None:
+        site = Site(tmp_path)
+        await site.run(SAVE)
+        (frozen := tmp_path / "checkpoints" / "frozen").mkdir()
+        (frozen / f"frozen-{'0' * 32}.safetensors").touch()
+        assert await site.run(Prune(())) == (Pruned((), ()),)
+        assert (site.steps(), list(frozen.iterdir())) == ([40], [])
+
+    asyncio.run(run())
