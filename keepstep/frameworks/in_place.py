@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.frameworks.arrays import inner_tensors, is_a, span
 from keepstep.snapshot.own_state import OwnState
+from keepstep.snapshot.saved_arrays import Reads, SavedArray, with_arrays
 from keepstep.snapshot.tree import MAX_DEPTH, SCALARS, is_torch
 
 Path = tuple[Any, ...]
@@ -52,6 +53,19 @@ def write(target: Any, value: Any) -> bool:
             once = tuple(slice(None if stride else 1) for stride in target.stride())  # an expanded tensor refuses a copy
             target.detach()[once].copy_(value.detach()[once])
     return True
+
+
+def filled(state: Any, given: Any, replaced: Collection[str]) -> Any:
+    """Read the saved arrays of ``state`` straight into those of the tree ``given`` that fit, except for the ``replaced`` ones.
+
+    Return the state with these in their places."""
+    skipped, taken = set(replaced), {}
+    with Reads() as reads:
+        for path, array in leaves(state):
+            live = leaf_at(given, path)
+            if isinstance(array, SavedArray) and array.can_fill(live) and live.shape == array.shape and label(path) not in skipped:
+                reads.add(array, taken.setdefault(array, live))
+    return with_arrays(state, taken)
 
 
 def _fits(target: Any, value: Any) -> bool:

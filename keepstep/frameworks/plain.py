@@ -14,9 +14,11 @@ from collections.abc import Collection
 from numbers import Real
 from typing import Any
 
+from keepstep.frameworks.in_place import filled, is_tree
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
 from keepstep.snapshot.own_state import OwnState
+from keepstep.snapshot.saved_arrays import loaded
 from keepstep.snapshot.tree import StateError, is_torch
 
 
@@ -41,9 +43,12 @@ class Plain:
 
     def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
         """Restore the state and return the parts. A plain tree is replaced by the saved one."""
-        loaded = {name: load_into(part, own.parts[name]) for name, part in parts.items()}
+        restored = {}
+        for name, part in parts.items():
+            state = own.parts[name]
+            restored[name] = load_into(part, filled(state, part, own.replaced.get(name, ())) if is_tree(part) else state)
         set_random_state(own.random)
-        return loaded
+        return restored
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
         """Reseed the random generators ``names`` (global ones or parts) for ``rank``, so that a new rank differs from the saved ones."""
@@ -76,6 +81,7 @@ def state_of(part: Any) -> Any:
 
 def load_into(part: Any, state: Any) -> Any:
     """Restore ``part`` in place and return it. For a plain tree, return the saved one instead."""
+    state = loaded(state)
     if hasattr(part, "load_state_dict"):
         part.load_state_dict(state)
     elif hasattr(part, "bit_generator"):

@@ -210,7 +210,9 @@ class Adapter(Protocol):
 
     def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
         """Called by ``restore`` with the two states that ``capture`` returned, if there is a saved state. Put it into the parts and return
-        them; what cannot be changed in place is returned as a new object. Raises StateError naming a part that the state does not fit."""
+        them; what cannot be changed in place is returned as a new object. Raises StateError naming a part that the state does not fit.
+
+        In ``shared`` and ``own.parts``, each array is a ``SavedArray``. Read it before you return."""
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
         """Called after ``apply``. Give the random generators ``names`` new seeds, derived from their current state and ``rank``. ``names``

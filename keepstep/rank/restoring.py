@@ -9,7 +9,7 @@ from typing import Any
 
 from keepstep.protocol.rank_config import RankConfig, RestoreFrom
 from keepstep.snapshot.elastic import adapt
-from keepstep.snapshot.reader import Restored, read_gathered, read_snapshot, read_staged
+from keepstep.snapshot.reader import Restored, open_gathered, open_snapshot, open_staged
 from keepstep.snapshot.tree import StateError, StateUnavailable
 from keepstep.stages.saved import SavedStage, unpack
 
@@ -38,11 +38,11 @@ def read_state(environment: RankConfig, begin: RestoreFrom) -> Restored:
     place = environment.place
     try:
         if begin.staged is not None:
-            return read_staged(environment.shm / begin.staged, place.rank, place.world_size)
+            return open_staged(environment.shm / begin.staged, place.rank, place.world_size)
         if begin.world_size is not None:
-            return read_gathered(environment.shm, begin.step, begin.world_size)
+            return open_gathered(environment.shm, begin.step, begin.world_size)
         first = place.rank - place.local_rank
-        return read_snapshot(environment.shm, place.rank, range(first, first + place.local_world_size), begin.step)
+        return open_snapshot(environment.shm, place.rank, range(first, first + place.local_world_size), begin.step)
     except (StateError, OSError) as error:
         raise StateUnavailable(f"restore: cannot read the state of step {begin.step}: {error}") from error
 

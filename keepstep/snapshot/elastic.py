@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from keepstep.snapshot.own_state import ON_RESIZE, OwnState
+from keepstep.snapshot.saved_arrays import SavedArray, loaded
 from keepstep.snapshot.shards import SCATTERED, is_sharded, join_shards
 from keepstep.snapshot.tree import StateError, is_torch
 
@@ -85,6 +86,8 @@ def same(a: Any, b: Any) -> bool:
         return list(a) == list(b) and all(same(a[key], b[key]) for key in a)
     if isinstance(a, list | tuple):
         return len(a) == len(b) and all(map(same, a, b))
+    if isinstance(a, SavedArray):
+        return same(loaded(a), loaded(b))
     if hasattr(a, "dtype"):
         return bool(a.dtype == b.dtype and a.shape == b.shape and _bytes(a) == _bytes(b))
     return bool(a == b) or (a != a and b != b)
@@ -99,7 +102,7 @@ def _bytes(array: Any) -> Any:
 
 
 def copied(node: Any) -> Any:
-    """Return a deep copy, because the arrays may be views of a file that will be deleted."""
+    """Return a deep copy. A SavedArray stays as it is."""
     if isinstance(node, dict):
         fresh = type(node)()
         for key, value in node.items():
@@ -109,4 +112,4 @@ def copied(node: Any) -> Any:
         return type(node)(copied(value) for value in node)
     if is_torch(node):
         return node.clone()
-    return node.copy() if hasattr(node, "dtype") else node
+    return node.copy() if hasattr(node, "dtype") and not isinstance(node, SavedArray) else node

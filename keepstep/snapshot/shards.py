@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from keepstep.snapshot.saved_arrays import Reads
 from keepstep.snapshot.tree import StateError
 
 SHARDED = "keepstep:sharded"
@@ -59,7 +60,8 @@ def plan_copies(wanted: Box, pieces: Sequence[Box]) -> list[Copy]:
                 continue
             copies.append(Copy(number, _within(common, piece), _within(common, wanted)))
             left += _without(box, common)
-        missing = left
+        if not (missing := left):
+            break
     if missing:
         lacking = sum(box.size for box in missing)
         raise StateError(f"{lacking} of {wanted.size} elements are missing in the saved shards, the first at {list(missing[0].offset)}")
@@ -122,3 +124,10 @@ def join_shards(path: str, nodes: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 def boxes(node: dict[str, Any]) -> list[Box]:
     return [Box(tuple(offset), tuple(piece.shape)) for offset, piece in node["pieces"]]
+
+
+def read_box(reads: Reads, node: dict[str, Any], wanted: Box, target: Any) -> Any:
+    """Let ``reads`` fill ``target`` with a box of the node's array, and return ``target``. Raises StateError for missing elements."""
+    for copy in plan_copies(wanted, boxes(node)):
+        reads.add(node["pieces"][copy.piece][1], target[(*copy.target, ...)], copy.source)
+    return target

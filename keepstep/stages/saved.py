@@ -6,10 +6,11 @@ The current stage fills both trees as if it were the only one. The others are li
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from keepstep.snapshot.own_state import OwnState
+from keepstep.snapshot.saved_arrays import loaded
 from keepstep.stages.keys import StageKey
 
 STAGES = "keepstep:stages"
@@ -26,6 +27,11 @@ class SavedStage:
     own: OwnState
     finished: bool = False  # the script went on to another stage after this step
     reseed: tuple[str, ...] = ()  # random generators that need a new seed, because this rank is new; not saved
+
+    def loaded(self, parts: bool = True) -> SavedStage:
+        """Return it with its saved arrays read, if need be except for those of the ``parts``. Raises StateUnavailable."""
+        own = OwnState(**loaded(vars(self.own) | {"parts": {}}) | {"parts": loaded(self.own.parts) if parts else self.own.parts})
+        return replace(self, shared=loaded(self.shared) if parts else self.shared, own=own)
 
 
 def pack(stages: Sequence[SavedStage], current: int) -> tuple[dict[str, Any], dict[str, Any]]:

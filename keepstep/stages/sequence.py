@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import astuple, replace
 from typing import Any
 
@@ -16,7 +16,7 @@ from keepstep.rank.restoring import read_state, stages_of
 from keepstep.reasons import EventReason
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.reader import Restored
-from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.tree import StateError, StateUnavailable
 from keepstep.stages.caller import NAME_VARIABLE, Caller, find_caller
 from keepstep.stages.handover import Handover, Outcome, has_finished, hold, note_finished, read_handover, release
 from keepstep.stages.keys import StageKey, find_stage, guess_stage
@@ -59,6 +59,7 @@ class Stages:
         self._all: list[SavedStage] = []  # the current one has no state here
         self._current = 0
         self._saved_last = True  # the state that this stage began with was saved by this stage
+        self._is_resized = False  # another number of ranks saved that state
         self.caller = Caller(StageKey(""), "", frozenset())
 
     @property
@@ -101,8 +102,24 @@ class Stages:
         index, _ = self._find(key, [replace(each, place=key.place, loops=key.loops and each.loops) for each in saved], saved)
         return 0 if index is None else handover.restored[index][1]
 
-    def begin(self, parts: Mapping[str, Any], elastic: bool) -> SavedStage | None:
-        """Begin the next stage, and return its saved state if it has one. Raises StateError, and SystemExit if the job is being stopped."""
+    @contextlib.contextmanager
+    def begin(self, parts: Mapping[str, Any], elastic: bool) -> Iterator[SavedStage | None]:
+        """Begin the next stage, and yield its saved state if it has one. Read the arrays of its parts before the block ends.
+
+        Raises StateError, and SystemExit if the job is being stopped."""
+        try:
+            yield self._begin(parts, elastic)
+        except StateError as error:
+            cause: BaseException | None = error
+            while cause is not None and not isinstance(cause, StateUnavailable):
+                cause = cause.__cause__
+            if cause is None or cause is error:
+                raise
+            raise cause from None  # adapters add advice for the script, which is not to blame
+        if self._handover.snapshot and self._environment.shm:  # ranks overwrite their shares of it once they train again
+            self._handover.wait_for_node(self._environment.shm, self._environment.place)
+
+    def _begin(self, parts: Mapping[str, Any], elastic: bool) -> SavedStage | None:
         self._leave_if_stopped()
         if self._environment.shm is None:
             return None
@@ -110,11 +127,13 @@ class Stages:
         stages, last = self._read(elastic)
         keys = [stage.key for stage in stages]
         index, is_guess = self._find(self.caller.key, keys, keys)
-        saved = None if index is None else stages[index]
+        saved = None if index is None else stages[index].loaded(parts=False)
         self._current, self._saved_last = len(stages) if index is None else index, index in (None, last)
         generators = [name for name, part in parts.items() if is_generator(part)]
         mine = SavedStage(self.caller.key, saved.steps if saved else 0, generators, {}, OwnState(), bool(saved and saved.finished))
         self._all = [*stages[: self._current], mine, *stages[self._current + 1 :]]
+        if self._saved_last or not self._is_resized:  # else they are large, and this stage will hardly save them
+            self._all = [stage.loaded() for stage in self._all]
         handover.used.append(self._current)
         self._write(Outcome.OPEN)
         if saved is not None and (names := set(saved.shared) | set(saved.own.parts)) != set(parts):
@@ -128,6 +147,8 @@ class Stages:
 
     def first_step(self) -> None:
         """Note that the current stage, or a script without state, has trained in this process."""
+        if self.is_replayed and self._is_resized:
+            self._all = [stage.loaded() for stage in self._all]
         self._restored, self._saved_last = None, True
         if self._environment.shm and self._environment.restore and self._environment.restore.staged:
             release(self._environment.shm)
@@ -181,6 +202,7 @@ class Stages:
             handover.restored = []
             return [], None
         self._restored, handover.step = None, max(handover.step, state.step)
+        self._is_resized = bool(state.ranks)
         stages, last = stages_of(self._environment, state, elastic)
         if handover.restored is None:
             self._remember(stages)
@@ -197,13 +219,11 @@ class Stages:
         return self._restored
 
     def _read_handed_over(self, step: int) -> Restored:
-        """Read a snapshot of this generation. Each rank of the node holds a share of it, and overwrites that once it trains again."""
+        """Read a snapshot of this generation. Each rank of the node holds a share of it."""
         shm, place = self._environment.shm, self._environment.place
         assert shm is not None
         self._handover.wait_for_node(shm, place)
-        state = read_state(self._environment, RestoreFrom(step, Source.MEMORY, None))
-        self._handover.wait_for_node(shm, place)
-        return state
+        return read_state(self._environment, RestoreFrom(step, Source.MEMORY, None))
 
     def _remember(self, stages: list[SavedStage]) -> None:
         self._handover.restored = [(list(astuple(stage.key)), stage.steps) for stage in stages]

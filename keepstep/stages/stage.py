@@ -76,13 +76,14 @@ class Stage:
 
     def load(self, given: dict[str, Any], elastic: bool, rank: int) -> SavedStage | None:
         """Load the saved state into the parts, and return it if there is one. Raises StateError."""
-        saved, parts = self._stages.begin(given, elastic), given
-        self._originals = originals = Originals(given)
-        if saved is not None:
-            saved.own.replaced = originals.guess_replaced(given, saved.own.attached.get("in_place") or ()) | saved.own.replaced
-            parts = self._framework.apply(parts, saved.shared, saved.own)
-            self._framework.reseed(saved.reseed, parts, rank)
-            self._restored_attached = saved.own.attached
+        parts = given
+        with self._stages.begin(given, elastic) as saved:
+            self._originals = originals = Originals(given)
+            if saved is not None:
+                saved.own.replaced = originals.guess_replaced(given, saved.own.attached.get("in_place") or ()) | saved.own.replaced
+                parts = self._framework.apply(parts, saved.shared, saved.own)
+                self._framework.reseed(saved.reseed, parts, rank)
+                self._restored_attached = saved.own.attached
         self.job_steps = self._stages.job_steps
         self.steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
         parts = self._refill(given, originals.put_back(self._adapt_to_script(parts), saved.own if saved else None))

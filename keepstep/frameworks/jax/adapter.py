@@ -27,6 +27,7 @@ from keepstep.frameworks.plain import Plain, is_generator
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.reasons import EventReason
 from keepstep.snapshot.own_state import OwnState
+from keepstep.snapshot.saved_arrays import loaded
 from keepstep.snapshot.tree import MAPPINGS, StateError, are_scalars
 
 STALE = (
@@ -217,7 +218,7 @@ def _restored(name: str, part: Any, saved: dict[str, Any], meshes: Sequence[Any]
     def leaf(keys: Any, like: Any) -> Any:
         node = saved.get(path := jax.tree_util.keystr(keys), like)
         try:
-            return array_of(node, like, meshes) if isinstance(node, dict) else node
+            return array_of(node, like, meshes) if isinstance(node, dict) else loaded(node)
         except (StateError, ValueError) as error:
             raise StateError(f"restore: {name}{path}: {error}. {remedy}") from error
 

@@ -18,7 +18,8 @@ from jax._src import core
 from jax._src.interpreters.pxla import batched_device_put
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec, SingleDeviceSharding
 
-from keepstep.snapshot.shards import ARRAY, SHARDED, Box, boxes, is_sharded, plan_copies, sharded
+from keepstep.snapshot.saved_arrays import Reads
+from keepstep.snapshot.shards import ARRAY, SHARDED, Box, is_sharded, read_box, sharded
 from keepstep.snapshot.tree import StateError
 
 SAMPLED = 1024
@@ -77,7 +78,9 @@ def array_of(node: dict[str, Any], like: Any, meshes: Sequence[Any]) -> Any:
         raise StateError(f"it was saved as {dtype}, which needs jax_enable_x64")
     sharding = _sharding(facts, getattr(like, "sharding", None), meshes)
     indices = sharding.addressable_devices_indices_map(shape)
-    pieces = [_assembled(data, _box(index, shape), dtype) for index in indices.values()]
+    wanted = [_box(index, shape) for index in indices.values()]
+    with Reads() as reads:
+        pieces = [read_box(reads, data, box, np.empty(box.shape, dtype)) for box in wanted]
     # JAX's public functions cannot create a weakly typed array, and ``device_put`` compares the values of all ranks.
     kind = core.update_aval_with_sharding(core.ShapedArray(shape, dtype, weak_type=facts["weak"]), sharding)
     array = batched_device_put(kind, sharding, pieces, list(indices), committed=facts["committed"] or sharding.num_devices > 1)
@@ -113,10 +116,3 @@ def _saved_mesh(facts: dict[str, Any]) -> Any:
 def _box(index: Sequence[slice], shape: Sequence[int]) -> Box:
     spans = [range(size)[part] for part, size in zip(index, shape, strict=True)]
     return Box(tuple(span.start for span in spans), tuple(map(len, spans)))
-
-
-def _assembled(node: dict[str, Any], wanted: Box, dtype: Any) -> Any:
-    out = np.empty(wanted.shape, dtype)
-    for copy in plan_copies(wanted, boxes(node)):
-        out[copy.target] = node["pieces"][copy.piece][1][copy.source]
-    return out

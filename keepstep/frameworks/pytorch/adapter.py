@@ -52,6 +52,7 @@ from keepstep.frameworks.pytorch.sharded import (
     node_of,
     optimizer_nodes,
     parameters,
+    read_into,
     refuse_unsharded,
     zero_state,
 )
@@ -64,6 +65,7 @@ from keepstep.position.sources import begin_restored_epoch
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
 from keepstep.snapshot.own_state import OwnState
+from keepstep.snapshot.saved_arrays import Reads, loaded
 from keepstep.snapshot.shards import is_sharded, is_subclass
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
@@ -167,16 +169,16 @@ class Torch:
 
     def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
         """Restore the state and return the parts. A plain tree is replaced by the saved one. Raises StateError naming the part."""
-        loaded = {}
+        restored = {}
         for name, part in parts.items():
             try:
                 places = own.on_device.get(name, {})
                 if isinstance(part, torch.nn.Module):
                     _load_module(unwrap(part), shared.get(name, {}) | own.parts.get(name, {}), places, self.device)
-                    loaded[name] = part
+                    restored[name] = part
                 else:
                     state = shared[name] if name in shared else own.parts[name]
-                    loaded[name] = load(part, state, places, self.device, own.replaced.get(name, ()))
+                    restored[name] = load(part, state, places, self.device, own.replaced.get(name, ()))
             except (StateError, RuntimeError, ValueError, KeyError) as error:
                 raise StateError(
                     f"the saved state does not fit into {name}: {error}. If the script changes its parts during training, "
@@ -189,7 +191,7 @@ class Torch:
             reopen(parts, own.window)
         self._trainable.apply(own.requires_grad)
         self._set_random_state(own.random)
-        return loaded
+        return restored
 
     def step_finished(self) -> None:
         self._windows.step_finished()
@@ -278,20 +280,37 @@ def _loadable_state(module: torch.nn.Module) -> dict[str, Any]:
 
 def _weight_names(module: torch.nn.Module) -> frozenset[str]:
     """Return the keys of the module's state that are parameters or buffers. A wrapper may have renamed them."""
-    weights = {span(tensor) for tensor in (*module.parameters(), *module.buffers()) if not is_lazy(tensor)}
+    weights = _spans(module)
     tensors = {key: value for key, value in module_state(module).items() if isinstance(value, torch.Tensor)}
     return frozenset(key for key, tensor in tensors.items() if is_lazy(tensor) or span(tensor) in weights)
 
 
 def _load_module(module: torch.nn.Module, state: dict[str, Any], places: Places, device: torch.device) -> None:
-    live = _loadable_state(module)
+    live, direct = _loadable_state(module), _spans(module) - _customized(module) - {None}
+    with Reads() as reads:
+        known = (key for key in state if isinstance(live.get(key), torch.Tensor) and not is_lazy(live[key]) and span(live[key]) in direct)
+        done = {key: live[key] for key in known if read_into(reads, key, state[key], live[key])}
+    order, state = list(state), {key: value for key, value in state.items() if key not in done}
     weights = {key: value for key, value in state.items() if isinstance(live.get(key), torch.Tensor) and _is_node(value)}
     others = placed({key: value for key, value in state.items() if key not in weights}, places, device)
-    fitted = fit_module(state | others, live)
-    module.load_state_dict(dict(fitted))
+    fitted = loaded(fit_module(state | others, live)) | done
+    module.load_state_dict({key: fitted[key] for key in order})  # torch skips the copy of a tensor to itself
     for key in filter(lambda key: is_subclass(state[key]), weights):
         write(live[key], fitted[key])  # the subclass's own copy_ may round
     _move_metrics(module)
+
+
+def _spans(module: torch.nn.Module) -> set[Any]:
+    return {span(tensor) for tensor in (*module.parameters(), *module.buffers()) if not is_lazy(tensor)}
+
+
+def _customized(module: torch.nn.Module) -> set[Any]:
+    """Return the spans of the weights that other code than torch's may load. Such code may change them before it reads its argument."""
+    hooks = (*module._load_state_dict_pre_hooks.values(), *module._load_state_dict_post_hooks.values())
+    homes = [getattr(code, "__module__", None) or "" for code in (module.load_state_dict, module._load_from_state_dict, *hooks)]
+    if all(home.startswith(("torch.nn.", "torch.distributed.")) for home in homes):
+        return {each for child in module.children() for each in _customized(child)}
+    return _spans(module)
 
 
 def _is_node(value: Any) -> bool:
@@ -352,10 +371,10 @@ def load(part: Any, state: Any, places: Places | None = None, device: torch.devi
         uploaded = placed(state, places or {}, device)
     except torch.OutOfMemoryError:  # then the object has its large tensors already, and copies into them
         uploaded = placed(state, {}, CPU)
-    loaded = load_into(part, uploaded)
+    restored = load_into(part, uploaded)
     if isinstance(part, DataLoader):
-        begin_restored_epoch(part, state)
-    return loaded
+        begin_restored_epoch(part, loaded(state))
+    return restored
 
 
 def after_fork() -> None:

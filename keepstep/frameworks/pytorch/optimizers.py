@@ -8,19 +8,26 @@ from typing import Any
 import torch
 
 from keepstep.frameworks.in_place import label, write
-from keepstep.frameworks.pytorch.sharded import fit, is_zero, laid_out_like, local_state_of_zero, parameters
+from keepstep.frameworks.pytorch.sharded import fit, is_zero, laid_out_like, local_state_of_zero, parameters, read_into, room_for
+from keepstep.snapshot.saved_arrays import Reads, SavedArray, loaded
 
 
 def load_optimizer(optimizer: Any, state: dict[str, Any], replaced: Collection[str] = ()) -> None:
     """Convert shards to the current layout. ``replaced``: see ``Originals``. Raises StateError, ValueError."""
     if is_zero(optimizer):
         optimizer, state = optimizer.optim, local_state_of_zero(optimizer, state)
+    uploads = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict  # another one may keep its state on the CPU
     places = [place for group in state["param_groups"] for place in group["params"]]
     entries, params = dict(state["state"]), parameters(optimizer)
-    for i, (place, param) in enumerate(zip(places, params, strict=False)):
-        if place in entries:
-            live = {key: old for key, old in optimizer.state.get(param, {}).items() if label(("state", i, key)) not in replaced}
-            entries[place] = {key: _value(f"{place}/{key}", value, param, live.get(key)) for key, value in entries[place].items()}
+    with Reads() as reads:
+        for i, (place, param) in enumerate(zip(places, params, strict=False)):
+            if place in entries:
+                live = {key: old for key, old in optimizer.state.get(param, {}).items() if label(("state", i, key)) not in replaced}
+                entries[place] = {
+                    key: _value(reads, f"{place}/{key}", value, param, live.get(key), uploads and key != "step")
+                    for key, value in entries[place].items()
+                }
+    entries = loaded(entries)
     groups = [_group(*pair) for pair in zip(state["param_groups"], optimizer.param_groups, strict=False)]
     optimizer.load_state_dict(state | {"state": entries, "param_groups": groups + state["param_groups"][len(groups) :]})
     for place, param in zip(places, params, strict=True):
@@ -30,8 +37,13 @@ def load_optimizer(optimizer: Any, state: dict[str, Any], replaced: Collection[s
                 optimizer.state[param][key] = value.to(now.device)  # torch has cast it to the parameter's type, which may lose bits
 
 
-def _value(path: str, saved: Any, param: torch.Tensor, live: Any) -> Any:
+def _value(reads: Reads, path: str, saved: Any, param: torch.Tensor, live: Any, upload: bool) -> Any:
     """Return ``live`` if it can take the saved value. torch then has nothing to upload."""
+    target = room_for(saved, param, upload) if live is None else live
+    if read_into(reads, path, saved, target):
+        return target
+    if live is None and isinstance(saved, SavedArray) and saved.spec.kind == "torch" and not saved.shape:
+        return reads.new(saved)
     value = fit(path, saved, param)
     return live if live is not None and write(live, value) else laid_out_like(param, value)
 

@@ -12,6 +12,7 @@ from keepstep.frameworks.in_place import Path, label, leaf_at, leaves, write
 from keepstep.frameworks.pytorch.device import CPU
 from keepstep.frameworks.pytorch.sharded import fit, node_of
 from keepstep.frameworks.pytorch.subclasses import PLAIN
+from keepstep.snapshot.saved_arrays import Reads, SavedArray, loaded
 from keepstep.snapshot.shards import is_subclass
 from keepstep.snapshot.tree import MAPPINGS, MAX_DEPTH, SCALARS
 
@@ -41,14 +42,24 @@ def placed(tree: Any, places: Places, device: torch.device, given: Any = None, r
     def place(path: Path, leaf: Any) -> Any:
         target = devices.get(label(path), CPU)
         value = fit(label(path), leaf, None, target) if is_subclass(leaf) else leaf
-        if not isinstance(value, torch.Tensor):
+        if not isinstance(value, torch.Tensor | SavedArray):
             return value
         live = leaf_at(given, path)
-        if isinstance(live, torch.Tensor) and live.device == target and label(path) not in replaced and write(live, value):
+        may_fill = (not isinstance(live, torch.Tensor) or live.device == target) and label(path) not in replaced
+        if isinstance(value, SavedArray):
+            if may_fill and value.can_fill(live) and live.shape == value.shape:
+                reads.add(value, live)
+                return live
+            if value.spec.kind == "torch" and not (may_fill and isinstance(live, torch.Tensor)):
+                return reads.new(value, target)
+            if not isinstance(value := loaded(value), torch.Tensor):
+                return value
+        if may_fill and isinstance(live, torch.Tensor) and write(live, value):
             return live
         return value if target == CPU or value.device == target else value.to(target)
 
-    return _mapped(tree, place)
+    with Reads() as reads:
+        return _mapped(tree, place)
 
 
 def _mapped(tree: Any, convert: Callable[[Path, Any], Any], path: Path = ()) -> Any:

@@ -16,9 +16,11 @@ from typing import Any, cast
 import torch
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+from torch.nn.parameter import is_lazy
 
 from keepstep.frameworks.pytorch.subclasses import PLAIN, assembled, taken_apart
-from keepstep.snapshot.shards import SCATTERED, SHARDED, Box, boxes, is_sharded, is_subclass, plan_copies, sharded, whole
+from keepstep.snapshot.saved_arrays import Reads, SavedArray, loaded
+from keepstep.snapshot.shards import SCATTERED, SHARDED, Box, is_sharded, is_subclass, read_box, sharded, whole
 from keepstep.snapshot.tree import SCALARS, StateError
 
 BLOCKS = "quantized blocks"  # as a placement: a tensor inside a subclass that is not a box of the whole, such as its scales
@@ -75,14 +77,52 @@ def fit_module(state: Mapping[str, Any], live: Mapping[str, Any]) -> dict[str, A
     return {key: fit(key, value, live[key]) if key in live else value for key, value in state.items()}
 
 
+def read_into(reads: Reads, path: str, value: Any, live: Any) -> bool:
+    """Let ``reads`` copy a saved array or its shards straight into the tensor or DTensor ``live``. Return False if they need ``fit``.
+
+    Raises StateError naming the tensor."""
+    node = sharded(value.shape, [], (0,) * value.ndim, value) if isinstance(value, SavedArray) else value
+    if not is_sharded(node) or not isinstance(live, torch.Tensor) or is_lazy(live) or list(live.shape) != node[SHARDED]:
+        return False
+    local, wanted = live, whole(live.shape)
+    if isinstance(live, DTensor):
+        if not _is_box(live.placements):
+            return False
+        local, wanted = live._local_tensor, _box(tuple(live.shape), live.device_mesh, tuple(live.placements))
+    offset, piece = node["pieces"][0]
+    if offset is None or not (isinstance(piece, SavedArray) and piece.can_fill(local)) or local.shape != wanted.shape:
+        return False
+    try:
+        read_box(reads, node, wanted, local.detach())
+    except StateError as error:
+        raise StateError(f"{path}: {error}") from error
+    return True
+
+
+def room_for(value: Any, param: torch.Tensor, upload: bool) -> torch.Tensor | None:
+    """Return an empty tensor for ``value`` with the layout of ``param``, or None if that does not suit it.
+
+    Unless it is a shard, it is on the CPU without ``upload``, or if it has another type, because torch would then make a second one."""
+    piece, shape = (value["pieces"][0][1], value[SHARDED]) if is_sharded(value) else (value, getattr(value, "shape", ()))
+    if is_lazy(param) or not isinstance(piece, SavedArray) or piece.spec.kind != "torch" or not shape or tuple(shape) != param.shape:
+        return None
+    if type(param) in PLAIN:
+        return torch.empty_like(param, dtype=piece.dtype, device=param.device if upload and piece.dtype == param.dtype else "cpu")
+    if not isinstance(param, DTensor):
+        return None
+    local = torch.empty(param._local_tensor.shape, dtype=piece.dtype, device=param.device)
+    return DTensor.from_local(local, param.device_mesh, param.placements, run_check=False, shape=param.shape, stride=param.stride())
+
+
 def fit(path: str, value: Any, live: Any, device: torch.device | None = None) -> Any:
     """Convert ``value``, a node or tensor, to the layout of the tensor or DTensor ``live``.
 
     Shards and subclasses go to ``device``, or else to that of ``live``."""
     if not is_sharded(value) and not is_subclass(value):
-        if not isinstance(live, DTensor) or not isinstance(value, torch.Tensor) or value.shape != live.shape or not value.dim():
-            return value
-        value = sharded(value.shape, [], (0,) * value.dim(), value)
+        is_tensor = value.spec.kind == "torch" if isinstance(value, SavedArray) else isinstance(value, torch.Tensor)
+        if not isinstance(live, DTensor) or not is_tensor or tuple(value.shape) != live.shape or not value.ndim:
+            return loaded(value)
+        value = sharded(value.shape, [], (0,) * value.ndim, value)
     try:
         return _converted(value, live, device or live.device)
     except StateError as error:
@@ -99,7 +139,7 @@ def laid_out_like(param: torch.Tensor, value: Any) -> Any:
 def _converted(node: dict[str, Any], live: Any, device: torch.device) -> Any:
     shape = torch.Size(node["shape"] if is_subclass(node) else node[SHARDED])
     if not isinstance(live, DTensor):
-        return _local(node, whole(shape), (), device) if is_subclass(node) else _assembled(node, whole(shape))
+        return _local(node, whole(shape), (), device) if is_subclass(node) else _assembled(node, whole(shape), torch.device("cpu"))
     # State with another shape than its parameter, such as factors, keeps its placements.
     placements = tuple(live.placements) if shape == live.shape else _placements(node.get("placements", ()), live.device_mesh.ndim)
     local = _local(node, _box(tuple(shape), live.device_mesh, placements) if _is_box(placements) else None, placements, device)
@@ -116,27 +156,26 @@ def _local(node: Any, wanted: Box | None, placements: Sequence[Any], device: tor
         return assembled(node, inner, node["shape"] if is_whole else local_shape)
     if not is_sharded(node):
         if not placements:
-            return cast(torch.Tensor, node.to(device))
+            return cast(torch.Tensor, loaded(node).to(device))
         if list(node.shape) != shape:
             raise StateError("it is a tensor subclass that was saved without shards, and cannot be split. Use the old layout")
         node = sharded(shape, [], (0,) * len(shape), node)
     if BLOCKS in node["placements"]:
         return _only_piece(node, [*placements, BLOCKS]).to(device)
-    return (_assembled(node, wanted) if wanted else _only_piece(node, placements)).to(device)
+    return _assembled(node, wanted, device) if wanted else _only_piece(node, placements).to(device)
 
 
-def _assembled(node: dict[str, Any], wanted: Box) -> torch.Tensor:
-    pieces = [piece for _, piece in node["pieces"]]
-    out = torch.empty(wanted.shape, dtype=pieces[0].dtype)
-    for copy in plan_copies(wanted, boxes(node)):
-        out[copy.target] = pieces[copy.piece][copy.source]
+def _assembled(node: dict[str, Any], wanted: Box, device: torch.device) -> torch.Tensor:
+    out = torch.empty(wanted.shape, dtype=node["pieces"][0][1].dtype, device=device)
+    with Reads() as reads:
+        read_box(reads, node, wanted, out)
     return out
 
 
 def _only_piece(node: dict[str, Any], placements: Sequence[Any]) -> torch.Tensor:
     if len(node["pieces"]) != 1 or node["placements"] != [str(placement) for placement in placements]:
         raise StateError(f"cannot convert {' x '.join(node['placements'])} to {' x '.join(map(str, placements))}; use the old layout")
-    piece: torch.Tensor = node["pieces"][0][1]
+    piece: torch.Tensor = loaded(node["pieces"][0][1])
     return piece
 
 

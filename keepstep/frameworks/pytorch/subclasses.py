@@ -16,6 +16,7 @@ from keepstep.frameworks.arrays import inner_tensors
 from keepstep.frameworks.attributes.kinds import package_of
 from keepstep.frameworks.attributes.values import Known, Loader, Saver, Unsaved, find
 from keepstep.frameworks.model_files import Move, location
+from keepstep.snapshot.saved_arrays import loaded
 from keepstep.snapshot.shards import SUBCLASS
 from keepstep.snapshot.tree import StateError
 
@@ -50,7 +51,7 @@ def assembled(node: dict[str, Any], inner: dict[str, Any], shape: Sequence[int])
     """Return the subclass of ``node`` around the tensors ``inner``. ``shape`` differs from the node's for a shard. Raises StateError."""
     name = ".".join(node[SUBCLASS])
     try:
-        kind, settings = find(node[SUBCLASS]), Loader(Known({}), Move(location())).load(node["settings"], "")
+        kind, settings = find(node[SUBCLASS]), Loader(Known({}), Move(location())).load(loaded(node["settings"]), "")
     except (LookupError, AttributeError) as error:
         missing = node[SUBCLASS][0] if node[SUBCLASS][0] not in sys.modules else error
         raise StateError(f"it was saved as a {name}, which needs {missing}. Import that before run.restore") from error

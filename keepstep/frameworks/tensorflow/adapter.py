@@ -30,6 +30,7 @@ from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
 from keepstep.rank.store import open_store
 from keepstep.snapshot.own_state import OwnState
+from keepstep.snapshot.saved_arrays import loaded
 from keepstep.snapshot.tree import StateError
 
 MULTI_WORKER = "multi_worker_mirrored"
@@ -93,8 +94,9 @@ class TensorFlow:
         # The script may still unfreeze layers or compile again before the fit that saved this state. That fit calls ``reapply``.
         first = self._restored is None or self._restored[1] is not own
         early = first and own.attached.get("fit", {}).get("past")
+        shared, own.parts = loaded(shared), loaded(own.parts)  # ``reapply`` may come after the snapshot is gone
         self._restored, self._mismatch = (shared, own), None
-        loaded = {}
+        restored = {}
         for name, part in sorted(parts.items(), key=lambda item: _is_optimizer(item[1])):  # a model builds its optimizer
             state = own.parts[name]
             if _has_variables(part):
@@ -104,11 +106,11 @@ class TensorFlow:
                     if not early:
                         raise
                     self._mismatch = error
-                loaded[name] = part
+                restored[name] = part
             else:
-                loaded[name] = load_into(part, state)
+                restored[name] = load_into(part, state)
         set_random_state(own.random)
-        return loaded
+        return restored
 
     def reapply(self, parts: dict[str, Any]) -> None:
         """Restore the parts again, except for plain trees. After the first step this does nothing."""

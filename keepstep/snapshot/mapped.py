@@ -1,0 +1,60 @@
+"""Files of arrays in shared memory, as holders of saved arrays. A file is mapped only during a read, and never written."""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import weakref
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from keepstep.snapshot.layout import LARGE
+from keepstep.snapshot.saved_arrays import Range
+from keepstep.snapshot.slots import PACKED_HEADER, Header, parse_header
+from keepstep.snapshot.tree import StateUnavailable
+
+POPULATE_READ = 22  # for madvise, since Linux 5.14
+
+_open: weakref.WeakSet[MappedFile] = weakref.WeakSet()
+
+
+class MappedFile:
+    """``places``: (start, size) in bytes by path. A slot must still have ``header`` after each read. Raises OSError.
+
+    The file stays readable if it is removed or renamed."""
+
+    def __init__(self, path: Path, places: Mapping[str, tuple[int, int]], header: Header | None = None) -> None:
+        self.places, self._name, self._header = places, path.name, header
+        self._file = os.open(path, os.O_RDONLY)
+        self.close = weakref.finalize(self, os.close, self._file)
+        _open.add(self)
+
+    def read(self, ranges: Sequence[Range]) -> Iterator[memoryview]:
+        try:
+            memory = mmap.mmap(self._file, 0, access=mmap.ACCESS_COPY)  # private, and writable because torch warns otherwise
+        except (OSError, ValueError) as error:
+            raise StateUnavailable(f"restore: cannot read {self._name}: {error}") from error
+        view = memoryview(memory)  # the mapping ends with its last view
+        for path, start, size in ranges:
+            at = self.places[path][0] + start
+            if at + size > len(view):
+                raise StateUnavailable(f"restore: {self._name} was truncated while it was read")
+            if size >= LARGE:
+                with contextlib.suppress(OSError):
+                    memory.madvise(POPULATE_READ, at - at % mmap.PAGESIZE, size + at % mmap.PAGESIZE)
+            yield view[at : at + size]
+        if (before := self._header) is not None:
+            now = parse_header(os.pread(self._file, PACKED_HEADER, 0))
+            if now is None or replace(now, pinned=before.pinned) != before:
+                raise StateUnavailable(f"restore: snapshot of rank {before.rank} at step {before.step} was overwritten while it was read")
+
+
+def _close_all() -> None:
+    """A loader's workers may start during a restore. They must not keep the memory of these files."""
+    for file in list(_open):
+        file.close()
+
+
+os.register_at_fork(after_in_child=_close_all)
