@@ -28,6 +28,9 @@ class State:
         torch.manual_seed(0)
         self.model = _example() if megabytes is None else _layers(megabytes)
         self.optimizer = torch.optim.AdamW(self.model.parameters())
+        self.update()
+
+    def update(self) -> None:
         for parameter in self.model.parameters():
             parameter.grad = torch.randn_like(parameter)
         self.optimizer.step()
@@ -50,6 +53,9 @@ def snapshots_of(state: State, shm: Path) -> Iterator[Run]:
     environment = read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"})
     run = Run(environment, Torch(environment.place, launched=False))
     run.restore(model=state.model, optimizer=state.optimizer)
+    while run._session.snapshots.newest_step < 3:  # a state that never changes would count as frozen
+        state.update()
+        run.step()
     yield run
     run._session.finish()
 
