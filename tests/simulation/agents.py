@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import zip_longest
 
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from keepstep.snapshot.neighbor import InboxAddress
@@ -17,10 +18,14 @@ from workers.contract.agent_messages import (
     Copy,
     Fetch,
     FetchStatus,
+    HeldParity,
     Holder,
     Link,
+    Member,
+    OwnSource,
     ProcessStack,
     RankStacks,
+    Rebuild,
     RestoreOrder,
     WaitsFor,
 )
@@ -109,6 +114,8 @@ class SimAgent:
     restore: RestoreOrder | None = None
     received: int | None = None  # newest step in its inbox
     copies: set[Copy] = field(default_factory=set)
+    parity_group: tuple[Member, ...] = ()
+    parity: HeldParity | None = None
     gathered: int | None = None
     wiped: bool = False  # its memory was harmed since the last launch, perhaps after the coordinator chose a state
     fetching: FetchStatus | None = None
@@ -142,8 +149,12 @@ class SimAgent:
 
     def loses_memory(self) -> None:
         """Its machine went away, or its shared memory was cleaned."""
-        self.snapshot = self.pinned = self.gathered = None
+        self.snapshot = self.pinned = self.gathered = self.parity = None
         self.copies, self.wiped = set(), True
+
+    def protect(self, step: int) -> None:
+        covers = tuple(zip_longest(*(member.ranks for member in self.parity_group)))
+        self.parity = HeldParity(step, self.spec.world_size, covers) if covers else None
 
     def regroup(self, spec: GroupSpec) -> None:
         if self.living or spec.nodes == self.spec.nodes:
@@ -168,9 +179,10 @@ class SimAgent:
         if has_own and not self.damaged and not gather:
             self.fetching = FetchStatus(done=True)
             return
-        if any(not agents[holder.node].answers for f in fetches for holder in (*f.own, *f.shared)[:1]):
+        if any(not node.answers for f in fetches for source in (*f.own, *f.shared)[:1] for node in _nodes(source, agents)):
             return  # it tries again, until an order names other sources
-        if not all((has_own or _has(f.own, step, agents, False)) and _has(f.shared, step, agents, True) for f in fetches):
+        own = has_own or all(_has(f.own, step, agents, False) or _rebuilds(f, step, agents) for f in fetches)
+        if not (own and all(_has(f.shared, step, agents, True) for f in fetches)):
             self.fetching = FetchStatus(problem="it is gone")
             return
         if gather:
@@ -192,6 +204,8 @@ class SimAgent:
         assert restore is not None
         self.snapshot = restore.step if restore.source in (Source.MEMORY, Source.PEER) and restore.world_size is None else None
         self.copies, self.fetching = {copy for copy in self.copies if copy.step <= restore.step}, None
+        if self.parity and (self.parity.step, self.parity.world_size) != (self.snapshot, self.spec.world_size):
+            self.parity = None
 
     def advance(self, now: float, ranks_outlive_node: bool) -> None:
         if self.made_at is not None and now >= self.made_at:
@@ -255,6 +269,7 @@ class SimAgent:
             metrics={},
             fenced=self.fenced,
             copies=tuple(self.copies),
+            parity=(self.parity,) if self.parity else (),
             lineup=self.spec.lineup if stopped else None,
             inbox=self.inbox,
             broken_links=self._broken(now),
@@ -302,12 +317,30 @@ class SimAgent:
         )
 
 
-def _has(holders: tuple[Holder, ...], step: int, agents: Mapping[int, SimAgent], shared: bool) -> bool:
+def _nodes(source: OwnSource, agents: Mapping[int, SimAgent]) -> list[SimAgent]:
+    if isinstance(source, Holder):
+        return [agents[source.node]]
+    return [agents[int(port.token)] for port in (*source.holders, *dict(source.others).values())]
+
+
+def _rebuilds(fetch: Fetch, step: int, agents: Mapping[int, SimAgent]) -> bool:
+    """Whether each holder has the parity of its stripe, and can get the own parts of the other ranks in it."""
+
+    def gives(rebuild: Rebuild, stripe: int) -> bool:
+        holder = agents[int(rebuild.holders[stripe].token)]
+        covers = holder.parity.covers if holder.answers and holder.parity and holder.parity.step == step else ()
+        there = {rank for rank, port in rebuild.others if _has((Holder(int(port.token), rank, port),), step, agents, False)}
+        return any(len(r) == len(rebuild.holders) and r[stripe] == fetch.rank and set(r) <= {fetch.rank, None, *there} for r in covers)
+
+    return any(all(gives(own, stripe) for stripe in range(len(own.holders))) for own in fetch.own if isinstance(own, Rebuild))
+
+
+def _has(holders: tuple[OwnSource, ...], step: int, agents: Mapping[int, SimAgent], shared: bool) -> bool:
     def has(agent: SimAgent, rank: int) -> bool:
         in_slot = agent.snapshot == step and rank in agent.numbers and not (shared and agent.damaged)
         return in_slot or any((c.rank, c.step) == (rank, step) and (c.whole or not shared) for c in agent.copies)
 
-    return any(agents[holder.node].answers and has(agents[holder.node], holder.rank) for holder in holders)
+    return any(agents[holder.node].answers and has(agents[holder.node], holder.rank) for holder in holders if isinstance(holder, Holder))
 
 
 def _stacks(rank: SimRank) -> RankStacks:

@@ -35,6 +35,7 @@ from workers.policy.checkpointing import committing
 from workers.policy.group import EndRequest, Observation, Stage, new_group
 from workers.policy.lineup import node_report
 from workers.policy.locating import plan_fetches
+from workers.policy.parity_groups import covered_members
 from workers.policy.restart import decide_group
 
 CHECKPOINT_EVERY = 20
@@ -135,6 +136,8 @@ class SimGroup:
         for agent in self.agents:
             agent.snapshot, agent.damaged, agent.received = after, False, None if self.sharded else after
             agent.large, agent.wiped = self.sharded, False
+            if self.sharded:
+                agent.protect(after)
         pins = [step for step in range(before + 1, after + 1) if step % CHECKPOINT_EVERY == 0 or step == self.requested]
         for agent in self.agents:
             agent.pinned = agent.pinned or next(iter(pins), None)
@@ -207,6 +210,8 @@ class SimGroup:
                     if agent.may_launch(generation, now):
                         self._check_launch(agent, action, spec, now)
                         agent.launch(generation, restore, await_step, [self.everyone[spec.neighbor(agent.index, s)] for s in (1, -1)], now)
+                        ports = [self.everyone[index].inbox for index in spec.lineup]
+                        agent.parity_group = covered_members(spec, ports)[spec.lineup.index(agent.index)]
                         if not restore.pending:
                             self._allow_restore(agent, spec)
             case PauseRanks(generation, step):

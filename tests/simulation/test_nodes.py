@@ -18,8 +18,18 @@ def test_a_lost_node_is_replaced_from_memory(run: Run, script: str) -> None:
     trains_again(run, group)
     (incident,) = group.group.incidents
     assert (incident.blamed_node, incident.restored_from) == ("node1", "peer")
-    assert incident.resumed_step == (incident.last_step if script == "replicated" else CHECKPOINT_EVERY)
+    assert incident.resumed_step == incident.last_step
     until(run, lambda: [place.node_id for place in run.store.attempts(group.key[0])[0].nodes] == ["node0", "node2", "node3"])
+
+
+def test_two_lost_nodes_of_one_parity_group_send_the_job_back_to_storage(run: Run) -> None:
+    group = training(run, "sharded", nodes=3)
+    for agent in group.agents[1:]:
+        agent.loses_memory()
+        agent.dies(run.clock.now(), back_in=1.0)
+    trains_again(run, group)
+    assert (group.group.incidents[-1].restored_from, group.group.incidents[-1].resumed_step) == ("storage", CHECKPOINT_EVERY)
+    assert any("Two nodes of one parity group were lost" in event.message for event in group.group.events)
 
 
 @pytest.mark.parametrize("nodes", [1, 2])

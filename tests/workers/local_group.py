@@ -17,6 +17,7 @@ from ray.exceptions import ActorDiedError, RayTaskError
 
 from tests.workers.local_agents import NO_SECRETS, SCRIPT
 from workers.agent.actor import Agent
+from workers.agent.address import NodeGone
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
@@ -57,7 +58,11 @@ class Group:
         self.placed.set()
         self._loop = asyncio.get_running_loop()
         patch.setattr(agents, "make_agent", self._make_agent)
-        patch.setattr(agents, "address_of", lambda node_id: "127.0.0.1")
+        self._lost: set[str] = set()
+        patch.setattr(agents, "address_of", self._address_of)
+        patch.setattr(agents, "release", lambda key, place: None)
+        patch.setattr(agents, "sweep_machine", lambda key, place: True)
+        patch.setattr(agents, "RANKS_END_S", 0.0)
         patch.setattr(agents, "reserved", lambda key: spec.nodes)
         patch.setattr(os, "_exit", self._exit)
         self.lead()
@@ -67,12 +72,18 @@ class Group:
 
     def _make_agent(self, spec: Pickled[GroupSpec], place: NodePlace, secrets: Secrets) -> Actor:
         """Called in a thread; the agent's tasks belong to the loop."""
-        return asyncio.run_coroutine_threadsafe(self._agent(place.index, secrets), self._loop).result()
+        self._address_of(place.node_id)
+        return asyncio.run_coroutine_threadsafe(self._agent(pickle.loads(pickle.dumps(spec)), place, secrets), self._loop).result()
 
-    async def _agent(self, index: int, secrets: Secrets) -> Actor:
+    def _address_of(self, node_id: str) -> str:
+        if node_id in self._lost:
+            raise NodeGone(node_id)
+        return "127.0.0.1"
+
+    async def _agent(self, spec: GroupSpec, place: NodePlace, secrets: Secrets) -> Actor:
         await self.placed.wait()
-        if index not in self.actors or self.actors[index].died:
-            self.actors[index] = Actor(Agent(self.spec, self.spec.nodes[index], "127.0.0.1", adopts=False, secrets=secrets, owner="tests"))
+        if (index := place.index) not in self.actors or self.actors[index].died:
+            self.actors[index] = Actor(Agent(spec, place, "127.0.0.1", adopts=False, secrets=secrets, owner="tests"))
         return self.actors[index]
 
     def _exit(self, code: int) -> None:
@@ -90,6 +101,16 @@ class Group:
         for actor in self.actors.values():
             await actor.agent._close()
             actor.died = True
+
+    async def lose_nodes(self, *places: NodePlace) -> None:
+        """All at once, with their memory."""
+        for place in places:
+            self._lost.add(place.node_id)
+            self.actors[place.index].died = True
+        await asyncio.gather(*(self.actors[place.index].agent._close() for place in places))
+        for place in places:
+            for task in self.actors[place.index].agent._tasks:
+                task.cancel()
 
     async def until(self, holds: Callable[[], Any], within: float = 30.0) -> Any:
         deadline = time.monotonic() + within

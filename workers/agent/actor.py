@@ -178,7 +178,7 @@ class Agent(Supervisor):
         restored = order.restore.step if order.restore.source in (Source.MEMORY, Source.PEER) else 0
         discard_newer(self.shm, self.ranks.numbers, restored)
         keep_for(self.shm, self.ranks.numbers, self.spec.world_size, order.restore.step)
-        drop_parity(self.shm, lambda head: head.step <= restored)
+        drop_parity(self.shm, lambda head: head.step <= restored and head.world_size == self.spec.world_size)
         self.parity = Parity(self.shm, order.parity_group, self.spec.world_size, order.generation, restored)
         self.protection.begin(order, restored, self.parity)
         self.survey.clear()

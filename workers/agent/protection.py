@@ -24,11 +24,13 @@ class Protection:
         self._ranks, self._inbox, self._changed = ranks, inbox, changed
         self.rounds: Rounds | None = None
         self._has_parity = False
+        self._restored: int | None = None  # until a newer step is safe
 
     def begin(self, order: LaunchOrder, restored: int, parity: Parity) -> None:
         """Call it before the ranks restore. ``restored``: the step in their slots, or 0. Raises OSError."""
         self.end()
         ranks, self._has_parity = self._ranks, bool(order.parity_group)
+        self._restored = restored or None
         RoundFiles(ranks.shm).clear()
         if ranks.spec.processes > 1:
             seat = Seat(order.generation, restored, ranks.numbers, ranks.spec.world_size, order.parent, order.children)
@@ -37,7 +39,17 @@ class Protection:
     def end(self) -> None:
         if self.rounds is not None:
             self.rounds.end()
-        self.rounds = None
+        self.rounds = self._restored = None
+
+    def has_outgrown_restore(self) -> bool:
+        """Return True once, when a step after the restored one is safe. Then the snapshots of earlier lineups only fill the memory."""
+        if self._restored is None or not self._ranks.all_training:
+            return False
+        call = self.rounds.call if self.rounds else None
+        safe = self.safe_steps().in_memory if len(self._ranks.spec.nodes) == 1 else call and call.protected
+        if (safe or 0) > self._restored:
+            self._restored = None
+        return self._restored is None
 
     def _warn(self, text: str) -> None:
         self._ranks.notes.append((0, EventReason.SNAPSHOTS_DEGRADED, text))

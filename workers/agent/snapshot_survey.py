@@ -13,8 +13,9 @@ from pathlib import Path
 
 from keepstep.reasons import EventReason
 from keepstep.snapshot.slots import Header, StoredSnapshot, holdings, pinned_steps, unpin
-from workers.contract.agent_messages import Copy
+from workers.contract.agent_messages import Copy, HeldParity
 from workers.state.copies import copies, keep_own, set_aside
+from workers.state.parity_file import held_parity
 
 SMALL = 16 << 20  # bytes of a snapshot that takes no longer to verify than an order takes to arrive
 
@@ -29,6 +30,7 @@ class SnapshotSurvey:
     generation: int
     held: tuple[StoredSnapshot, ...] = ()
     copies: tuple[Copy, ...] = ()
+    parity: tuple[HeldParity, ...] = ()
     pinned: dict[int, int] = field(default_factory=dict)  # rank -> step
 
     def read_pins(self) -> bool:
@@ -44,7 +46,7 @@ class SnapshotSurvey:
         for holding in found:
             if holding.pinned and holding.step != saving:
                 unpin(self.shm, self.ranks, holding.step)
-        self.pinned, self.held, self.copies = {}, tuple(found), copies(self.shm)
+        self.pinned, self.held, self.copies, self.parity = {}, tuple(found), copies(self.shm), held_parity(self.shm)
         self.generation = generation
 
     def _sort(self, received: Sequence[tuple[Header, bytes]]) -> list[StoredSnapshot]:
@@ -61,4 +63,4 @@ class SnapshotSurvey:
 
     def clear(self) -> None:
         """Forget everything, because ranks are about to overwrite it."""
-        self.held, self.copies = (), ()
+        self.held, self.copies, self.parity = (), (), ()

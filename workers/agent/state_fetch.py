@@ -13,10 +13,11 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.tree import StateError
-from workers.contract.agent_messages import Fetch, FetchStatus, Holder, OwnSource, RestoreOrder
+from workers.contract.agent_messages import Fetch, FetchStatus, Holder, OwnSource, Rebuild, RestoreOrder
 from workers.contract.group_spec import GroupSpec
 from workers.state.copies import copies
 from workers.state.fetcher import Fetcher, Wanted
+from workers.state.rebuild import ParitySource
 from workers.state.sources import MemorySource, PeerSource, Replica, Source
 from workers.system.background import in_thread
 
@@ -89,3 +90,5 @@ class StateFetch:
         match source:
             case Holder(node, rank, port):
                 return Replica(MemorySource(self._shm) if node == self._index or port is None else PeerSource(port), rank)
+            case Rebuild(holders, others):
+                return ParitySource(holders, dict(others))

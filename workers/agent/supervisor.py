@@ -50,6 +50,7 @@ from workers.contract.secrets import Secrets
 from workers.metrics.recorder import MetricRecorder
 from workers.preparation.context import CannotPrepare, ChangedInput, Preparation, UnusableJob
 from workers.preparation.node import prepare_node
+from workers.state.copies import drop_other_lineups
 from workers.state.inbox import Inbox
 from workers.state.parity import Parity
 from workers.state.port import Port
@@ -212,7 +213,11 @@ class Supervisor:
                 await asyncio.to_thread(report_strangers_at, self.shm, self.ranks.ports())
 
     async def _maintain(self) -> None:
-        """Check success files, save the coordinator's state, and restart the launcher, if necessary."""
+        """Free old copies, check success files, save the coordinator's state, and restart the launcher, if necessary."""
+        if self.protection.has_outgrown_restore():
+            async with self._order:  # a stop must not list what is being removed
+                if self.ranks.living:
+                    await asyncio.to_thread(drop_other_lineups, self.shm, self.ranks.numbers, self.spec.world_size)
         if self.spec.success.files and self._missing is None and self.ranks.all_succeeded and self._work is not None:
             generation = self.ranks.generation
             missing_now = await asyncio.to_thread(missing, self._work, self.spec.success.files)
@@ -282,6 +287,7 @@ class Supervisor:
             notes=tuple(self.ranks.notes),
             jumps=tuple(self.recorder.check.warnings),
             copies=self.survey.copies,
+            parity=self.survey.parity,
             fetch=self.fetch.status,
             saving=self.shares.progress,
             fenced=self.fenced,

@@ -84,7 +84,15 @@ class Holder:
     port: InboxAddress | None
 
 
-OwnSource = Holder  # where a rank's own part can come from
+@dataclass(frozen=True)
+class Rebuild:
+    """The nodes with the parity of a rank, by stripe. ``others``: (rank, a node with its own part) for the other ranks in that parity."""
+
+    holders: tuple[InboxAddress, ...]
+    others: tuple[tuple[int, InboxAddress], ...]
+
+
+OwnSource = Holder | Rebuild  # where a rank's own part can come from
 
 
 @dataclass(frozen=True)
@@ -166,6 +174,7 @@ class AgentStatus:
     notes: tuple[tuple[int, EventReason, str], ...] = ()  # events as (rank, reason, message), oldest first
     jumps: tuple[tuple[int, str], ...] = ()  # resumes at which a curve jumped, as (the generation before, message), oldest first
     copies: tuple[Copy, ...] = ()  # reported as long as ``holdings``
+    parity: tuple[HeldParity, ...] = ()  # the same
     fetch: FetchStatus | None = None  # None unless the ranks wait for their state
     saving: SaveProgress | None = None  # this node's share of a checkpoint
     problem_kind: FailureClass = FailureClass.UNKNOWN  # who is to blame for ``problem``, as far as one node can tell

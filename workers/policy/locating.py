@@ -1,7 +1,8 @@
 """PURE: finds the newest step that the nodes' memory can restore, plans who fetches what, and skips unusable checkpoints.
 
-A step is usable if some node has each rank's own part and each part of the shared arrays. Every node splits shared arrays over its ranks
-in the same way, so ranks with the same local rank hold the same part. After a resize, every node needs the own parts of all old ranks.
+A step is usable if each rank's own part is on some node or can be rebuilt from parity, and some node has each part of the shared arrays.
+Every node splits shared arrays over its ranks in the same way, so ranks with the same local rank hold the same part. After a resize, every
+node needs the own parts of all old ranks.
 Unverified parts count as sound. ``workers.policy.fetching`` handles the case that they are not.
 """
 
@@ -17,6 +18,7 @@ from keepstep.reasons import EventReason
 from keepstep.snapshot.neighbor import InboxAddress
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Fetch, Holder, OwnSource, RestoreOrder, Unfit
 from workers.policy.group import Group, Observation, holders
+from workers.policy.rebuilding import Cover, rebuilds, share_parity
 
 SOURCES = 4  # nodes to try for one part
 NAMED_RANGES = 8  # of ranks, in a message
@@ -57,13 +59,14 @@ def plan_fetches(group: Group, seen: Observation) -> dict[int, tuple[Fetch, ...]
     parts = _parts(group, seen)[restore.step, world_size]
     ports = {a.index: a.status.inbox for a in holders(group, seen) if a.status}
     replicas = {local: _Replicas(by_node, ports) for local, by_node in parts.shared.items()}
+    rebuilt = rebuilds(parts.parity, parts.places, set(range(world_size)))  # any part may turn out to be damaged
 
     def fetch(rank: int) -> Fetch:
         position, local = divmod(rank, per_node)
         shared = replicas[local].nearest(lineup[position % len(lineup)]) if local in replicas else ()
         if rank in parts.repairable:  # its own slot cannot repair itself
             shared = tuple(holder for holder in shared if (holder.node, holder.rank) != (lineup[position], rank))
-        return Fetch(rank, tuple(parts.own.get(rank, ())), shared)
+        return Fetch(rank, (*parts.own.get(rank, ()), *([rebuilt[rank]] if rank in rebuilt else ())), shared)
 
     if restore.world_size is not None:
         return dict.fromkeys(nodes, tuple(map(fetch, range(world_size))))
@@ -81,10 +84,10 @@ def report_gone(group: Group, seen: Observation, now: float, restore: RestoreOrd
     if step is None or not gone[step]:  # if a fetch has failed, its event says why
         return group
     instead = f"the checkpoint of step {restore.step}" if restore.source is Source.STORAGE else "its start"
-    text = (
-        f"no node has the state of {_name_ranks(gone[step])} at step {step}, so the job goes back to {instead}. "
-        "That state was lost or damaged together with what protected it on other nodes, or it was not protected yet"
-    )
+    why = "That state was lost or damaged together with its parity or its copy on other nodes, or it was not protected yet"
+    if any(share_parity(parts.parity, set(gone[step])) for parts in newer.values()):
+        why = "Two nodes of one parity group were lost or damaged at once, and parity makes up for only one"
+    text = f"no node has the state of {_name_ranks(gone[step])} at step {step}, so the job goes back to {instead}. {why}"
     return group.say(now, EventReason.STATE_UNUSABLE, text)
 
 
@@ -103,6 +106,8 @@ class _Parts:
     repairable: set[int] = field(default_factory=set)  # ranks that have their own part
     own: dict[int, list[OwnSource]] = field(default_factory=lambda: defaultdict(list))  # by rank: other sources of its own part
     shared: dict[int, dict[int, int]] = field(default_factory=lambda: defaultdict(dict))  # local rank -> node -> rank of its snapshot
+    places: dict[int, InboxAddress] = field(default_factory=dict)  # by rank: one node with its own part
+    parity: list[Cover] = field(default_factory=list)
 
 
 def _parts(group: Group, seen: Observation) -> dict[tuple[int, int], _Parts]:
@@ -117,6 +122,8 @@ def _parts(group: Group, seen: Observation) -> dict[tuple[int, int], _Parts]:
                 parts.whole.add(held.rank)
             if held.own_valid:
                 parts.repairable.add(held.rank)
+            if held.own_valid and agent.status and agent.status.inbox:
+                parts.places[held.rank] = agent.status.inbox
             if held.shared_valid:
                 parts.shared[held.rank % per_node][agent.index] = held.rank
     for status in (agent.status for agent in holders(group, seen) if agent.status):
@@ -125,14 +132,20 @@ def _parts(group: Group, seen: Observation) -> dict[tuple[int, int], _Parts]:
             parts.own[copy.rank].append(Holder(status.index, copy.rank, status.inbox))
             if copy.whole:
                 parts.shared[copy.rank % per_node].setdefault(status.index, copy.rank)
+            if status.inbox:
+                parts.places.setdefault(copy.rank, status.inbox)
+        for parity in status.parity:
+            found[parity.step, parity.world_size].parity += [(status.inbox, ranks) for ranks in parity.covers if status.inbox]
     return found
 
 
 def _gone(group: Group, parts: _Parts, world_size: int) -> list[int]:
     """Return the ranks of which a part is missing on all nodes. Ranks with roles share no state."""
     per_node, roles = group.spec.resources.processes_per_node, group.spec.roles
-    lacking = (rank for rank in range(world_size) if rank not in parts.whole)
-    return [r for r in lacking if not ((r in parts.repairable or r in parts.own) and (roles or r % per_node in parts.shared))]
+    lacking = [rank for rank in range(world_size) if rank not in parts.whole]
+    lost = {rank for rank in lacking if rank not in parts.repairable and rank not in parts.own}
+    lost.difference_update(rebuilds(parts.parity, parts.places, lost))
+    return [rank for rank in lacking if rank in lost or not (roles or rank % per_node in parts.shared)]
 
 
 class _Replicas:

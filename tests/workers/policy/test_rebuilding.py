@@ -1,0 +1,72 @@
+"""Which steps parity brings back, and from which nodes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from keepstep.protocol.report import Source
+from keepstep.snapshot.neighbor import InboxAddress
+from tests.workers.make import NOW, group, held, look, spec, status
+from workers.contract.agent_messages import AgentStatus, Copy, FetchStatus, HeldParity, Rebuild, RestoreOrder
+from workers.policy.group import Stage
+from workers.policy.locating import plan_fetches, report_gone, without_storage
+from workers.policy.rebuilding import rebuilds
+
+PORTS = [InboxAddress("host", number, "token") for number in range(6)]
+A, B, C, D = PORTS[:4]
+
+
+def node(index: int, steps: tuple[int, ...] = (39, 40), parity: tuple[int, ...] = (39,)) -> AgentStatus:
+    """One of six nodes with one rank each. The even ones form a group, and the odd ones another."""
+    holdings = tuple(replace(held(index, step), verified=False) for step in steps)
+    covered = tuple(HeldParity(step, 6, (((index + 2) % 6, (index + 4) % 6),)) for step in parity)
+    return status(index, holdings=holdings, parity=covered, inbox=PORTS[index], fetch=FetchStatus())
+
+
+def new(index: int) -> AgentStatus:
+    return node(index, (), ())
+
+
+def six(*changed: AgentStatus) -> list[AgentStatus]:
+    return list(({index: node(index) for index in range(6)} | {one.index: one for one in changed}).values())
+
+
+@pytest.mark.parametrize(
+    ("nodes", "step"),
+    [
+        pytest.param(six(new(0)), 39, id="one node"),
+        pytest.param(six(new(0), new(1)), 39, id="one node of each group"),
+        pytest.param(six(new(0), node(2, parity=(39, 40)), node(4, parity=(39, 40))), 40, id="its group has finished the newer step"),
+        pytest.param(six(new(0), node(2, parity=(39, 40))), 39, id="only one holder has"),
+        pytest.param(six(new(0), new(2)), None, id="two nodes of a group"),
+        pytest.param(six(new(0), node(2, parity=())), None, id="a holder lacks its parity"),
+        pytest.param(six(new(0), node(2, steps=(40,))), None, id="a holder lacks its own part"),
+        pytest.param(six(new(0), replace(node(2, steps=()), copies=(Copy(2, 39, True, 6),))), 39, id="it has that as a copy"),
+    ],
+)
+def test_newest_step_that_parity_completes(nodes: list[AgentStatus], step: int | None) -> None:
+    restore = without_storage(group(Stage.LOCATING, given=spec(6)), look(*nodes))
+    assert restore == (step and RestoreOrder(Source.PEER, step, pending=True))
+
+
+def test_a_rank_gets_its_parity_as_a_source_also_if_its_own_part_seems_sound() -> None:
+    launched = group(Stage.TRAINING, given=spec(6), restore=RestoreOrder(Source.PEER, 39, pending=True))
+    plan = plan_fetches(launched, look(*six(new(0))))
+    assert plan[0][0].own == (Rebuild((PORTS[4], C), ((2, C), (4, PORTS[4]))),)
+    assert [len(plan[index][0].own) for index in range(6)] == [1, 1, 0, 1, 0, 1]
+
+
+def test_a_mirror_needs_no_other_rank_and_stripes_of_other_groups_do_not_mix() -> None:
+    assert rebuilds([(B, (0,))], {}, {0}) == {0: Rebuild((B,), ())}
+    assert rebuilds([(B, (None, 0)), (C, (0, 1))], {1: B}, {0}) == {0: Rebuild((C, B), ((1, B),))}
+    assert rebuilds([(B, (0, 2)), (C, (1, 0, 3)), (D, (1, 2, 0))], {1: B, 2: C, 3: D}, {0}) == {}
+
+
+@pytest.mark.parametrize(
+    ("lost", "why"), [(six(new(0), new(2)), "Two nodes of one parity group"), (six(new(0), node(2, parity=())), "That state")]
+)
+def test_the_event_says_why_parity_did_not_help(lost: list[AgentStatus], why: str) -> None:
+    (event,) = report_gone(group(Stage.LOCATING, given=spec(6)), look(*lost), NOW, RestoreOrder(Source.STORAGE, 20)).events
+    assert f"so the job goes back to the checkpoint of step 20. {why}" in event.message

@@ -1,0 +1,166 @@
+"""A real coordinator, agents and ``fully_shard`` ranks lose nodes before any checkpoint exists."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from keepstep.protocol.report import Source
+from keepstep.reasons import EventReason
+from keepstep.snapshot.slots import headers
+from tests.workers.local_agents import led_spec
+from tests.workers.state.test_parity import flip
+from workers.agent.actor import Agent
+from workers.contract.messages import Grant, NodePlace
+from workers.state.copies import copies
+from workers.state.parity_file import held_parity
+
+if TYPE_CHECKING:
+    from tests.workers.local_group import Group
+
+pytestmark = pytest.mark.slow
+WAIT_S = 150.0
+
+# Each step adds 1 to random integers. A rank finishes no step unless its whole shard is right, and waits at the step in the file "until".
+SCRIPT = """
+import os, time
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+import keepstep
+run = keepstep.start()
+torch.manual_seed(0)
+model = torch.nn.Module()
+model.weights = torch.nn.Parameter(torch.randint(0, 2**20, (int(os.environ["ROWS"]), 1024)).float())
+fully_shard(model, mesh=init_device_mesh("cpu", (run.world_size,)))
+first = model.weights.to_local().detach().clone()
+model.weights.grad = -torch.ones_like(model.weights)
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+run.restore(model=model, optimizer=optimizer, elastic=True)
+while True:
+    assert torch.equal(model.weights.to_local(), first + run.steps)
+    while run.steps >= int(open("until").read() or 0):
+        time.sleep(0.02)
+    dist.barrier()
+    optimizer.step()
+    run.step()
+"""
+
+
+class Job:
+    """It trains only when the test says so. So the machine's load does not decide how far parity lags behind."""
+
+    def __init__(self, group: Group, until: Path) -> None:
+        self.group, self._until, self.step, self._granted = group, until, 0, list(group.spec.nodes)
+
+    @property
+    def agents(self) -> list[Agent]:
+        return [self.group.actors[index].agent for index in self.group.coordinator.group.spec.lineup if index in self.group.actors]
+
+    def events(self, reason: EventReason) -> str:
+        return "\n".join(event.message for event in self.group.coordinator.group.events if event.reason == reason)
+
+    async def train(self) -> None:
+        """Finish one more step, and wait until it is safe."""
+        self.step += 1
+        self._until.write_text(str(self.step))
+        await self.safe()
+
+    async def safe(self) -> None:
+        def is_safe() -> bool:
+            nodes, found = len(self.group.coordinator.group.spec.nodes), [agent.status().safe for agent in self.agents]
+            return [safe and (safe.on_peers if nodes > 1 else safe.in_memory) for safe in found] == [self.step] * nodes
+
+        await self.group.until(is_safe, WAIT_S)
+
+    async def lose(self, *positions: int, replaced: bool = True) -> tuple[Source, int | None]:
+        """Lose nodes at once. Return what the ranks restore."""
+        coordinator = self.group.coordinator
+        generation, lineup = coordinator.group.generation, coordinator.group.spec.nodes
+        await self.group.lose_nodes(*(lineup[at] for at in positions))
+        self._granted += [NodePlace(index := len(self._granted) + n, f"n{index}") for n in range(len(positions) * replaced)]
+        await coordinator.grant(Grant(tuple(self._granted)), 1)
+        return await self.restored(generation)
+
+    async def restored(self, after: int) -> tuple[Source, int | None]:
+        def is_back() -> bool:
+            ranks = [r for agent in self.agents for r in agent.ranks.reports() if r.generation > after and r.restored_at and not r.ended_at]
+            return len(ranks) == self.group.coordinator.group.spec.world_size
+
+        await self.group.until(is_back, WAIT_S)
+        restore = self.group.coordinator.group.restore
+        assert restore is not None
+        return restore.source, restore.step
+
+
+def run(folder: Path, patch: pytest.MonkeyPatch, nodes: int, story: Callable[[Job], Awaitable[None]]) -> None:
+    from tests.workers.local_group import coordinated
+
+    async def main() -> None:
+        spec = led_spec(folder, nodes, framework="pytorch", strategy="ddp", env={"ROWS": str(5000 * nodes)}, min_nodes=1, shrink_s=0.0)
+        (until := folder / "work" / "until").parent.mkdir()
+        until.touch()
+        async with coordinated(spec, patch, SCRIPT) as group:
+            job = Job(group, until)
+            await job.train()
+            await job.train()
+            await story(job)
+            assert group.coordinator.group.checkpoints == ()
+            assert all(incident.cause != "exception" for incident in group.coordinator.group.incidents)
+
+    asyncio.run(main())
+
+
+async def shrinks(job: Job, position: int) -> None:
+    assert await job.lose(position, replaced=False) == (Source.PEER, job.step)
+    await job.train()
+    await job.train()
+    for agent in job.agents:
+        await job.group.until(lambda shm=agent.shm: not copies(shm))
+        assert all(held.world_size == len(job.agents) for held in held_parity(agent.shm))
+
+
+def test_a_mirror_brings_back_a_lost_node_and_lets_the_job_shrink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(job: Job) -> None:
+        assert await job.lose(0) == (Source.PEER, 2)
+        await job.safe()  # the new node protects the restored step
+        await shrinks(job, 1)
+
+    run(tmp_path, monkeypatch, 2, story)
+
+
+@pytest.mark.soak
+def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(job: Job) -> None:
+        assert await job.lose(2) == (Source.PEER, 2)
+        await job.train()
+        for agent in job.agents:
+            state = next(header.end for *_, header in headers(agent.shm, agent.ranks.numbers))
+            assert sum(path.stat().st_blocks * 512 for path in agent.shm.rglob("*") if path.is_file()) < 3 * state
+
+        generation, damaged = job.group.coordinator.group.generation, job.agents[1]
+        flip(next(path for *_, path, header in headers(damaged.shm, [1]) if header.step == job.step), 10**7)
+        os.kill(damaged.ranks.pids()[1], signal.SIGKILL)
+        assert await job.restored(generation) == (Source.PEER, 3)
+        await job.train()
+
+        assert await job.lose(0, 3) == (Source.NONE, 0)
+        assert "Two nodes of one parity group were lost" in job.events(EventReason.STATE_UNUSABLE)
+
+    run(tmp_path, monkeypatch, 4, story)
+
+
+@pytest.mark.soak
+def test_four_nodes_shrink_twice_and_the_survivors_change_their_ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(job: Job) -> None:
+        await shrinks(job, 1)
+        await shrinks(job, 0)
+
+    run(tmp_path, monkeypatch, 4, story)
