@@ -111,3 +111,13 @@ def test_a_control_plane_is_measured(monkeypatch: pytest.MonkeyPatch, tmp_path: 
 def test_a_step_with_ten_metrics_takes_less_than_50_bytes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
     assert 0.5 < __import__("metric_history").measure(tmp_path, 20_000)["storage, MB"] < 1
+
+
+@pytest.mark.slow
+def test_a_70b_model_on_8192_ranks_commits_a_small_manifest(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.syspath_prepend(str(FOLDER))
+    bench = __import__("manifest")
+    found = bench.measure(tmp_path, 8192)
+    assert len(bench.SHAPES) == 723
+    assert found["manifest, bytes per rank"] < 200
+    assert found["a node's message to the coordinator, bytes"] < 2000

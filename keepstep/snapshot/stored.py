@@ -57,8 +57,8 @@ class StoredFiles:
             raise StateError(
                 f"it has no {MANIFEST}. Use a tar from `keepstep checkpoints download`, or a folder whose name begins with step-"
             )
-        with self._open(MANIFEST, 0) as file:
-            self.manifest = parse_manifest(file.read(min(self._places[MANIFEST][2], LARGEST_MANIFEST)))
+        with self._open(MANIFEST, 0) as opened:
+            self.manifest = parse_manifest(opened.read(min(self._places[MANIFEST][2], LARGEST_MANIFEST)))
         self._contents = Contents(self.manifest, self._open_at)
         self._extents = cache(self._contents.extents)
         for entry in self.manifest.files:
