@@ -1,7 +1,7 @@
 """PURE: which slots a rank may overwrite while the agents run rounds (see ``workers.state.round_rules``).
 
-A rank holds the safe step, its pinned step, and its pending steps: those that a round may still make safe. So the ranks always have a step
-in common, however late each one sees a verdict.
+A rank holds the safe step, its pinned step, and its pending step: the one that a round may make safe. So the ranks always have a step in
+common, however late each one sees a verdict.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ class Verdict:
     next: int = 1  # the first step that may still become safe
 
 
-def is_pending(header: Header, verdict: Verdict) -> bool:
-    return header.complete and header.large and header.step >= verdict.next and header.step > verdict.safe
+def pending(headers: Sequence[Header], verdict: Verdict) -> int | None:
+    """Return the rank's step for the current round. Later ones do not count, or checkpoints would fill all slots during a long round."""
+    return min((h.step for h in headers if h.complete and h.large and h.step >= verdict.next and h.step > verdict.safe), default=None)
 
 
 def is_behind(verdict: Verdict, step: int, every: int) -> bool:
@@ -32,7 +33,7 @@ def is_behind(verdict: Verdict, step: int, every: int) -> bool:
 
 def wants(headers: Sequence[Header], verdict: Verdict, step: int) -> bool:
     """Whether a snapshot of ``step`` can serve a round."""
-    return step >= verdict.next and not any(is_pending(header, verdict) for header in headers)
+    return step >= verdict.next and pending(headers, verdict) is None
 
 
 def choose(headers: Sequence[Header], verdict: Verdict, limit: int, urgent: bool) -> int | None:
@@ -47,8 +48,8 @@ def choose(headers: Sequence[Header], verdict: Verdict, limit: int, urgent: bool
 
 def free_slots(headers: Sequence[Header], verdict: Verdict) -> list[int]:
     """Return the indexes of the existing slots that may be overwritten, best first."""
-    complete = [header.step for header in headers if header.complete and not is_pending(header, verdict)]
-    safe = verdict.safe if verdict.safe in complete else min(complete, default=None)  # before the first round, ranks may share the oldest
-    held = [h.complete and (h.pinned or h.step == safe or is_pending(h, verdict)) for h in headers]
+    older = [header.step for header in headers if header.complete and header.step < max(verdict.next, verdict.safe + 1)]
+    safe = verdict.safe if verdict.safe in older else min(older, default=None)  # before the first round, ranks may share the oldest
+    held = [h.complete and (h.pinned or h.step in (safe, pending(headers, verdict))) for h in headers]
     free = [i for i, header in enumerate(headers) if header is not NOTHING and not held[i]]
     return sorted(free, key=lambda i: (headers[i].complete, headers[i].sequence))

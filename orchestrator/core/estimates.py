@@ -35,18 +35,18 @@ def remaining_s(job: Job) -> float | None:
     return seconds if seconds is not None and seconds < HORIZON_S else None
 
 
-def _trains(job: Job) -> bool:
+def trains(job: Job) -> bool:
     return job.state is JobState.RUNNING and job.desired is Desired.RUN and job.unreachable_since is None
 
 
 def steps_per_second(job: Job) -> float | None:
     """Return the recent speed of a job that is training."""
-    return job.pace.steps_per_second if _trains(job) else None
+    return job.pace.steps_per_second if trains(job) else None
 
 
 def estimated_end(job: Job, now: float) -> float | None:
     """Return when a running job will reach ``success.steps``, or its time limit if that comes first. Unix seconds."""
-    if not _trains(job) or (seconds := remaining_s(job)) is None:
+    if not trains(job) or (seconds := remaining_s(job)) is None:
         return None
     return min(now + seconds, run_limit(job) or now + seconds)
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 
+from workers.contract.messages import RankReport
 from workers.contract.timesheet import Bucket, Timesheet
 
 HALF_LIFE_S = 3600.0  # older steps count half as much, so that the pace follows a job that speeds up or slows down
@@ -27,6 +29,27 @@ class Progress:
 
 
 @dataclass(frozen=True)
+class Behind:
+    """By how many steps the state lags that survives the loss of a rank, and of a node. None: the nodes' memory has no such state."""
+
+    in_memory: int | None
+    on_peers: int | None
+
+    @classmethod
+    def of(cls, ranks: Sequence[RankReport]) -> Behind | None:
+        """Return None unless all nodes report it. Each one counts from its own step, because their reports differ in age."""
+        nodes = [rank.safe for rank in ranks if rank.safe]
+        if not nodes or len(nodes) < len({rank.node_index for rank in ranks}):
+            return None
+
+        def worst(steps: list[tuple[int, int | None]]) -> int | None:
+            lags = [max(0, finished - safe) for finished, safe in steps if safe]
+            return max(lags) if lags and all(safe != 0 for _, safe in steps) else None
+
+        return cls(worst([(node.finished, node.in_memory) for node in nodes]), worst([(node.finished, node.on_peers) for node in nodes]))
+
+
+@dataclass(frozen=True)
 class Pace:
     """``total``: over the whole job. ``recent``: the same with less weight on old steps. ``counted``: the part from ``attempt``."""
 
@@ -36,6 +59,7 @@ class Pace:
     attempt: int = 0
     ranks: int = 0
     opened_at: float = 0.0  # of the counted timesheet; a coordinator that finds no saved state opens a new one
+    behind: Behind | None = None
 
     @property
     def steps_per_second(self) -> float | None:

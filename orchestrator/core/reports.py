@@ -6,11 +6,13 @@ coordinator reports lower values.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TypeVar
 
 from keepstep.reasons import EventReason
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.model import Event
+from orchestrator.core.pace import Behind
 from orchestrator.core.states import AttemptState, JobState
 from workers.contract.messages import TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, Outcome
 from workers.policy.incidents import recovered, resumed
@@ -48,6 +50,7 @@ def learn(d: JobDecision, report: GroupReport) -> None:
     )
     if report.timesheet is not None:
         d.learn(pace=d.job.pace.after(report.attempt, len(d.attempt.ranks), report.timesheet))
+    d.learn(pace=replace(d.job.pace, behind=Behind.of(report.ranks)))
     d.learn(open_incidents=known_open(d.job.open_incidents, report.incidents))
     if report.started_at is not None:
         _close(d, report, report.started_at)

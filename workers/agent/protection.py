@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import replace
 
 from keepstep.protocol.round_files import RoundFiles
 from keepstep.reasons import EventReason
 from keepstep.snapshot.slots import headers
 from workers.agent.ranks import Ranks
-from workers.contract.agent_messages import LaunchOrder, SafeSteps
+from workers.contract.agent_messages import LaunchOrder
+from workers.contract.messages import RankReport, SafeSteps
 from workers.state.inbox import Inbox
 from workers.state.parity import Parity
 from workers.state.rounds import Rounds, Seat
@@ -54,6 +56,11 @@ class Protection:
     def _warn(self, text: str) -> None:
         self._ranks.notes.append((0, EventReason.SNAPSHOTS_DEGRADED, text))
         self._changed()
+
+    def reports(self) -> tuple[RankReport, ...]:
+        """Return the ranks' reports. The first one also has the node's safe steps."""
+        reports = self._ranks.reports()
+        return (replace(reports[0], safe=self.safe_steps()), *reports[1:]) if self._ranks.living else reports
 
     def safe_steps(self) -> SafeSteps:
         """Return what this node knows about the steps that a restart would find."""

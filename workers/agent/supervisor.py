@@ -270,7 +270,7 @@ class Supervisor:
             problem_kind=FailureClass.USER if self.ranks.problem and self.ranks.lacks_framework else self._problem_kind,
             generation=self.ranks.generation,
             stopped=stopped,
-            ranks=self.ranks.reports(),
+            ranks=self.protection.reports(),
             holdings=self.survey.held,
             staged=dict(self.staging.answers),
             pinned=dict(self.survey.pinned),
@@ -298,7 +298,6 @@ class Supervisor:
             severed=self._severed,
             addresses=self.addresses,
             preparing=self.preparation.doing,
-            safe=self.protection.safe_steps() if self.ranks.living else None,
             input_changed=self._input_changed,
         )
         return self.ranks.mask.message(status)

@@ -139,15 +139,6 @@ class Link:
 
 
 @dataclass(frozen=True)
-class SafeSteps:
-    """What a node knows about the steps that a restart would find. 0: there is none. None: that does not depend on this node."""
-
-    finished: int  # by one of its ranks, at the same moment
-    in_memory: int | None  # after the loss of a rank
-    on_peers: int | None  # after the loss of a node
-
-
-@dataclass(frozen=True)
 class AgentStatus:
     """The state of a node. ``version`` grows with each change within an incarnation."""
 
@@ -186,7 +177,6 @@ class AgentStatus:
     severed: Link | None = None  # the link for which it ended the ranks of this generation
     addresses: tuple[Identifier, ...] = ()  # from which its ranks may connect to other nodes
     preparing: str = ""  # the long work that it does before it can get ready, or at which ``problem`` arose
-    safe: SafeSteps | None = None  # while ranks run
     input_changed: bool = False  # ``problem`` is that the job's data is not that of its first start
     copying: bool = False  # the script's files or its logs are on their way to or from an object store
 

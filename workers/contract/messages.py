@@ -148,6 +148,15 @@ class Failure:
 
 
 @dataclass(frozen=True)
+class SafeSteps:
+    """What a node knows about the steps that a restart would find. 0: there is none. None: that does not depend on this node."""
+
+    finished: int  # by one of its ranks, at the same moment
+    in_memory: int | None  # after the loss of a rank
+    on_peers: int | None  # after the loss of a node
+
+
+@dataclass(frozen=True)
 class RankReport:
     """One rank of the current generation."""
 
@@ -192,6 +201,7 @@ class RankReport:
     role: Identifier | None = None
     restarts: int = 0  # how often it has restarted alone in this generation
     last_words: str = ""  # of a rank with GPUs that failed: recent lines with which a library ends a process
+    safe: SafeSteps | None = None  # only for the first rank of a node, while ranks run
 
     @property
     def serves(self) -> bool:

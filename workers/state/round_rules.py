@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from keepstep.snapshot.slot_rule import Verdict
+from keepstep.snapshot.slot_rule import Verdict, pending
 from keepstep.snapshot.slots import Header
 
 FAN_OUT = 32
@@ -60,10 +60,21 @@ class Answer:
     problem: str | None = None  # why there is no parity
 
 
-def collected(ranks: Iterable[Sequence[Header]], verdict: Verdict) -> Answer:
+def oldest_usable(before: Verdict | None, verdict: Verdict, progress: int) -> int:
+    """Return the oldest pending step that a node may report. ``progress``: of its ranks, just after it gave them ``verdict``.
+
+    Under the verdict ``before``, a rank may just have decided to overwrite an older one, which was not its pending step then."""
+    return progress if before and before.safe < before.next < verdict.next else 0
+
+
+def collected(ranks: Iterable[Sequence[Header]], verdict: Verdict, oldest: int) -> Answer:
     """Return a node's answer while the root collects. ``ranks``: the headers of each rank's slots."""
-    held = [frozenset(h.step for h in headers if h.complete and h.large and h.step >= verdict.next) for headers in ranks]
-    return merged([Answer(not steps, steps) for steps in held])
+    answers = []
+    for headers in ranks:
+        restored = {h.step for h in headers if h.complete and h.large and h.step == verdict.next == verdict.safe}
+        steps = restored | {step for step in (pending(headers, verdict),) if step}
+        answers.append(Answer(not steps, frozenset(step for step in steps if step >= oldest)))
+    return merged(answers)
 
 
 def merged(answers: Sequence[Answer]) -> Answer:

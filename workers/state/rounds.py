@@ -22,7 +22,7 @@ from keepstep.snapshot.slots import Header, headers
 from keepstep.snapshot.tree import StateError
 from workers.state.channel import Channel
 from workers.state.port import Port
-from workers.state.round_rules import Answer, Call, Root, collected, decide, merged
+from workers.state.round_rules import Answer, Call, Root, collected, decide, merged, oldest_usable
 from workers.system.background import start_thread
 
 HOLD_S = 2.0  # a node answers after this long even without news, which shows that it is alive
@@ -71,6 +71,7 @@ class Rounds:
         self._shm, self._seat, self._parity, self._progress, self._warn = shm, seat, parity, progress, warn
         self._files = RoundFiles(shm)
         self.call: Call | None = None  # the newest one
+        self._oldest = 0  # pending step that counts for it
         self._news = threading.Condition()
         self._answering = threading.Lock()  # a parent that has lost patience calls again on a new connection
         self._ended = threading.Event()
@@ -79,7 +80,8 @@ class Rounds:
         self._protecting = threading.Lock()  # the parity of a step that the root has given up may still be running
         self._bell = self._files.install_bell()
         if any(header.complete and header.large for slots in self._headers() for header in slots):
-            self._files.ring()  # the restored step may lack parity
+            self._files.publish(Root.first(seat.generation, seat.restored).call.verdict)  # ranks must hold the restored step
+            self._files.ring()  # it may lack parity
         start_thread(self._listen)
 
     def end(self) -> None:
@@ -165,6 +167,7 @@ class Rounds:
         with self._news:
             self._refuse_if_ended()
             self._files.publish(call.verdict)
+            self._oldest = oldest_usable(self.call.verdict if self.call else None, call.verdict, self._progress())
             if self._parity and not call.attempt:
                 self._protection = None
                 self._parity.keep(call.parity_steps)
@@ -184,7 +187,7 @@ class Rounds:
 
     def _look(self, call: Call) -> Answer:
         if not call.attempt:
-            return collected(self._headers(), call.verdict)
+            return collected(self._headers(), call.verdict, self._oldest)
         if self._parity is None:
             return Answer()
         protection = self._protection

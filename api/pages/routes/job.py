@@ -22,7 +22,9 @@ from api.pages.views.timeline import Curve, main_metric, ranges, timeline
 from api.server import threads
 from api.server.context import Cursor, Number, Ref, ServerContext
 from api.server.pagination import page_of
+from keepstep.client.losses import loss_text
 from orchestrator.core import job_warnings
+from orchestrator.core.at_risk import at_risk
 from orchestrator.core.model import Event, Job
 from orchestrator.core.states import JobState
 from orchestrator.errors import Refused, Unavailable
@@ -162,6 +164,7 @@ def _overview(
         frequent_node=frequent_node(incidents), longest=longest(incidents),
         ranks=ranks, deviations={row.report.rank: row.deviation for row in ranks if row.deviation is not None},
         checkpoints=checkpoints, events=events, outputs=outputs,
+        losses=[loss_text(loss.steps, loss.seconds, loss.source) for loss in at_risk(job) or ()],
     )  # fmt: skip
 
 

@@ -10,6 +10,7 @@ from keepstep.client import answers
 from keepstep.protocol.report import StepTimes
 from keepstep.reasons import Reason
 from orchestrator.core import job_warnings
+from orchestrator.core.at_risk import Loss, at_risk
 from orchestrator.core.bottleneck import mean_step
 from orchestrator.core.estimates import estimated_end, estimated_start, steps_per_second
 from orchestrator.core.lost_attempts import budgets
@@ -23,6 +24,7 @@ from workers.policy.incidents import doubt
 
 
 def job_answer(job: Job, warnings: Sequence[Event], folder: str, now: float) -> answers.Job:
+    rank_loss, node_loss = map(_loss, at_risk(job) or (None, None))
     return answers.Job(
         id=job.id, name=job.name, state=job.state.value, reason=job.reason, message=job.message, spec=shown(job.spec),
         priority=job.spec.priority, labels=job.spec.labels, attempt=job.attempt, generation=job.generation, step=job.step,
@@ -33,6 +35,7 @@ def job_answer(job: Job, warnings: Sequence[Event], folder: str, now: float) -> 
         parent=job.parent, origin=_origin(job.origin), folder=folder, steps_per_second=steps_per_second(job),
         warnings=[event_answer(warning) for warning in job_warnings.distinct(warnings)],
         unreachable_since=utc_or_none(job.unreachable_since), checkpoint_progress=_progress(job),
+        rank_loss=rank_loss, node_loss=node_loss,
         estimated_end_at=utc_or_none(estimated_end(job, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),
     )  # fmt: skip
 
@@ -120,6 +123,10 @@ def _progress(job: Job) -> answers.CheckpointProgress | None:
     if job.saving is None or job.state not in (JobState.RUNNING, JobState.RECOVERING):
         return None
     return answers.CheckpointProgress(step=job.saving.step, bytes=job.saving.bytes, total_bytes=job.saving.total_bytes)
+
+
+def _loss(loss: Loss | None) -> answers.Loss | None:
+    return None if loss is None else answers.Loss(steps=loss.steps, seconds=loss.seconds, source=loss.source.value)
 
 
 def _shares(times: StepTimes | None) -> answers.StepShares | None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from keepstep.cli.commands import costs, show
+from keepstep.client.losses import loss_text
 from keepstep.client.speed import speed
 
 if TYPE_CHECKING:
@@ -80,6 +81,8 @@ def _recovery(job: Job) -> Facts:
         yield "checkpoint", f"step {job['checkpoint_step']:,}"
     if saving := job["checkpoint_progress"]:
         yield "saving", f"step {saving['step']:,}, {100 * saving['bytes'] // max(1, saving['total_bytes'])} % written"
+    for name, loss in (("if a rank fails", job.get("rank_loss")), ("if a node fails", job.get("node_loss"))):  # an older server has neither
+        yield name, loss and loss_text(loss["steps"], loss["seconds"], loss["source"])
     yield "restarts", job["restarts"]
     left = {kind: max(0, budget["limit"] - budget["used"]) for kind, budget in job["budgets"].items() if budget["used"]}
     yield "restarts left", ", ".join(f"{count} for {kind}" for kind, count in left.items())

@@ -34,6 +34,17 @@ class CheckpointProgress(TypedDict):
     total_bytes: int
 
 
+class Loss(TypedDict):
+    """The work that a failure would cost now."""
+
+    steps: int
+    """Finished steps that the job would repeat."""
+    seconds: float | None
+    """About how long these steps take, without the restart. null until the job's speed is known."""
+    source: Literal["memory", "peer", "storage", "none"]
+    """Where the state would come from: the same nodes' memory, other nodes' memory, or a checkpoint. `none`: the job would start over."""
+
+
 class Origin(TypedDict):
     """A checkpoint from which this job starts."""
 
@@ -111,6 +122,10 @@ class Job(TypedDict):
     """Since when KeepStep cannot reach the job's processes. null if it can."""
     checkpoint_progress: CheckpointProgress | None
     """The checkpoint that is being written now. null if there is none."""
+    rank_loss: Loss | None
+    """What it would cost if a rank failed now. null unless the job is training and reports steps."""
+    node_loss: Loss | None
+    """The same for a node and its memory."""
     estimated_end_at: Time | None
     """When a running job will reach `success.steps`, from its recent speed and the time that failures have cost so far. At most its time
     limit. null without `success.steps` or a measured speed."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -10,6 +11,7 @@ from keepstep.client import Client
 from keepstep.client.speed import speed
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Event
+from orchestrator.core.pace import Behind
 from orchestrator.core.states import JobState
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
@@ -53,6 +55,14 @@ def test_get_answers_the_first_questions(server: Running) -> None:
     assert re.match(r"in about (119|120) min", shown["will end"])
     assert shown["nodes"] == "gpu-0, gpu-1, gpu-2, gpu-3 (32 ranks)"
     assert shown["cost"] == "200.00 GPU hours; goodput 72.0 %"
+
+
+def test_get_says_what_a_failure_would_cost(server: Running) -> None:
+    job = trained(server, pace=replace(trained(server).pace, behind=Behind(1, None)), checkpoint_step=1900)
+    shown = facts(job.id)
+    assert shown["if a rank fails"] == "repeats 1 step (about 4 s), and resumes from memory"
+    assert shown["if a node fails"] == "repeats 100 steps (about 6 min), and resumes from the newest checkpoint"
+    assert Client().get(job.id)["node_loss"] == {"steps": 100, "seconds": pytest.approx(360), "source": "storage"}
 
 
 def test_get_leaves_out_empty_fields(server: Running) -> None:

@@ -15,6 +15,7 @@ from api.server import threads
 from keepstep.client import Client
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.prices import Price
+from orchestrator.core.pace import Behind
 from orchestrator.core.states import JobState
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.histories import incident, rank, trained
@@ -43,6 +44,12 @@ def test_a_running_job_and_its_incident(server: Running) -> None:
     expected = ("back after 36 s and lost 3 steps", "$3.00", "26,471 ms", "36,000 ms", "Rank 1, blamed", "Rank 0, like 2 others")
     assert not missing(page_text(server, f"{job.id}/incidents/1/1"), *expected)
     assert server.http.get(f"/jobs/{job.id}/incidents/1/2").status_code == 404
+
+
+def test_what_a_failure_would_cost(server: Running) -> None:
+    job = trained(server, pace=replace(trained(server).pace, behind=Behind(0, 1)))
+    expected = "If a rank fails now, the job repeats no finished step", "If a node fails, it repeats 1 step (about 4 s)"
+    assert not missing(page_text(server, job.id), *expected)
 
 
 def test_rest_has_the_same_facts(server: Running) -> None:

@@ -9,7 +9,7 @@ from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.periods import Meter, Period, Share, Waits
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
-from orchestrator.core.pace import Pace, Progress
+from orchestrator.core.pace import Behind, Pace, Progress
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
 from workers.contract.messages import (
@@ -152,7 +152,7 @@ def full_step(job: Job) -> JobStep:
         ended_at=T0 + 9,
         look_again_at=T0 + 10,
         saving=SaveProgress(20, 5, 10),
-        pace=Pace(Progress(9, 8.5, 7), Progress(6, 5.5, 4), Progress(3, 2.5, 1), 2, 4),
+        pace=Pace(Progress(9, 8.5, 7), Progress(6, 5.5, 4), Progress(3, 2.5, 1), 2, 4, behind=Behind(1, None)),
         estimated_start_at=1_800_000_000.5,
         suspended_at=T0 + 11,
         waits=Waits(1.5, 2.5),

@@ -16,7 +16,8 @@ from keepstep.snapshot.slot_rule import Verdict
 from keepstep.snapshot.slots import holdings
 from keepstep.snapshot.tree import StateError
 from tests.workers.local_agents import Led, led, led_spec
-from workers.contract.agent_messages import RestoreOrder, SafeSteps
+from workers.contract.agent_messages import RestoreOrder
+from workers.contract.messages import SafeSteps
 from workers.state import round_rules, rounds
 from workers.state.channel import Channel
 from workers.state.parity_file import held_parity
@@ -51,7 +52,7 @@ class Job:
         await self.group.until(holds, look=False)
 
     async def shows(self, in_memory: int, on_peers: int) -> None:
-        await self.until(lambda: {agent.status().safe for agent in self.agents} == {SafeSteps(self.step, in_memory, on_peers)})
+        await self.until(lambda: {agent.status().ranks[0].safe for agent in self.agents} == {SafeSteps(self.step, in_memory, on_peers)})
 
     async def train_until_safe(self, protected: bool = True) -> None:
         """Take the steps up to the next one that a round wants."""
@@ -106,6 +107,7 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
         await job.train_until_safe()
 
         await job.group.launch(RestoreOrder(Source.MEMORY, job.step))
+        assert all(RoundFiles(agent.shm).verdict() for agent in job.agents)  # before a rank can overwrite the restored step
         await job.until(lambda: all(a.protection.rounds and a.protection.safe_steps().on_peers == job.step for a in job.agents))
         assert job.agents[1].port is not None
         with contextlib.closing(await asyncio.to_thread(Channel.open, job.agents[1].port.address)) as channel:

@@ -1,0 +1,22 @@
+"""What a failure would cost, in words, for commands and pages."""
+
+from __future__ import annotations
+
+SOURCES = {
+    "memory": "resumes from memory",
+    "peer": "resumes from other nodes' memory",
+    "storage": "resumes from the newest checkpoint",
+    "none": "starts over, because there is no checkpoint yet",
+}
+
+
+def loss_text(steps: int, seconds: float | None, source: str) -> str:
+    """Return `repeats 3 steps (about 6 s), and resumes from memory`."""
+    if not steps:
+        return f"repeats no finished step, and {SOURCES[source]}"
+    return f"repeats {steps:,} step{'s' * (steps > 1)}{f' ({_roughly(seconds)})' if seconds else ''}, and {SOURCES[source]}"
+
+
+def _roughly(seconds: float) -> str:
+    unit, length = next(((unit, length) for unit, length in (("h", 3600), ("min", 60)) if seconds >= 2 * length), ("s", 1))
+    return f"about {seconds / length:.0f} {unit}" if seconds >= 1 else "under 1 s"

@@ -1,0 +1,35 @@
+"""What a lost rank and a lost node would cost, from what the nodes report."""
+
+from __future__ import annotations
+
+from dataclasses import astuple
+
+import pytest
+
+from orchestrator.core.at_risk import at_risk
+from orchestrator.core.lifecycle import decide_job
+from orchestrator.core.pace import Pace, Progress
+from orchestrator.core.states import JobState
+from tests.orchestrator.make import NOW, ROOTS, attempt, job, seen
+from tests.workers.make import rank
+from workers.contract.messages import SafeSteps
+
+TWO_S = Pace(Progress(10, 20), Progress(10, 20))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "checkpoint", "expected"),
+    [
+        ([SafeSteps(40, 40, 39), SafeSteps(43, 43, 42)], 30, [(0, 0, "memory"), (1, 2, "peer")]),  # the second report is newer
+        ([SafeSteps(40, 38, 38), SafeSteps(40, 39, 0)], 30, [(2, 4, "memory"), (10, 20, "storage")]),
+        ([SafeSteps(40, 40, 0)], None, [(0, 0, "memory"), (40, 80, "none")]),
+        ([SafeSteps(40, 0, 0)], 30, [(10, 20, "storage")] * 2),
+        ([SafeSteps(40, 20, 20)], 30, [(10, 20, "storage")] * 2),
+        ([SafeSteps(40, 40, None), SafeSteps(0, None, 40)], None, [(0, 0, "memory"), (0, 0, "peer")]),  # the second node only serves
+        ([SafeSteps(40, 40, 40), None], 30, []),
+    ],
+)
+def test_losses(nodes: list[SafeSteps | None], checkpoint: int | None, expected: list[tuple[int, float, str]]) -> None:
+    view = seen(ranks=tuple(rank(number, safe=safe) for number, safe in enumerate(nodes)), step=40, checkpoint_step=checkpoint)
+    running = decide_job(job(JobState.RUNNING, attempt=1, started_at=NOW - 80, pace=TWO_S), attempt(), view, False, NOW, ROOTS).job
+    assert [*map(astuple, at_risk(running) or ())] == expected

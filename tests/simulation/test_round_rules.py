@@ -1,0 +1,106 @@
+"""Seeded simulation of the rounds. It takes ``--sim-seeds`` and ``--sim-seed`` like that of the control loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from keepstep.snapshot import slot_rule
+from keepstep.snapshot.slot_rule import Verdict
+from tests.simulation.rounds import Weather, World
+from workers.state import round_rules
+from workers.state.round_rules import PATIENCE_S, RETRY_S, TRIES, Answer, Call, Root, decide
+
+FEWEST_SEEDS = 40
+
+
+def test_a_common_step_always_exists_and_advances(request: pytest.FixtureRequest) -> None:
+    one, many = request.config.getoption("--sim-seed"), request.config.getoption("--sim-seeds")
+    for seed in range(max(FEWEST_SEEDS, many)) if one is None else [one]:
+        try:
+            (world := World(seed)).run()
+        except AssertionError as error:
+            pytest.fail(f"seed {seed}, {world.weather}: {error}")
+
+
+@pytest.mark.parametrize("every", [1, 7])
+@pytest.mark.parametrize("pin_every", [0, 14])
+def test_with_long_steps_every_snapshot_becomes_safe(every: int, pin_every: int) -> None:
+    (world := World(0, Weather(nodes=4, ranks_per_node=2, every=every, pin_every=pin_every))).run()
+    assert {later - earlier for (_, earlier), (_, later) in pairwise(world.safe)} == {every}
+
+
+def test_steps_far_shorter_than_the_latency_still_become_safe() -> None:
+    World(0, Weather(nodes=3, step_s=0.01, latency_s=0.2, parity_s=0.01)).run()
+
+
+def _never_waits(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(slot_rule, "pending", lambda headers, verdict: None)
+
+
+def _overwrites_the_safe_step(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(slot_rule, "wants", lambda headers, verdict, step: True)
+    patch.setattr(slot_rule, "choose", lambda headers, verdict, limit, urgent: min(range(2), key=lambda i: headers[i].sequence))
+
+
+def _releases_before_parity(patch: pytest.MonkeyPatch) -> None:
+    free_slots = slot_rule.free_slots
+    patch.setattr(slot_rule, "free_slots", lambda headers, verdict: free_slots(headers, replace(verdict, safe=verdict.agreed)))
+    patch.setattr(slot_rule, "wants", lambda headers, verdict, step: step >= verdict.next)
+
+
+def _drops_parity_early(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Call, "parity_steps", frozenset())
+
+
+def _has_no_margin(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(round_rules, "MAX_MISSES", 0)
+
+
+@pytest.mark.parametrize(
+    ("mutate", "weather", "found"),
+    [
+        (_never_waits, Weather(parity_s=5), "overwritten during its round|no step in common"),
+        (_overwrites_the_safe_step, Weather(drops=0.2), "no step in common|no common step has parity"),
+        (_releases_before_parity, Weather(parity_s=5), "no common step has parity"),
+        (_drops_parity_early, Weather(), "no common step has parity"),
+        (_has_no_margin, Weather(nodes=6, step_s=0.03, latency_s=0.3, parity_s=0.01), "the safe step stays"),
+    ],
+)
+def test_the_simulation_catches(mutate: Callable[[Any], None], weather: Weather, found: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    mutate(monkeypatch)
+    with pytest.raises(AssertionError, match=found):
+        World(0, weather).run()
+
+
+def test_slow_parity_is_given_up_and_tried_again_later() -> None:
+    def has(step: int) -> Answer:
+        return Answer(steps=frozenset({step}), progress=step)
+
+    root = decide(Root(Call(0, 1, Verdict(4, 4, 5), protected=4)), has(5), 0.0)
+    assert decide(root, Answer(waiting=True), PATIENCE_S) == root
+    root = decide(root, Answer(waiting=True, progress=70), now := PATIENCE_S + 1)
+    assert (root.call.verdict, root.call.protected) == (Verdict(5, 5, 71), 0)
+    assert "took more than 120 s" in str(root.problem)
+    root = decide(root, has(71), now + 1)
+    assert (root.call.verdict, root.call.attempt) == (Verdict(71, 71, 72), 0)
+    root = decide(decide(root, has(72), now + RETRY_S), Answer(progress=72), now + RETRY_S)
+    assert (root.call.protected, root.problem) == (72, None)
+
+
+def test_one_failure_does_not_cost_the_protected_step() -> None:
+    """A node that dies makes its group's parity fail, just when the older parity is needed."""
+    root = Root(Call(0, 1, Verdict(4, 5, 5), attempt=1, protected=4))
+    for _ in range(TRIES - 1):
+        root = decide(root, Answer(problem="the other node closed the connection"), 0.0)
+        assert (root.call.verdict.safe, root.call.protected) == (4, 4)
+
+
+@pytest.mark.parametrize("nodes", [1, 2, 33, 34, 1024])
+def test_the_tree_reaches_every_node_once(nodes: int) -> None:
+    edges = [(at, child) for at in range(nodes) for child in round_rules.children_of(at, nodes)]
+    assert edges == [(round_rules.parent_of(child), child) for child in range(1, nodes)]
