@@ -109,7 +109,9 @@ class Copier:
         return {i: view for i, view in self.targets.items() if i not in self._present}
 
     def copy(self, arrays: Sequence[Any]) -> bytes:
-        """Copy the arrays. Return the checksums of the image's blocks."""
+        """Copy the arrays. Return the checksums of the image's blocks.
+
+        A tensor that is not ``missing`` may be a meta tensor. Then it raises OSError if the image's copy is damaged."""
         torch = sys.modules.get("torch")
         present = {i for i in self._present if not arrays[i].is_cpu}
         prints, self._present, self._fingerprints, self.written = self._fingerprints, set(), {}, 0
@@ -117,6 +119,8 @@ class Copier:
             sums, held = self._copy(arrays, present)
             if damaged := {i for i in present if held[i] != self._held[i]}:
                 self._held = {}  # if the repair fails, the next copy downloads them
+                if any(arrays[i].is_meta for i in damaged):
+                    raise OSError("a frozen tensor has changed in shared memory")
                 sums, held = self._copy([arrays[i] if i in damaged else self.targets.get(i) for i in range(len(arrays))], present - damaged)
         self._held = held
         for batch in self._large:

@@ -43,6 +43,11 @@ def test_frozen_tensors_are_downloaded_only_if_they_or_their_slot_changed(simula
     assert rank["waits="] == "1"  # for the fingerprints of all tensors
 
 
+def test_a_copy_in_the_background_skips_frozen_tensors_and_gets_over_a_damaged_one(simulated: Warm, shm: Path) -> None:
+    (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/frozen_in_background.py", [0], KEEPSTEP_BACKGROUND_MB="0")
+    assert (rank["downloads="], rank["in_background="]) == ("1 1 1 1 0 0 1 0 0 0", "True")
+
+
 def test_a_trace_works_on_the_device(simulated: Warm, shm: Path) -> None:
     check_trace(simulated, shm)
 

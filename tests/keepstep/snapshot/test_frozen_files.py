@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import tarfile
+import threading
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
@@ -26,6 +27,7 @@ from workers.checkpoint.frozen_files import SLICES, remove_unneeded
 from workers.checkpoint.imported import open_checkpoint
 from workers.checkpoint.owner import FolderOwner, claim
 from workers.checkpoint.storage import open_folder
+from workers.checkpoint.trial import try_share
 from workers.checkpoint.writer import MIN_FROZEN_BYTES, commit, write_share
 from workers.contract.agent_messages import CheckpointProblem
 from workers.contract.messages import CheckpointRecord
@@ -117,8 +119,9 @@ def test_later_checkpoints_write_only_what_changes(shm: Path, tmp_path: Path, pa
     assert read < first.bytes / 4
     assert CHANGES < written < 1.5 * CHANGES * (2 if part is Part.OWN else 1)
     job.restart(2)
-    job.check(job.save().url)
+    job.check(url := job.save().url)
     assert job.stored() == stored
+    assert try_share(url, shm / "1", job.step, [1], 2, threading.Event()).compared
 
 
 def test_ranks_with_equal_frozen_arrays_share_a_file(shm: Path, tmp_path: Path) -> None:
