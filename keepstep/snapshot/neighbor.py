@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from keepstep.protocol.report import Identifier
 
-MAX_BYTES = 4 << 20  # larger own state, such as shards, is copied only with checkpoints
+MAX_BYTES = 4 << 20  # larger own state, such as shards, is protected by parity
 SEND_S = 0.05  # the longest that a step waits for the network
 RECONNECT_S = 5.0
 

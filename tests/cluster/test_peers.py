@@ -1,4 +1,4 @@
-"""State from another node's memory, through Ray: the job ends with the weights of an undisturbed run."""
+"""State from another node's memory: the job ends with the weights of an undisturbed run."""
 
 from __future__ import annotations
 

@@ -15,6 +15,7 @@ from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.actions import AllowRestore, FetchState, StopRanks
+from workers.policy.failing import LAUNCH_S, fail, launch_timeout
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn
 from workers.policy.incidents import amend
 
@@ -24,7 +25,7 @@ def await_state(group: Group, seen: Observation, now: float) -> Turn | None:
     waiting = {a.index: a.status.fetch for a in seen.agents if a.status and a.status.fetch}
     restore = group.restore
     if restore is None or not restore.pending:
-        return Decision(group, (AllowRestore(group.generation),), "AllowingRestore", now + REPEAT_S) if waiting else None
+        return _allow_restore(group, now) if waiting else None
     problem = next((f"node {group.place(index).label}: {fetch.problem}" for index, fetch in waiting.items() if fetch.problem), None)
     if problem is None and all(fetch.done for fetch in waiting.values()):
         return state_is_ready(_say_source(group, restore, any(fetch.from_peers for fetch in waiting.values()), now))
@@ -34,6 +35,12 @@ def await_state(group: Group, seen: Observation, now: float) -> Turn | None:
     text = f"step {restore.step} cannot be restored from the nodes' memory, so the ranks restart from the next best state: {problem}"
     group = replace(group.say(now, EventReason.STATE_UNUSABLE, text).go(Stage.STOPPING, now), unfetched=(*group.unfetched, restore.step))
     return Decision(group, (StopRanks(group.generation),), "StateUnusable", now + REPEAT_S)
+
+
+def _allow_restore(group: Group, now: float) -> Decision:
+    if now - group.since > group.spec.timeouts.start_s + LAUNCH_S:  # waiting ranks are never taken for a hang
+        return fail(group, now, launch_timeout(now))
+    return Decision(group, (AllowRestore(group.generation),), "AllowingRestore", now + REPEAT_S)
 
 
 def state_is_ready(group: Group) -> Group:

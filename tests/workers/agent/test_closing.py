@@ -9,13 +9,9 @@ import pytest
 
 from tests.workers.local_agents import NO_SECRETS, Led, led_spec
 from workers.agent import leader
-from workers.contract.orders import (
-    Close,
-)
-from workers.policy.actions import (
-    FetchPeers,
-    StageCheckpoint,
-)
+from workers.contract.agent_messages import Fetch
+from workers.contract.orders import Close, FetchParts
+from workers.policy.actions import StageCheckpoint
 
 
 def test_a_late_order_recreates_nothing(tmp_path: Path) -> None:
@@ -23,9 +19,9 @@ def test_a_late_order_recreates_nothing(tmp_path: Path) -> None:
         led = Led(led_spec(tmp_path), NO_SECRETS)
         (agent,) = led.agents
         await agent.apply(1, Close())
-        for order in (lambda: agent.apply(1, StageCheckpoint(str(tmp_path / "c"))), lambda: agent.apply(1, FetchPeers(3, ()))):
-            with pytest.raises(RuntimeError, match="starts nothing any more"):
-                await order()
+        with pytest.raises(RuntimeError, match="starts nothing any more"):
+            await agent.apply(1, StageCheckpoint(str(tmp_path / "c")))
+        await agent.apply(1, FetchParts(3, (Fetch(0, (), ()),)))
         assert not agent.shm.exists()
         assert await agent.apply(1, Close()) == []  # may be asked for again
 

@@ -42,6 +42,7 @@ def stopped(*steps: int, **changes: Any) -> Observation:
         (fetching(), waiting(WORKS, DONE), (Stage.TRAINING, FETCH, "FetchingState")),
         (fetching(), waiting(DONE, DONE), (Stage.TRAINING, ALLOW, "AllowingRestore")),
         (fetching(restore=RestoreOrder(Source.PEER, 40)), waiting(None, DONE), (Stage.TRAINING, ALLOW, "AllowingRestore")),
+        (fetching(restore=RestoreOrder(Source.PEER, 40), since=NOW - 781), waiting(None, DONE), (Stage.STOPPING, STOP, "Failure")),
         (fetching(), waiting(WORKS, FAILED), (Stage.STOPPING, STOP, "StateUnusable")),
         (fetching(since=NOW - 601), waiting(WORKS, DONE), (Stage.STOPPING, STOP, "StateUnusable")),
         (fetching(), waiting(WORKS, DONE, end=replace(END, save=True)), (Stage.TRAINING, FETCH, "FetchingState")),

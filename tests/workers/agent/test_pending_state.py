@@ -1,0 +1,84 @@
+"""Real ranks start before their large snapshots are verified, and wait for that in ``run.restore``."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from keepstep.protocol.report import RankPhase, Source
+from keepstep.snapshot.slots import headers, holdings
+from tests.keepstep.peer_nodes import flip
+from tests.workers.local_agents import led, led_spec
+from workers.agent import snapshot_survey
+from workers.agent.actor import Agent
+from workers.contract.agent_messages import Fetch, RestoreOrder
+from workers.contract.orders import FetchParts
+from workers.policy.actions import AllowRestore
+
+SCRIPT = """
+import os, time
+import numpy as np
+import keepstep
+run = keepstep.start()
+state = run.restore(state={"w": np.zeros(50_000)}).state
+assert (state["w"] == run.steps).all()
+while run.steps < (3 if os.environ["KEEPSTEP_GENERATION"] == "0" else 4):
+    state = {"w": state["w"] + 1}
+    run.step(state=state)
+time.sleep(600)
+"""
+
+
+@pytest.fixture(autouse=True)
+def _all_snapshots_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_survey, "SMALL", 0)
+
+
+def steps(agent: Agent) -> list[int]:
+    return sorted(held.step for held in holdings(agent.shm, [0], verify=False))
+
+
+def test_ranks_wait_and_all_snapshots_stay_until_every_node_has_the_state(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path), SCRIPT) as group:
+            (agent,) = group.agents
+            await group.launch()
+            await group.until(lambda: steps(agent) == [2, 3], look=False)
+            await group.launch(RestoreOrder(Source.MEMORY, 2, pending=True))
+            assert [held.verified for held in agent.status().holdings] == [False, False]
+            await group.call(FetchParts(1, (Fetch(0, (), ()),)))
+            await group.until(lambda: agent.status().fetch.done and agent.status().ranks[0].phase is RankPhase.RESTORE, look=False)
+            await group.call(AllowRestore(0))  # a late order
+            await asyncio.sleep(0.2)
+            assert (agent.status().ranks[0].restored_at, steps(agent)) == (None, [2, 3])
+            await group.call(AllowRestore(1))
+            await group.until(lambda: group.steps() == 4, look=False)
+            assert agent.status().ranks[0].restored == 2
+
+    asyncio.run(run())
+
+
+def test_a_damaged_step_costs_one_more_launch_but_no_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from tests.workers.local_group import coordinated  # it imports Ray
+
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path), monkeypatch, SCRIPT) as group:
+            await group.until(lambda: group.coordinator.group.best_step == 3 and steps(group.actors[0].agent) == [2, 3])
+            agent = group.actors[0].agent
+            ((path, header),) = [(path, header) for *_, path, header in headers(agent.shm, [0]) if header.step == 3]
+            flip(path, header.own_sections()[0].stop - 100)
+            os.kill(agent.ranks.pids()[0], signal.SIGKILL)
+            await group.until(lambda: [i.recovered_at for i in group.coordinator.group.incidents if i.recovered_at])
+            state = group.coordinator.group
+            (incident,) = state.incidents
+            assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.MEMORY, 2, 1)
+            assert (state.generation, len(state.failures)) == (2, 1)
+            (why,) = [event.message for event in state.events if event.reason == "StateUnusable"]
+            assert why.startswith("step 3 cannot be restored")
+            assert "the own part of rank 0 is damaged" in why
+
+    asyncio.run(run())
