@@ -179,8 +179,9 @@ def _flip_within(path: Path, dice: random.Random, part: slice) -> None:
         file.write(bytes([byte ^ (1 << dice.randrange(8))]))
 
 
-def destroy(site: Site, state: tuple[int, str], rank: int, dice: random.Random) -> None:
+def destroy(site: Site, state: tuple[int, str], rank: int, seed: int) -> None:
     step, where = state
+    dice = random.Random(f"{seed} {step}")  # a slot and its copy get the same damage, or they could repair each other
     if where == "slots":
         damage_own(site.slot(rank, step), dice)
     elif where == "copies":
@@ -266,11 +267,11 @@ def test_the_newest_state_that_is_left_is_taken(site: Site, seed: int) -> None:
     rank = dice.randrange(WORLD)
     left = seed % (len(STATES) + 1)  # all states before this one are destroyed
     for state in STATES[:left]:
-        destroy(site, state, rank, dice)
+        destroy(site, state, rank, seed)
     if left < len(STATES):
         for state in STATES[left + 1 :]:
             if dice.random() < 0.3:  # what lies deeper does not matter
-                destroy(site, state, rank, dice)
+                destroy(site, state, rank, seed)
     with connected(site.home, NODES) as nodes:
         driver = Driver(site, nodes)
         decision = asyncio.run(driver.run())
