@@ -101,9 +101,12 @@ class Session:
 
     def _hand_over(self) -> None:
         self.snapshots.background.close()
+        writer, self.snapshots.writer = self.snapshots.writer, None
+        if writer is not None:
+            writer.close()
         regular = self.snapshots.regular_step
         last = regular if self.stage.weights.changed_since_step() else self.snapshots.newest_step
-        self.stages.end(self.stage.job_steps, regular, last, self.stop.requested)
+        self.stages.end(self.stage.job_steps, regular, last, self.stop.requested, writer.agreed_step() if writer else None)
 
     # -- the last step
 
@@ -158,7 +161,6 @@ class Session:
         if snapshots.writer is not None:
             snapshots.writer.pin_newest()
             saved = snapshots.writer.newest >= self.stage.job_steps or self.stages.is_replayed
-        snapshots.writer = None
         self._hand_over()
         if saved or not self.stop.requested:
             self.reporter.set_phase(RankPhase.DONE)

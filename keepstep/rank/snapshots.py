@@ -27,6 +27,7 @@ from keepstep.snapshot.writer import SnapshotWriter
 from keepstep.stages.sequence import Stages
 from keepstep.stages.stage import Stage
 
+PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
 INTERVAL = "interval"  # name of the attached state
 
 
@@ -76,6 +77,8 @@ class Snapshots:
         step, flight = stage.job_steps, self.background.flight
         if flight and (flight.has_ended or flight.draft.header.pinned):  # the coordinator gives up on a pin that is two steps late
             self.land()
+        if not self.background.flight:
+            self.writer.tend((every is not None and -step % every <= PIN_LEAD) or board.checkpoint_request >= step)
         pin = (every is not None and step % every == 0) or board.checkpoint_request == step
         self.overdue = self.overdue or self.interval.due(step)
         pin, self._pin_overdue = pin or self._pin_overdue, pin and stage.epoch_ends.is_now

@@ -6,6 +6,8 @@ It counts all ranks of the node, so that ranks that start together do not claim 
 from __future__ import annotations
 
 import contextlib
+import math
+from collections.abc import Mapping
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
@@ -32,6 +34,17 @@ def slots_that_fit(shm: Path, size: int, local_ranks: int) -> int:
     return min(SLOTS, int(_room(shm) // each)) or int(_room(shm, evict=True) >= each)  # without any slot, the job would fail
 
 
+def check_room_for_parity(shm: Path, sizes: Mapping[int, int], parity: int) -> None:
+    """Raise StateError unless ``parity`` more bytes leave room for two slots per rank. ``sizes``: the bytes of a slot, by rank.
+
+    Without a second slot, any failure would go back to a checkpoint. Without parity, only the loss of a node does."""
+    files = NodeFiles(shm)
+    slots = sum(size * max(0, 2 - sum(files.snapshot(rank, slot).exists() for slot in range(SLOTS))) for rank, size in sizes.items())
+    if (missing := (slots + parity) * MARGIN - free_bytes(shm)) > 0:
+        remedy = f"Enlarge shared memory ({shm.parent}) and the memory limit, or use more nodes"
+        raise StateError(f"a node lacks {math.ceil(missing / 2**20):,} MiB of memory for it. {remedy}")
+
+
 def _room(shm: Path, evict: bool = False) -> float:
     held = 0
     for slot in shm.glob(NodeFiles(shm).snapshot("*", "*").name):
@@ -50,7 +63,8 @@ def no_room(shm: Path, size: int, local_ranks: int, error: OSError | None = None
         there, error = "its folder cannot be read", unreadable
     return NoRoomForSnapshots(
         f"Cannot save the training state{f' ({error.strerror})' if error else ''}. One snapshot needs {needed:,.0f} MiB on this node, and "
-        f"{there}. Enlarge shared memory ({shm.parent}) and the memory limit to hold {SLOTS * needed:,.0f} MiB, or use larger nodes.\n"
+        f"{there}. Enlarge shared memory ({shm.parent}) and the memory limit to hold {SLOTS * needed:,.0f} MiB, or use larger nodes. "
+        f"Sharded state needs up to {2 * needed:,.0f} MiB more for parity.\n"
         f"Or, {UNPROTECTED}"
     )
 

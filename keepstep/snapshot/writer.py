@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -32,6 +33,7 @@ from keepstep.snapshot.slots import (
     frozen_in,
     slot_path,
 )
+from keepstep.snapshot.third_slot import ThirdSlot
 
 ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002
@@ -62,6 +64,8 @@ class SnapshotWriter:
         self._place = place
         self._neighbor = None if neighbor is None else Neighbor(neighbor)
         self._slots = [SlotFile(slot_path(shm, place.rank, i)) for i in range(SLOTS)]
+        self._third = ThirdSlot(self._slots)
+        self._devices: set[Any] | None = None  # of the newest snapshot, if that was large
         self._sequence = max((slot.header.sequence for slot in self._slots if slot.header.sound), default=0)
         self._plan: Plan | None = None
         self._frozen = Frozen(frozen_in(shm, place.rank, restored))
@@ -79,6 +83,12 @@ class SnapshotWriter:
             self._rounds.ring()
             return slot_rule.Verdict()
         return verdict
+
+    def agreed_step(self) -> int | None:
+        """Return the newest step of which this rank knows that all ranks have it, or 0. None without rounds."""
+        if (verdict := self.verdict()) is None:
+            return None
+        return verdict.agreed if any(slot.header.complete and slot.header.step == verdict.agreed for slot in self._slots) else 0
 
     def takes(self, step: int, pin: bool, is_last: bool = False) -> bool:
         """Whether a snapshot of ``step`` is of use and has a slot.
@@ -136,6 +146,7 @@ class SnapshotWriter:
     def commit(self, draft: Draft) -> None:
         """Make a filled slot COMPLETE, and announce it."""
         draft.slot.complete(draft.header.pinned)
+        self._devices = draft.devices if draft.header.large else None
         if draft.header.large:
             self._rounds.ring()
         elif self._neighbor is not None:
@@ -149,11 +160,37 @@ class SnapshotWriter:
         has_one = newest is not None and pages(newest.header.end) >= size - SPARE  # however full memory gets, it can reuse that
         self.limit = min(self.limit, max(has_one, slots_that_fit(self._shm, size, self._place.local_world_size)))
         made = [s for s in self._slots if s.exists]
-        spare = [s for s in made if s is not newest and not (s.header.complete and s.header.pinned)]
-        if (verdict := self.verdict()) is not None and self.limit > 1:
-            spare = [self._slots[i] for i in slot_rule.free_slots([slot.header for slot in self._slots], verdict)]
-        for slot in spare[: max(0, len(made) - max(1, self.limit))]:
+        for slot in self._spare()[: max(0, len(made) - max(1, self.limit))]:
             slot.drop()
+
+    def _spare(self) -> list[SlotFile]:
+        """Return the existing slots that may be overwritten, best first."""
+        newest = self._newest()
+        if self.limit > 1 and (verdict := self.verdict()) is not None:
+            return [self._slots[i] for i in slot_rule.free_slots([slot.header for slot in self._slots], verdict)]
+        return self._unheld(newest)
+
+    def _unheld(self, newest: SlotFile | None) -> list[SlotFile]:
+        usable = [s for s in self._slots if s.exists and s is not newest and not (s.header.complete and s.header.pinned)]
+        return sorted(usable, key=lambda s: (s.header.complete, s.header.sequence))
+
+    def tend(self, pin_is_near: bool) -> None:
+        """Give a large state a third slot from shortly before a checkpoint until that is written. Call it between snapshots."""
+        if self._devices is None or self._plan is None or self.limit < 2 or self._third.is_busy:
+            return
+        spare, made = self._spare(), sum(slot.exists for slot in self._slots)
+        if not (pin_is_near or self._pinned()):
+            if made == SLOTS and spare:
+                self._third.free(spare[0])
+        elif made == SLOTS - 1:
+            with contextlib.suppress(OSError):
+                self.limit = max(made, slots_that_fit(self._shm, self.size, self._place.local_world_size))  # parity has its room by now
+            if self.limit == SLOTS:
+                self._third.create(self.size - SPARE, self._plan, self._devices)
+
+    def close(self) -> None:
+        """Wait until no thread works on a slot, so that another writer may follow."""
+        self._third.wait()
 
     def readmit(self) -> None:
         """Make the next ``write`` look for room again."""
@@ -174,17 +211,26 @@ class SnapshotWriter:
         return any(s.header.complete and s.header.pinned for s in self._slots)
 
     def _choose(self, pin: bool) -> SlotFile | None:
-        """Return the slot to overwrite: the oldest that is neither pinned nor the newest complete one. Existing slots have warm memory, so
-        a third one is created only while one is pinned. If only one fits, it is used for checkpoints."""
+        """Return the slot to overwrite. Only a checkpoint waits for a third slot that is being created."""
+        is_busy = self._third.is_busy
+        slot = self._best(pin)
+        if not is_busy or slot is None or slot.exists:
+            return slot
+        if not pin:
+            return None
+        self._third.wait()
+        return self._best(pin)
+
+    def _best(self, pin: bool) -> SlotFile | None:
+        """Existing slots have warm memory, so a third one is created only for a pin. If only one fits, it is used for checkpoints."""
         if self.limit == 0:
             return None
         newest = self._newest()
         if self.limit > 1 and (verdict := self.verdict()) is not None:
             index = slot_rule.choose([slot.header for slot in self._slots], verdict, self.limit, urgent=pin)
             return None if index is None else self._slots[index]
-        usable = [s for s in self._slots if s.exists and s is not newest and not (s.header.complete and s.header.pinned)]
-        if usable:
-            return min(usable, key=lambda s: (s.header.complete, s.header.sequence))
+        if usable := self._unheld(newest):
+            return usable[0]
         missing = [s for s in self._slots if not s.exists]
         if missing and SLOTS - len(missing) < self.limit:
             return missing[0]

@@ -39,6 +39,7 @@ class Handover:
     # The job's step of the snapshot with the newest state of all stages, and of the one to use if ranks differ. 0: the restored state.
     snapshot: int = 0
     fallback: int = 0
+    agreed: int | None = None  # replaces ``fallback`` after rounds, where ranks skip different snapshots: a step that they all have had
     trained_to: int | None = None  # the job's step when the stage that saved it ended
     used: list[int] = field(default_factory=list)  # indices of the stages that have begun
     restored: list[tuple[list[str], int]] | None = None  # key and steps of each stage in the restored state, once it has been read
@@ -52,13 +53,21 @@ class Handover:
         """Take the fallback unless all ranks have the same snapshot. A script may change the model on one rank after its last step."""
         if hasattr(store, "add"):
             key = f"keepstep/handover/{len(self.used)}"
+            self._compare(store, key)
             total = store.add(key, _ONE_RANK + self.snapshot)
             while total < world_size * _ONE_RANK:
                 time.sleep(POLL_S)
                 total = store.add(key, 0)
-            if total != world_size * (_ONE_RANK + self.snapshot):
-                self.snapshot = self.fallback
-        self.fallback = self.snapshot
+            newest, fallback = self._compare(store, key)
+            if total != world_size * (_ONE_RANK + newest):
+                self.snapshot = fallback
+        self.fallback, self.agreed = self.snapshot, None
+
+    def _compare(self, store: Any, key: str) -> tuple[int, int]:
+        """Return (snapshot, fallback). After rounds, these are the newest that any rank has named so far."""
+        if self.agreed is None:
+            return self.snapshot, self.fallback
+        return _raise_to(store, f"{key}/newest", self.snapshot), _raise_to(store, f"{key}/agreed", self.agreed)
 
     def wait_for_node(self, shm: Path, place: RankPosition) -> None:
         """Wait until all ranks of this node have made the same call. The job's time limits end the wait. Raises OSError."""
@@ -68,6 +77,14 @@ class Handover:
         for rank in range(first, first + place.local_world_size):
             while (other := read_handover(shm, rank, self.generation)) is None or other.barriers < self.barriers:
                 time.sleep(POLL_S)
+
+
+def _raise_to(store: Any, key: str, step: int) -> int:
+    """Put ``step`` under ``key`` unless a newer one is there. Return the newer one."""
+    found = int(store.compare_set(key, "", str(step)))
+    while found < step:
+        found = int(store.compare_set(key, str(found), str(step)))
+    return found
 
 
 def read_handover(shm: Path, rank: int, generation: int) -> Handover | None:

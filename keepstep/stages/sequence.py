@@ -161,12 +161,13 @@ class Stages:
         stages[self._current] = SavedStage(mine.key, steps, mine.generators, shared, own)
         return pack(stages, self._current)
 
-    def end(self, job_steps: int, regular: int, last: int, stopped: bool) -> None:
+    def end(self, job_steps: int, regular: int, last: int, stopped: bool, agreed: int | None) -> None:
         """End the current stage. ``regular`` and ``last`` are the job's steps of its snapshots: the last one that its loop took, and the
-        one with its final state. 0: there is none."""
+        one with its final state. 0: there is none. ``agreed``: see ``Handover``."""
         handover, shm = self._handover, self._environment.shm
         if job_steps > handover.step and self._all:
             handover.fallback, handover.snapshot = regular or handover.snapshot, last or handover.snapshot
+            handover.agreed = agreed
         if self._all and self._saved_last and (job_steps > handover.step or self._all[self._current].steps):
             handover.trained_to = job_steps
         if self._all and shm is not None and not stopped:

@@ -35,7 +35,8 @@ class Protection:
         self._restored = restored or None
         RoundFiles(ranks.shm).clear()
         if ranks.spec.processes > 1:
-            seat = Seat(order.generation, restored, ranks.numbers, ranks.spec.world_size, order.parent, order.children)
+            stripes = len(order.parity_group)
+            seat = Seat(order.generation, restored, ranks.numbers, ranks.spec.world_size, order.parent, order.children, stripes)
             self.rounds = Rounds(ranks.shm, seat, parity if self._has_parity else None, ranks.finished_step, self._warn)
 
     def end(self) -> None:

@@ -10,17 +10,19 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.round_files import RoundFiles
+from keepstep.snapshot.admission import check_room_for_parity
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import Header, headers
 from keepstep.snapshot.tree import StateError
 from workers.state.channel import Channel
+from workers.state.parity import Parity
 from workers.state.port import Port
 from workers.state.round_rules import Answer, Call, Root, collected, decide, merged, oldest_usable
 from workers.system.background import start_thread
@@ -33,14 +35,6 @@ STUCK_S = 60.0  # without an answer of all nodes, before we warn
 
 UNPROTECTED = "Parity does not protect the newest steps, so losing a node may cost all steps since the last checkpoint. The reason: {}"
 STUCK = "No step has become safe for {:.0f} s, so a failure costs more steps than usual. An agent does not answer: {}"
-
-
-class Protector(Protocol):
-    """See ``workers.state.parity``."""
-
-    def protect(self, step: int) -> None: ...
-    def interrupt(self) -> None: ...
-    def keep(self, steps: Collection[int]) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -60,6 +54,7 @@ class Seat:
     world_size: int
     parent: InboxAddress | None = None
     children: Sequence[InboxAddress] = ()
+    stripes: int = 0  # the number of other nodes in its parity group
 
 
 class Rounds:
@@ -67,7 +62,7 @@ class Rounds:
 
     Its threads call ``progress`` for the newest step that a rank of this node has finished, and ``warn`` with a message for the user."""
 
-    def __init__(self, shm: Path, seat: Seat, parity: Protector | None, progress: Callable[[], int], warn: Callable[[str], None]) -> None:
+    def __init__(self, shm: Path, seat: Seat, parity: Parity | None, progress: Callable[[], int], warn: Callable[[str], None]) -> None:
         self._shm, self._seat, self._parity, self._progress, self._warn = shm, seat, parity, progress, warn
         self._files = RoundFiles(shm)
         self.call: Call | None = None  # the newest one
@@ -176,10 +171,18 @@ class Rounds:
                 self._protection.add_done_callback(self._wake)
             self.call = call
 
-    def _protect(self, parity: Protector, call: Call) -> None:
+    def _protect(self, parity: Parity, call: Call) -> None:
         self._ended.wait(RETRY_PARITY_S if call.attempt > 1 else 0)
         with self._protecting:
+            self._check_room(call.verdict.agreed)
             parity.protect(call.verdict.agreed)
+
+    def _check_room(self, step: int) -> None:
+        """Count both steps of parity before the first is written. We assume that the group's other nodes have as much state as this one."""
+        ours = [header for slots in self._headers() for header in slots if header.complete and header.step == step]
+        held = sum(file.stat().st_size for file in self._shm.glob(NodeFiles(self._shm).parity("*", "*").name))
+        if (more := 2 * sum(header.own_bytes for header in ours) // self._seat.stripes - held) > held // 2:
+            check_room_for_parity(self._shm, {header.rank: header.end for header in ours}, more)
 
     def _wake(self, _: object) -> None:
         with self._news:

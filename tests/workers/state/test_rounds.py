@@ -12,6 +12,7 @@ import pytest
 from keepstep.protocol.report import Source
 from keepstep.protocol.round_files import RoundFiles
 from keepstep.reasons import EventReason
+from keepstep.snapshot import room
 from keepstep.snapshot.slot_rule import Verdict
 from keepstep.snapshot.slots import holdings
 from keepstep.snapshot.tree import StateError
@@ -120,20 +121,21 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
     run(tmp_path, [SMALL, SMALL, LARGE], test)
 
 
-def test_if_parity_keeps_failing_steps_become_safe_without_it_and_the_user_hears_why(
+def test_without_room_for_parity_steps_become_safe_without_it_and_the_user_hears_why(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The agents see room for a second slot or for parity, but not for both."""
     monkeypatch.setattr(rounds, "RETRY_PARITY_S", 0.01)
+    (tmp_path / "meminfo").write_text(f"MemAvailable: {int(2.5 * LARGE * 8) // 1024} kB")
+    monkeypatch.setattr(room, "MEMINFO", tmp_path / "meminfo")
 
     async def test(job: Job) -> None:
-        await job.train_until_safe()
-        (job.agents[1].shm / "parity-0-1").mkdir()
         for _ in range(3):
             await job.train_until_safe(protected=False)
         (warning,) = job.warnings()
         assert "losing a node may cost all steps since the last checkpoint" in warning
-        assert "parity-0-1" in warning
-        (job.agents[1].shm / "parity-0-1").rmdir()
+        assert "a node lacks 4 MiB of memory for it. Enlarge shared memory" in warning
+        assert [held_parity(agent.shm) for agent in job.agents] == [(), ()]
 
     run(tmp_path, [LARGE, LARGE], test)
 

@@ -1,0 +1,107 @@
+"""A large rank's slots under verdicts that the test gives in place of an agent."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from keepstep.frameworks.plain import Plain
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.round_files import RoundFiles
+from keepstep.protocol.status_page import StatusPage
+from keepstep.run import Run
+from keepstep.snapshot.slot_rule import Verdict
+from keepstep.snapshot.slots import holdings, pinned_steps, unpin
+from keepstep.stages.handover import Handover
+
+
+class Rank:
+    """It takes a checkpoint every 10 steps."""
+
+    def __init__(self, shm: Path) -> None:
+        StatusPage.create(shm / "board-0", 0, 0)
+        self.shm, self.files = shm, RoundFiles(shm)
+        self.files.publish(Verdict())
+        self.run = Run(read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_EVERY_STEPS": "10"}), Plain())
+        self.run.restore(state={"w": np.zeros(1000)})
+        assert self.run._session.snapshots.writer is not None
+        self.writer = self.run._session.snapshots.writer
+
+    def train_to(self, last: int, safe: bool) -> list[int]:
+        """Return the steps in its slots. ``safe``: a round confirms each snapshot in time."""
+        while self.run.steps < last:
+            self.run.step()
+            if safe and self.writer.newest == (step := self.run.steps):
+                self.files.publish(Verdict(step, step, step + 1))
+        return self.steps()
+
+    def steps(self) -> list[int]:
+        return sorted(held.step for held in holdings(self.shm, [0], verify=True) if held.valid)
+
+    def slots(self) -> int:
+        self.writer.close()
+        return len(list(self.shm.glob("snap-*")))
+
+
+@pytest.fixture
+def rank(shm: Path) -> Iterator[Rank]:
+    yield (made := Rank(shm))
+    made.writer.close()
+
+
+def test_a_third_slot_exists_only_around_a_checkpoint(rank: Rank) -> None:
+    counts = []
+    for step in range(2, 16):
+        assert step in rank.train_to(step, safe=True)
+        counts.append(rank.slots())
+        if step == 13:
+            assert rank.steps() == [10, 12, 13]
+            unpin(rank.shm, [0], 10)
+    assert counts == [2] * 6 + [3] * 6 + [2] * 2
+
+
+def test_training_skips_snapshots_until_the_third_slot_is_ready(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
+    allocate, allowed = os.posix_fallocate, threading.Event()
+    rank.train_to(7, safe=True)
+    monkeypatch.setattr(os, "posix_fallocate", lambda *args: allowed.wait(10) and allocate(*args))
+    assert rank.train_to(14, safe=True) == [10, 11]
+    allowed.set()
+    assert rank.slots() == 3
+    assert rank.train_to(15, safe=True) == [10, 11, 15]
+
+
+def test_checkpoints_are_taken_during_a_long_round(rank: Rank) -> None:
+    rank.train_to(3, safe=True)
+    for step in (10, 20, 30):
+        assert rank.train_to(step, safe=False) == [3, 4, step]
+        assert pinned_steps(rank.shm, [0]) == {0: step}
+        unpin(rank.shm, [0], step)
+
+
+def test_the_last_step_takes_the_safe_one_s_slot_only_once_all_ranks_have_a_newer_one(rank: Rank) -> None:
+    rank.train_to(10, safe=True)
+    rank.slots()
+    rank.train_to(11, safe=True)
+    assert rank.train_to(14, safe=False) == [10, 11, 12]
+    with ThreadPoolExecutor() as pool:
+        finish = pool.submit(rank.run._session.finish)
+        with pytest.raises(TimeoutError):
+            finish.result(0.1)
+        assert rank.steps() == [10, 11, 12]
+        rank.files.publish(Verdict(11, 12, 12))
+        finish.result()
+    assert rank.steps() == [10, 12, 14]
+
+
+def test_ranks_that_skipped_different_snapshots_hand_the_same_one_to_the_next_stage() -> None:
+    store = pytest.importorskip("torch.distributed").HashStore()
+    ranks = [Handover(0, 0.0, snapshot=last, fallback=last, agreed=agreed) for last, agreed in ((8, 7), (9, 7), (7, 5))]
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(lambda handover: handover.agree_on_snapshot(store, 3), ranks))
+    assert [handover.snapshot for handover in ranks] == [7, 7, 7]
