@@ -197,7 +197,7 @@ def _shared_memory(_: Settings) -> str:
     room = shutil.disk_usage("/dev/shm")
     text = f"/dev/shm has {room.free / GIB:.1f} of {room.total / GIB:.1f} GiB free"
     if room.total < MIN_SHM:
-        raise Problem(text, "snapshots need two to three times a node's training state: start the container with a larger --shm-size")
+        raise Problem(text, "snapshots need 3 to 5 times a node's training state: start the container with a larger --shm-size")
     if room.free < room.total / 10:
         raise Problem(text, "find what fills it with `du -sh /dev/shm/*`; keep ks-* and keepstep-*, which belong to running jobs")
     return text
