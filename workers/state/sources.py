@@ -155,6 +155,8 @@ def serve(port: Port, memory: MemorySource) -> None:
     def answer(request: Read, channel: Channel) -> None:
         with memory.opened(request.address) as (file, header):
             pieces = extents(header, request.address.part, request.start, request.size)
+            if any(offset + size > os.fstat(file).st_size for offset, size in pieces):  # a broken stream would be retried
+                raise StateError(f"the snapshot of rank {header.rank} at step {header.step} was truncated")
             channel.send(Found(header))
             for offset, size in pieces:
                 channel.send_file(file, offset, size)

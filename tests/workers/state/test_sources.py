@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 from collections.abc import Iterator
 from dataclasses import replace
@@ -12,7 +13,7 @@ import numpy as np
 import pytest
 
 from keepstep.snapshot.blocks import BLOCK
-from keepstep.snapshot.slots import Part, open_slot
+from keepstep.snapshot.slots import Part, open_slot, slot_path
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from tests.workers.state.ports import listening
@@ -57,6 +58,12 @@ def test_a_source_says_what_it_lacks(source: Source) -> None:
     for start, size in [(-1, 2), (0, 1 << 40), (5, -1)]:
         with pytest.raises(StateError, match="has no bytes"), source.read(OWN, start, size):
             pass
+
+
+def test_a_truncated_file_is_damaged_and_not_unreachable(source: Source, shm: Path) -> None:
+    os.truncate(slot_path(shm, 1, 0), 2 * BLOCK)
+    with pytest.raises(StateError, match="was truncated"), source.read(OWN, 0, 2 * BLOCK) as fill:
+        fill(memoryview(bytearray(2 * BLOCK)))
 
 
 def test_both_ends_must_know_the_token(shm: Path) -> None:
