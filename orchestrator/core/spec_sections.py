@@ -11,7 +11,7 @@ from keepstep.client.exposed_secrets import has_url_secret
 from orchestrator.core.spec_values import STORED, AnyNumber, LabelName, LabelValue, refuse, refuse_invisible
 
 HOUR = 3600.0
-MAX_WORLD_SIZE = 4096
+MAX_NODES, MAX_WORLD_SIZE = 1024, 8192
 NO_PASSWORD = (
     "must not contain a password, key or signature, because every checkpoint shows it; put credentials into a file on the server and the "
     "nodes, such as ~/.aws/credentials or ~/.config/fsspec/conf.json"
@@ -29,11 +29,11 @@ class Section(BaseModel):
 class Resources(Section):
     """What the job reserves on its nodes. It gets all of it or does not start."""
 
-    nodes: int = Field(default=1, ge=1, le=1000, description="Number of different nodes, 1 to 1000.")
+    nodes: int = Field(default=1, ge=1, le=MAX_NODES, description=f"Number of different nodes, 1 to {MAX_NODES}.")
     min_nodes: int | None = Field(
         default=None,
         ge=1,
-        le=1000,
+        le=MAX_NODES,
         description="Fewest nodes to continue with if no replacement is free, up to `nodes`; null: `nodes`. The script must call"
         " `run.restore(..., elastic=True)`.",
     )

@@ -23,6 +23,13 @@ class Kept:
     stamp: Stamp = (0, 0)
     nodes: tuple[NodePlace, ...] = ()
 
+    def after(self, state: SavedGroup | Stamp) -> Kept:
+        """Return what is kept once ``state`` has arrived: this object, if it is no news."""
+        if not isinstance(state, SavedGroup):
+            return replace(self, stamp=state) if state > self.stamp else self
+        newer = self.state is None or state.stamp > self.state.stamp
+        return replace(self, state=state, stamp=max(state.stamp, self.stamp)) if newer else self
+
 
 _KEPT = TypeAdapter(Kept)
 
@@ -33,11 +40,7 @@ class StateKeeper:
         self.kept = self._written = self._read()
 
     def update(self, state: SavedGroup | Stamp) -> None:
-        if isinstance(state, SavedGroup):
-            if self.kept.state is None or state.stamp > self.kept.state.stamp:
-                self.kept = replace(self.kept, state=state, stamp=max(state.stamp, self.kept.stamp))
-        elif state > self.kept.stamp:
-            self.kept = replace(self.kept, stamp=state)
+        self.kept = self.kept.after(state)
 
     def adopt(self, nodes: tuple[NodePlace, ...]) -> None:
         self.kept = replace(self.kept, nodes=nodes)

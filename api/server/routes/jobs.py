@@ -20,6 +20,7 @@ from keepstep.client import answers
 from keepstep.client.drills import Fault
 from orchestrator.core.model import Job
 from orchestrator.core.spec import JobSpec, without_values
+from orchestrator.core.spec_sections import MAX_WORLD_SIZE
 from orchestrator.core.spec_values import LabelName, LabelValue, refuse
 from orchestrator.core.states import JobState
 from orchestrator.use_cases import UseCases
@@ -83,7 +84,7 @@ class DrillRequest(BaseModel):
         "the rank run out of memory in a small cgroup, or raise MemoryError if KeepStep cannot create one. exit: let the rank exit. agent: "
         "kill the agent on the rank's node. corrupt_checkpoint: change one byte of the newest complete checkpoint (ignores `rank`)."
     )
-    rank: int = Field(0, ge=0, lt=4096, description="The affected rank, 0 to world size - 1, at most 4095.")
+    rank: int = Field(0, ge=0, lt=MAX_WORLD_SIZE, description=f"The affected rank, 0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.")
 
 
 Submitted = Annotated[JobSpec, Depends(json_body(JobSpec))]

@@ -16,6 +16,7 @@ from api.server.errors import documented
 from api.server.pagination import Page
 from keepstep.client import answers
 from keepstep.client.limits import EXEC_LEASE_S
+from orchestrator.core.spec_sections import MAX_WORLD_SIZE
 from orchestrator.core.spec_values import refuse
 from workers.contract.execs import CHUNK_BYTES, ExecInput, Terminal
 
@@ -56,7 +57,7 @@ class TerminalRequest(_Body):
 class ExecRequest(_Body):
     """A command to run beside a rank."""
 
-    rank: int = Field(0, ge=0, lt=4096, description="0 to world size - 1, at most 4095.")
+    rank: int = Field(0, ge=0, lt=MAX_WORLD_SIZE, description=f"0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.")
     command: Annotated[list[str], AfterValidator(_can_be_run)] = Field(
         [], description="Program and arguments, 16 KiB in all; empty: a shell."
     )

@@ -15,6 +15,7 @@ from keepstep.client import answers
 from orchestrator.adapters.storage import log_search
 from orchestrator.adapters.storage.preparation_logs import preparation_log
 from orchestrator.core.model import Job
+from orchestrator.core.spec_sections import MAX_WORLD_SIZE
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/jobs/{ref}", tags=["logs"], route_class=threads.Route)
@@ -32,7 +33,12 @@ async def logs(
     here: ServerContext,
     ref: Ref,
     rank: Annotated[
-        int | None, Query(ge=0, lt=4096, description="Only this rank, 0 to 4095. Default: all, with `[rank N] ` before each line.")
+        int | None,
+        Query(
+            ge=0,
+            lt=MAX_WORLD_SIZE,
+            description=f"Only this rank, 0 to {MAX_WORLD_SIZE - 1}. Default: all, with `[rank N] ` before each line.",
+        ),
     ] = None,
     generation: Annotated[
         int | None, Query(ge=0, lt=10**9, description="Only this generation, 0 to 10^9 - 1. Default: all of the newest attempt.")
@@ -86,7 +92,7 @@ async def search_logs(
     here: ServerContext,
     ref: Ref,
     text: Annotated[str, Query(max_length=200, description="Plain text to find, at most 200 characters. Case is ignored.")] = "",
-    rank: Annotated[int | None, Query(ge=0, lt=4096, description="Only this rank, 0 to 4095.")] = None,
+    rank: Annotated[int | None, Query(ge=0, lt=MAX_WORLD_SIZE, description=f"Only this rank, 0 to {MAX_WORLD_SIZE - 1}.")] = None,
     generation: Annotated[int | None, Query(ge=0, lt=10**9, description="Only this generation, 0 to 10^9 - 1.")] = None,
     limit: Annotated[int, Query(ge=1, le=log_search.MAX_LINES, description="Maximum number of lines, 1 to 1000.")] = 100,
 ) -> answers.LogSearch:

@@ -16,6 +16,7 @@ from api.server.errors import documented
 from api.server.pagination import Page, page_of
 from api.server.streaming import Stream
 from keepstep.client import answers
+from orchestrator.core.spec_sections import MAX_WORLD_SIZE
 
 router = APIRouter(prefix="/jobs/{ref}/profiles", tags=["profiles"], responses=documented(404, 422), route_class=threads.Route)
 ProfileId = Annotated[str, Path(min_length=1, max_length=100, description="Id of the profile, 1 to 100 characters.")]
@@ -27,7 +28,7 @@ class ProfileRequest(BaseModel):
     """The rank to profile."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
-    rank: int = Field(0, ge=0, lt=4096, description="0 to world size - 1, at most 4095.")
+    rank: int = Field(0, ge=0, lt=MAX_WORLD_SIZE, description=f"0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.")
 
 
 @router.post("", summary="Profile a job", status_code=202, responses=documented(409, 413), openapi_extra=body(ProfileRequest))

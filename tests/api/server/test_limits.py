@@ -71,7 +71,7 @@ def test_other_bodies_have_limits_too(server: Running) -> None:
         ("cancel", '{"grace_s": 3601}', "grace_s", "0 to 3600"),
         ("cancel", '{"grace_s": 1, "grace_s": 2}', "grace_s", "is given twice"),
         ("cancel", '{"when": 1}', "when", "known here: grace_s"),
-        ("drills", '{"fault": "kill", "rank": 9223372036854775808}', "rank", "at most 4095"),
+        ("drills", '{"fault": "kill", "rank": 9223372036854775808}', "rank", "at most 8191"),
         ("drills", '{"fault": "kill\\u0000"}', "fault", "is not one of the known values"),
     ]
     for verb, body, field, message in cases:
@@ -150,7 +150,7 @@ PARAMETERS = [
     (f"jobs/a/events?cursor={cursors.encode('events', (2**63,))}", "cursor", "leave it out"),
     ("jobs/a/attempts?cursor=9999999999", "cursor", "next_cursor"),
     (f"jobs/{LONG}", "ref", "1 to 200 characters"),
-    ("jobs/a/logs?rank=4096", "rank", "0 to 4095"),
+    ("jobs/a/logs?rank=8192", "rank", "0 to 8191"),
     ("jobs/a/logs?generation=9223372036854775808", "generation", "0 to 10^9"),
     ("jobs/a/logs?tail=-1", "tail", "0 to 10000"),
     ("jobs/a/logs?follow=perhaps", "follow", "true or false"),

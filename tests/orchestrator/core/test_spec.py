@@ -132,7 +132,7 @@ def test_every_bad_field_is_reported_once() -> None:
         name="", command=[], priority="high", color="red", resources={"nodes": "2", "processes_per_node": 0}, timeouts={"hang_s": "x"}
     )
     assert set(found) == {"name", "command", "priority", "color", "resources.nodes", "resources.processes_per_node", "timeouts.hang_s"}
-    assert "1 to 1000" in found["resources.nodes"]
+    assert "1 to 1024" in found["resources.nodes"]
     assert "known here: name, framework" in found["color"]
 
 
@@ -229,6 +229,6 @@ def test_reserved_names_are_reported_along_with_bad_values() -> None:
 def test_limits_are_in_the_schema() -> None:
     schema = JobSpec.model_json_schema()
     nodes = schema["$defs"]["Resources"]["properties"]["nodes"]
-    assert (nodes["minimum"], nodes["maximum"]) == (1, 1000)
-    assert "1 to 1000" in nodes["description"]
+    assert (nodes["minimum"], nodes["maximum"]) == (1, 1024)
+    assert "1 to 1024" in nodes["description"]
     assert schema["properties"]["name"]["maxLength"] == 200

@@ -60,7 +60,7 @@ def test_a_change_touches_what_it_names_only(changes: dict[str, Any], expected: 
         ({"lr.x": 5}, "lr", "unknown field"),
         ({"": 5}, "", "unknown field"),
         ({"name.x": 5}, "name.x", "unknown field"),
-        ({"resources.nodes": 0}, "resources.nodes", "1 to 1000"),
+        ({"resources.nodes": 0}, "resources.nodes", "1 to 1024"),
         ({"resources.nodes": "2"}, "resources.nodes", "must be a whole number"),
         ({"resources": None}, "resources", "must be a mapping"),
         ({"env.LR": True}, "env.LR", "must be a string"),
