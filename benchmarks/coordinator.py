@@ -153,7 +153,7 @@ class Agent:
         return AgentStatus(
             index, f"{index:032x}", self.version, True, None, self.generation, stopped, tuple(self._rank(n, step, now) for n in numbers),
             held, {}, {}, {}, at=now, silent=dict.fromkeys(numbers, 0.1), idle=dict.fromkeys(numbers, 0.1), fenced=self.fenced,
-            lineup=self.job.spec.lineup if stopped else None, inbox=InboxAddress(address, 4001, f"{index:032x}"), addresses=(address,),
+            lineup=self.job.spec.lineup_hash if stopped else None, inbox=InboxAddress(address, 4001, f"{index:032x}"), addresses=(address,),
         )  # fmt: skip
 
     def _rank(self, number: int, step: int, now: float) -> RankReport:
@@ -202,6 +202,12 @@ class Job:
         self.coordinator.clock.reach(self.now())
         self.coordinator._tasks.append(asyncio.create_task(self._serve()))
 
+    def kill(self) -> None:
+        """End the coordinator."""
+        self.coordinator.agents.closed = True
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+
     async def _serve(self) -> None:
         """Fetch a report every second, as the server does."""
         while True:
@@ -245,8 +251,11 @@ async def _training(nodes: int, machine: Machine) -> AsyncIterator[Job]:
         instead_of_ray = {"make_agent": lambda spec, place, secrets: job.agents[place.index], "reserved": lambda key: []}
         with patch.multiple(agents, **instead_of_ray), patch.object(actor, "copy_parent_settings"):
             job.lead()
-            await job.until(lambda: job.coordinator.group.training)
-            yield job
+            try:
+                await job.until(lambda: job.coordinator.group.training)
+                yield job
+            finally:
+                job.kill()
 
 
 def with_job(nodes: int, work: Callable[[Job], Coroutine[Any, Any, T]]) -> T:

@@ -12,6 +12,7 @@ from itertools import zip_longest
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot
+from workers.agent.coordinator_state import Kept
 from workers.contract.agent_messages import (
     AgentStatus,
     CheckpointProblem,
@@ -121,6 +122,7 @@ class SimAgent:
     fetching: FetchStatus | None = None
     staged: dict[str, CheckpointProblem | None] = field(default_factory=dict)
     stacks_of: float | None = None  # the request for stacks that it has answered
+    kept: Kept = field(default_factory=Kept)  # of its coordinator's state
     last_status: AgentStatus | None = None
     last_status_at: float | None = None
 
@@ -146,6 +148,12 @@ class SimAgent:
         self.back_at = now + back_in
         self.ranks, self.staged, self.fetching, self.generation = [], {}, None, -1
         self.neighbors, self.silent_since, self.received, self.severed = {}, {}, None, None
+
+    def vanishes(self, now: float) -> None:
+        """It ends, and nothing is left on its node."""
+        self.loses_memory()
+        self.dies(now, 0.0)
+        self.kept = Kept()
 
     def loses_memory(self) -> None:
         """Its machine went away, or its shared memory was cleaned."""
@@ -213,8 +221,7 @@ class SimAgent:
         if self.unreachable_since is not None and self.ranks_ended_by is None and now - self.unreachable_since > NODE_LOST_S:
             self.ranks_ended_by = now + RANKS_END_S * ranks_outlive_node
         if self.unplugged_since is not None and now - self.unplugged_since > LEADERLESS_S:
-            self.loses_memory()
-            self.dies(now, 0.0)
+            self.vanishes(now)
         if self.back_at is not None and now >= self.back_at and self.unreachable_since is None and self.unplugged_since is None:
             self.back_at, self.incarnation, self.ready_at = None, self.incarnation + 1, now + 0.5
         silent = [to for to, other in self.neighbors.items() if not (self.answers and other.answers and other.inbox == to)]
@@ -270,7 +277,7 @@ class SimAgent:
             fenced=self.fenced,
             copies=tuple(self.copies),
             parity=(self.parity,) if self.parity else (),
-            lineup=self.spec.lineup if stopped else None,
+            lineup=self.spec.lineup_hash if stopped else None,
             inbox=self.inbox,
             broken_links=self._broken(now),
             network_s=self.network_s,

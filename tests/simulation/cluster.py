@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
 from orchestrator.core.model import Attempt, GroupView, Node, NodeState, Presence, Wish
 from orchestrator.errors import LeaseLost, Unavailable
@@ -11,7 +10,7 @@ from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice, SimClock
 from tests.simulation.group import SimGroup
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import Grant, NodePlace
+from workers.contract.messages import Grant, NodePlace, StaleServer
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 
@@ -147,7 +146,7 @@ class SimCluster:
             group, now = self.groups.get((spec.job_id, spec.attempt)), self.clock.now()
             if group is not None and group.placed and group.coordinator and now >= group.silent_until and not _stale(group, fence, late):
                 group.place(grant.nodes, now)
-                group.grant = grant
+                group.shell.grant = grant
 
         self._call(effect)
 
@@ -156,7 +155,7 @@ class SimCluster:
             group = self.groups.get((job_id, attempt))
             answers = group is not None and group.coordinator and self.clock.now() >= group.silent_until
             if answers and not _stale(group, fence, late):
-                group.end(self.clock.now(), grace_s, save)
+                group.shell.end(grace_s, save, self.clock.now())
 
         self._call(effect)
 
@@ -229,9 +228,10 @@ class SimCluster:
 
 def _stale(group: SimGroup, fence: int, late: bool) -> bool:
     """Follow a newer server and refuse an older one. A late call has no caller left to receive the refusal."""
-    if fence >= group.group.fence:
-        group.group = replace(group.group, fence=fence)
-        return False
-    if late:
-        return True
-    raise LeaseLost(f"lease {fence} is over, {group.group.fence} leads")
+    try:
+        group.shell.follow_server(fence)
+    except StaleServer as error:
+        if late:
+            return True
+        raise LeaseLost(str(error)) from None
+    return False

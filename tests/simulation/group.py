@@ -1,22 +1,21 @@
-"""A simulated group: its agents, and a coordinator that follows the real rule of ``workers.policy.restart``.
-
-Like the real one it saves its state before it acts on it; when it dies and returns, only the numbering of its reports may start over.
-"""
+"""A simulated group: its agents, and the real coordinator's ``Shell``, which decides, saves, routes orders, reports and takes over."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
+from functools import partial
 
 from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank
 from tests.simulation.checkpoint_tasks import SimTasks, Storage
 from tests.simulation.clock import Dice
 from workers.contract.agent_messages import CheckpointFound, FetchStatus
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import FailureClass, Grant, GroupReport, NodePlace
-from workers.policy.accounting import timesheet
+from workers.contract.messages import FailureClass, GroupReport, NodePlace
+from workers.coordinator.shell import KEEPERS, FollowsState, Shell, patience
 from workers.policy.actions import (
+    Action,
     AllowRestore,
     FetchState,
     Launch,
@@ -32,11 +31,9 @@ from workers.policy.actions import (
 )
 from workers.policy.checkpoint_actions import RequestCheckpoint, Task, Unpin
 from workers.policy.checkpointing import committing
-from workers.policy.group import EndRequest, Observation, Stage, new_group
-from workers.policy.lineup import node_report
+from workers.policy.group import Found, Group, Observation, SavedGroup, Stage, Stamp
 from workers.policy.locating import plan_fetches
 from workers.policy.parity_groups import covered_members
-from workers.policy.restart import decide_group
 
 CHECKPOINT_EVERY = 20
 LATE_S = 6.0
@@ -51,7 +48,6 @@ class SimGroup:
         self.everyone: dict[int, SimAgent] = {}  # all agents that it ever had, by index
         self.elastic, self.sharded = "elastic" in spec.command, "sharded" in spec.command
         self.ranks_outlive_node = False
-        self.grant: Grant | None = None
         self.pause = (-1, 0)  # generation, step
         self.holds: Callable[[NodePlace], bool] = lambda place: True  # whether the database has this node for the attempt
         self.violations: list[str] = []
@@ -64,12 +60,17 @@ class SimGroup:
         self.requested = 0  # the step of a checkpoint that the ranks were asked for
         self.watch: Callable[[SimGroup, bool], None] = lambda group, acted: None  # called before and after what follows from a decision
         self.orders = "done"  # or for the agents: lost, late, twice
-        self.late: list[tuple[float, object, GroupSpec]] = []
-        self.end_request: EndRequest | None = None
-        self.group = self.kept = replace(new_group(spec, now), fence=fence)  # kept: by the agents before the newest decision
-        self.version = 1
-        self.report = self._report()
+        self.late: list[tuple[float, Callable[[float], None]]] = []
+        self._new_shell = partial(Shell, spec, fence, keepers=dice.random.choice((2, KEEPERS)))  # with 2, small groups act as large ones
+        self.shell = self._new_shell(now)
+        self.shell.take_over((), now)
+        self._saving: tuple[SavedGroup, Collection[int]] | None = None  # on its way to these keepers
+        self.report = self.shell.report(self._seen(now), now)
         self.history: list[GroupReport] = []
+
+    @property
+    def group(self) -> Group:
+        return self.shell.group
 
     @property
     def key(self) -> tuple[str, int]:
@@ -107,8 +108,8 @@ class SimGroup:
             for agent in self.reserved:
                 agent.advance(moment, self.ranks_outlive_node)
             due, self.late = [late for late in self.late if late[0] <= moment], [late for late in self.late if late[0] > moment]
-            for _, order, spec in due:
-                self._do(order, spec, moment)
+            for _, arrive in due:
+                arrive(moment)
             if self.coordinator:
                 self.tasks.advance(self.agents, moment)
             self._coordinate(moment)
@@ -157,18 +158,16 @@ class SimGroup:
         return self.coordinator_back_at is None
 
     def _coordinate(self, now: float) -> None:
-        if self.coordinator_back_at is not None:
-            if now < self.coordinator_back_at:
-                return
-            self.coordinator_back_at = None
-            self.version = 1 if self.dice.fault(0.5) else self.version
+        if self.coordinator_back_at is not None and not self._take_over(now - self.coordinator_back_at, now):
+            return
         for _ in range(4):
-            seen = replace(self._seen(now), results=self.tasks.results())
-            if not self.agents and self.end_request is None:
+            self._finish_saving()
+            seen, stage = replace(self._seen(now), results=self.tasks.results()), self.group.stage
+            if not self.agents and self.shell.end_request is None:
                 return  # its placement group has no room yet
-            decision = decide_group(self.group, seen, now)
-            self.kept, self.group = self.group, decision.group
-            if self.group.stage is Stage.ENDED and self.kept.stage is not Stage.ENDED:
+            decision, unsaved = self.shell.decide(seen, now)
+            self._saving = (self.shell.saved(now), self.shell.keepers) if unsaved else None
+            if self.group.stage is Stage.ENDED and stage is not Stage.ENDED:
                 self.over_at = now
             self.tasks.committing = committing(self.group)
             self.watch(self, False)
@@ -177,17 +176,55 @@ class SimGroup:
             for action in decision.actions:
                 self._order(action, now)
             self.watch(self, True)
-            if not decision.actions and self.group.stage is self.kept.stage:
+            if not self.coordinator or (not decision.actions and self.group.stage is stage):
                 break
-        self._publish()
+        self._publish(now)
 
-    def _order(self, action: object, now: float) -> None:
+    def _take_over(self, waited_s: float, now: float) -> bool:
+        """Return whether a new coordinator leads. It knows only what the agents that answer can tell it."""
+        if waited_s < 0:
+            return False
+        found = [Found(status, 0, a.kept.state, a.kept.stamp) for a in self.reserved if a.answers and (status := a.seen(now).status)]
+        missing = [agent.index for agent in self.reserved if not agent.answers and agent.ranks_ended_by is None]
+        if missing and waited_s < patience(found, missing, ending=False):
+            return False
+        for agent in self.everyone.values():
+            agent.last_status = agent.last_status_at = None
+        self.shell, self.coordinator_back_at, self.late = self._new_shell(now), None, []  # agents refuse orders of the old term
+        self.shell.take_over(found, now)
+        return True
+
+    def _keep(self, state: SavedGroup | Stamp, nodes: Collection[int]) -> bool:
+        """Return whether an agent got the state."""
+        reached = [self.everyone[index] for index in nodes if index in self.everyone and self.everyone[index].answers]
+        for agent in reached:
+            agent.kept = agent.kept.after(state)
+        return bool(reached)
+
+    def _finish_saving(self) -> None:
+        if self._saving is not None:
+            self._keep(*self._saving)
+        self._saving = None
+
+    def _order(self, action: Action, now: float) -> None:
+        spec, recipients = self.group.spec, self.shell.recipients(action)
+        state: SavedGroup | Stamp | None = self.shell.saved(now) if isinstance(action, FollowsState) else None
+        if isinstance(state, SavedGroup) and not self.shell.all_keep(recipients):
+            if not self._keep(state, self.shell.keepers):
+                return
+            state = state.stamp
+
+        def arrive(at: float) -> None:
+            if state is not None:
+                self._keep(state, recipients)
+            self._do(action, spec, at)
+
         if self.orders == "late":
-            self.late.append((now + LATE_S, action, self.group.spec))
+            self.late.append((now + LATE_S, arrive))
         elif self.orders != "lost":
-            self._do(action, self.group.spec, now)
+            arrive(now)
         if self.orders == "twice":
-            self._do(action, self.group.spec, now)
+            arrive(now)
 
     def _do(self, action: object, spec: GroupSpec, now: float) -> None:
         """``spec`` has the lineup at the time of the order."""
@@ -282,46 +319,13 @@ class SimGroup:
         others = tuple(self.everyone[place.index].seen(now) for place in self.group.members[len(self.group.spec.nodes) :])
         released = frozenset(index for index, agent in self.everyone.items() if agent.released)
         tasks = frozenset(self.tasks.running)
-        return Observation(agents, self.catalog, end=self.end_request, tasks=tasks, others=others, grant=self.grant, released=released)
+        return Observation(agents, self.catalog, tasks=tasks, others=others, released=released)
 
-    def _publish(self) -> None:
-        new = self._report()
-        self.report = replace(self.report, timesheet=new.timesheet)
-        if replace(new, version=self.report.version) != self.report:
+    def _publish(self, now: float) -> None:
+        new = self.shell.report(self._seen(now), now, stored=True)
+        if new.version != self.report.version:
             self.history = [*self.history[-20:], self.report]
-            self.version += 1
-            self.report = replace(new, version=self.version)
-
-    def _report(self) -> GroupReport:
-        group = self.group
-        phase, message = group.shown
-        ranks = tuple(r for r in group.ranks if r.generation == group.generation)
-        steps = [r.step for r in ranks if r.step]
-        return GroupReport(
-            job_id=self.spec.job_id,
-            attempt=self.spec.attempt,
-            version=self.version,
-            generation=group.generation,
-            phase=phase,
-            reason=group.reason,
-            message=group.message or message,
-            ranks=ranks,
-            step=min(steps) if steps and len(steps) == group.spec.world_size else None,
-            best_step=group.best_step,
-            longest_pause=group.longest_pause,
-            failures=group.failures,
-            incidents=group.incidents,
-            events=group.events[-10:],
-            checkpoints=group.checkpoints,
-            started_at=group.started_at,
-            resumed_step=group.restore.step if group.restore else None,
-            outcome=group.outcome if group.ended_at is not None else None,
-            checkpoint_step=group.checkpoint_step,
-            unsaved=group.unsaved,
-            ended_at=group.ended_at,
-            nodes=node_report(group),
-            timesheet=timesheet(group, self.trained_at),
-        )
+        self.report = new
 
     # what happens to it
 
@@ -363,17 +367,12 @@ class SimGroup:
                 fences_at = min(agent.silent_since.values(), default=self.trained_at) + agent.network_s if agent.neighbors else math.inf
                 until = agent.ghosts_until = min(now + self.dice.between(0, LEADERLESS_S), fences_at)
             if down:
-                agent.loses_memory()
-                agent.dies(now, back_in=0.0)
+                agent.vanishes(now)
         return until
 
     def coordinator_dies(self, now: float, back_in: float, forgets: bool = False) -> None:
         """``forgets``: before the agents had its newest decision."""
         self.coordinator_back_at = now + back_in
-        self.end_request = self.grant = None
         self.tasks.lose(self.agents, now)
-        self.group = self.kept if forgets else self.group
-
-    def end(self, now: float, grace_s: float, save: bool) -> None:
-        known = self.end_request or self.group.end
-        self.end_request = known.asked_again(grace_s, save) if known else EndRequest(now, grace_s, save)
+        self._saving = None if forgets else self._saving
+        self._finish_saving()

@@ -291,7 +291,7 @@ class Supervisor:
             fetch=self.fetch.status,
             saving=self.shares.progress,
             fenced=self.fenced,
-            lineup=self.spec.lineup if stopped else None,
+            lineup=self.spec.lineup_hash if stopped else None,
             inbox=self.port.address if self.port else None,
             broken_links=self.links.broken(),
             network_s=self.links.limit_s,

@@ -162,6 +162,11 @@ class GroupSpec:
         return tuple(place.index for place in self.nodes)
 
     @cached_property
+    def lineup_hash(self) -> int:
+        """Names the lineup in a message of constant size. Python hashes numbers alike in every process."""
+        return hash(self.lineup)
+
+    @cached_property
     def positions(self) -> dict[int, int]:
         """The position of each node in the lineup, by index."""
         return {index: position for position, index in enumerate(self.lineup)}

@@ -45,17 +45,15 @@ from workers.coordinator.change_notifier import ChangeNotifier
 from workers.coordinator.checkpoint_listing import Listing
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
 from workers.coordinator.pace import Pace
-from workers.coordinator.shell import Shell
+from workers.coordinator.shell import FollowsState, Shell
 from workers.coordinator.wiring import wired
 from workers.policy.actions import (
     Action,
-    AllowRestore,
     FetchState,
     Launch,
     ReadCatalog,
     Regroup,
     Release,
-    RestartRank,
     StopRanks,
     StoreOutputs,
 )
@@ -188,8 +186,6 @@ class Coordinator:
     async def _do(self, action: Action) -> None:
         try:
             match action:
-                case StopRanks() | RestartRank() | AllowRestore():
-                    await self._send_with_state(dict.fromkeys(self.shell.recipients(action), action))
                 case Regroup():
                     await self._send_with_state(dict.fromkeys(self.shell.recipients(action), self._adoption()))
                 case Release(place):
@@ -202,6 +198,8 @@ class Coordinator:
                     await self.listing.read(asked_at)
                 case StoreOutputs():
                     await self._store_outputs(action)
+                case AgentOrder() if isinstance(action, FollowsState):
+                    await self._send_with_state(dict.fromkeys(self.shell.recipients(action), action))
                 case AgentOrder():
                     await self.agents.call(action)
         except Exception as error:
@@ -252,7 +250,8 @@ class Coordinator:
     async def _fetch(self, action: FetchState) -> None:
         if action.generation == self.group.generation:
             plan = plan_fetches(self.group, self._observation())
-            await self.agents.call_each({index: FetchParts(action.generation, own) for index, own in plan.items()})
+            orders = {id(own): FetchParts(action.generation, own) for own in plan.values()}  # after a resize, all nodes get the same
+            await self.agents.call_each({index: orders[id(own)] for index, own in plan.items()})
 
     async def _store_outputs(self, order: StoreOutputs) -> None:
         shared = await self.agents.call(ShareFiles(order.generation))

@@ -243,8 +243,11 @@ class Agents:
 
     async def call_one(self, index: int, order: AgentOrder[Answer], state: State = None) -> Answer:
         """Send an order to one agent and return its answer. Raises Ray's errors and TimeoutError."""
+        return await self._send(index, Pickled(order), state)
+
+    async def _send(self, index: int, order: Pickled[AgentOrder[Answer]], state: State) -> Answer:
         agent = self._agents[index]
-        answer: Answer = await asyncio.wait_for(agent.apply.remote(self.term, order, state), None if order.long else ORDER_S)
+        answer: Answer = await asyncio.wait_for(agent.apply.remote(self.term, order, state), None if order.value.long else ORDER_S)
         if isinstance(answer, AgentStatus) and self._agents[index] is agent:
             self.heard(index, answer)
         return answer
@@ -256,7 +259,9 @@ class Agents:
     async def call_each(self, orders: Mapping[int, AgentOrder[Answer]], state: State = None) -> Mapping[int, Answer]:
         """Send each node that has an agent its order, and return the answers by node. Raises the first error after all answered."""
         indexes = [index for index in orders if index in self._agents]
-        answers = await asyncio.gather(*(self.call_one(i, orders[i], state) for i in indexes), return_exceptions=True)
+        distinct = {id(order): order for order in orders.values()}
+        pickled = {key: Pickled(order) for key, order in distinct.items()}
+        answers = await asyncio.gather(*(self._send(i, pickled[id(orders[i])], state) for i in indexes), return_exceptions=True)
         by_node: dict[int, Answer] = {}
         for index, answer in zip(indexes, answers, strict=True):
             if isinstance(answer, BaseException):

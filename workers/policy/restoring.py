@@ -30,10 +30,9 @@ def locate(group: Group, seen: Observation, now: float) -> Turn:
         return _cannot_start(group, seen, now, away)
     if not all_stopped(seen):
         return stop_ranks(group, seen, now)
-    lineup = group.spec.lineup
     asked = holders(group, seen) if now - group.since < STOP_LIMIT_S else seen.agents  # don't wait forever for a leaving node
-    if any(a.status is None or not a.status.stopped or a.status.lineup not in (None, lineup) for a in asked):
-        return Decision(group, (Regroup(lineup),), "Regrouping", now + REPEAT_S)
+    if any(a.status is None or not a.status.stopped or a.status.lineup not in (None, group.spec.lineup_hash) for a in asked):
+        return Decision(group, (Regroup(group.spec.lineup),), "Regrouping", now + REPEAT_S)
     newest = without_storage(group, seen)
     if group.roll_back is not None and (newest.step if newest is not None else group.checkpoint_step or 0) >= group.roll_back - 1:
         return _roll_back(group, seen, now, group.roll_back)
