@@ -33,7 +33,7 @@ from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, 
 from workers.contract.messages import NodePlace, RankReport, RankState
 from workers.contract.orders import Keep, LaunchRanks, OpenRendezvous
 from workers.contract.secrets import Secrets
-from workers.coordinator import actor, agents
+from workers.coordinator import actor, agents, checkpoint_listing
 from workers.coordinator.arguments import cut
 from workers.policy.actions import StopRanks
 from workers.policy.group import Found
@@ -66,8 +66,8 @@ class Machine(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[Any]:
         with self.elsewhere():
-            self._idle_s += 0.01 if timeout is None else min(timeout, 0.01)
-            return super().select(0)  # it lets the coordinator's threads run
+            self._idle_s += timeout or 0.0
+            return []
 
 
 class Agent:
@@ -87,10 +87,10 @@ class Agent:
     def _call(self, method: str, args: tuple[Any, ...]) -> asyncio.Future[Any]:
         data, answer = cloudpickle.dumps(args), asyncio.get_running_loop().create_future()
         with self.job.machine.elsewhere():
-            name = type(args[1]).__name__ if method == "apply" else method
+            name = type(args[1].value).__name__ if method == "apply" else method
             self.job.calls[name] += 1
             self.job.sent[name] += len(data)
-            self.job.largest[name] = sorted([*self.job.largest.get(name, []), len(data)])[-10:]
+            self.job.largest[name] = max(self.job.largest[name], len(data))
             getattr(self, f"_{method}")(answer, *pickle.loads(data))
         return answer
 
@@ -189,7 +189,7 @@ class Job:
         return 2 + int((self._stuck_at or self.now()) - self._epoch)
 
     def count(self) -> None:
-        self.calls, self.sent, self.largest, self.unpickling_s = Counter[str](), Counter[str](), dict[str, list[int]](), 0.0
+        self.calls, self.sent, self.largest, self.unpickling_s = Counter[str](), Counter[str](), Counter[str](), 0.0
         self._since = self.machine.cpu_s(), self.machine.now()
 
     def cost(self) -> Cost:
@@ -215,7 +215,7 @@ class Job:
             await asyncio.sleep(1.0)
 
     async def until(self, holds: Callable[[], object]) -> None:
-        deadline = self.now() + 120
+        deadline = self.now() + 20
         while not holds():
             if self.now() > deadline:
                 raise TimeoutError(f"the group is stuck in {self.coordinator.group.stage}: {self.coordinator.group.message}")
@@ -244,12 +244,22 @@ class Cost:
     bytes: int
 
 
+async def _at_once(call: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:
+    """Stand in for a thread, for which the skipped time would not wait."""
+    return call(*args)
+
+
 @contextlib.asynccontextmanager
 async def _training(nodes: int, machine: Machine) -> AsyncIterator[Job]:
     with tempfile.TemporaryDirectory() as storage:
         job = Job(nodes, storage, machine)
         instead_of_ray = {"make_agent": lambda spec, place, secrets: job.agents[place.index], "reserved": lambda key: []}
-        with patch.multiple(agents, **instead_of_ray), patch.object(actor, "copy_parent_settings"):
+        with (
+            patch.multiple(agents, **instead_of_ray),
+            patch.object(actor, "copy_parent_settings"),
+            patch.object(asyncio, "to_thread", _at_once),
+            patch.object(checkpoint_listing, "in_thread", _at_once),
+        ):
             job.lead()
             try:
                 await job.until(lambda: job.coordinator.group.training)

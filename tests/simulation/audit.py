@@ -65,6 +65,8 @@ class Audit:
         if len(groups) != 1 or key not in self._reported:
             return 0.0, now - placed_at + slack
         (group,) = groups
+        if group.group.books.opened_at != group.made_at:  # a coordinator found no state. In doubt, the job pays less
+            return 0.0, now - placed_at + slack
         lead_in = group.made_at - placed_at
         least = 0.0 if slack else min(lead_in, UNWATCHED_START_S)
         if group.over_at is not None and attempt.ended_at == group.group.ended_at:

@@ -1,0 +1,146 @@
+"""A coordinator of many nodes: what it sends, who keeps its state, and what its successor makes of that."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from dataclasses import replace
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.snapshot.neighbor import InboxAddress
+from tests.workers.local_agents import led, led_spec
+from tests.workers.make import GENERATION, NOTHING, NOW, group, look, rank, spec, status
+from workers.agent.coordinator_state import Kept, StateKeeper
+from workers.contract.agent_messages import LaunchOrder, Link
+from workers.contract.messages import NodePlace, Outcome
+from workers.contract.orders import Adopt, LaunchRanks
+from workers.coordinator import shell
+from workers.coordinator.shell import FIND_S, KEEPERS, Shell, patience
+from workers.policy.checkpoint_schedule import step_ahead
+from workers.policy.group import AgentSeen, Found, Observation, SavedGroup, Stage
+from workers.policy.lost_nodes import losses
+
+
+@pytest.fixture
+def bench(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    monkeypatch.syspath_prepend(str(Path(__file__).parents[3] / "benchmarks"))
+    monkeypatch.setattr(shell, "BOOKS_S", math.inf)
+    return __import__("coordinator")
+
+
+def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
+    async def work(job: Any) -> None:
+        await job.train(0.5)
+        step, version = job.coordinator.group.best_step, job.coordinator.shell.version
+        await job.train(3.0)
+        assert job.coordinator.group.best_step > step
+        assert job.calls.keys() == {"poll"}
+        assert job.calls["poll"] <= 4 * 512
+        assert job.coordinator.shell.version - version < job.calls["poll"] / 10, "decisions"
+        assert job.sent["report"] < 20_000
+        await job.restart()
+        assert job.largest["StopRanks"] < 300
+        assert job.largest["LaunchRanks"] < 2000
+        assert job.largest["Keep"] < 512 * 150 + 10_000
+        assert sum(agent.kept.state is not None for agent in job.agents) == KEEPERS
+
+    bench.with_job(512, work)
+
+
+@pytest.mark.parametrize(("forgetful", "outcome"), [(KEEPERS - 1, None), (KEEPERS, Outcome.LOST)])
+def test_a_successor_needs_one_keeper(bench: ModuleType, forgetful: int, outcome: Outcome | None) -> None:
+    async def work(job: Any) -> None:
+        await job.restart()
+        await job.until(lambda: job.coordinator.group.training)
+        await job.train(0.5)
+        before = job.coordinator.group
+        job.kill()
+        for index in list(job.coordinator.shell.keepers)[:forgetful]:
+            job.agents[index].kept = Kept()
+        job.lead()
+        await job.until(lambda: job.coordinator.group.ranks)
+        after = job.coordinator.group
+        assert (after.outcome, after.generation) == (outcome, 1)
+        if outcome is None:
+            assert (after.stage, after.incidents, len(after.ranks)) == (Stage.TRAINING, before.incidents, 20 * 8)
+
+    bench.with_job(20, work)
+
+
+def test_an_outdated_state_is_not_continued() -> None:
+    """A former keeper still has it, and may know another lineup."""
+    old = SavedGroup(5, 2, group(Stage.TRAINING))
+    found = [Found(status(0), 5, old, (5, 3))]
+    assert patience(found, [1], ending=False) == FIND_S
+    successor = Shell(spec(), 1, NOW)
+    successor.take_over(found, NOW)
+    assert successor.group.outcome is Outcome.LOST
+
+
+def training(nodes: int) -> tuple[Shell, Observation]:
+    leader = Shell(spec(nodes), 1, NOW)
+    leader.group = group(Stage.TRAINING, given=spec(nodes), training=True, incarnations={n: f"i{n}" for n in range(nodes)})
+    return leader, look(*(status(n, rank(n)) for n in range(nodes)))
+
+
+def test_a_silent_keeper_is_replaced() -> None:
+    leader, seen = training(32)
+    assert [leader.decide(seen, NOW)[1] for _ in range(2)] == [True, False]
+    assert leader.decide(replace(seen, agents=(replace(seen.agents[0], missing_since=NOW), *seen.agents[1:])), NOW)[1]
+    assert list(leader.keepers) == [1, 4, 8, 12, 16, 20, 24, 28]
+
+
+def test_the_server_gets_many_ranks_seldom_but_at_once_in_a_new_phase() -> None:
+    leader, seen = training(512)
+    reports = [leader.report(seen, NOW + later, stored=True) for later in (0, 1, 2)]
+    assert [len(report.ranks) for report in reports] == [512, 0, 512]
+    assert reports[2].version > reports[1].version
+    leader.group = leader.group.go(Stage.STOPPING, NOW)
+    assert leader.report(seen, NOW + 2, stored=True).ranks
+
+
+@pytest.mark.parametrize(("nodes", "lost", "step"), [(2, {1}, 42), (1024, set(), 48)])
+def test_rules_allow_for_slower_heartbeats(nodes: int, lost: set[int], step: int) -> None:
+    port = InboxAddress("10.0.0.2", 1, "t")
+    witness = status(0, inbox=InboxAddress("10.0.0.1", 1, "t"), broken_links=(Link(port, 2.5),))
+    others = (AgentSeen(n, status(n, inbox=port if n == 1 else None), heard_at=NOW - 2.1) for n in range(1, nodes))
+    seen = look(AgentSeen(0, witness, heard_at=NOW), *others)
+    assert losses(group(Stage.TRAINING, given=spec(nodes)), seen, NOW).keys() == lost
+    assert step_ahead([rank(n) for n in range(nodes)]) == step
+
+
+def test_agents_share_one_list_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    from workers.agent import address
+
+    nodes, asked = [{"NodeID": f"n{n}", "NodeManagerAddress": f"10.0.0.{n}", "Alive": True} for n in range(3)], list[None]()
+    monkeypatch.setattr(address, "_listing", address._Listing())
+    monkeypatch.setattr(address.ray, "nodes", lambda: (asked.append(None), nodes)[1])
+    assert ([address.address_of(f"n{n}", 60) for n in range(3)], len(asked)) == (["10.0.0.0", "10.0.0.1", "10.0.0.2"], 1)
+    nodes.append({"NodeID": "new", "NodeManagerAddress": "10.0.0.9", "Alive": True})
+    assert address.address_of("new", 60) == "10.0.0.9"
+    nodes[0]["Alive"] = False
+    with pytest.raises(address.NodeGone):
+        address.address_of("n0")
+
+
+def test_an_agent_remembers_its_lineup_and_hosts(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path), script="") as one:
+            (agent,), first, new = one.agents, one.spec.nodes[0], NodePlace(1, "n1")
+            await one.until(lambda: agent.ranks.ready)
+            await agent.apply(1, Adopt((1, 9), (0, 1), (new,)))
+            late = await agent.apply(1, Adopt((1, 8), (0,), ()))
+            assert late.lineup == replace(one.spec, nodes=(first, new)).lineup_hash
+            await one.until(lambda: StateKeeper(agent.shm).kept.nodes == (first, new), look=False)
+            for one.generation, hosts in ((GENERATION, ("10.9.9.9",)), (GENERATION + 1, ())):
+                launched = await agent.apply(1, LaunchRanks(LaunchOrder(one.generation, NOTHING, 1, "127.0.0.1", 1, False, hosts=hosts)))
+                assert launched.generation == one.generation
+                assert "10.9.9.9" in NodeFiles(agent.shm).trusted().read_text()
+                await one.stop()
+
+    asyncio.run(run())
