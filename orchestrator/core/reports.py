@@ -50,7 +50,7 @@ def learn(d: JobDecision, report: GroupReport) -> None:
     )
     if report.timesheet is not None:
         d.learn(pace=d.job.pace.after(report.attempt, len(d.attempt.ranks), report.timesheet))
-    d.learn(pace=replace(d.job.pace, behind=Behind.of(report.ranks)))
+    d.learn(pace=replace(d.job.pace, behind=Behind.of(d.attempt.ranks)))
     d.learn(open_incidents=known_open(d.job.open_incidents, report.incidents))
     if report.started_at is not None:
         _close(d, report, report.started_at)

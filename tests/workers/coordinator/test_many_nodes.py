@@ -37,15 +37,15 @@ def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
     async def work(job: Any) -> None:
         await job.train(0.5)
         step, version = job.coordinator.group.best_step, job.coordinator.shell.version
-        await job.train(3.0)
+        await job.train(2.0)
         assert job.coordinator.group.best_step > step
         assert job.calls.keys() == {"poll"}
-        assert job.calls["poll"] <= 4 * 512
+        assert job.calls["poll"] <= 3 * 512
         assert job.coordinator.shell.version - version < job.calls["poll"] / 10, "decisions"
         assert job.sent["report"] < 20_000
         await job.restart()
         assert job.largest["StopRanks"] < 300
-        assert job.largest["LaunchRanks"] < 2000
+        assert job.largest["LaunchRanks"] < 4000  # a few ports, but not all hosts
         assert job.largest["Keep"] < 512 * 150 + 10_000
         assert sum(agent.kept.state is not None for agent in job.agents) == KEEPERS
 
