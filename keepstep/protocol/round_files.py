@@ -14,10 +14,11 @@ from keepstep.snapshot.slot_rule import Verdict
 class RoundFiles:
     def __init__(self, shm: Path) -> None:
         self._verdict, self._bell = NodeFiles(shm).verdict(), NodeFiles(shm).bell()
+        self._verdict_name = os.fsencode(self._verdict)  # small states look for it at each step
 
     def verdict(self) -> Verdict | None:
         """Return None until the first round begins."""
-        return Verdict(*map(int, self._verdict.read_bytes().split())) if os.access(self._verdict, os.F_OK) else None
+        return Verdict(*map(int, self._verdict.read_bytes().split())) if os.access(self._verdict_name, os.F_OK) else None
 
     def publish(self, verdict: Verdict) -> None:
         """Raises OSError."""

@@ -50,6 +50,7 @@ def free_slots(headers: Sequence[Header], verdict: Verdict) -> list[int]:
     """Return the indexes of the existing slots that may be overwritten, best first."""
     older = [header.step for header in headers if header.complete and header.step < max(verdict.next, verdict.safe + 1)]
     safe = verdict.safe if verdict.safe in older else min(older, default=None)  # before the first round, ranks may share the oldest
-    held = [h.complete and (h.pinned or h.step in (safe, pending(headers, verdict))) for h in headers]
+    kept = safe, pending(headers, verdict)
+    held = [header.complete and (header.pinned or header.step in kept) for header in headers]
     free = [i for i, header in enumerate(headers) if header is not NOTHING and not held[i]]
     return sorted(free, key=lambda i: (headers[i].complete, headers[i].sequence))

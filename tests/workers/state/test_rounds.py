@@ -118,6 +118,14 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
         await job.train_until_safe()
         assert job.warnings() == []
 
+        safe = job.step
+        monkeypatch.setattr(rounds, "STUCK_S", 0)
+        job.agents[2].protection.end()
+        await job.train(5)
+        await job.until(job.warnings)
+        assert "An agent does not answer" in job.warnings()[0]
+        assert all(safe in steps for steps in job.held())
+
     run(tmp_path, [SMALL, SMALL, LARGE], test)
 
 
