@@ -7,7 +7,7 @@ import os
 import signal
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tests.workers.local_group import Group
 
 pytestmark = pytest.mark.slow
-WAIT_S = 150.0
+WAIT_S = 90.0
 
 # Each step adds 1 to random integers. A rank finishes no step unless its whole shard is right, and waits at the step in the file "until".
 SCRIPT = """
@@ -75,8 +75,8 @@ class Job:
 
     async def safe(self) -> None:
         def is_safe() -> bool:
-            nodes, found = len(self.group.coordinator.group.spec.nodes), [agent.status().safe for agent in self.agents]
-            return [safe and (safe.on_peers if nodes > 1 else safe.in_memory) for safe in found] == [self.step] * nodes
+            nodes, found = len(self.group.coordinator.group.spec.nodes), [a.protection.safe_steps() for a in self.agents if a.ranks.living]
+            return [safe.on_peers if nodes > 1 else safe.in_memory for safe in found] == [self.step] * nodes
 
         await self.group.until(is_safe, WAIT_S)
 
@@ -100,11 +100,11 @@ class Job:
         return restore.source, restore.step
 
 
-def run(folder: Path, patch: pytest.MonkeyPatch, nodes: int, story: Callable[[Job], Awaitable[None]]) -> None:
+def run(folder: Path, patch: pytest.MonkeyPatch, nodes: int, story: Callable[[Job], Awaitable[None]], **limits: Any) -> None:
     from tests.workers.local_group import coordinated
 
     async def main() -> None:
-        spec = led_spec(folder, nodes, framework="pytorch", strategy="ddp", env={"ROWS": str(5000 * nodes)}, min_nodes=1, shrink_s=0.0)
+        spec = led_spec(folder, nodes, framework="pytorch", strategy="ddp", env={"ROWS": str(5000 * nodes)}, **limits)
         (until := folder / "work" / "until").parent.mkdir()
         until.touch()
         async with coordinated(spec, patch, SCRIPT) as group:
@@ -118,20 +118,11 @@ def run(folder: Path, patch: pytest.MonkeyPatch, nodes: int, story: Callable[[Jo
     asyncio.run(main())
 
 
-async def shrinks(job: Job, position: int) -> None:
-    assert await job.lose(position, replaced=False) == (Source.PEER, job.step)
-    await job.train()
-    await job.train()
-    for agent in job.agents:
-        await job.group.until(lambda shm=agent.shm: not copies(shm))
-        assert all(held.world_size == len(job.agents) for held in held_parity(agent.shm))
-
-
-def test_a_mirror_brings_back_a_lost_node_and_lets_the_job_shrink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mirror_brings_back_a_lost_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(job: Job) -> None:
         assert await job.lose(0) == (Source.PEER, 2)
         await job.safe()  # the new node protects the restored step
-        await shrinks(job, 1)
+        await job.train()
 
     run(tmp_path, monkeypatch, 2, story)
 
@@ -158,9 +149,13 @@ def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_pat
 
 
 @pytest.mark.soak
-def test_four_nodes_shrink_twice_and_the_survivors_change_their_ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(job: Job) -> None:
-        await shrinks(job, 1)
-        await shrinks(job, 0)
+        for position in (1, 0, 1):
+            assert await job.lose(position, replaced=False) == (Source.PEER, job.step)
+            await job.train()
+            await job.group.until(lambda: not any(copies(agent.shm) for agent in job.agents))
+            sizes = {held.world_size for agent in job.agents for held in held_parity(agent.shm)}
+            assert sizes == {len(job.agents)} - {1}
 
-    run(tmp_path, monkeypatch, 4, story)
+    run(tmp_path, monkeypatch, 4, story, min_nodes=1, shrink_s=0.0)
