@@ -58,7 +58,7 @@ class Job:
     """It trains only when the test says so. So the machine's load does not decide how far parity lags behind."""
 
     def __init__(self, group: Group, until: Path) -> None:
-        self.group, self._until, self.step, self._granted = group, until, 0, list(group.spec.nodes)
+        self.group, self._until, self.step = group, until, 0
 
     @property
     def agents(self) -> list[Agent]:
@@ -85,8 +85,10 @@ class Job:
         coordinator = self.group.coordinator
         generation, lineup = coordinator.group.generation, coordinator.group.spec.nodes
         await self.group.lose_nodes(*(lineup[at] for at in positions))
-        self._granted += [NodePlace(index := len(self._granted) + n, f"n{index}") for n in range(len(positions) * replaced)]
-        await coordinator.grant(Grant(tuple(self._granted)), 1)
+        if replaced:
+            await self.group.until(lambda: len(coordinator.group.roster.lost) == len(positions))  # or it would give the new nodes back
+            first = coordinator.group.roster.next_index
+            await coordinator.grant(Grant(tuple(NodePlace(index, f"n{index}") for index in range(first, first + len(positions)))), 1)
         return await self.restored(generation)
 
     async def restored(self, after: int) -> tuple[Source, int | None]:
