@@ -35,6 +35,10 @@ class NodeFiles:
         """While this file exists, the snapshots to restore are not complete and verified on all nodes."""
         return self.shm / "restore-pending"
 
+    def pieces(self) -> Path:
+        """The socket at which ranks ask for state that other nodes keep."""
+        return self.shm / "pieces"
+
     def staged(self, checkpoint: str) -> Path:
         """A folder with a checkpoint from storage, for a restart."""
         return self.shm / f"staged-{checkpoint}"

@@ -7,9 +7,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig, RestoreFrom
 from keepstep.snapshot.elastic import adapt
-from keepstep.snapshot.reader import Restored, open_gathered, open_snapshot, open_staged
+from keepstep.snapshot.reader import Restored, open_copies, open_snapshot
 from keepstep.snapshot.tree import StateError, StateUnavailable
 from keepstep.stages.saved import SavedStage, unpack
 
@@ -37,10 +38,9 @@ def read_state(environment: RankConfig, begin: RestoreFrom) -> Restored:
     assert environment.shm is not None
     place = environment.place
     try:
-        if begin.staged is not None:
-            return open_staged(environment.shm / begin.staged, place.rank, place.world_size)
-        if begin.world_size is not None:
-            return open_gathered(environment.shm, begin.step, begin.world_size)
+        if begin.staged is not None or begin.world_size is not None:
+            folder = begin.staged or NodeFiles(environment.shm).copies(begin.step).name
+            return open_copies(environment.shm, folder, place.rank, place.world_size, begin.world_size)
         first = place.rank - place.local_rank
         return open_snapshot(environment.shm, place.rank, range(first, first + place.local_world_size), begin.step)
     except (StateError, OSError) as error:

@@ -87,7 +87,9 @@ def same(a: Any, b: Any) -> bool:
     if isinstance(a, list | tuple):
         return len(a) == len(b) and all(map(same, a, b))
     if isinstance(a, SavedArray):
-        return same(loaded(a), loaded(b))
+        if (a.spec.kind, a.spec.dtype, a.shape) != (b.spec.kind, b.spec.dtype, b.shape):
+            return False
+        return same(loaded(a), loaded(b)) if None in (a.digest, b.digest) else bool(a.digest == b.digest)
     if hasattr(a, "dtype"):
         return bool(a.dtype == b.dtype and a.shape == b.shape and _bytes(a) == _bytes(b))
     return bool(a == b) or (a != a and b != b)

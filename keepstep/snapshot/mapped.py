@@ -21,11 +21,11 @@ _open: weakref.WeakSet[MappedFile] = weakref.WeakSet()
 
 
 class MappedFile:
-    """``places``: (start, size) in bytes by path. A slot must still have ``header`` after each read. Raises OSError.
+    """``places``: (start, size) in bytes by path. The file must still have ``header`` after each read. Raises OSError.
 
     The file stays readable if it is removed or renamed."""
 
-    def __init__(self, path: Path, places: Mapping[str, tuple[int, int]], header: Header | None = None) -> None:
+    def __init__(self, path: Path, places: Mapping[str, tuple[int, int]], header: Header) -> None:
         self.places, self._name, self._header = places, path.name, header
         self._file = os.open(path, os.O_RDONLY)
         self.close = weakref.finalize(self, os.close, self._file)
@@ -45,10 +45,9 @@ class MappedFile:
                 with contextlib.suppress(OSError):
                     memory.madvise(POPULATE_READ, at - at % mmap.PAGESIZE, size + at % mmap.PAGESIZE)
             yield view[at : at + size]
-        if (before := self._header) is not None:
-            now = parse_header(os.pread(self._file, PACKED_HEADER, 0))
-            if now is None or replace(now, pinned=before.pinned) != before:
-                raise StateUnavailable(f"restore: snapshot of rank {before.rank} at step {before.step} was overwritten while it was read")
+        before, now = self._header, parse_header(os.pread(self._file, PACKED_HEADER, 0))
+        if now is None or replace(now, pinned=before.pinned) != before:
+            raise StateUnavailable(f"restore: snapshot of rank {before.rank} at step {before.step} was overwritten while it was read")
 
 
 def _close_all() -> None:

@@ -1,21 +1,21 @@
-"""Opens the state that a rank restores, from snapshot slots of its node or from a checkpoint staged in shared memory.
+"""Opens the state that a rank restores: the slots of its node, or a folder of copies, such as a staged checkpoint.
 
 Its arrays are SavedArrays, which are read later. Any mismatch with the saved description raises StateError.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
-from keepstep.snapshot.contents import Contents
-from keepstep.snapshot.format import MANIFEST, FileEntry, SavedTree, parse_manifest
-from keepstep.snapshot.layout import extents, specs_from_json
+from keepstep.snapshot.layout import specs_from_json
 from keepstep.snapshot.mapped import MappedFile
+from keepstep.snapshot.pieces import DESCRIPTION, Elsewhere, OldRank, copies_in, digests, own_parts
 from keepstep.snapshot.saved_arrays import SavedArray, loaded
-from keepstep.snapshot.slots import Header, Part, SlotPart, copy_path, headers, map_slot, read_header, view_of
+from keepstep.snapshot.slots import Header, Part, SlotPart, headers, map_slot, view_of
 from keepstep.snapshot.tree import StateError, unflatten
 
 
@@ -39,7 +39,7 @@ def read_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -
 
 
 def read_staged(folder: Path, rank: int, world_size: int) -> Restored:
-    return open_staged(folder, rank, world_size).loaded()
+    return open_copies(folder.parent, folder.name, rank, world_size).loaded()
 
 
 def open_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -> Restored:
@@ -50,61 +50,42 @@ def open_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -
     return Restored(step, _part(list(slots.values()), Part.SHARED), _part([slots[rank]], Part.OWN))
 
 
-def open_gathered(shm: Path, step: int, world_size: int) -> Restored:
-    """Open the snapshots of ``world_size`` ranks, which the agent has copied to this node and verified. Raises StateError and OSError."""
-    copies = []
-    for rank in range(world_size):
-        path = copy_path(shm, rank, step)
-        if (header := read_header(path)) is None:
-            raise StateError(f"there is no copy of rank {rank} at step {step} in {shm}")
-        copies.append((path, header))
-    if not (wholes := [(path, header) for path, header in copies if header.complete]):
-        raise StateError(f"the copies of step {step} in {shm} lack the state that all ranks share")
-    return Restored(step, _part(wholes, Part.SHARED), None, tuple(_part([copy], Part.OWN) for copy in copies))
+def open_copies(shm: Path, folder: str, rank: int, world_size: int, saved_by: int | None = None) -> Restored:
+    """Open a folder of copies that the agent has verified. Raises StateError and OSError.
+
+    ``saved_by``: the number of ranks that took them, if it may have others too. Other nodes have the old ranks that it lacks."""
+    copies = copies_in(shm, folder, saved_by)
+    if not (wholes := [(path, header) for path, header in copies.items() if header.complete]):
+        raise StateError(f"{shm / folder} lacks the state that all ranks share")
+    shared, here, step, saved_by = _part(wholes, Part.SHARED), own_parts(copies), wholes[0][1].step, wholes[0][1].world_size
+    if saved_by == world_size:
+        if rank not in here:
+            raise StateError(f"{shm / folder} lacks the state of rank {rank}")
+        return Restored(step, shared, _part([here[rank]], Part.OWN))
+    owns = {old: _part([copy], Part.OWN, compared=True) for old, copy in here.items()}
+    if others := [old for old in range(saved_by) if old not in owns]:
+        elsewhere = Elsewhere(shm, folder)
+        for old, description in zip(others, elsewhere.ask([(old, *DESCRIPTION) for old in others]), strict=True):
+            (skeleton, rows, known), holder = json.loads(bytes(description)), OldRank(elsewhere, old)
+            owns[old] = unflatten(skeleton, [SavedArray(spec, holder, known.get(spec.path)) for spec in specs_from_json(rows)])
+    return Restored(step, shared, None, tuple(owns[old] for old in range(saved_by)))
 
 
-def _part(slots: Sequence[tuple[Path, Header]], part: Part) -> Any:
-    """Return the tree of a part whose arrays are divided among ``slots``."""
+def _part(slots: Sequence[tuple[Path, Header]], part: Part, compared: bool = False) -> Any:
+    """Return the tree of a part whose arrays are divided among ``slots``. ``compared``: give its arrays digests."""
     opened = [_opened(path, header, part) for path, header in slots]
-    return _tree(opened[0][0].tree, {name: file for _, file in opened for name in file.places})
+    first, files = opened[0][0], {name: file for _, file in opened for name in file.places}
+    known: Mapping[str, int] = digests(first) if compared else {}
+    leaves = []
+    for spec in specs_from_json(first.tree.leaves):
+        if (file := files.get(spec.path)) is None or file.places[spec.path][1] != spec.size:
+            found = "is missing" if file is None else f"has {file.places[spec.path][1]} bytes instead of {spec.size}"
+            raise StateError(f"the saved array {spec.path} {found}")
+        leaves.append(SavedArray(spec, file, known.get(spec.path)))
+    return unflatten(first.tree.skeleton, leaves)
 
 
 def _opened(path: Path, header: Header, part: Part) -> tuple[SlotPart, MappedFile]:
     with map_slot(path, header) as data:
         found, base = view_of(header, data).part(part), header.sections(part)[0].start
-    stored = extents(lambda at, size: found.image[at : at + size], len(found.image))
-    places = {name: (base + start, end - start) for name, (start, end) in stored.items()}
-    return found, MappedFile(path, places | {name: places[first] for name, first in found.tied.items() if first in places}, header)
-
-
-def open_staged(folder: Path, rank: int, world_size: int) -> Restored:
-    """Open a checkpoint that was copied to this node and verified. Raises StateError and OSError."""
-    manifest = parse_manifest((folder / MANIFEST).read_bytes())
-
-    def open_at(file: FileEntry, start: int) -> BinaryIO:
-        opened = (folder / file.name).open("rb")
-        opened.seek(start)
-        return opened
-
-    contents = Contents(manifest, open_at)
-    shared = _staged(folder, contents, 0, Part.SHARED)
-    if manifest.world_size != world_size:
-        return Restored(manifest.step, shared, None, tuple(_staged(folder, contents, r, Part.OWN) for r in range(manifest.world_size)))
-    return Restored(manifest.step, shared, _staged(folder, contents, rank, Part.OWN))
-
-
-def _staged(folder: Path, contents: Contents, rank: int, part: Part) -> Any:
-    found = contents.extents(rank, part)
-    places = {path: (at.start, at.size) for path, at in found.items()}
-    files = {file.name: MappedFile(folder / file.name, places) for file in contents.files(rank, part)}
-    return _tree(contents.tree(rank, part), {path: files[at.file] for path, at in found.items()})
-
-
-def _tree(tree: SavedTree, files: Mapping[str, MappedFile]) -> Any:
-    leaves = []
-    for spec in specs_from_json(tree.leaves):
-        if (file := files.get(spec.path)) is None or file.places[spec.path][1] != spec.size:
-            found = "is missing" if file is None else f"has {file.places[spec.path][1]} bytes instead of {spec.size}"
-            raise StateError(f"the saved array {spec.path} {found}")
-        leaves.append(SavedArray(spec, file))
-    return unflatten(tree.skeleton, leaves)
+    return found, MappedFile(path, {name: (base + start, size) for name, (start, size) in found.places.items()}, header)

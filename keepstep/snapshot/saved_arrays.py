@@ -36,6 +36,7 @@ class Holder(Protocol):
 class SavedArray:
     spec: LeafSpec
     holder: Holder
+    digest: int | None = None  # xxh3 of its bytes, if known
 
     @property
     def shape(self) -> tuple[int, ...]:

@@ -28,7 +28,7 @@ import xxhash
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.blocks import matches, sums_size
 from keepstep.snapshot.format import SavedTree
-from keepstep.snapshot.layout import locate
+from keepstep.snapshot.layout import extents
 from keepstep.snapshot.tree import StateError, fill
 
 MAGIC = b"KEEPSNAP"
@@ -169,7 +169,13 @@ class SlotPart:
     @cached_property
     def arrays(self) -> dict[str, memoryview]:
         """The arrays by path, tied ones included."""
-        stored = locate(self.image)
+        return {path: self.image[start : start + size] for path, (start, size) in self.places.items()}
+
+    @cached_property
+    def places(self) -> dict[str, tuple[int, int]]:
+        """(start, size) of each of these arrays in the image, in bytes."""
+        found = extents(lambda at, size: self.image[at : at + size], len(self.image))
+        stored = {path: (start, end - start) for path, (start, end) in found.items()}
         return stored | {path: stored[first] for path, first in self.tied.items() if first in stored}
 
     @property

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.protocol.node_files import NodeFiles, write_whole
-from keepstep.snapshot.format import MANIFEST
 from keepstep.snapshot.writer import RankPosition
 from keepstep.stages.keys import StageKey
 
@@ -109,8 +108,8 @@ def _finished_path(shm: Path, key: StageKey) -> Path:
     return NodeFiles(shm).finished_stage(f"{key.details or key.command}-{key.loops}")
 
 
-def hold(shm: Path, staged: str) -> str:
-    """Link a staged checkpoint into a folder that lasts until ``release``. Return the name of a folder that has it.
+def hold(shm: Path, staged: str) -> None:
+    """Link a staged checkpoint into a folder that lasts until ``release``.
 
     The agent frees the original once the newest stage is restored. If that has nothing left to train, the next one needs it too."""
     held = NodeFiles(shm).held(staged)
@@ -119,7 +118,6 @@ def hold(shm: Path, staged: str) -> str:
         for file in (shm / staged).iterdir():
             with contextlib.suppress(FileExistsError):
                 os.link(file, held / file.name)
-    return held.name if (held / MANIFEST).exists() and not (shm / staged / MANIFEST).exists() else staged
 
 
 def release(shm: Path) -> None:

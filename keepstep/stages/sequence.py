@@ -215,8 +215,9 @@ class Stages:
             assert self._environment.shm is not None
             while NodeFiles(self._environment.shm).restore_pending().exists():  # if the state cannot be had, the agent ends this rank
                 time.sleep(PENDING_POLL_S)
-            staged = begin.staged and hold(self._environment.shm, begin.staged)
-            self._restored = read_state(self._environment, replace(begin, staged=staged))
+            if begin.staged:
+                hold(self._environment.shm, begin.staged)
+            self._restored = read_state(self._environment, begin)
         return self._restored
 
     def _read_handed_over(self, step: int) -> Restored:

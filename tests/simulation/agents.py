@@ -5,7 +5,7 @@ Ranks step together; one that ended or hangs holds up the others, and those that
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
 
@@ -190,11 +190,11 @@ class SimAgent:
         if any(not node.answers for f in fetches for source in (*f.own, *f.shared)[:1] for node in _nodes(source, agents)):
             return  # it tries again, until an order names other sources
         own = has_own or all(_has(f.own, step, agents, False) or _rebuilds(f, step, agents) for f in fetches)
-        if not (own and all(_has(f.shared, step, agents, True) for f in fetches)):
+        if not (own and all(_has(f.shared, step, agents, True) for f in fetches if f.shared or not gather)):
             self.fetching = FetchStatus(problem="it is gone")
             return
         if gather:
-            self.copies |= {Copy(f.rank, step, f.rank < self.spec.resources.processes_per_node, len(fetches)) for f in fetches}
+            self.copies |= {Copy(f.rank, step, bool(f.shared), self.restore.world_size or 0) for f in fetches}
             self.gathered = step
         else:
             self.snapshot, self.damaged = step, False
@@ -340,6 +340,16 @@ def _rebuilds(fetch: Fetch, step: int, agents: Mapping[int, SimAgent]) -> bool:
         return any(len(r) == len(rebuild.holders) and r[stripe] == fetch.rank and set(r) <= {fetch.rank, None, *there} for r in covers)
 
     return any(all(gives(own, stripe) for stripe in range(len(own.holders))) for own in fetch.own if isinstance(own, Rebuild))
+
+
+def lacks_old_ranks(lineup: Sequence[SimAgent]) -> bool:
+    """Whether the nodes of a resize from memory keep less than all old ranks together, or one lacks a shared part."""
+    restore, per_node = lineup[0].restore, lineup[0].spec.resources.processes_per_node
+    if restore is None or restore.source is not Source.PEER or restore.world_size is None or any(agent.wiped for agent in lineup):
+        return False
+    kept = [[c for c in agent.copies if (c.step, c.world_size) == (restore.step, restore.world_size)] for agent in lineup]
+    lacks_shared = any(len({c.rank % per_node for c in copies if c.whole}) < per_node for copies in kept)
+    return lacks_shared or len({c.rank for copies in kept for c in copies}) < restore.world_size
 
 
 def _has(holders: tuple[OwnSource, ...], step: int, agents: Mapping[int, SimAgent], shared: bool) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 
-from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank
+from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank, lacks_old_ranks
 from tests.simulation.checkpoint_tasks import SimTasks, Storage
 from tests.simulation.clock import Dice
 from workers.contract.agent_messages import CheckpointFound, FetchStatus
@@ -303,7 +303,7 @@ class SimGroup:
 
     def _allow_restore(self, agent: SimAgent, spec: GroupSpec) -> None:
         lineup = [a for a in map(self.everyone.__getitem__, spec.lineup) if a.generation == agent.generation and a.fetching]
-        if not all(a.has_state for a in lineup):
+        if not all(a.has_state for a in lineup) or lacks_old_ranks(lineup):
             self.violations.append(f"ranks restore only when all nodes have the state: node {agent.index} of {self.key}, {agent.restore}")
         agent.allow_restore()
 

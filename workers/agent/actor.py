@@ -60,6 +60,7 @@ from workers.policy.actions import (
 from workers.policy.checkpoint_actions import RequestCheckpoint, Unpin
 from workers.policy.group import Found, SavedGroup, Stamp
 from workers.state.copies import drop_other_lineups, keep_for
+from workers.state.keeping import Relay
 from workers.state.parity import Parity
 from workers.state.parity_file import drop_parity
 from workers.system.background import in_thread
@@ -163,6 +164,9 @@ class Agent(Supervisor):
             self.fetch.hold_ranks()
         else:
             self._start_from(order)
+        self._close_relay()
+        if order.keepers and order.restore.world_size:
+            self.relay = Relay(self.shm, order.keepers, order.restore.world_size)
         self.links.connect(order.neighbors)
         self._missing = self._severed = None
         staged = staged_name(order.restore.url) if order.restore.url else None

@@ -15,7 +15,6 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.tree import StateError
 from workers.contract.agent_messages import Fetch, FetchStatus, Holder, OwnSource, Rebuild, RestoreOrder
 from workers.contract.group_spec import GroupSpec
-from workers.state.copies import copies
 from workers.state.fetcher import Fetcher, Wanted
 from workers.state.rebuild import ParitySource
 from workers.state.sources import MemorySource, PeerSource, Replica, Source
@@ -74,13 +73,10 @@ class StateFetch:
         self._changed()
 
     def _works(self, fetcher: Fetcher, restore: RestoreOrder, fetches: Sequence[Fetch]) -> list[Callable[[], bool]]:
-        """Return a call for each snapshot. After a resize, those are copies: the own part of each old rank, and each shared part once."""
+        """Return a call for each snapshot. After a resize, those are the copies in this node's share of the old ranks."""
         if restore.world_size is None:
             return [partial(fetcher.slot, self._wanted(restore, fetch, whole=True)) for fetch in fetches]
-        per_node = self._spec.resources.processes_per_node
-        whole = {c.rank for c in copies(self._shm) if c.whole and (c.step, c.world_size) == (restore.step, restore.world_size)}
-        whole |= set(range(per_node)) - {rank % per_node for rank in whole}
-        return [partial(fetcher.copy, self._wanted(restore, fetch, fetch.rank in whole)) for fetch in fetches]
+        return [partial(fetcher.copy, self._wanted(restore, fetch, whole=bool(fetch.shared))) for fetch in fetches]
 
     def _wanted(self, restore: RestoreOrder, fetch: Fetch, whole: bool) -> Wanted:
         own, shared = [self._source(each) for each in fetch.own], [self._source(each) for each in fetch.shared] if whole else None

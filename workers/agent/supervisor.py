@@ -52,6 +52,7 @@ from workers.preparation.context import CannotPrepare, ChangedInput, Preparation
 from workers.preparation.node import prepare_node
 from workers.state.copies import drop_other_lineups
 from workers.state.inbox import Inbox
+from workers.state.keeping import Relay, serve_pieces
 from workers.state.parity import Parity
 from workers.state.port import Port
 from workers.state.rebuild import serve_parity
@@ -123,6 +124,7 @@ class Supervisor:
         self.kernels = CompiledKernels(self.ranks)
         self.gpu_memory = GpuMemory(self.ranks)
         self.inbox = Inbox()
+        self.relay: Relay | None = None  # of a generation that resizes
         self.port = Port(address, self.inbox.receive) if spec.resources.nodes > 1 else None
         self.parity = Parity(self.shm)  # each launch makes a new one
         self.protection = Protection(self.ranks, self.inbox, changed)
@@ -136,6 +138,7 @@ class Supervisor:
             self._tasks.append(asyncio.create_task(self._watch_ports()))
         if self.port is not None:
             serve(self.port, MemorySource(self.shm))
+            serve_pieces(self.port, self.shm)
             serve_stripes(self.port, MemorySource(self.shm))
             serve_parity(self.port, self.shm)
             serve_rounds(self.port, lambda: self.protection.rounds)
@@ -332,11 +335,17 @@ class Supervisor:
         await self.survey.take(generation, saving.step if saving else None, self.inbox.take(generation))
         self.ranks.notes += [note for note in self.survey.damaged() if note not in self.ranks.notes]
 
+    def _close_relay(self) -> None:
+        if self.relay is not None:
+            self.relay.close()
+        self.relay = None
+
     async def _close(self) -> list[int]:
         self._closed = True
         self.links.connect(())
         self.protection.end()
         self.fetch.cancel()
+        self._close_relay()
         self.execs.close()
         left = self.ranks.close()
         self.preparation.close()

@@ -40,11 +40,11 @@ from keepstep.snapshot.format import (
     parse_name,
 )
 from keepstep.snapshot.room import MARGIN, free_bytes
-from keepstep.snapshot.slots import Part
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.frozen_files import FrozenFiles, frozen_url, remove_unneeded
 from workers.checkpoint.imported import CheckpointFolder, open_checkpoint
 from workers.checkpoint.owner import read_owner
+from workers.checkpoint.staged import share_of, size_of_share, write_staged
 from workers.checkpoint.storage import CHUNK, LocalFolder, open_folder, read_small
 from workers.contract.agent_messages import CheckpointProblem, Unfit
 from workers.contract.messages import CheckpointRecord
@@ -192,31 +192,21 @@ def files_of(url: str) -> list[FileEntry]:
 def stage(
     url: str, shm: Path, name: str, ranks: Sequence[int], world_size: int, abandoned: threading.Event | None = None
 ) -> CheckpointProblem | None:
-    """Copy what ``ranks`` need to ``shm/name`` and verify it; everything if the number of ranks has changed. Returns None if successful.
+    """Copy the share of the node of ``ranks`` to ``shm/name``, and verify it. Returns None if successful.
 
     Stops with a problem once ``abandoned`` is set."""
     new_folder: Path | None = None
     try:
         folder = open_checkpoint(url)
-        manifest, data = read_manifest(folder)
+        manifest = read_manifest(folder)[0]
         check_ranks(manifest, world_size)
-        if manifest.world_size != world_size:
-            ranks = range(manifest.world_size)
-        contents = contents_of(folder, manifest)
-        parts = [(0, Part.SHARED), *((rank, Part.OWN) for rank in ranks)]
-        files = list(dict.fromkeys(file for part in parts for file in contents.files(*part)))
-        needed, free = round(MARGIN * sum(file.bytes for file in files)), free_bytes(shm)
+        contents, share = contents_of(folder, manifest), share_of(ranks, world_size, manifest.world_size)
+        needed, free = round(MARGIN * size_of_share(contents, share)), free_bytes(shm)
         if needed > free:
             more = "enlarge shared memory or the memory limit, or use more nodes"
             raise NoRoom(f"it needs {needed} bytes in {shm}, but only {free} are free; {more}")
         new_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=shm))  # its own name, because an earlier call may still hang in storage
-        for file in files:
-            with open(new_folder / file.name, "wb") as out:
-                for chunk in checked_chunks(folder, file):
-                    if abandoned is not None and abandoned.is_set():
-                        raise InterruptedError("the copy is no longer needed")
-                    out.write(chunk)
-        (new_folder / MANIFEST).write_bytes(data)
+        write_staged(contents, share, new_folder, abandoned)
         shutil.rmtree(shm / name, ignore_errors=True)
         new_folder.rename(shm / name)
     except Exception as error:

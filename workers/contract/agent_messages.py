@@ -197,7 +197,7 @@ class RestoreOrder:
     source: Source
     step: int
     url: str | None = None  # checkpoint folder, if the source is storage
-    world_size: int | None = None  # if another number of ranks took the snapshots
+    world_size: int | None = None  # if another number of ranks saved it
     pending: bool = False
 
 
@@ -218,6 +218,7 @@ class LaunchOrder:
     parity_group: tuple[Member, ...] = ()  # the other nodes, in the order of the stripes that this one covers
     parent: InboxAddress | None = None  # in the tree of the rounds
     children: tuple[InboxAddress, ...] = ()
+    keepers: tuple[InboxAddress, ...] = ()  # only for a resize: all nodes, because each keeps a share of the old ranks' state
 
 
 class Unfit(StrEnum):
@@ -250,6 +251,7 @@ class CheckpointFound:
     problem: CheckpointProblem | None = None
     finite: bool = True  # False: metrics were NaN or infinite at this step
     manifest: bool = True  # False: left from an interrupted write or removal
+    world_size: int | None = None  # of the job that wrote it
 
 
 @dataclass(frozen=True)

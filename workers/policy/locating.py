@@ -1,8 +1,8 @@
 """PURE: finds the newest step that the nodes' memory can restore, plans who fetches what, and skips unusable checkpoints.
 
 A step is usable if each rank's own part is on some node or can be rebuilt from parity, and some node has each part of the shared arrays.
-Every node splits shared arrays over its ranks in the same way, so ranks with the same local rank hold the same part. After a resize, every
-node needs the own parts of all old ranks.
+Every node splits shared arrays over its ranks in the same way, so ranks with the same local rank hold the same part. After a resize,
+each node keeps a share of the old ranks.
 Unverified parts count as sound. ``workers.policy.fetching`` handles the case that they are not.
 """
 
@@ -69,9 +69,27 @@ def plan_fetches(group: Group, seen: Observation) -> dict[int, tuple[Fetch, ...]
         return Fetch(rank, (*parts.own.get(rank, ()), *([rebuilt[rank]] if rank in rebuilt else ())), shared)
 
     if restore.world_size is not None:
-        return dict.fromkeys(nodes, tuple(map(fetch, range(world_size))))
+        every, shares = [fetch(rank) for rank in range(world_size)], _shares(group, seen, restore.step, world_size)
+        return {node: tuple(every[r] if whole else replace(every[r], shared=()) for r, whole in shares[node].items()) for node in nodes}
     first = {node: position * per_node for position, node in enumerate(lineup)}
     return {node: tuple(map(fetch, range(first[node], min(first[node] + per_node, world_size)))) for node in nodes}
+
+
+def _shares(group: Group, seen: Observation, step: int, world_size: int) -> dict[int, dict[int, bool]]:
+    """Return the old ranks that each node keeps in a resize, and for each whether it keeps the shared part too.
+
+    A node keeps what it has. The other ranks are dealt out. It gets the shared parts that it lacks with the old ranks nearest its own."""
+    lineup, per_node = group.spec.lineup, group.spec.resources.processes_per_node
+    held = {a.index: a.status.copies for a in seen.agents if a.status}
+    shares = {node: {c.rank: c.whole for c in held.get(node, ()) if (c.step, c.world_size) == (step, world_size)} for node in lineup}
+    for position, node in enumerate(lineup):
+        first = position * (world_size // per_node) // len(lineup) * per_node
+        present = {rank % per_node for rank, whole in shares[node].items() if whole}
+        shares[node] |= {first + local: True for local in range(min(per_node, world_size)) if local not in present}
+    others = set(range(world_size)).difference(*shares.values())
+    for number, rank in enumerate(sorted(others)):
+        shares[lineup[number * len(lineup) // len(others)]][rank] = False
+    return shares
 
 
 def report_gone(group: Group, seen: Observation, now: float, restore: RestoreOrder) -> Group:

@@ -63,7 +63,7 @@ def _from_storage(group: Group, seen: Observation, now: float, catalog: tuple[Ch
     if sound and sound[0].problem is not None:
         return _unfit(group, seen, now, sound[0], ReadCatalog(group.since))
     if sound:
-        group = replace(group, restore=RestoreOrder(Source.STORAGE, sound[0].step, sound[0].url))
+        group = replace(group, restore=_order_for(group, sound[0]))
         return group.go(Stage.STAGING, now)
     bad = [*group.excluded, *left]
     if bad:
@@ -79,6 +79,10 @@ def _from_storage(group: Group, seen: Observation, now: float, catalog: tuple[Ch
         text = f"there is no snapshot or checkpoint yet, so {group.best_step} steps are repeated"
         group = group.say(now, EventReason.RESTORING, text)
     return _launch_from(group, seen, now, RestoreOrder(Source.NONE, 0))
+
+
+def _order_for(group: Group, found: CheckpointFound) -> RestoreOrder:
+    return RestoreOrder(Source.STORAGE, found.step, found.url, None if found.world_size == group.spec.world_size else found.world_size)
 
 
 def _unfit(group: Group, seen: Observation, now: float, found: CheckpointFound, again: Action) -> Turn:
@@ -113,7 +117,7 @@ def _roll_back(group: Group, seen: Observation, now: float, since: int) -> Turn:
     text = f"metrics have been NaN or infinite since step {since}; going back to the checkpoint of step {taken.step}"
     group = group.say(now, EventReason.RESTORING, text)
     poisoned = tuple(replace(c, problem=NONFINITE) for c in left if c.step >= max(since - 1, taken.step + 1))
-    restore = RestoreOrder(Source.STORAGE, taken.step, taken.url)
+    restore = _order_for(group, taken)
     return replace(group.go(Stage.STAGING, now), excluded=group.excluded + poisoned, restore=restore)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,9 @@ from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
+from tests.workers.state.ports import listening
 from workers.checkpoint.catalog import stage
+from workers.state.keeping import Relay
 
 
 def staged(shm: Path, url: str, ranks: int) -> tuple[Path, dict[str, Any]]:
@@ -41,7 +44,11 @@ def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: 
     url = store_checkpoint(shm, tmp_path, 3, 2)
     for ranks in (1, 3):
         folder, restore = staged(shm, url, ranks)
-        outputs = warm.run(folder, ranks, command.replace("STEPS", "5"), [0] * ranks, restore)
+        if ranks == 3:  # another node keeps one of the old ranks
+            (shm / "other" / "staged").mkdir(parents=True)
+            (folder / "staged" / "snap-1-0").rename(shm / "other" / "staged" / "snap-1-0")
+        with listening(shm / "other") as port, closing(Relay(folder, [port.address], 2)):
+            outputs = warm.run(folder, ranks, command.replace("STEPS", "5"), [0] * ranks, restore)
         assert outputs[0]["restored=3"] == f"found={state}"
         for step in (4, 5):
             assert samples(outputs, step) == samples(straight, step)

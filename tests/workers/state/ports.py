@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from workers.state.inbox import Inbox
+from workers.state.keeping import serve_pieces
 from workers.state.port import Port
 from workers.state.rebuild import serve_parity
 from workers.state.sources import MemorySource, serve
@@ -22,6 +23,7 @@ def listening(shm: Path) -> Iterator[Port]:
     serve(port, MemorySource(shm))
     serve_stripes(port, MemorySource(shm))
     serve_parity(port, shm)
+    serve_pieces(port, shm)
 
     async def run() -> None:
         serving = asyncio.create_task(port.serve())

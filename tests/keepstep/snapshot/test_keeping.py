@@ -1,0 +1,166 @@
+"""In a resize, a node keeps about its share of the old ranks, and a rank reads about its own, from memory and from storage."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from keepstep.snapshot.elastic import adapt
+from keepstep.snapshot.own_state import OwnState
+from keepstep.snapshot.reader import open_copies
+from keepstep.snapshot.saved_arrays import Reads, loaded
+from keepstep.snapshot.shards import Box, read_box, sharded
+from keepstep.snapshot.slots import Part, copy_path
+from keepstep.snapshot.tree import StateError, StateUnavailable
+from tests.keepstep.peer_nodes import PER_NODE, Node, connected, recover
+from tests.workers.make import group, spec
+from workers.checkpoint.catalog import stage
+from workers.checkpoint.staged import share_of
+from workers.checkpoint.writer import commit, write_share
+from workers.contract.agent_messages import CheckpointFound, LaunchOrder
+from workers.coordinator.wiring import wired
+from workers.policy.group import Stage
+from workers.policy.restoring import _order_for
+from workers.state import keeping
+from workers.state.channel import Channel
+from workers.state.copies import set_aside
+from workers.state.keeping import Relay
+
+WHOLE = np.arange(24 * 65536, dtype=np.int32).reshape(24, -1)  # 6 MiB
+SLACK = 50_000  # bytes of descriptions and headers
+
+
+def train(nodes: list[Node], count: int, equal: int = 1) -> None:
+    """Take snapshots of step 5 on ``count`` nodes. ``equal``: elements of an array that each rank has, and that only the last changes."""
+    rows = len(WHOLE) // (count * PER_NODE)
+    for node in nodes[:count]:
+        node.adopt(spec(count, processes_per_node=PER_NODE))
+        node.train_from(0)
+        for rank, writer in zip(node.ranks, node.writers, strict=True):
+            shard = sharded(WHOLE.shape, ["S(0)"], (rank * rows, 0), WHOLE[rank * rows : (rank + 1) * rows])
+            parts = {"w": shard, "equal": np.ones(abs(equal)) * (1 + (equal < 0 and rank == count * PER_NODE - 1))}
+            writer.write(5, {"a": np.arange(3), "b": np.arange(4)}, OwnState(parts, elastic=True).tree(), pin=False)
+
+
+def resize(nodes: list[Node], before: int, after: int) -> None:
+    places = spec(len(nodes), processes_per_node=PER_NODE)
+    given = replace(places, nodes=places.nodes[:after])
+    for node in nodes:
+        node.adopt(given)
+        set_aside(node.shm, node.ranks, given.world_size)
+    restore, problems = recover(nodes, group(Stage.LOCATING, given=given).with_roster(leaving=places.nodes[after:], next_index=len(nodes)))
+    assert (restore.step, restore.world_size, problems) == (5, before * PER_NODE, [])
+
+
+def parts_of(node: Node, folder: str, rank: int, world_size: int) -> Any:
+    state = open_copies(node.shm, folder, rank, world_size)
+    assert loaded(state.shared)["b"].tolist() == [0, 1, 2, 3]
+    return adapt([OwnState.from_tree(own) for own in state.ranks], rank, [])[0].parts
+
+
+def check_shard(node: Node, folder: str, rank: int, world_size: int) -> None:
+    rows = len(WHOLE) // world_size
+    wanted, shards = Box((rank * rows, 0), (rows, WHOLE.shape[1])), parts_of(node, folder, rank, world_size)["w"]
+    with Reads() as reads:
+        shard = read_box(reads, shards, wanted, np.zeros(wanted.shape, np.int32))
+    assert np.array_equal(shard, WHOLE[rank * rows : (rank + 1) * rows])
+
+
+@contextlib.contextmanager
+def relays(nodes: list[Node], saved_by: int) -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for node in nodes:
+            stack.enter_context(contextlib.closing(Relay(node.shm, [each.port for each in nodes], saved_by)))
+        yield
+
+
+@pytest.fixture
+def received(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The sizes of everything that agents receive from each other."""
+    sizes, receive = [], Channel.receive_into
+    monkeypatch.setattr(Channel, "receive_into", lambda channel, target: (sizes.append(len(target)), receive(channel, target))[1])
+    return sizes
+
+
+def bytes_read() -> int:
+    return int(Path(f"/proc/self/task/{threading.get_native_id()}/io").read_text().split()[1])
+
+
+@pytest.mark.parametrize(("before", "after"), [(4, 3), (6, 2), (3, 4)])
+@pytest.mark.parametrize("source", ["memory", "storage"])
+def test_nodes_and_ranks_take_about_their_share(
+    shm: Path, tmp_path: Path, received: list[int], source: str, before: int, after: int
+) -> None:
+    saved_by, world_size, folder = before * PER_NODE, after * PER_NODE, "copies-5" if source == "memory" else "staged"
+    most = WHOLE.nbytes // saved_by * -(-saved_by // after) + SLACK  # of a node
+    with connected(shm, max(before, after)) as nodes:
+        train(nodes, before)
+        if source == "memory":
+            resize(nodes, before, after)
+            assert sum(received) < WHOLE.nbytes * abs(before - after) // before + SLACK
+        else:
+            shares = [write_share(node.shm, str(tmp_path), 5, 1, 0, node.index, before, list(node.ranks)) for node in nodes[:before]]
+            url = commit(str(tmp_path), "job", 1, 0, 5, saved_by, shares, 0.0, 1.0).url
+            for node in nodes[:after]:
+                start = bytes_read()
+                assert stage(url, node.shm, folder, range(node.index * PER_NODE, (node.index + 1) * PER_NODE), world_size) is None
+                assert bytes_read() - start < most
+        with relays(nodes[:after], saved_by):
+            for rank in range(world_size):
+                node = nodes[rank // PER_NODE]
+                assert sum(file.stat().st_size for file in (node.shm / folder).iterdir()) < most + 200_000  # slots have room to grow
+                received.clear()
+                check_shard(node, folder, rank, world_size)
+                assert sum(received) < WHOLE.nbytes // world_size + SLACK
+
+
+@pytest.mark.parametrize("equal", [100_000, -100_000])
+def test_large_arrays_are_compared_where_they_are(shm: Path, received: list[int], equal: int) -> None:
+    with connected(shm, 3) as nodes:
+        train(nodes, 3, equal)
+        resize(nodes, 3, 2)
+        received.clear()
+        with relays(nodes[:2], 6), pytest.raises(StateError, match="at equal differs") if equal < 0 else contextlib.nullcontext():
+            parts_of(nodes[0], "copies-5", 0, 4)
+    assert 0 < sum(received) < SLACK
+
+
+@pytest.mark.parametrize("fault", ["a block does not match its checksum", "the copy of rank 2 is gone", "cannot be reached"])
+def test_a_keeper_that_fails_is_not_the_fault_of_the_script(shm: Path, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    monkeypatch.setattr(keeping, "UNREACHABLE_S", -1.0)
+    with contextlib.ExitStack() as ports:
+        nodes = ports.enter_context(connected(shm, 3))
+        train(nodes, 3)
+        resize(nodes, 3, 2)
+        with relays(nodes[:2], 6):
+            shards, copy = parts_of(nodes[0], "copies-5", 0, 4)["w"], copy_path(nodes[1].shm, 2, 5)
+            if "block" in fault:
+                nodes[1].damage(2, 5, Part.OWN, copy)
+            elif "gone" in fault:
+                copy.unlink()
+            else:
+                ports.close()
+            with pytest.raises(StateUnavailable, match=fault):
+                loaded(shards)
+
+
+@pytest.mark.parametrize(("saved_by", "world_size"), [(1, 6), (6, 6), (8, 6), (5, 6), (100, 6)])
+def test_each_rank_of_a_checkpoint_is_in_one_share(saved_by: int, world_size: int) -> None:
+    shares = [share_of([first, first + 1], world_size, saved_by) for first in range(0, world_size, 2)]
+    assert [rank for share in shares for rank in share] == list(range(saved_by))
+    assert saved_by != world_size or shares == [[0, 1], [2, 3], [4, 5]]
+
+
+@pytest.mark.parametrize(("saved_by", "keepers"), [(2, 0), (3, 2)])
+def test_only_a_resize_gives_each_node_the_ports_of_all(shm: Path, saved_by: int, keepers: int) -> None:
+    restore = _order_for(group(Stage.LOCATING, given=spec(2)), CheckpointFound("url", 5, world_size=saved_by))
+    with connected(shm, 2) as nodes:
+        orders = wired(LaunchOrder(1, restore, 6, "127.0.0.1", 1, False), spec(2), [node.port for node in nodes])
+    assert [len(order.keepers) for order in orders] == [keepers] * 2
