@@ -303,7 +303,7 @@ class SimGroup:
 
     def _allow_restore(self, agent: SimAgent, spec: GroupSpec) -> None:
         lineup = [a for a in map(self.everyone.__getitem__, spec.lineup) if a.generation == agent.generation and a.fetching]
-        if not all(a.has_state for a in lineup) or lacks_old_ranks(lineup):
+        if not all(a.has_state for a in lineup) or (len(lineup) == len(spec.lineup) and lacks_old_ranks(lineup)):
             self.violations.append(f"ranks restore only when all nodes have the state: node {agent.index} of {self.key}, {agent.restore}")
         agent.allow_restore()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import threading
 from collections.abc import Iterator
@@ -12,6 +13,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from keepstep.frameworks.plain import random_state
+from keepstep.protocol.report import Source
 from keepstep.snapshot.elastic import adapt
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.reader import open_copies
@@ -19,13 +22,17 @@ from keepstep.snapshot.saved_arrays import Reads, loaded
 from keepstep.snapshot.shards import Box, read_box, sharded
 from keepstep.snapshot.slots import Part, copy_path
 from keepstep.snapshot.tree import StateError, StateUnavailable
+from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.peer_nodes import PER_NODE, Node, connected, recover
+from tests.workers.local_agents import led, led_spec
 from tests.workers.make import group, spec
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.staged import share_of
 from workers.checkpoint.writer import commit, write_share
-from workers.contract.agent_messages import CheckpointFound, LaunchOrder
+from workers.contract.agent_messages import CheckpointFound, LaunchOrder, RestoreOrder
 from workers.coordinator.wiring import wired
+from workers.policy.actions import StageCheckpoint
 from workers.policy.group import Stage
 from workers.policy.restoring import _order_for
 from workers.state import keeping
@@ -35,6 +42,11 @@ from workers.state.keeping import Relay
 
 WHOLE = np.arange(24 * 65536, dtype=np.int32).reshape(24, -1)  # 6 MiB
 SLACK = 50_000  # bytes of descriptions and headers
+RESUMES = """
+import numpy as np
+import keepstep
+assert keepstep.start().restore(state={"w": np.zeros(9)}, elastic=True).state["w"].sum() == 63
+"""
 
 
 def train(nodes: list[Node], count: int, equal: int = 1) -> None:
@@ -164,3 +176,20 @@ def test_only_a_resize_gives_each_node_the_ports_of_all(shm: Path, saved_by: int
     with connected(shm, 2) as nodes:
         orders = wired(LaunchOrder(1, restore, 6, "127.0.0.1", 1, False), spec(2), [node.port for node in nodes])
     assert [len(order.keepers) for order in orders] == [keepers] * 2
+
+
+def test_real_agents_resume_a_checkpoint_of_three_ranks_with_two(shm: Path, tmp_path: Path) -> None:
+    for rank in range(3):
+        own = OwnState({"state": {"w": np.full(9, 7.0)}}, random_state(), elastic=True)
+        SnapshotWriter(shm, RankPosition(rank, 3, rank, 3, 0), 0).write(5, {}, own.tree(), pin=False)
+    url = store_checkpoint(shm, tmp_path / "old", 5, 3)
+
+    async def run() -> list[int | None]:
+        async with led(led_spec(tmp_path / "job", nodes=2), RESUMES) as job:
+            await job.until(lambda: all(agent.ranks.ready for agent in job.agents), within=120, look=False)
+            await job.call(StageCheckpoint(url))
+            await job.launch(RestoreOrder(Source.STORAGE, 5, url, world_size=3))
+            await job.until(lambda: all(r.ended_at for agent in job.agents for r in agent.ranks.reports()), within=120, look=False)
+            return [r.exit_code for agent in job.agents for r in agent.ranks.reports()]
+
+    assert asyncio.run(run()) == [0, 0]
