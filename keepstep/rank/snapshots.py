@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -23,12 +24,25 @@ from keepstep.snapshot.interval import SnapshotInterval, decides_at
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.slot_rule import is_behind
 from keepstep.snapshot.slots import SLOTS
+from keepstep.snapshot.steady import Owned
 from keepstep.snapshot.writer import SnapshotWriter
 from keepstep.stages.sequence import Stages
 from keepstep.stages.stage import Stage
 
 PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
 INTERVAL = "interval"  # name of the attached state
+
+
+@contextlib.contextmanager
+def _without_gc() -> Iterator[None]:
+    """A large state's tree has thousands of short-lived containers. They would soon trigger a full collection, which takes far longer."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class Snapshots:
@@ -144,7 +158,12 @@ class Snapshots:
         if self.background.flight and not (pin or is_last) and writer.verdict() is not None:
             return  # its round has not even begun
         self.land()
-        if not writer.takes(self._stage.job_steps, pin, is_last) or self._start(pin, is_last):
+        if not writer.takes(self._stage.job_steps, pin, is_last):
+            return
+        begun = time.perf_counter()
+        owned = () if is_last else self.background.steady(self._stage.parts, writer.shape_changes)
+        self._say_why_copies_block()
+        if owned and self._start(pin, owned, begun):
             return
         if queue := self._reporter.queue:  # the device still trains, so this wait counts as training time
             begun = time.perf_counter()
@@ -154,17 +173,12 @@ class Snapshots:
         self._save(pin, is_regular)
 
     @partial(STOPWATCH.timed, CHECKPOINT)
-    def _start(self, pin: bool, is_last: bool) -> bool:
+    @_without_gc()
+    def _start(self, pin: bool, owned: Owned, begun: float) -> bool:
         """Start a copy in the background. Return False if the snapshot must block."""
-        writer, metrics, step, begun = self.writer, self._reporter.metrics, self._stage.job_steps, time.perf_counter()
+        writer, metrics, step = self.writer, self._reporter.metrics, self._stage.job_steps
         assert writer is not None
         assert metrics is not None
-        if is_last:
-            return False
-        owned = self.background.steady(self._stage.parts, writer.shape_changes)
-        self._say_why_copies_block()
-        if not owned:
-            return False
         shared, own = self._capture()
         with self._room():
             draft = writer.draft(step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True)

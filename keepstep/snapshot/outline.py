@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from keepstep.snapshot.tree import MAPPINGS, are_scalars
+from keepstep.snapshot.tree import MAPPINGS, SHARDED, are_scalars
 
 _Read = Callable[[Any, list[Any], list[Any]], bool]
 
@@ -48,6 +48,8 @@ def _reader(node: Any) -> _Read:
         return _array
     if tag == "v":
         return _scalar
+    if tag != "t" and any(key == SHARDED for key, _ in body):
+        return _shard(dict(body))
     return _sequence(tuple, body) if tag == "t" else _mapping(MAPPINGS[tag], body)
 
 
@@ -59,6 +61,22 @@ def _array(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
 def _scalar(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
     scalars.append(value)
     return True
+
+
+def _shard(node: dict[str, Any]) -> _Read:
+    """A large model has thousands of these nodes, so compare each one at once."""
+    shape, placements, offsets = node[SHARDED], node["placements"], [offset for offset, _ in node["pieces"]]
+
+    def read(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
+        if type(value) is not dict or len(value) != 3 or value.get(SHARDED) != shape or value["placements"] != placements:
+            return False
+        found = []
+        for offset, piece in value["pieces"]:
+            found.append(offset)
+            arrays.append(piece)
+        return found == offsets
+
+    return read
 
 
 def _sequence(kind: Any, nodes: Sequence[Any]) -> _Read:

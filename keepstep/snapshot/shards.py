@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from keepstep.snapshot.saved_arrays import Reads
+from keepstep.snapshot.tree import SHARDED as SHARDED
 from keepstep.snapshot.tree import StateError
 
-SHARDED = "keepstep:sharded"
 SCATTERED = "keepstep:scattered"
 ARRAY = "keepstep:jax"  # a JAX array is ``{ARRAY: description, "data": an array or a shard}``
 SUBCLASS = "keepstep:subclass"  # a tensor subclass is ``{SUBCLASS: its class, "inner": {attribute: an array or a node}, ...}``

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 
 MAX_DEPTH = 64
+SHARDED = "keepstep:sharded"  # see ``shards``
 SCALARS = frozenset({type(None), bool, int, float, str})
 MAPPINGS: dict[str, type] = {"d": dict, "o": OrderedDict, "c": Counter}  # by their tag in a skeleton
 _TAGS = {kind: tag for tag, kind in MAPPINGS.items()}
@@ -79,10 +80,12 @@ def fill(skeleton: Any, scalars: Sequence[Any]) -> Any:
     """Put ``scalars``, as parsed from ``scalars_json``, back into the skeleton."""
     if isinstance(skeleton, list):
         return [fill(node, scalars) for node in skeleton]
+    if not isinstance(skeleton, dict):
+        return skeleton
     ((tag, body),) = skeleton.items()
     if tag == "v":
         return scalars[body]
-    if tag == "a":
+    if tag in ("a", "f"):
         return skeleton
     return {tag: fill(body, scalars) if tag == "t" else [[key, fill(node, scalars)] for key, node in body]}
 
@@ -146,6 +149,7 @@ def _encode(value: Any, path: str, leaves: list[tuple[str, Any]], depth: int, sc
     if depth > MAX_DEPTH:
         raise StateError(f"state at {path[:80]}...: nested deeper than {MAX_DEPTH} levels, or contains itself. Save a flatter structure")
     if kind in _TAGS:
+        scalars = None if SHARDED in value else scalars  # where a shard lies is structure
         return {_TAGS[kind]: [[key, _encode(item, _join(path, key), leaves, depth + 1, scalars)] for key, item in value.items()]}
     if kind is list:
         return [_encode(item, f"{path}/{i}", leaves, depth + 1, scalars) for i, item in enumerate(value)]

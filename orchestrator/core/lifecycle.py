@@ -27,6 +27,7 @@ from orchestrator.core.reports import learn
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.unsaved_work import unsaved_remark
 from orchestrator.core.without_group import continues_from, resume, run_limit, run_timeout_text, suspend, without_group
+from workers.contract.group_spec import grace_period
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
 from workers.policy.ending import FINAL_SAVE_S
 
@@ -171,6 +172,11 @@ def _ended(d: JobDecision, seen: ObservedGroup) -> bool:
     return True
 
 
+def grace_of(job: Job, attempt: Attempt | None) -> float:
+    """Return the seconds between SIGTERM and SIGKILL, as a cancel request or else the spec wants them."""
+    return job.grace_s if job.grace_s is not None else grace_period(job.spec.timeouts.grace_s, attempt.ranks if attempt else ())
+
+
 def _cancel(d: JobDecision, seen: ObservedGroup) -> bool:
     if d.job.desired is not Desired.CANCEL:
         return False
@@ -178,8 +184,7 @@ def _cancel(d: JobDecision, seen: ObservedGroup) -> bool:
     if d.attempt.state is AttemptState.PLANNED and seen.presence is Presence.ABSENT:
         _remove(d)
     else:
-        grace = d.job.grace_s if d.job.grace_s is not None else d.job.spec.timeouts.grace_s
-        _end(d, seen, grace, save=not d.job.forced)
+        _end(d, seen, grace_of(d.job, d.attempt), save=not d.job.forced)
     return True
 
 
@@ -204,7 +209,7 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
     if d.attempt.state is AttemptState.PLANNED and seen.presence is Presence.ABSENT:
         _remove(d, message="it had not started")
     else:
-        _end(d, seen, d.job.spec.timeouts.grace_s, save=True)
+        _end(d, seen, grace_period(d.job.spec.timeouts.grace_s, d.attempt.ranks), save=True)
     return True
 
 
@@ -222,7 +227,7 @@ def _run_timeout(d: JobDecision, seen: ObservedGroup) -> bool:
     if d.attempt.reason != Reason.RUN_TIMEOUT:
         d.tell(EventReason.ENDING, run_timeout_text(d.job))
         d.learn_attempt(reason=str(Reason.RUN_TIMEOUT), message=run_timeout_text(d.job))
-    _end(d, seen, d.job.spec.timeouts.grace_s, save=True)
+    _end(d, seen, grace_period(d.job.spec.timeouts.grace_s, d.attempt.ranks), save=True)
     return True
 
 

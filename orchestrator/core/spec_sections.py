@@ -202,8 +202,10 @@ class Timeouts(Section):
         description="Seconds that the other nodes wait for a lost node's replacement, 1 to 604800. Then the job frees them, waits in the"
         " queue, and continues from its newest checkpoint.",
     )  # fmt: skip
-    grace_s: float = Field(
-        default=30, ge=0, le=3600, description="Seconds between SIGTERM and SIGKILL on cancel, suspend and drain, 0 to 3600."
+    grace_s: Annotated[AnyNumber, Field(ge=0, le=3600)] | Literal["auto"] = Field(
+        default="auto",
+        description='Seconds between SIGTERM and SIGKILL on cancel, suspend and drain, 0 to 3600, or "auto": four steps plus 20, and at'
+        " least 30.",
     )
     run_hours: float | None = Field(
         default=None, gt=0, le=87600,

@@ -19,6 +19,7 @@ from keepstep.reasons import EventReason, Reason
 from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from orchestrator.core.lifecycle import grace_of
 from orchestrator.core.model import Checkpoint, Event, Job
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import place_or_explain, waits
@@ -164,7 +165,7 @@ class Service(OnBehalf):
             asked = job.desired is Desired.CANCEL
             if force and not job.state.final:
                 return replace(job, desired=Desired.CANCEL, grace_s=0.0, forced=True), "a user cancelled the job without a final checkpoint"
-            known_s = job.grace_s if job.grace_s is not None else job.spec.timeouts.grace_s
+            known_s = grace_of(job, self._queries.attempt(job.id, job.attempt))
             if asked and (job.state.final or grace_s is None or grace_s >= known_s):
                 return job, ""
             text = f"a user shortened the grace period to {grace_s:g} s" if asked else "a user cancelled the job"

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from orchestrator.core.actions import EndGroup, JobStep
 from orchestrator.core.group_spec import Roots
-from orchestrator.core.lifecycle import END_MARGIN_S, going_down, taken_down
+from orchestrator.core.lifecycle import END_MARGIN_S, going_down, grace_of, taken_down
 from orchestrator.core.model import Attempt, GroupView, Job, Presence, World
 from orchestrator.core.plan import plan
 from orchestrator.core.states import AttemptState
@@ -37,7 +37,7 @@ def stop_jobs(store: Store, groups: Groups, fence: int, clock: Clock, roots: Roo
     jobs, attempts = live(store)
     if save:
         _record(store, fence, [going_down(job, attempts[job.id], clock.now()) for job in jobs])
-    grace_s = max((job.spec.timeouts.grace_s for job in jobs), default=0.0)
+    grace_s = max((grace_of(job, attempts[job.id]) for job in jobs), default=0.0)
     heard_at = clock.now()
     deadline = heard_at + (grace_s + FINAL_SAVE_S + END_MARGIN_S if save else RESPONSE_S)
     while clock.now() < min(deadline, heard_at + RESPONSE_S):

@@ -10,8 +10,9 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.metric_buffer import HEADER, NAME, VALUE, VALUES_AT
 from keepstep.snapshot.reader import read_snapshot
+from keepstep.snapshot.slots import holdings
 from tests.accelerators.devices import PROGRAMS
-from tests.accelerators.waits import check_download, check_steps_do_not_wait, check_trace
+from tests.accelerators.waits import check_download, check_steps_do_not_wait, check_trace, train_in_background
 from tests.keepstep.warm import Warm
 
 KILLED = -9
@@ -46,6 +47,34 @@ def test_frozen_tensors_are_downloaded_only_if_they_or_their_slot_changed(simula
 def test_a_copy_in_the_background_skips_frozen_tensors_and_gets_over_a_damaged_one(simulated: Warm, shm: Path) -> None:
     (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/frozen_in_background.py", [0], KEEPSTEP_BACKGROUND_MB="0")
     assert (rank["downloads="], rank["in_background="]) == ("1 1 1 1 0 0 1 0 0 0", "True")
+
+
+@pytest.mark.parametrize("case", ["", pytest.param("side", marks=pytest.mark.slow)])
+def test_only_the_updates_stream_waits_for_a_copy_in_the_background(simulated: Warm, shm: Path, case: str) -> None:
+    rank = train_in_background(simulated, shm, case)
+    assert rank["kept="] == "1 2 3 4 5 6 7"
+    assert rank["waits="].endswith(" 0 0 0")  # before that come probation, and the looks for state that is not saved
+
+
+def test_without_that_wait_the_update_races_with_the_copy(simulated: Warm, shm: Path) -> None:
+    train_in_background(simulated, shm, "unguarded", code=1)
+    assert "StreamRace" in simulated.text(0)
+
+
+@pytest.mark.slow
+def test_frozen_weights_are_compared_in_the_background(simulated: Warm, shm: Path) -> None:
+    assert train_in_background(simulated, shm, "frozen")["kept="] == "1 2 3 4 5 6 7"
+
+
+@pytest.mark.slow
+def test_a_copy_is_dropped_if_late_metrics_show_that_training_has_diverged(simulated: Warm, shm: Path) -> None:
+    assert train_in_background(simulated, shm, "diverges")["kept="] == "1 2 4 5 6 7"
+
+
+@pytest.mark.slow
+def test_a_failed_script_gives_up_a_copy_on_a_stuck_device(simulated: Warm, shm: Path) -> None:
+    train_in_background(simulated, shm, "fails", code=1)
+    assert max(one.step for one in holdings(shm, [0], verify=False)) == 3
 
 
 def test_a_trace_works_on_the_device(simulated: Warm, shm: Path) -> None:

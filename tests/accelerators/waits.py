@@ -22,6 +22,10 @@ def check_download(launcher: Warm, shm: Path) -> None:
     assert (rank["locked="], rank["left="]) == ("True True", "0 0"), rank
 
 
+def train_in_background(launcher: Warm, shm: Path, case: str, code: int = 0) -> dict[str, str]:
+    return launcher.run(shm, 1, f"{PROGRAMS}/download_in_background.py {case}", [code], KEEPSTEP_BACKGROUND_MB="0")[0]
+
+
 def check_trace(launcher: Warm, shm: Path) -> None:
     launcher.run(shm, 1, f"{PROGRAMS}/trace_device.py", [0])
     folder = NodeFiles(shm).trace(0)

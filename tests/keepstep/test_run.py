@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import math
 import os
 import subprocess
@@ -191,6 +192,26 @@ def test_phases(shm: Path) -> None:
     assert board.read().phase == "step"
     with pytest.raises(ValueError, match="nap"):
         run.phase("nap").__enter__()
+
+
+@pytest.mark.parametrize(("confirmed", "expected"), [(5, [16, 20, 25]), (3, [16, 18, 21, 24])])
+def test_a_restart_keeps_the_interval_that_rank_0_confirms(
+    shm: Path, monkeypatch: pytest.MonkeyPatch, confirmed: int, expected: list[int]
+) -> None:
+    monkeypatch.setenv("KEEPSTEP_STAGE", "same in both runs")
+    variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "auto", "KEEPSTEP_RANK": "1", "KEEPSTEP_WORLD_SIZE": "2"}
+    for restore, posted, last in ((None, (8, 5), 15), ({"step": 15, "source": "memory"}, (16, confirmed), 25)):
+        framework = Plain()
+        framework.store = LocalStore()
+        Agreement(framework.store, 0, 2, "/0").post_interval(*posted)
+        StatusPage.create(shm / "board-1", 0, 0)
+        run = Run(read_environment(variables | {"KEEPSTEP_RESTORE": json.dumps(restore)}), framework)
+        run.restore(state=np.zeros(3))
+        taken = []
+        while run.steps < last:
+            run.step()
+            taken += [h.step for h in holdings(shm, [1], verify=False) if h.step == run.steps]
+    assert taken == expected
 
 
 def test_an_interval_that_is_posted_late_counts_from_then_on(shm: Path) -> None:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, field, fields
 from functools import cached_property
 from typing import Literal
 
 from keepstep.frameworks.trials import Trial
 from keepstep.rank.roles import serves
-from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin
+from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin, RankReport
 from workers.contract.names import group_key
+
+MAX_GRACE_S = 3600.0
 
 # Sections of the job spec, with the same names and units. "auto" leaves a value to KeepStep.
 
@@ -51,11 +54,17 @@ class Timeouts:
     hang_s: float | Literal["auto"] = "auto"
     deadlock_s: float | Literal["auto"] = "auto"
     silence_s: float | None = None
-    grace_s: float = 30.0
+    grace_s: float | Literal["auto"] = "auto"
     network_s: float | Literal["auto"] = "auto"
     shrink_s: float = 10.0
     replace_s: float = 900.0
     prepare_s: float = 3600.0
+
+
+def grace_period(grace_s: float | Literal["auto"], ranks: Iterable[RankReport]) -> float:
+    """Return the seconds between SIGTERM and SIGKILL. Ranks finish their step and two more before they save; "auto" allows a fourth."""
+    step_s = max((rank.step_seconds or 0.0 for rank in ranks), default=0.0)
+    return min(MAX_GRACE_S, max(30.0, float(math.ceil(4 * step_s + 20)))) if grace_s == "auto" else grace_s
 
 
 @dataclass(frozen=True)

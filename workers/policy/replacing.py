@@ -14,6 +14,7 @@ from itertools import takewhile
 from keepstep.protocol.report import RankPhase
 from keepstep.reasons import COPIES_BLOCK, EventReason, Reason
 from workers.contract.agent_messages import AgentStatus
+from workers.contract.group_spec import grace_period
 from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
 from workers.policy.actions import Action, PauseRanks, StopRanks, TerminateRanks
 from workers.policy.budget import TABLE
@@ -198,7 +199,7 @@ def finish_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], 
     """Stop the ranks once they have paused, or exited after SIGTERM. None: they are still training."""
     move = group.move  # None with paused ranks if the previous coordinator died before it saved its decision
     if move is not None and move.step is None:
-        if any(r.ended_at is None for r in ranks) and now < move.at + group.spec.timeouts.grace_s:
+        if any(r.ended_at is None for r in ranks) and now < move.at + grace_period(group.spec.timeouts.grace_s, ranks):
             return Decision(group, (TerminateRanks(group.generation),), "GraceRunning", now + REPEAT_S)
     elif not _have_paused(ranks, now):
         return None

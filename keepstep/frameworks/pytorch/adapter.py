@@ -335,9 +335,11 @@ def _collect(module: torch.nn.Module, prefix: str, state: dict[str, Any]) -> boo
         or "state_dict" in fields
         or "_save_to_state_dict" in fields
         or fields["_state_dict_hooks"]
-        or fields["_state_dict_pre_hooks"]
+        or not all(getattr(hook, "__module__", None) == _RESHARDS for hook in fields["_state_dict_pre_hooks"].values())
     ):
         return False
+    for hook in fields["_state_dict_pre_hooks"].values():
+        hook(module, prefix, False)
     for name, parameter in fields["_parameters"].items():
         if parameter is not None:
             state[prefix + name] = parameter
@@ -348,6 +350,7 @@ def _collect(module: torch.nn.Module, prefix: str, state: dict[str, Any]) -> boo
     return all(child is None or _collect(child, f"{prefix}{name}.", state) for name, child in fields["_modules"].items())
 
 
+_RESHARDS = "torch.distributed.fsdp._fully_shard._fsdp_param_group"  # its hook only puts the shards back into their modules
 _STATE_DICT = torch.nn.Module.state_dict
 _SAVE_TO_STATE_DICT = torch.nn.Module._save_to_state_dict
 _GET_EXTRA_STATE = torch.nn.Module.get_extra_state

@@ -24,6 +24,7 @@ from keepstep.snapshot.shards import SCATTERED, SHARDED, Box, is_sharded, is_sub
 from keepstep.snapshot.tree import SCALARS, StateError
 
 BLOCKS = "quantized blocks"  # as a placement: a tensor inside a subclass that is not a box of the whole, such as its scales
+_DESCRIBED: dict[int, tuple[Any, Any, tuple[Any, Any, Any]]] = {}  # by the id of a spec, which its entry keeps alive
 
 
 def refuse_unsharded(name: str, part: Any) -> None:
@@ -50,17 +51,32 @@ def node_of(value: Any) -> Any:
         return value
     if not isinstance(value, DTensor):
         return taken_apart(value, value, lambda inner: inner)
-    mesh, placements = value.device_mesh, tuple(value.placements)
-    if any(placement.is_partial() for placement in placements):
-        raise StateError(f"a DTensor with placements {placements} holds partial sums, which cannot be saved. Call redistribute on it first")
-    local, names = value._local_tensor, [str(placement) for placement in placements]
-    offset = _box(tuple(value.shape), mesh, placements).offset if _is_box(placements) else None
+    local, (shape, names, offset) = value._local_tensor, _described(value)
+    if type(local) in PLAIN:
+        return sharded(shape, names, offset, local)
 
     def shard(inner: torch.Tensor) -> Any:
         is_box = inner.shape == local.shape
-        return sharded(value.shape, names if is_box else [*names, BLOCKS], offset if is_box else None, inner)
+        return sharded(shape, names if is_box else [*names, BLOCKS], offset if is_box else None, inner)
 
     return taken_apart(local, value, shard)
+
+
+def _described(tensor: DTensor) -> tuple[Sequence[int], Sequence[str], Sequence[int] | None]:
+    """Return (shape, placements, offset). It remembers them, because each snapshot asks for thousands of tensors."""
+    spec, shape = tensor._spec, tensor.shape
+    known = _DESCRIBED.get(id(spec))
+    if known is None or known[1] is not spec.placements or known[2][0] != shape:
+        placements = tuple(spec.placements)
+        if any(placement.is_partial() for placement in placements):
+            raise StateError(
+                f"a DTensor with placements {placements} holds partial sums, which cannot be saved. Call redistribute on it first"
+            )
+        if len(_DESCRIBED) > 65536:
+            _DESCRIBED.clear()
+        offset = _box(tuple(shape), spec.mesh, placements).offset if _is_box(placements) else None
+        known = _DESCRIBED[id(spec)] = spec, spec.placements, (shape, [str(placement) for placement in placements], offset)
+    return known[2]
 
 
 def optimizer_nodes(state: dict[str, Any]) -> dict[str, Any]:

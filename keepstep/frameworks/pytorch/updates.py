@@ -50,7 +50,7 @@ def announced(gate: Gate) -> Iterator[None]:
         stack.enter_context(patched(torch.nn.Module, "load_state_dict", partial(preceded, before_change)))
         for kind in (torch.nn.Parameter, DTensor):  # version counters miss writes through ``.data``
             if "data" not in vars(kind):
-                kind.data = _data(gate.before_change)  # type: ignore[assignment]
+                kind.data = _data(gate.before_change)
                 stack.callback(delattr, kind, "data")
         for graph in (torch.cuda.CUDAGraph, torch.accelerator.Graph):
             stack.enter_context(patched(graph, "replay", partial(preceded, before_change)))  # it may hold an update, and runs no hook
@@ -71,7 +71,6 @@ def _update_hook(before_change: Callable[[], None]) -> Any:
 
         return call
 
-    @torch.compiler.disable
     def wait(args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """Wait now, or after the closure: Lightning runs the forward and backward pass in there."""
         if callable(options.get("closure")):
@@ -80,15 +79,17 @@ def _update_hook(before_change: Callable[[], None]) -> Any:
             return (args[0], after(args[1])), options
         return before_change()
 
+    uncompiled = torch.compiler.disable(wait)
+
     def hook(optimizer: Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         if torch.compiler.is_compiling() and _needs_one_graph():
             return None  # waiting would break the graph. The change is noticed, and copies block from then on
-        return wait(args, options)
+        return uncompiled(args, options)
 
     return hook
 
 
-@torch.compiler.assume_constant_result
+@torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
 def _needs_one_graph() -> bool:
     from torch._dynamo.symbolic_convert import InstructionTranslator
 

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.reasons import COPIES_BLOCK
 from tests.accelerators.devices import PROGRAMS
-from tests.accelerators.waits import check_download, check_steps_do_not_wait, check_trace
+from tests.accelerators.waits import check_download, check_steps_do_not_wait, check_trace, train_in_background
 from tests.keepstep.warm import Warm
 
 
@@ -23,6 +24,12 @@ def test_a_callback_adds_no_wait(cuda: Warm, shm: Path, trainer: str) -> None:
 
 def test_a_snapshot_waits_once_for_its_copies(cuda: Warm, shm: Path) -> None:
     check_download(cuda, shm)
+
+
+@pytest.mark.parametrize("case", ["", "side"])
+def test_a_large_state_is_copied_in_the_background(cuda: Warm, shm: Path, case: str) -> None:
+    assert train_in_background(cuda, shm, case)["kept="] == "1 2 3 4 5 6 7"
+    assert COPIES_BLOCK not in cuda.text(0)
 
 
 def test_snapshots_and_kernels_work_after_page_locking_failed(cuda: Warm, shm: Path) -> None:

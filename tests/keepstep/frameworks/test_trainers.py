@@ -73,6 +73,7 @@ def script(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Script:
         ("max_steps generator old_name", 1, [3, 4, 7, 10]),
         ("workers persistent", 1, [4, 7, 12]),
         ("early", 1, [5, 8]),
+        pytest.param("background scaler", 2, [3, 4, 12], marks=pytest.mark.soak),
         ("folds early", 1, [8, 9, 16]),
         pytest.param("workers", 1, [2, 7, 12], marks=pytest.mark.soak),
         pytest.param("stream max_steps", 1, [2, 4, 7, 10], marks=pytest.mark.soak),

@@ -3,7 +3,9 @@
 Arguments: how it trains, a change that it makes right after ``run.step``, and the step after which it does that (0: each one).
 """
 
+import contextlib
 import os
+import re
 import sys
 import threading
 from pathlib import Path
@@ -34,11 +36,20 @@ def held_fill(draft, arrays):
     filled.set()
 
 
+class Descent(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self):
+        for param in self.param_groups[0]["params"]:
+            param.sub_(param.grad, alpha=0.01)
+
+
 Draft.fill, filled = held_fill, threading.Event()
 torch.manual_seed(0)
 layers = nn.Sequential(nn.Linear(200, 200), nn.BatchNorm1d(200), nn.Dropout(), nn.Linear(200, 3)).to(run.device)
 model = fully_shard(layers) if how == "fully_shard" else nn.parallel.DistributedDataParallel(layers) if how in ("ddp", "zero") else layers
-if how == "zero":
+if how == "one_graph":
+    optimizer = Descent(model.parameters(), {})
+elif how == "zero":
     optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW)
 else:
     optimizer = torch.optim.AdamW(model.parameters(), fused=how == "scaler" or None)
@@ -46,7 +57,9 @@ scaler = torch.amp.GradScaler("cpu", enabled=how == "scaler")
 run.restore(model=model, optimizer=optimizer, scaler=scaler)
 weight = layers[0].weight
 alias = local(weight).data
-update = torch.compile(optimizer.step, backend="eager") if how == "compiled" else optimizer.step
+update = (lambda: Descent.step(optimizer)) if how == "by_hand" else optimizer.step  # that class has no hooks before its first instance
+if how in ("compiled", "one_graph"):
+    model, update = torch.compile(model, backend="eager"), torch.compile(update, backend="eager", fullgraph=how == "one_graph")
 
 
 def backward():
@@ -97,6 +110,12 @@ def evaluate():
         alias.add_(1)
 
 
+def replay():
+    with contextlib.suppress(AttributeError):  # there is no graph without CUDA
+        torch.cuda.CUDAGraph.replay(None)
+    alias.add_(1)
+
+
 def late():
     filled.wait()
     alias[3, 5] += 1
@@ -116,6 +135,7 @@ CHANGES = UNANNOUNCED | {
     "loaded": lambda: layers.load_state_dict({name: value + 1 for name, value in layers.state_dict().items()}),
     "evaluate": evaluate,
     "free": free,
+    "replay": replay,
     "fork": fork,
     "late": late,
     "fail": lambda: 1 / 0,
@@ -131,7 +151,9 @@ def check():
         if header.complete and header.step in states:
             with open_slot(shm, run.rank, header.step) as slot:
                 saved = {
-                    path: bytes(data) for path, data in (slot.shared.arrays | slot.own.arrays).items() if "/random/" not in path and data
+                    path: bytes(data)
+                    for path, data in (slot.shared.arrays | slot.own.arrays).items()
+                    if not re.search("/(random|window)/", path) and data
                 }
             assert not [path for path, data in saved.items() if data not in states[header.step]], header.step
             assert header.large

@@ -33,12 +33,18 @@ PARTS = {"elastic": True} if "elastic" in options else {}
 RATE, PATIENCE = (0.002, 50) if "new_settings" in options else (0.01, 1 if "early" in options else 100)
 WORSENS = "worsens" in options  # the highest loss counts as the best, which is that of the first epoch
 loaded, losses = 0, []
+if "background" in options:
+    os.environ["KEEPSTEP_BACKGROUND_MB"] = "0"
 
 
 def step_and_fail(run, step=keepstep.run.Run.step, **values):
     np.testing.assert_allclose(float(values["loss"]), np.mean(losses), rtol=1e-5)
     losses.clear()
     step(run, **values)
+    if "background" in options:
+        assert run._session.snapshots.background.flight
+        if f"kill:{run.job_steps}" in options:
+            run._session.snapshots.land()
     print(f"\nstep={run.job_steps} {float(values['loss'])} {' '.join(values)}", flush=True)
     if f"kill:{run.job_steps}" in options:
         torch.distributed.barrier()

@@ -46,7 +46,8 @@ def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: Warm, shm: Pa
     assert train(warm, shm, f"{how} nothing 1", 2, step=5)["weights="] == whole["weights="]
 
 
-@pytest.mark.parametrize("change", ["data", "replaced", "loaded", "evaluate", "free", "fork"])
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["data", "replaced", "loaded", "evaluate", "free", "replay", "fork"])
 def test_an_announced_change_waits_for_the_copy(warm: Warm, shm: Path, change: str) -> None:
     rank = train(warm, shm, f"plain {change} 4")
     assert (rank["kept="], rank["threads="], warning(shm)) == (ALL, ALL, "")
@@ -72,6 +73,14 @@ def test_any_other_change_costs_that_snapshot_and_makes_copies_block(warm: Warm,
 def test_probation_finds_a_regular_change_that_comes_after_the_copy(warm: Warm, shm: Path) -> None:
     assert train(warm, shm, "plain late 0")["threads="] == "1"
     assert "changed model/0.weight after run.step of step 1" in warning(shm)
+
+
+@pytest.mark.parametrize("how", ["by_hand", pytest.param("one_graph", marks=[pytest.mark.slow, pytest.mark.soak])])
+def test_an_update_that_runs_no_hook_makes_copies_block(warm: Warm, shm: Path, how: str) -> None:
+    rank = train(warm, shm, f"{how} nothing 1")
+    assert rank["threads="] == "1"
+    assert rank["kept="].endswith("2 3 4 5 6")
+    assert "after run.step of step 1" in warning(shm)
 
 
 def test_a_failing_script_lets_the_copy_end(warm: Warm, shm: Path) -> None:

@@ -29,6 +29,14 @@ def test_a_group_that_does_not_end_is_removed_after_grace_and_margin(answered: i
     assert short(look(before, ending, replace(view, in_state_s=limit_s)))[2:] == (A.REMOVING, REMOVE)
 
 
+@pytest.mark.parametrize(("given", "step_s", "grace_s"), [("auto", 0.1, 30), ("auto", 12.0, 68), ("auto", 2000.0, 3600), (30, 12.0, 30)])
+@pytest.mark.parametrize("desired", [CANCEL, SUSPEND])
+def test_the_grace_period_follows_the_step_time_unless_it_is_given(desired: Any, given: Any, step_s: float, grace_s: float) -> None:
+    slow = attempt(ranks=(RankReport(0, 0, "n1", 0, 0, 71, RankState.RUNNING, step_seconds=step_s),))
+    step = look(running(spec=spec(timeouts={"grace_s": given}), **desired), slow, seen())
+    assert short(step)[-1] == EndGroup("job-aaaaaaaaaaaa", 1, grace_s, save=True)
+
+
 def test_the_deadline_starts_when_the_group_is_asked_to_end() -> None:
     """Ray was away for an hour when the cancel was asked for."""
     step = look(running(**CANCEL), attempt(), replace(seen(), in_state_s=3600.0))

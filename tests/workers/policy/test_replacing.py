@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import RankPhase
-from keepstep.reasons import EventReason
+from keepstep.reasons import COPIES_BLOCK, EventReason
 from keepstep.snapshot.neighbor import InboxAddress
 from tests.workers.make import (
     GENERATION,
@@ -237,8 +237,9 @@ def test_an_old_spare_may_restart_its_launcher() -> None:
     assert (said(restarted), said(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["NodesChanging"])
 
 
-@pytest.mark.parametrize(("notes", "events"), [((), ["NodesChanging"]), (((0, EventReason.SNAPSHOTS_DEGRADED, ""),), [])])
-def test_a_job_grows_only_if_it_can_take_a_snapshot(notes: tuple[Any, ...], events: list[str]) -> None:
+@pytest.mark.parametrize(("texts", "events"), [([], ["NodesChanging"]), ([""], []), ([COPIES_BLOCK], ["NodesChanging"])])
+def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], events: list[str]) -> None:
+    notes = tuple((0, EventReason.SNAPSHOTS_DEGRADED, text) for text in texts)
     before = trained(Stage.TRAINING, roster={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
     assert said(decide_group(before, look(status(0, rank(0), notes=notes), others=(SPARE,)), NOW)) == events
 

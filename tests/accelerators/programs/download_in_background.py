@@ -1,0 +1,78 @@
+"""Trains with a snapshot of each step in the background. Prints the steps that were kept, and those in which the host waited.
+
+Arguments: "side" updates on another stream, "unguarded" removes the update's wait,
+"diverges" reports NaN, "fails" raises an error, and "frozen" has large frozen weights.
+"""
+
+import contextlib
+import os
+import sys
+from pathlib import Path
+
+import torch
+from torch import nn
+
+import keepstep
+from keepstep.protocol.status_page import StatusPage
+from keepstep.snapshot.download import SideDownload
+from keepstep.snapshot.probe import Probe
+from keepstep.snapshot.reader import read_snapshot
+from keepstep.snapshot.slots import holdings
+from tests.accelerators.counters import count
+
+run, shm = keepstep.start(), Path(os.environ["KEEPSTEP_SHM"])
+if simulated := sys.modules.get("simulated_device"):
+    simulated.is_slow = True  # no copy arrives before the update is queued
+else:
+    Probe.first_difference = lambda *_: None  # without kernels, a reading holds random bytes
+if "unguarded" in sys.argv:
+    SideDownload.hold_current_stream = lambda _: None
+size = 200 if "frozen" in sys.argv else 2
+weights = nn.ParameterDict({"trained": torch.rand(200, 200), "frozen": nn.Parameter(torch.rand(size, size), requires_grad=False)})
+weights.register_buffer("seen", torch.zeros(3))
+weights.to(run.device)
+optimizer = torch.optim.AdamW([weights["trained"]])
+side = torch.Stream() if "side" in sys.argv else None
+run.restore(model=weights, optimizer=optimizer)
+
+
+def train():
+    """Return the loss, and a copy of the state. It needs only copies to be exact, because the stand-in runs no kernels."""
+    if side:
+        torch.accelerator.current_stream().wait_stream(side)
+    values = {"trained": torch.rand(200, 200), "seen": torch.rand(3)}
+    weights.seen.copy_(values["seen"], non_blocking=True)
+    weights["trained"].grad = torch.ones_like(weights["trained"])
+    loss = torch.tensor(float("nan") if "diverges" in sys.argv else run.steps + 1.0).to(run.device, non_blocking=True)
+    if side:
+        side.wait_stream(torch.accelerator.current_stream())
+    with side or contextlib.nullcontext():
+        optimizer.step()
+        weights["trained"].detach().copy_(values["trained"], non_blocking=True)
+    return loss, values | {"frozen": frozen}
+
+
+def check(step, values):
+    run._session.snapshots.land()
+    if any(one.step == step and one.valid for one in holdings(shm, [0], verify=True)):
+        saved = read_snapshot(shm, 0, [0], step)
+        found = saved.shared["model"] | saved.own["parts"]["model"]
+        assert all(torch.equal(found[name], value) for name, value in values.items()), step
+        published = StatusPage.open(shm / "board-0").read()
+        assert saved.own.get("nonfinite_since", 0) == published.nonfinite_since
+        assert "diverges" in sys.argv or published.metrics == {"loss": step}
+        kept.append(step)
+
+
+frozen, kept, waited = weights["frozen"].detach().cpu(), [], []
+loss, values = train()
+for step in range(1, 8):
+    before = count("syncs")
+    run.step(loss=loss)
+    if step == 4 and "fails" in sys.argv:
+        raise RuntimeError("while the device is stuck")
+    expected, (loss, values) = values, train()
+    waited.append(count("syncs") - before)
+    check(step, expected)
+print("kept=", *kept)
+print("waits=", *waited)
