@@ -13,6 +13,7 @@ from dataclasses import replace
 from keepstep.protocol.report import RankPhase, StepTimes
 from workers.contract.messages import Incident, Outcome, RankReport
 from workers.contract.timesheet import Bucket, Timesheet
+from workers.policy.causes import Cause
 from workers.policy.group import Books, Group, Stage
 
 RANKS_RUN = frozenset({Stage.LAUNCHING, Stage.TRAINING, Stage.ENDING})
@@ -38,7 +39,7 @@ def keep_books(group: Group, now: float) -> Group:
     if group.ranks and group.ranks[0].generation == books.generation:
         books = _book_steps(group, books, now)
         for restart in group.rank_restarts:
-            if restart.incident.cause == "hang":  # unlike a dead serving rank, a frozen one holds up the others
+            if restart.incident.cause == Cause.HANG:  # unlike a dead serving rank, a frozen one holds up the others
                 books = _settle(books, restart.decided_at, now, {Bucket.RECOVERY: 1.0})
         if group.stage is Stage.ENDING and any(r.phase is RankPhase.EVAL for r in group.ranks):  # no step may follow to report it
             books = _settle(books, group.since, now, {Bucket.BETWEEN_STEPS: 1.0})

@@ -12,6 +12,7 @@ from typing import Protocol
 from keepstep.reasons import Reason
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Failure, FailureClass
+from workers.policy.causes import Cause
 from workers.policy.group import Group
 from workers.policy.verdict import Verdict
 
@@ -22,7 +23,7 @@ BACK_OFF_LONGEST_S = 60.0
 QUICK_S = 30.0  # without reported steps, an equal failure within this time counts as no progress
 
 # Other user errors end a job as ``UserError``.
-USER_REASONS = {"incomplete": Reason.INCOMPLETE, "non_finite": Reason.NON_FINITE}
+USER_REASONS = {Cause.INCOMPLETE: Reason.INCOMPLETE, Cause.NON_FINITE: Reason.NON_FINITE}
 
 
 class Limits(Protocol):
@@ -67,7 +68,7 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, tuple[Rea
     """Record the failure and delay the next start if failures repeat. Return also (reason, explanation) if the job must not restart."""
     price, spec = TABLE[verdict.kind], group.spec
     step = group.best_step if group.reports_steps else None
-    failure = Failure(now, verdict.kind, verdict.cause, verdict.signature, step)
+    failure = Failure(now, verdict.kind, verdict.cause.value, verdict.signature, step)
     failures = (*(f for f in group.failures if now - f.at <= spec.restart.window_s), failure)
     same = _count_same(failures)
     group = replace(group, failures=failures, not_before=now + back_off(same if group.reports_steps else _count_quick(failures, verdict)))
@@ -77,7 +78,7 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, tuple[Rea
     if spent > budget:
         hours = spec.restart.window_s / 3600
         return group, (Reason.BUDGET_SPENT, f"{spent} failures within {hours:g} h exceed the budget of {budget}{price.remedy(spec)}")
-    knows_progress = group.reports_steps or price.without_steps or verdict.cause == "hang"
+    knows_progress = group.reports_steps or price.without_steps or verdict.cause == Cause.HANG
     if same >= price.same and knows_progress:
         return group, (Reason.NO_PROGRESS, f"the same failure occurred {same} times in a row without a new step{price.remedy(spec)}")
     return group, None

@@ -9,6 +9,7 @@ from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, FollowUp, Outcome
 from workers.policy.actions import StopRanks
 from workers.policy.budget import charge
+from workers.policy.causes import Cause
 from workers.policy.ending import STOP_LIMIT_S, close_group, give_up, lose_group
 from workers.policy.group import REPEAT_S, SHOWN, AgentSeen, Decision, Group, Observation, Recovery, Stage, gone_agents
 from workers.policy.incidents import amend, new_incident, put
@@ -28,13 +29,13 @@ def start_problem(group: Group, seen: Observation, now: float) -> Verdict | None
     everywhere = 1 < len(problems) == len(seen.agents) and all(s.problem_kind == FailureClass.UNKNOWN for _, s in problems)
     kind = FailureClass.USER if status.problem_kind == FailureClass.USER or everywhere else FailureClass.INFRASTRUCTURE
     # The first cause gives the node no strike, or an outage of a package index would cordon healthy nodes.
-    cause, what = ("cannot_prepare", "prepare the job") if status.preparing else ("cannot_start", "start the command")
+    cause, what = (Cause.CANNOT_PREPARE, "prepare the job") if status.preparing else (Cause.CANNOT_START, "start the command")
     return Verdict(kind, cause, None, f"node {group.place(index).label} cannot {what}: {status.problem}", f"{cause} {status.problem}", now)
 
 
 def start_timeout(group: Group, now: float) -> Verdict:
     evidence = f"some nodes were not ready within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
-    return Verdict(FailureClass.INFRASTRUCTURE, "start_timeout", None, evidence, "start_timeout", now)
+    return Verdict(FailureClass.INFRASTRUCTURE, Cause.START_TIMEOUT, None, evidence, "start_timeout", now)
 
 
 def unready(seen: Observation) -> list[AgentSeen]:
@@ -45,7 +46,7 @@ def unready(seen: Observation) -> list[AgentSeen]:
 
 def launch_timeout(now: float) -> Verdict:
     evidence = f"some nodes did not start their ranks within {LAUNCH_S:.0f} s"
-    return Verdict(FailureClass.INFRASTRUCTURE, "launch_timeout", None, evidence, "launch_timeout", now)
+    return Verdict(FailureClass.INFRASTRUCTURE, Cause.LAUNCH_TIMEOUT, None, evidence, "launch_timeout", now)
 
 
 def disturbance(group: Group, seen: Observation, now: float) -> Verdict | None:
@@ -67,16 +68,16 @@ def node_verdict(group: Group, seen: Observation, index: int, now: float) -> Ver
     loss = losses(group, seen, now)[index]
     evidence = loss.evidence + _meanwhile(group)
     if loss.shunned:  # either end of the link may be at fault
-        return Verdict(FailureClass.INFRASTRUCTURE, "network", None, evidence, "network", now)
+        return Verdict(FailureClass.INFRASTRUCTURE, Cause.NETWORK, None, evidence, "network", now)
     at = min(agent.heard_at or agent.missing_since or now, now)  # calls to a dead node fail only seconds later
-    return Verdict(FailureClass.INFRASTRUCTURE, "node_lost", None, evidence, f"node_lost {index}", at, node=group.place(index).node_id)
+    return Verdict(FailureClass.INFRASTRUCTURE, Cause.NODE_LOST, None, evidence, f"node_lost {index}", at, node=group.place(index).node_id)
 
 
 def _agent_verdict(group: Group, agent: AgentSeen, now: float) -> Verdict:
     node, at = group.place(agent.index).node_id, min(agent.missing_since or now, now)
     evidence = f"the agent on node {group.place(agent.index).label} was lost{_meanwhile(group) or ', and its ranks with it'}"
     drill = "agent" if any(r.drill == "agent" for r in (agent.status.ranks if agent.status else ())) else None
-    return Verdict(FailureClass.INFRASTRUCTURE, "agent_lost", None, evidence, f"agent_lost {agent.index}", at, drill=drill, node=node)
+    return Verdict(FailureClass.INFRASTRUCTURE, Cause.AGENT_LOST, None, evidence, f"agent_lost {agent.index}", at, drill=drill, node=node)
 
 
 def _network_verdict(group: Group, seen: Observation, now: float) -> Verdict | None:
@@ -84,7 +85,7 @@ def _network_verdict(group: Group, seen: Observation, now: float) -> Verdict | N
         if agent.status and agent.status.generation == group.generation and (link := agent.status.severed) is not None:
             evidence = f"{describe(group, agent, link)}, so it ended its ranks after {link.silent_s:.1f} s"
             advice = "check the network and firewall between the nodes, or raise timeouts.network_s"
-            return Verdict(FailureClass.INFRASTRUCTURE, "network", None, evidence, "network", now - link.silent_s, advice=advice)
+            return Verdict(FailureClass.INFRASTRUCTURE, Cause.NETWORK, None, evidence, "network", now - link.silent_s, advice=advice)
     return None
 
 
@@ -102,7 +103,7 @@ def fail(group: Group, now: float, verdict: Verdict) -> Decision:
     group = put(group, incident).say(now, EventReason.FAILURE, incident.message, verdict.rank)
     if stop_reason:
         reason, explanation = stop_reason
-        end = close_group if verdict.cause == "non_finite" else give_up  # the job itself has declared its newest state useless
+        end = close_group if verdict.cause == Cause.NON_FINITE else give_up  # the job itself has declared its newest state useless
         return end(group, now, Outcome.FAILED, reason, f"{verdict.evidence}; {explanation}")
     poisoned = [r.nonfinite_since for r in group.ranks if r.nonfinite_since is not None and r.generation == group.generation]
     if poisoned and verdict.kind == FailureClass.USER:  # no other failure justifies losing finished steps
@@ -127,7 +128,7 @@ def not_ready(group: Group, seen: Observation, now: float, verdict: Verdict) -> 
     return give_up(group, now, Outcome.FAILED, Reason.USER_ERROR, verdict.evidence)
 
 
-_LOST_FOR = {"cannot_start": Reason.CANNOT_START, "cannot_prepare": Reason.CANNOT_START, "start_timeout": Reason.START_TIMEOUT}
+_LOST_FOR = {Cause.CANNOT_START: Reason.CANNOT_START, Cause.CANNOT_PREPARE: Reason.CANNOT_START, Cause.START_TIMEOUT: Reason.START_TIMEOUT}
 
 
 def lose_for(group: Group, now: float, verdict: Verdict, node: str | None, reason: Reason, message: str) -> Decision:

@@ -11,20 +11,21 @@ import signal
 from keepstep.accelerators.error_texts import Fault
 from keepstep.accelerators.faults import Finding, find_fault
 from workers.contract.messages import FailureClass, RankReport
+from workers.policy.causes import Cause
 
 EXCERPT_CHARS = 8192
 WAITED = (Fault.LOST_PEER, Fault.TIMEOUT)
-_BROKEN = (FailureClass.INFRASTRUCTURE, "hardware", "; the GPU may be broken")
-_UNKNOWN = (FailureClass.UNKNOWN, "exception", "")
+_BROKEN = (FailureClass.INFRASTRUCTURE, Cause.HARDWARE, "; the GPU may be broken")
+_UNKNOWN = (FailureClass.UNKNOWN, Cause.EXCEPTION, "")
 # Columns: class, cause, addition to the evidence.
 MEANINGS = {
     Fault.HARDWARE: _BROKEN,
     Fault.STALLED_GPU: _BROKEN,
-    Fault.USER: (FailureClass.USER, "exception", ""),
-    Fault.MEMORY: (FailureClass.OUT_OF_MEMORY, "exception", ""),
+    Fault.USER: (FailureClass.USER, Cause.EXCEPTION, ""),
+    Fault.MEMORY: (FailureClass.OUT_OF_MEMORY, Cause.EXCEPTION, ""),
     Fault.LOST_PEER: _UNKNOWN,
     Fault.TIMEOUT: _UNKNOWN,
-    Fault.SYSTEM: (FailureClass.INFRASTRUCTURE, "network", "; set NCCL_DEBUG=WARN in the job's env to see what failed"),
+    Fault.SYSTEM: (FailureClass.INFRASTRUCTURE, Cause.NETWORK, "; set NCCL_DEBUG=WARN in the job's env to see what failed"),
     Fault.UNKNOWN: _UNKNOWN,
     Fault.UNLISTED: _UNKNOWN,
 }

@@ -11,6 +11,7 @@ from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RankStacks
 from workers.contract.messages import RankReport
 from workers.policy.actions import TakeStacks
+from workers.policy.causes import Cause
 from workers.policy.group import REPEAT_S, Group, Observation
 from workers.policy.hangs import Activity, Silence, activity, describe_pause, is_certain, judge_hang
 from workers.policy.serving import needed
@@ -67,7 +68,7 @@ def _frozen(serving: tuple[RankReport, ...], stacks: dict[int, RankStacks]) -> l
 
 def _hung_before(group: Group) -> bool:
     """Return whether the job has hung before and made no new step since."""
-    return any(f.cause == "hang" and f.step == group.best_step for f in group.failures)
+    return any(f.cause == Cause.HANG and f.step == group.best_step for f in group.failures)
 
 
 def _request_stacks(group: Group, now: float) -> HangCheck:

@@ -18,6 +18,7 @@ from keepstep.protocol.report import RankPhase
 from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import FailureClass, RankReport
+from workers.policy.causes import Cause
 from workers.policy.collective_waits import blame_by_collectives, none_can_finish
 from workers.policy.verdict import Verdict
 
@@ -139,7 +140,7 @@ def judge_hang(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks], si
     own = stacks.get(rank) if rank is not None else None
     return Verdict(
         kind,
-        "hang",
+        Cause.HANG,
         rank,
         f"{silence.said}; {named}",
         signature,

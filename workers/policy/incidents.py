@@ -9,10 +9,9 @@ from typing import Any
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.contract.messages import FollowUp, Incident, RankReport
+from workers.policy.causes import Cause
 from workers.policy.group import KEPT_INCIDENTS, Group, Recovery
 from workers.policy.verdict import Verdict
-
-SICK_NODE = "sick_node"  # the cause of a move off a node with a fault
 
 
 def put(group: Group, incident: Incident) -> Group:
@@ -49,11 +48,11 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
         attempt=group.spec.attempt,
         generation=max(group.generation, group.spec.first_generation),
         at=at,
-        cause=verdict.cause,
+        cause=verdict.cause.value,
         kind=verdict.kind,
         evidence=f"{verdict.evidence}{where}",
         hint=verdict.advice,
-        action=FollowUp.REPLACE if verdict.cause == "node_lost" else FollowUp.RESTART,
+        action=FollowUp.REPLACE if verdict.cause == Cause.NODE_LOST else FollowUp.RESTART,
         blamed_rank=verdict.rank,
         blamed_node=node,
         blamed_node_name=_node_name(group, node),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from workers.contract.messages import FailureClass
 from workers.policy.actions import StoreOutputs
+from workers.policy.causes import Cause
 from workers.policy.failing import fail
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn
 from workers.policy.verdict import Verdict
@@ -24,6 +25,6 @@ def await_outputs(group: Group, seen: Observation, now: float) -> Turn | None:
     if result.problem is None:
         return None
     cause, what = (
-        ("incomplete", "the job is incomplete") if result.kind is FailureClass.USER else ("outputs", "its outputs were not stored")
+        (Cause.INCOMPLETE, "the job is incomplete") if result.kind is FailureClass.USER else (Cause.OUTPUTS, "its outputs were not stored")
     )
     return fail(group, now, Verdict(result.kind, cause, None, f"all ranks exited with code 0, but {what}: {result.problem}", cause, now))

@@ -18,12 +18,13 @@ from workers.contract.group_spec import grace_period
 from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
 from workers.policy.actions import Action, PauseRanks, StopRanks, TerminateRanks
 from workers.policy.budget import TABLE
+from workers.policy.causes import Cause
 from workers.policy.checkpoint_schedule import common_pin, step_ahead
 from workers.policy.checkpointing import busy
 from workers.policy.ending import STOP_LIMIT_S, lose_group
 from workers.policy.failing import fail, lose_for, node_names, node_verdict, not_ready
 from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, Recovery, Stage, Turn
-from workers.policy.incidents import SICK_NODE, amend, new_incident, put
+from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lineup import Lineup, best_lineup, shun, sizes
 from workers.policy.lost_nodes import losses
 from workers.policy.verdict import Verdict
@@ -41,7 +42,7 @@ def after_loss(group: Group, seen: Observation, now: float) -> Turn:
     index = min(group.roster.lost)
     verdict, evidence = node_verdict(group, seen, index, now), losses(group, seen, now)[index].evidence
     if group.recovery is not None and _follows_from_loss(group, verdict):
-        facts = {"cause": verdict.cause, "kind": verdict.kind, "evidence": evidence, "hint": "", "action": FollowUp.REPLACE}
+        facts = {"cause": verdict.cause.value, "kind": verdict.kind, "evidence": evidence, "hint": "", "action": FollowUp.REPLACE}
         group = amend(group, **facts, at=min(verdict.at, group.recovery.incident.at), blamed_node=verdict.node, blamed_rank=None)
     if group.first or len(group.roster.lost) == len(group.members):
         return lose_for(group, now, verdict, verdict.node, Reason.NODE_LOST, f"{evidence}, so the job needs other nodes")
@@ -85,7 +86,7 @@ def replace_nodes(group: Group, seen: Observation, now: float) -> Turn:
         return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
     if changed := next((a.status.problem for a in seen.others if a.status and a.status.input_changed), None):
         evidence = f"the replacement node cannot prepare the job: {changed}"
-        return not_ready(group, seen, now, Verdict(FailureClass.USER, "cannot_prepare", None, evidence, "cannot_prepare", now))
+        return not_ready(group, seen, now, Verdict(FailureClass.USER, Cause.CANNOT_PREPARE, None, evidence, "cannot_prepare", now))
     lineup = best_lineup(group, now)
     if lineup is not None and lineup != group.spec.nodes:
         for place in group.spec.nodes:
@@ -139,12 +140,12 @@ def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
     """Handle a failed rank. Its script is not to blame on a sick node, or right after a resize. Then we don't use that size again."""
     size = len(group.spec.nodes)
     if verdict.kind is FailureClass.USER and (blamed := group.report_of(verdict.rank)) and _seems_sick(group, blamed.place):
-        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause="hardware", advice="this node has a fault")
+        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=Cause.HARDWARE, advice="this node has a fault")
     elif group.roster.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
         group = group.with_roster(failed_sizes=group.roster.failed_sizes | {size})
         evidence = f"the script cannot continue with a world size of {group.spec.world_size}: {verdict.evidence}"
-        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause="cannot_resize", rank=None, evidence=evidence)
-    if verdict.cause == "hardware" and (blamed := group.report_of(verdict.rank)) and _stays_broken(group, blamed.place, now):
+        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=Cause.CANNOT_RESIZE, rank=None, evidence=evidence)
+    if verdict.cause == Cause.HARDWARE and (blamed := group.report_of(verdict.rank)) and _stays_broken(group, blamed.place, now):
         text = f"node {blamed.place.label} keeps failing, so the job needs other nodes: {verdict.evidence}"
         return lose_for(replace(group, recovery=None), now, verdict, blamed.node_id, Reason.CANNOT_START, text)
     return fail(group, now, verdict)
@@ -152,10 +153,12 @@ def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
 
 def _stays_broken(group: Group, place: NodePlace, now: float) -> bool:
     """Return whether restarts have not helped, and no drain has come. A monitor misses some faults, and a check moves no job."""
-    if place.index in group.roster.draining or [(i.cause, i.blamed_node) for i in group.incidents[-1:]] != [("hardware", place.node_id)]:
+    if place.index in group.roster.draining or [(i.cause, i.blamed_node) for i in group.incidents[-1:]] != [
+        (Cause.HARDWARE, place.node_id)
+    ]:
         return False
     step = group.best_step if group.reports_steps else None
-    before = list(takewhile(lambda failure: (failure.cause, failure.step) == ("hardware", step), reversed(group.failures)))
+    before = list(takewhile(lambda failure: (failure.cause, failure.step) == (Cause.HARDWARE, step), reversed(group.failures)))
     return bool(before) and (now - before[-1].at >= MONITOR_S or len(before) + 1 >= TABLE[FailureClass.INFRASTRUCTURE].same)
 
 
@@ -163,7 +166,7 @@ def _seems_sick(group: Group, place: NodePlace) -> bool:
     """Ranks restart on a broken GPU before the node's monitor reports it, and then fail with all kinds of errors."""
     incident = group.recovery.incident if group.recovery else None
     return place.index in group.roster.sick or (
-        incident is not None and (incident.cause, incident.blamed_node) == ("hardware", place.node_id)
+        incident is not None and (incident.cause, incident.blamed_node) == (Cause.HARDWARE, place.node_id)
     )
 
 
@@ -215,7 +218,7 @@ def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:
     sick = [place for place in group.spec.nodes if place.index in group.roster.sick and place not in lineup]
     if not sick:
         return group
-    verdict = Verdict(FailureClass.INFRASTRUCTURE, SICK_NODE, None, "; ".join(_faults(group, sick)), SICK_NODE, stopped_at)
+    verdict = Verdict(FailureClass.INFRASTRUCTURE, Cause.SICK_NODE, None, "; ".join(_faults(group, sick)), Cause.SICK_NODE, stopped_at)
     incident = replace(new_incident(group, verdict, sick[0].node_id, stopped_at), action=FollowUp.REPLACE)
     return replace(put(group, incident), recovery=Recovery(incident, stopped_at)).say(now, EventReason.FAILURE, incident.message)
 

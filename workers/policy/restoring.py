@@ -12,11 +12,12 @@ from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import CheckpointFound, RestoreOrder, Unfit
 from workers.contract.messages import Outcome
 from workers.policy.actions import Action, ReadCatalog, Regroup, StageCheckpoint
+from workers.policy.causes import Cause
 from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.failing import disturbance, fail, stop_ranks
 from workers.policy.fetching import state_is_ready
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, all_stopped, holders
-from workers.policy.incidents import SICK_NODE, lost_text, put, resumed
+from workers.policy.incidents import lost_text, put, resumed
 from workers.policy.locating import NONFINITE, newest_generation, report_gone, skip_damaged, skip_nonfinite, without_storage
 from workers.policy.verdict import Verdict
 
@@ -172,7 +173,7 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
         if recovery.incident.last_step is not None:  # else the script reports no steps, and restores nothing
             recovery = replace(recovery, incident=resumed(recovery.incident, restore.step, restore.source))
         group = put(group, recovery.incident)
-    if (group.move is not None or group.unfetched) and (recovery is None or recovery.incident.cause == SICK_NODE):
+    if (group.move is not None or group.unfetched) and (recovery is None or recovery.incident.cause == Cause.SICK_NODE):
         group = group.say(now, EventReason.RESTORING, _moved_text(group, restore))
     elif recovery is None and restore.source == Source.STORAGE:
         group = group.say(now, EventReason.RESTORING, f"resuming from the checkpoint of step {restore.step}")

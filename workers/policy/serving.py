@@ -13,6 +13,7 @@ from keepstep.reasons import EventReason
 from workers.contract.messages import FollowUp, RankReport
 from workers.policy.actions import RestartRank
 from workers.policy.budget import charge
+from workers.policy.causes import Cause
 from workers.policy.group import Group, RankRestart, Stage, Turn
 from workers.policy.incidents import new_incident, put, recovered
 from workers.policy.replacing import rank_failed
@@ -34,7 +35,7 @@ def restart_after(group: Group, ranks: tuple[RankReport, ...], now: float, verdi
     others_failed = any(failed(r) and not _restarts_alone(r) for r in (*ranks, *serving))
     connecting = not group.training or (group.reports_steps and not group.stepping)
     # Leaving a sick node takes a new generation.
-    if blamed is None or others_failed or connecting or verdict.cause == "hardware" or blamed.node_index in group.roster.sick:
+    if blamed is None or others_failed or connecting or verdict.cause == Cause.HARDWARE or blamed.node_index in group.roster.sick:
         return rank_failed(group, now, verdict)
     charged, stop_reason = charge(group, now, verdict)
     if stop_reason is not None:

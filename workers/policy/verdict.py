@@ -16,6 +16,7 @@ from keepstep.frameworks.registry import KERAS_3_FIT
 from keepstep.snapshot.admission import UNPROTECTED, NoRoomForSnapshots
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy import gpu_faults
+from workers.policy.causes import Cause
 from workers.policy.gpu_faults import gpu_fault
 
 ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
@@ -63,7 +64,7 @@ class Verdict:
     """The cause of a failure. ``at``: estimated Unix time of the failure."""
 
     kind: FailureClass
-    cause: str
+    cause: Cause
     rank: int | None
     evidence: str  # what happened, without what follows
     signature: str
@@ -115,7 +116,7 @@ def judge(ranks: Sequence[RankReport]) -> Verdict | None:
     if first.launcher_lost:
         evidence = f"the launcher on node {first.place.label} exited, which ended its ranks"
         signature = f"launcher_lost {first.node_index}"
-        return Verdict(FailureClass.INFRASTRUCTURE, "launcher_lost", None, evidence, signature, first.ended_at or 0.0)
+        return Verdict(FailureClass.INFRASTRUCTURE, Cause.LAUNCHER_LOST, None, evidence, signature, first.ended_at or 0.0)
     if (found := _gpu_error(first)) is not None:
         return _by_gpu_error(first, found)
     return _by_signal(first) if _only_signal(first) else _by_exit(first)
@@ -137,7 +138,7 @@ def judge_metrics(ranks: Sequence[RankReport]) -> Verdict | None:
     names = ", ".join(name for name, _ in first.nonfinite)
     evidence = f"rank {first.rank} has reported NaN or infinite values of {names} since step {first.nonfinite_since}"
     signature = f"non_finite {names} step {first.nonfinite_since}"
-    return Verdict(FailureClass.USER, "non_finite", first.rank, evidence, signature, first.step_at or 0.0)
+    return Verdict(FailureClass.USER, Cause.NON_FINITE, first.rank, evidence, signature, first.step_at or 0.0)
 
 
 def judge_success(ranks: Sequence[RankReport], steps: int | None, missing: Sequence[str], now: float) -> Verdict | None:
@@ -150,13 +151,13 @@ def judge_success(ranks: Sequence[RankReport], steps: int | None, missing: Seque
     evidence = f"all ranks exited with code 0, but the job is incomplete: {'; '.join(reached + not_found)}"
     blamed, tail = (behind[0].rank, behind[0].tail) if behind else (None, "")
     at = max((r.ended_at or now for r in ranks), default=now)
-    return Verdict(FailureClass.USER, "incomplete", blamed, evidence, "incomplete", at, excerpt=tail, exit_code=0)
+    return Verdict(FailureClass.USER, Cause.INCOMPLETE, blamed, evidence, "incomplete", at, excerpt=tail, exit_code=0)
 
 
 def judge_unseen_files(files: Sequence[str], now: float) -> Verdict:
     """Return the verdict for a node that does not report whether it has the files. The script is not to blame."""
     evidence = f"all ranks exited with code 0, but some nodes did not report whether success.files exist: {', '.join(files[:5])}"
-    return Verdict(FailureClass.INFRASTRUCTURE, "files_unseen", None, evidence, "files_unseen", now)
+    return Verdict(FailureClass.INFRASTRUCTURE, Cause.FILES_UNSEEN, None, evidence, "files_unseen", now)
 
 
 def _early_exit(early: RankReport, victim: RankReport) -> Verdict:
@@ -164,7 +165,7 @@ def _early_exit(early: RankReport, victim: RankReport) -> Verdict:
     at = early.ended_at or 0.0
     return Verdict(
         FailureClass.USER,
-        "early_exit",
+        Cause.EARLY_EXIT,
         early.rank,
         f"rank {early.rank} exited with code 0 {where} while rank {victim.rank} was still running",
         f"early_exit rank {early.rank}",
@@ -205,10 +206,10 @@ def _by_signal(rank: RankReport) -> Verdict:
     assert rank.signal is not None
     name = signals.Signals(rank.signal).name if rank.signal in set(signals.Signals) else f"signal {rank.signal}"
     who = f" rank {rank.rank}" if rank.signal in KILLS else ""  # a crash of the program may hit any rank
-    kind, cause, signature = FailureClass.INFRASTRUCTURE, "signal", f"signal {name}{who}"
+    kind, cause, signature = FailureClass.INFRASTRUCTURE, Cause.SIGNAL, f"signal {name}{who}"
     how = f", sent by drill {rank.drill}" if rank.drill else ""
     if rank.signal == signals.SIGKILL and rank.oom_killed is not None and rank.drill != "kill":
-        kind, cause, signature = FailureClass.OUT_OF_MEMORY, "oom_killed", "oom_killed"
+        kind, cause, signature = FailureClass.OUT_OF_MEMORY, Cause.OOM_KILLED, "oom_killed"
         how = f": {rank.oom_killed}" + (f" (drill {rank.drill})" if rank.drill else "")
     evidence = f"rank {rank.rank} was killed by {name}{how}"
     at = rank.ended_at or 0.0
@@ -220,10 +221,10 @@ def _by_exit(rank: RankReport) -> Verdict:
     if rank.drill is not None and rank.exit_code == DRILL_EXIT_CODE:
         evidence = f"rank {rank.rank} exited with code {rank.exit_code}, injected by drill {rank.drill}"
         return Verdict(
-            FailureClass.INFRASTRUCTURE, "exit_code", rank.rank, evidence, "drill exit", at, rank.tail, rank.exit_code, drill=rank.drill
+            FailureClass.INFRASTRUCTURE, Cause.EXIT_CODE, rank.rank, evidence, "drill exit", at, rank.tail, rank.exit_code, drill=rank.drill
         )
     error = rank.error
-    default_cause = "exception" if error is not None else "exit_code"
+    default_cause = Cause.EXCEPTION if error is not None else Cause.EXIT_CODE
     kind, cause, how = next((k, c, h) for applies, k, c, h in CLASSES if applies(rank))
     more = how.format(oom_killed=rank.oom_killed, disk=rank.disk_full or "the error says so, but there is free space now")
     if error is None:
@@ -265,14 +266,19 @@ def _is_disk_full(rank: RankReport) -> bool:
 
 # Classifies exceptions and exit codes; the first row that applies counts. Columns: condition, class, cause (None: "exception" or
 # "exit_code"), addition to the evidence.
-CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, str | None, str], ...] = (
+CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, Cause | None, str], ...] = (
     (
         lambda r: r.error is not None and r.error.raised_by_keepstep,
         FailureClass.INFRASTRUCTURE,
-        "cannot_start",
+        Cause.CANNOT_START,
         "; the script had not started yet",
     ),
-    (lambda r: r.exit_code == 0, FailureClass.USER, "early_exit", ", but its role must serve until the job ends; call keepstep.start()"),
+    (
+        lambda r: r.exit_code == 0,
+        FailureClass.USER,
+        Cause.EARLY_EXIT,
+        ", but its role must serve until the job ends; call keepstep.start()",
+    ),
     # By its text, because full shared memory may have no room for the error report either.
     (lambda r: _says(r, [f"{NoRoomForSnapshots.__name__}: "]), FailureClass.OUT_OF_MEMORY, None, f"; {UNPROTECTED}"),
     (lambda r: _type_is(r, OUT_OF_MEMORY_TYPES), FailureClass.OUT_OF_MEMORY, None, ""),
@@ -280,17 +286,17 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, str | None, str
     (
         lambda r: r.oom_killed is not None and (r.exit_code == 128 + signals.SIGKILL or _says(r, CHILD_KILLED)),
         FailureClass.OUT_OF_MEMORY,
-        "oom_killed",
+        Cause.OOM_KILLED,
         ": {oom_killed}",
     ),
-    (_is_disk_full, FailureClass.DISK_FULL, "disk_full", "; disk full: {disk}"),
+    (_is_disk_full, FailureClass.DISK_FULL, Cause.DISK_FULL, "; disk full: {disk}"),
     (
         lambda r: _message_has(r, ADDRESS_IN_USE),
         FailureClass.INFRASTRUCTURE,
         None,
         " (the port is in use. If your script sets it, use another port, or 0 for any free one)",
     ),
-    (lambda r: _type_is(r, STALE_STATE_TYPES), FailureClass.INFRASTRUCTURE, "stale_state", ""),
+    (lambda r: _type_is(r, STALE_STATE_TYPES), FailureClass.INFRASTRUCTURE, Cause.STALE_STATE, ""),
     (lambda r: all(_says(r, [words]) for words in KERAS_3_FIT_WORDS), FailureClass.USER, None, f". {KERAS_3_FIT}"),
     (secondary, FailureClass.UNKNOWN, None, ""),
     (

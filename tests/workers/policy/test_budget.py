@@ -10,6 +10,7 @@ import pytest
 from tests.workers.make import NOW, group, spec
 from workers.contract.messages import Failure, FailureClass
 from workers.policy.budget import OUT_OF_MEMORY_BUDGET, TABLE, back_off, charge
+from workers.policy.causes import Cause
 from workers.policy.group import Group, Stage, new_group
 from workers.policy.verdict import Verdict
 
@@ -24,12 +25,12 @@ LARGE = {"max_user_errors": 99, "max_infrastructure": 99}
 
 
 def verdict(kind: FailureClass, signature: str = "now") -> Verdict:
-    return Verdict(kind, "cause", 1, "rank 1 did it", signature, NOW)
+    return Verdict(kind, Cause.SIGNAL, 1, "rank 1 did it", signature, NOW)
 
 
 def past(kind: FailureClass, times: int, signature: str | None = None, step: int | None = None, ago: float = 60) -> tuple[Failure, ...]:
     """Return earlier failures. By default, each has a different place and step."""
-    return tuple(Failure(NOW - ago, kind, "cause", signature or f"past {i}", step if signature else i) for i in range(times))
+    return tuple(Failure(NOW - ago, kind, Cause.SIGNAL, signature or f"past {i}", step if signature else i) for i in range(times))
 
 
 def training(failures: tuple[Failure, ...] = (), reports_steps: bool = True, **changes: int) -> Group:
@@ -61,7 +62,7 @@ def training(failures: tuple[Failure, ...] = (), reports_steps: bool = True, **c
 def test_budgets(kind: FailureClass, before: tuple[Failure, ...], limits: dict[str, int], reason: str | None) -> None:
     after, stop = charge(training(before, **limits), NOW, verdict(kind))
     assert (stop and stop[0]) == reason
-    assert after.failures[-1] == Failure(NOW, kind, "cause", "now", 40)
+    assert after.failures[-1] == Failure(NOW, kind, Cause.SIGNAL, "now", 40)
 
 
 @pytest.mark.parametrize(
