@@ -8,11 +8,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import os
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 from ray.exceptions import RayActorError, RayTaskError
 
@@ -79,6 +81,7 @@ class Coordinator:
         spec, secrets, fence = arguments
         check_schema(spec)
         self.spec = spec
+        gc.set_threshold(max(gc.get_threshold()[0], 20 * spec.processes))  # or the collector scans all reports again and again
         self.clock = SteadyClock()
         self.shell = Shell(spec, fence, self.clock.now())
         self._attention = StallDetector(STALL_CHECK_S)
@@ -201,7 +204,8 @@ class Coordinator:
                 case AgentOrder() if isinstance(action, FollowsState):
                     await self._send_with_state(dict.fromkeys(self.shell.recipients(action), action))
                 case AgentOrder():
-                    await self.agents.call(action)
+                    order: AgentOrder[Any] = action
+                    await self.agents.call(order)
         except Exception as error:
             _log.warning("%s failed and is repeated if necessary: %s", action, error)
         self._pace.wake()
@@ -256,7 +260,7 @@ class Coordinator:
     async def _store_outputs(self, order: StoreOutputs) -> None:
         shared = await self.agents.call(ShareFiles(order.generation))
         failed = next((result for result in shared.values() if result.problem), None)
-        result = failed or await self.agents.call_one(self.group.spec.lineup[0], order)
+        result = failed if failed is not None else await self.agents.call_one(self.group.spec.lineup[0], order)
         if order.generation == self.group.generation:
             self._outputs = result
 

@@ -156,6 +156,8 @@ class Shell:
         ranks = ranks_of(group, seen)
         steps = [r.step for r in ranks]
         listed = (*(ranks or group.ranks), *group.serving) if not stored or self._reports_ranks(phase, now) else ()
+        if group.spec.processes > RANKS_PER_SECOND:  # the server does not use these megabytes
+            listed = tuple(replace(r, tail="") if r.tail else r for r in listed)
         first = seen.agents[0].status if seen.agents else None
         return GroupReport(
             job_id=group.spec.job_id,

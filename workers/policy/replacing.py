@@ -153,9 +153,8 @@ def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
 
 def _stays_broken(group: Group, place: NodePlace, now: float) -> bool:
     """Return whether restarts have not helped, and no drain has come. A monitor misses some faults, and a check moves no job."""
-    if place.index in group.roster.draining or [(i.cause, i.blamed_node) for i in group.incidents[-1:]] != [
-        (Cause.HARDWARE, place.node_id)
-    ]:
+    newest = [(i.cause, i.blamed_node) for i in group.incidents[-1:]]
+    if place.index in group.roster.draining or newest != [(Cause.HARDWARE, place.node_id)]:
         return False
     step = group.best_step if group.reports_steps else None
     before = list(takewhile(lambda failure: (failure.cause, failure.step) == (Cause.HARDWARE, step), reversed(group.failures)))
@@ -218,7 +217,7 @@ def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:
     sick = [place for place in group.spec.nodes if place.index in group.roster.sick and place not in lineup]
     if not sick:
         return group
-    verdict = Verdict(FailureClass.INFRASTRUCTURE, Cause.SICK_NODE, None, "; ".join(_faults(group, sick)), Cause.SICK_NODE, stopped_at)
+    verdict = Verdict(FailureClass.INFRASTRUCTURE, Cause.SICK_NODE, None, "; ".join(_faults(group, sick)), "sick_node", stopped_at)
     incident = replace(new_incident(group, verdict, sick[0].node_id, stopped_at), action=FollowUp.REPLACE)
     return replace(put(group, incident), recovery=Recovery(incident, stopped_at)).say(now, EventReason.FAILURE, incident.message)
 

@@ -111,7 +111,7 @@ def test_the_final_message_gives_advice(kind: FailureClass, advice: str) -> None
 
 
 def test_a_hang_of_a_script_without_steps_that_comes_again_at_its_place_ends_the_job() -> None:
-    hang = replace(verdict(UNKNOWN), cause="hang")
+    hang = replace(verdict(UNKNOWN), cause=Cause.HANG)
     assert charge(training(past(UNKNOWN, 1, "now", None), reports_steps=False), NOW, hang)[1] is None
     assert charge(training(past(UNKNOWN, 2, "now", None), reports_steps=False), NOW, hang)[1] is not None
 
