@@ -112,6 +112,18 @@ class Group:
             for task in self.actors[place.index].agent._tasks:
                 task.cancel()
 
+    async def kill_agent(self, index: int) -> None:
+        """Its files in shared memory stay."""
+        agent = self.actors[index].agent
+        self.placed.clear()
+        self.actors[index].died = True
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("workers.agent.supervisor.remove_folders", lambda key: None)
+            await agent._close()
+        for task in agent._tasks:
+            task.cancel()
+        self.placed.set()
+
     async def until(self, holds: Callable[[], Any], within: float = 30.0) -> Any:
         deadline = time.monotonic() + within
         while not (found := holds()):

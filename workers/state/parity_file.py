@@ -63,7 +63,7 @@ class Head:
 
     @property
     def end(self) -> int:
-        return self.description(self.stripes[-1]).stop
+        return int(self.description(self.stripes[-1]).stop)
 
     def pack(self) -> bytes:
         text = _HEAD.dump_json(self).ljust(HEAD - SUM)

@@ -1,4 +1,4 @@
-"""A real coordinator, agents and ``fully_shard`` ranks lose nodes before any checkpoint exists."""
+"""A real coordinator, agents and ranks with shards of 20 MB lose nodes before any checkpoint exists."""
 
 from __future__ import annotations
 
@@ -28,7 +28,20 @@ pytestmark = pytest.mark.slow
 WAIT_S = 90.0
 
 # Each step adds 1 to random integers. A rank finishes no step unless its whole shard is right, and waits at the step in the file "until".
-SCRIPT = """
+PLAIN = """
+import time
+import numpy as np
+import keepstep
+run = keepstep.start()
+first = np.random.default_rng(run.rank).integers(0, 2**20, 2_500_000)
+weights = run.restore(state=first).state
+while True:
+    assert (weights == first + run.steps).all()
+    while run.steps >= int(open("until").read() or 0):
+        time.sleep(0.02)
+    run.step(state=(weights := weights + 1))
+"""
+FULLY_SHARD = """
 import os, time
 import torch
 import torch.distributed as dist
@@ -102,14 +115,15 @@ class Job:
         return restore.source, restore.step
 
 
-def run(folder: Path, patch: pytest.MonkeyPatch, nodes: int, story: Callable[[Job], Awaitable[None]], **limits: Any) -> None:
+def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story: Callable[[Job], Awaitable[None]], **limits: Any) -> None:
     from tests.workers.local_group import coordinated
 
     async def main() -> None:
-        spec = led_spec(folder, nodes, framework="pytorch", strategy="ddp", env={"ROWS": str(5000 * nodes)}, **limits)
+        torch = {"framework": "pytorch", "strategy": "ddp", "env": {"ROWS": str(5000 * nodes)}} if script is FULLY_SHARD else {}
+        spec = led_spec(folder, nodes, **torch | limits)
         (until := folder / "work" / "until").parent.mkdir()
         until.touch()
-        async with coordinated(spec, patch, SCRIPT) as group:
+        async with coordinated(spec, patch, script) as group:
             job = Job(group, until)
             await job.train()
             await job.train()
@@ -120,13 +134,20 @@ def run(folder: Path, patch: pytest.MonkeyPatch, nodes: int, story: Callable[[Jo
     asyncio.run(main())
 
 
-def test_a_mirror_brings_back_a_lost_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("script", "nodes"), [(PLAIN, 3), pytest.param(FULLY_SHARD, 2, marks=pytest.mark.soak)], ids=["parity", "mirror of fully_shard"]
+)
+def test_lost_nodes_come_back_one_after_the_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, nodes: int) -> None:
     async def story(job: Job) -> None:
         assert await job.lose(0) == (Source.PEER, 2)
         await job.safe()  # the new node protects the restored step
+        generation = job.group.coordinator.group.generation
+        await job.group.kill_agent(job.agents[0].index)
+        assert await job.restored(generation) == (Source.MEMORY, 2)
+        assert await job.lose(1) == (Source.PEER, 2)
         await job.train()
 
-    run(tmp_path, monkeypatch, 2, story)
+    run(tmp_path, monkeypatch, script, nodes, story)
 
 
 @pytest.mark.soak
@@ -147,7 +168,7 @@ def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_pat
         assert await job.lose(0, 3) == (Source.NONE, 0)
         assert "Two nodes of one parity group were lost" in job.events(EventReason.STATE_UNUSABLE)
 
-    run(tmp_path, monkeypatch, 4, story)
+    run(tmp_path, monkeypatch, FULLY_SHARD, 4, story)
 
 
 @pytest.mark.soak
@@ -160,4 +181,4 @@ def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: P
             sizes = {held.world_size for agent in job.agents for held in held_parity(agent.shm)}
             assert sizes == {len(job.agents)} - {1}
 
-    run(tmp_path, monkeypatch, 4, story, min_nodes=1, shrink_s=0.0)
+    run(tmp_path, monkeypatch, FULLY_SHARD, 4, story, min_nodes=1, shrink_s=0.0)
