@@ -59,7 +59,7 @@ from workers.policy.actions import (
 )
 from workers.policy.checkpoint_actions import RequestCheckpoint, Unpin
 from workers.policy.group import Found, SavedGroup, Stamp
-from workers.state.copies import drop_other_lineups, keep_for
+from workers.state.copies import keep_for
 from workers.state.keeping import Relay
 from workers.state.parity import Parity
 from workers.state.parity_file import drop_parity
@@ -182,7 +182,7 @@ class Agent(Supervisor):
         restored = order.restore.step if order.restore.source in (Source.MEMORY, Source.PEER) else 0
         discard_newer(self.shm, self.ranks.numbers, restored)
         keep_for(self.shm, self.ranks.numbers, self.spec.world_size, order.restore.step)
-        drop_parity(self.shm, lambda head: head.step <= restored and head.world_size == self.spec.world_size)
+        drop_parity(self.shm, lambda head: head.step <= restored)
         self.parity = Parity(self.shm, order.parity_group, self.spec.world_size, order.generation, restored)
         self.protection.begin(order, restored, self.parity)
         self.survey.clear()
@@ -298,7 +298,7 @@ class Agent(Supervisor):
         for step in order.steps:
             unpin(self.shm, self.ranks.numbers, step)
         if self.ranks.living and self.ranks.all_training:
-            await asyncio.to_thread(drop_other_lineups, self.shm, self.ranks.numbers, self.spec.world_size)
+            await asyncio.to_thread(self._drop_other_lineups)
 
     @_handles(RequestCheckpoint)
     async def request_checkpoint(self, order: RequestCheckpoint) -> None:

@@ -220,7 +220,7 @@ class Supervisor:
         if self.protection.has_outgrown_restore():
             async with self._order:  # a stop must not list what is being removed
                 if self.ranks.living:
-                    await asyncio.to_thread(drop_other_lineups, self.shm, self.ranks.numbers, self.spec.world_size)
+                    await asyncio.to_thread(self._drop_other_lineups)
         if self.spec.success.files and self._missing is None and self.ranks.all_succeeded and self._work is not None:
             generation = self.ranks.generation
             missing_now = await asyncio.to_thread(missing, self._work, self.spec.success.files)
@@ -237,6 +237,10 @@ class Supervisor:
             except OSError as error:
                 self.ranks.problem = f"cannot start its launcher: {error}"
                 self._changed()
+
+    def _drop_other_lineups(self) -> None:
+        drop_other_lineups(self.shm, self.ranks.numbers, self.spec.world_size)
+        self.parity.drop_other_sizes()
 
     def _read_progress(self) -> None:
         """Read status pages before pins: if a rank is seen past a step, its pin of that step must be visible too."""

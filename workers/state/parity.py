@@ -22,7 +22,7 @@ from keepstep.snapshot.slots import COMPLETE, Header, Part
 from keepstep.snapshot.tree import StateError
 from workers.contract.agent_messages import Member
 from workers.state.channel import Channel
-from workers.state.parity_file import HEAD, Head, ParityFile, read_description, read_head, row_at
+from workers.state.parity_file import HEAD, Head, ParityFile, parity_files, read_description, read_head, row_at
 from workers.state.sources import Address, Found, Read
 from workers.state.stripes import ReadRows, Stripe, give_way, xor
 from workers.system.background import start_thread
@@ -51,7 +51,7 @@ class Parity:
     """A node's parity during one generation. ``members``: the other nodes of its group, by stripe. It keeps ``restored`` at first."""
 
     def __init__(self, shm: Path, members: Sequence[Member] = (), world_size: int = 0, generation: int = 0, restored: int = 0) -> None:
-        self._members, self._world_size, self._generation = members, world_size, generation
+        self._shm, self._members, self._world_size, self._generation = shm, members, world_size, generation
         local_ranks = range(max((len(member.ranks) for member in members), default=0))
         self._files = [[ParityFile(NodeFiles(shm).parity(local, slot)) for slot in range(2)] for local in local_ranks]
         self._kept = frozenset({restored})
@@ -72,6 +72,13 @@ class Parity:
         self._check()
         for call in calls:
             call.result()
+
+    def drop_other_sizes(self) -> None:
+        """Free the parity of another number of ranks, even if it is kept. Call it once a newer step is safe."""
+        with self._lock:
+            for path, _, head in parity_files(self._shm):
+                if head and head.world_size != self._world_size and not self._interrupted.done():
+                    path.unlink(missing_ok=True)
 
     def interrupt(self) -> None:
         """Make the current and all later calls of ``protect`` raise StateError at once."""

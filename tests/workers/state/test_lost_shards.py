@@ -176,9 +176,11 @@ def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: P
     async def story(job: Job) -> None:
         for position in (1, 0, 1):
             assert await job.lose(position, replaced=False) == (Source.PEER, job.step)
+            assert sizes(job) == {len(job.agents) + 1}  # the restored step stays protected
             await job.train()
-            await job.group.until(lambda: not any(copies(agent.shm) for agent in job.agents))
-            sizes = {held.world_size for agent in job.agents for held in held_parity(agent.shm)}
-            assert sizes == {len(job.agents)} - {1}
+            await job.group.until(lambda: sizes(job) == {len(job.agents)} - {1} and not any(copies(agent.shm) for agent in job.agents))
+
+    def sizes(job: Job) -> set[int]:
+        return {held.world_size for agent in job.agents for held in held_parity(agent.shm)}
 
     run(tmp_path, monkeypatch, FULLY_SHARD, 4, story, min_nodes=1, shrink_s=0.0)
