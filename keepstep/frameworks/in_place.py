@@ -59,7 +59,8 @@ def filled(state: Any, given: Any, replaced: Collection[str]) -> Any:
     """Read the saved arrays of ``state`` straight into those of the tree ``given`` that fit, except for the ``replaced`` ones.
 
     Return the state with these in their places."""
-    skipped, taken = set(replaced), {}
+    skipped = set(replaced)
+    taken: dict[SavedArray, Any] = {}
     with Reads() as reads:
         for path, array in leaves(state):
             live = leaf_at(given, path)

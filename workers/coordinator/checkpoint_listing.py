@@ -99,7 +99,7 @@ def read_catalog(spec: GroupSpec, generation: int) -> tuple[tuple[CheckpointFoun
 
 def found_in(listed: Iterable[CheckpointRef]) -> tuple[CheckpointFound, ...]:
     """Convert a catalog for ``workers.policy``."""
-    return tuple(CheckpointFound(c.url, c.step, c.problem, c.finite, c.manifest, c.record and c.record.world_size) for c in listed)
+    return tuple(CheckpointFound(c.url, c.step, c.problem, c.finite, c.manifest, c.record.world_size if c.record else None) for c in listed)
 
 
 def read_origin(origin: Origin) -> list[CheckpointRef]:
