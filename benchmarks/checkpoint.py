@@ -3,7 +3,8 @@
 ``python benchmarks/checkpoint.py [--sizes 0 100 500 2000] [--pairs 12]``, or for a quick look ``--sizes 0 100 --pairs 3``. Sizes are in MB,
 for a model with its AdamW state; 0 is the state of examples/char_lm.
 
-- "snapshot" is a whole ``run.step`` that takes one. "memory copy" copies one block into used pages of /dev/shm, as a snapshot does.
+- "snapshot" is a whole ``run.step`` that takes one and blocks until it is copied. scale.py measures copies in the background.
+- "memory copy" copies one block into used pages of /dev/shm, as a snapshot does.
 - ``torch.save`` writes to /dev/shm. For ``async_save``, only the part that blocks the caller counts.
 - Before each measurement, other data fills the CPU caches, as a training step would. Every second round runs in reverse order, so that
   drift cancels out. Ratios compare measurements of one round.

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from api.cli.gpu_doctor.checks import HANG_S, Outcome
+from api.cli.gpu_doctor.checks import EXPECTED, HANG_S, Outcome
 from keepstep.client.client import FINAL, Client
 from keepstep.client.drills import FAULTS
 from keepstep.client.errors import ClientError
@@ -20,12 +20,13 @@ REPORTED = re.compile(r"^\[rank (\d+)\] .*doctor=(\{.*?\}).*\n?", re.MULTILINE)
 
 
 def job_spec(fault: str, gpus: int, state_bytes: int, variable: str) -> dict[str, Any]:
+    copies = {} if fault in EXPECTED else {"KEEPSTEP_BACKGROUND_MB": "never"}  # the undisturbed job times them
     return {
         "name": fault,
         "framework": "pytorch",
         "command": ["python", "train.py", str(state_bytes), variable, fault],
         "working_dir": str(Path(__file__).with_name("job")),
-        "env": {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"},  # for deterministic matrix products
+        "env": {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"} | copies,  # for deterministic matrix products
         "resources": {"gpus_per_node": gpus, "processes_per_node": gpus, "memory_gb": 0.1},  # the job has its node to itself
         "checkpoint": {"every_steps": None, "snapshot_every_steps": 1},
         "restart": {"max_infrastructure": 1},

@@ -6,6 +6,7 @@ Arguments: how it trains, a change that it makes right after ``run.step``, and t
 import contextlib
 import os
 import re
+import signal
 import sys
 import threading
 from pathlib import Path
@@ -28,6 +29,7 @@ go, fill, copied = threading.Event(), Draft.fill, {}
 
 def held_fill(draft, arrays):
     """Copy once the script lets it, or seems to wait for it."""
+    reached.set()
     in_thread = threading.current_thread() is not threading.main_thread()
     if in_thread and change_at and run.device.type == "cpu":
         go.wait(60 if draft.header.step == change_at and change in UNANNOUNCED else HOLD_S)
@@ -43,7 +45,7 @@ class Descent(torch.optim.Optimizer):
             param.sub_(param.grad, alpha=0.01)
 
 
-Draft.fill, filled = held_fill, threading.Event()
+Draft.fill, reached, filled = held_fill, threading.Event(), threading.Event()
 torch.manual_seed(0)
 layers = nn.Sequential(nn.Linear(200, 200), nn.BatchNorm1d(200), nn.Dropout(), nn.Linear(200, 3)).to(run.device)
 model = fully_shard(layers) if how == "fully_shard" else nn.parallel.DistributedDataParallel(layers) if how in ("ddp", "zero") else layers
@@ -139,6 +141,8 @@ CHANGES = UNANNOUNCED | {
     "fork": fork,
     "late": late,
     "fail": lambda: 1 / 0,
+    "exit": sys.exit,
+    "term": lambda: os.kill(os.getpid(), signal.SIGTERM),
 }
 
 
@@ -161,16 +165,18 @@ def check():
 
 
 states, kept = {}, set()
-while run.steps < STEPS:
+while run.steps < STEPS and not (change == "term" and run.steps > change_at and run.should_stop):
     loss = train()
     moments = [value for entry in getattr(optimizer, "optim", optimizer).state.values() for value in entry.values()]
     states[run.steps + 1] = contents([*layers.state_dict().values(), *moments])
     run._session.snapshots.land()
     check()
     go.clear()
+    reached.clear()
     filled.clear()
     run.step(loss=loss)
     if change_at in (0, run.steps):
+        reached.wait()
         CHANGES[change]()
         if change in UNANNOUNCED:
             go.set()

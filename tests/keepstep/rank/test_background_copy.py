@@ -28,7 +28,7 @@ def warning(shm: Path) -> str:
     ("how", "ranks"),
     [
         ("closure", 1),
-        ("scaler", 1),
+        pytest.param("scaler", 1, marks=pytest.mark.slow),
         pytest.param("zero", 2, marks=pytest.mark.slow),
         pytest.param("compiled", 1, marks=[pytest.mark.slow, pytest.mark.soak]),
     ],
@@ -57,7 +57,7 @@ def test_an_announced_change_waits_for_the_copy(warm: Warm, shm: Path, change: s
     ("arguments", "name"),
     [
         ("plain counted 4", "model/0.weight"),
-        ("plain moment 4", "optimizer/state/#0/exp_avg"),
+        pytest.param("plain moment 4", "optimizer/state/#0/exp_avg", marks=pytest.mark.slow),
         ("plain numpy 4", "model/0.weight"),
         ("plain there_and_back 4", "model/0.weight"),
         ("plain one_element 4", "model/0.weight"),  # only the sums of a checkpoint's snapshot find it
@@ -83,9 +83,15 @@ def test_an_update_that_runs_no_hook_makes_copies_block(warm: Warm, shm: Path, h
     assert "after run.step of step 1" in warning(shm)
 
 
-def test_a_failing_script_lets_the_copy_end(warm: Warm, shm: Path) -> None:
-    train(warm, shm, "plain fail 4", code=1)
-    assert max(one.step for one in holdings(shm, [0], verify=True) if one.valid) == 4
+@pytest.mark.parametrize(("end", "code"), [("fail", 1), ("exit", 0)])
+def test_the_end_of_the_script_lets_the_copy_finish(warm: Warm, shm: Path, end: str, code: int) -> None:
+    train(warm, shm, f"plain {end} 4", code=code)
+    assert max((one.step, one.pinned) for one in holdings(shm, [0], verify=True) if one.valid) == (4, code == 0)
+
+
+def test_the_snapshot_of_a_stop_blocks(warm: Warm, shm: Path) -> None:
+    rank = train(warm, shm, "plain term 4")
+    assert (rank["kept="], rank["threads="]) == ("1 2 3 4 5", "1 2 3 4")
 
 
 def test_the_user_sets_the_size_from_which_a_state_is_large() -> None:
