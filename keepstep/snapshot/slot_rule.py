@@ -20,10 +20,15 @@ class Verdict:
     agreed: int = 0  # likewise; newer than ``safe`` while its parity is computed
     next: int = 1  # the first step that may still become safe
 
+    @property
+    def first_pending(self) -> int:
+        """In a generation's first round, ``next`` is the restored step, which is safe already."""
+        return max(self.next, self.safe + 1)
+
 
 def pending(headers: Sequence[Header], verdict: Verdict) -> int | None:
     """Return the rank's step for the current round. Later ones do not count, or checkpoints would fill all slots during a long round."""
-    return min((h.step for h in headers if h.complete and h.large and h.step >= verdict.next and h.step > verdict.safe), default=None)
+    return min((h.step for h in headers if h.complete and h.large and h.step >= verdict.first_pending), default=None)
 
 
 def is_behind(verdict: Verdict, step: int, every: int) -> bool:
@@ -48,7 +53,7 @@ def choose(headers: Sequence[Header], verdict: Verdict, limit: int, urgent: bool
 
 def free_slots(headers: Sequence[Header], verdict: Verdict) -> list[int]:
     """Return the indexes of the existing slots that may be overwritten, best first."""
-    older = [header.step for header in headers if header.complete and header.step < max(verdict.next, verdict.safe + 1)]
+    older = [header.step for header in headers if header.complete and header.step < verdict.first_pending]
     safe = verdict.safe if verdict.safe in older else min(older, default=None)  # before the first round, ranks may share the oldest
     kept = safe, pending(headers, verdict)
     held = [header.complete and (header.pinned or header.step in kept) for header in headers]

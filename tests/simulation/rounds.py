@@ -187,9 +187,11 @@ class World:
         self._within(self.weather.step_s / 2, finish)
 
     def _unpin(self, step: int) -> None:
+        """Like the coordinator, also release the pins that only some ranks have."""
         self._checkpoints.remove(step)
+        later = {pinned for pinned in self._common() if pinned > step}
         for rank in self.ranks:
-            rank.slots = [replace(h, pinned=False) if h.pinned and h.step <= step else h for h in rank.slots]
+            rank.slots = [replace(h, pinned=False) if h.pinned and h.step not in later else h for h in rank.slots]
 
     # nodes and the root
 

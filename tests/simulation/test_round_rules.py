@@ -11,9 +11,10 @@ import pytest
 
 from keepstep.snapshot import slot_rule
 from keepstep.snapshot.slot_rule import Verdict
+from keepstep.snapshot.slots import COMPLETE, NOTHING
 from tests.simulation.rounds import Weather, World
 from workers.state import round_rules
-from workers.state.round_rules import PATIENCE_S, RETRY_S, TRIES, Answer, Call, Root, decide
+from workers.state.round_rules import PATIENCE_S, RETRY_S, TRIES, Answer, Call, Root, collected, decide, oldest_usable
 
 FEWEST_SEEDS = 40
 
@@ -90,6 +91,14 @@ def test_slow_parity_is_given_up_and_tried_again_later() -> None:
     assert (root.call.verdict, root.call.attempt) == (Verdict(71, 71, 72), 0)
     root = decide(decide(root, has(72), now + RETRY_S), Answer(progress=72), now + RETRY_S)
     assert (root.call.protected, root.problem) == (72, None)
+
+
+def test_a_step_that_a_rank_may_be_overwriting_is_not_reported() -> None:
+    """Under the first verdict, the rank held step 5, so at step 30 it may have chosen the slot of step 20."""
+    slots = [replace(NOTHING, state=COMPLETE, step=step, large=True) for step in (4, 5, 20)]
+    for before in (Verdict(4, 5, 5), Verdict(4, 5, 4)):
+        verdict = Verdict(5, 5, 18)
+        assert collected([slots], verdict, oldest_usable(before, verdict, 30)) == Answer(steps=frozenset())
 
 
 def test_one_failure_does_not_cost_the_protected_step() -> None:

@@ -64,7 +64,7 @@ def oldest_usable(before: Verdict | None, verdict: Verdict, progress: int) -> in
     """Return the oldest pending step that a node may report. ``progress``: of its ranks, just after it gave them ``verdict``.
 
     Under the verdict ``before``, a rank may just have decided to overwrite an older one, which was not its pending step then."""
-    return progress if before and before.safe < before.next < verdict.next else 0
+    return progress if before and before.first_pending < verdict.first_pending else 0
 
 
 def collected(ranks: Iterable[Sequence[Header]], verdict: Verdict, oldest: int) -> Answer:
