@@ -35,12 +35,12 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 
 def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
     async def work(job: Any) -> None:
-        await job.train(0.5)
+        await job.train(1.1)  # the server has got the ranks by then
         step, version = job.coordinator.group.best_step, job.coordinator.shell.version
-        await job.train(2.0)
-        assert job.coordinator.group.best_step > step
+        job.count()
+        await job.until(lambda: job.coordinator.group.best_step > step + 1)
         assert job.calls.keys() == {"poll"}
-        assert job.calls["poll"] <= 3 * 512
+        assert job.calls["poll"] <= 512 * (job.cost().seconds + 1)
         assert job.coordinator.shell.version - version < job.calls["poll"] / 10, "decisions"
         assert job.sent["report"] < 20_000
         await job.restart()
