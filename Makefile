@@ -101,8 +101,11 @@ reference: $(VENV)/.all  ## writes what the code says about the job spec, states
 
 bench: bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
 
-bench-scale: $(VENV)/.bench  ## a job with 1 GB of state beside torchrun and Ray Train, then 1,024 simulated nodes; a quick look: ARGS="--jobs four --kills 1 --no-peers"
+bench-scale: $(VENV)/.bench  ## a job with 1 GB of state beside torchrun and Ray Train, then LoRA and 1,024 simulated nodes; a quick look: ARGS="--jobs four --kills 1 --no-peers"
 	$(BIN)/python benchmarks/scale.py $(ARGS)
+	$(BIN)/python benchmarks/lora.py
+	$(BIN)/python benchmarks/coordinator.py --ray
+	$(BIN)/python benchmarks/manifest.py
 
 bench-recovery: $(VENV)/.bench  ## submit to the first step and kill -9 to the next, beside torchrun and Ray Train; of a whole node: ARGS="--fault node --ranks 2"
 	$(BIN)/python benchmarks/recovery.py $(ARGS)

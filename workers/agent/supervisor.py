@@ -125,7 +125,7 @@ class Supervisor:
         self.gpu_memory = GpuMemory(self.ranks)
         self.inbox = Inbox()
         self.relay: Relay | None = None  # of a generation that resizes
-        self.port = Port(address, self.inbox.receive) if spec.resources.nodes > 1 else None
+        self.port = Port(address, self.inbox.receive)
         self.parity = Parity(self.shm)  # each launch makes a new one
         self.protection = Protection(self.ranks, self.inbox, changed)
         self.links = Links(spec.timeouts.network_s)
@@ -136,14 +136,18 @@ class Supervisor:
         self._tasks = [asyncio.create_task(t) for t in (self._prepare(), self._watch(), self._exit_without_leader(), self.kernels.keep())]
         if strategy_of(spec.framework, spec.strategy).peer_variables:
             self._tasks.append(asyncio.create_task(self._watch_ports()))
-        if self.port is not None:
-            serve(self.port, MemorySource(self.shm))
-            serve_pieces(self.port, self.shm)
-            serve_stripes(self.port, MemorySource(self.shm))
-            serve_parity(self.port, self.shm)
-            serve_rounds(self.port, lambda: self.protection.rounds)
-            self._tasks.append(asyncio.create_task(self.port.serve()))
+        if spec.resources.nodes > 1:
             self._tasks.append(asyncio.create_task(self._watch_links()))
+        self._open_port()
+
+    def _open_port(self) -> None:
+        """Answer the job's other nodes. A job on one node needs this too, when it moves."""
+        serve(self.port, MemorySource(self.shm))
+        serve_pieces(self.port, self.shm)
+        serve_stripes(self.port, MemorySource(self.shm))
+        serve_parity(self.port, self.shm)
+        serve_rounds(self.port, lambda: self.protection.rounds)
+        self._tasks.append(asyncio.create_task(self.port.serve()))
 
     def _adopt(self, spec: GroupSpec) -> None:
         """Take this node's place in the lineup of ``spec``. It does not count as stopped until it has surveyed its snapshots again."""
@@ -299,7 +303,7 @@ class Supervisor:
             saving=self.shares.progress,
             fenced=self.fenced,
             lineup=self.spec.lineup_hash if stopped else None,
-            inbox=self.port.address if self.port else None,
+            inbox=self.port.address,
             broken_links=self.links.broken(),
             network_s=self.links.limit_s,
             severed=self._severed,

@@ -26,9 +26,7 @@ BOOKS_S = 60.0  # between saves, if only steps and books change
 TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
 FIND_S = 60.0  # the same for a new group, or while an agent may know a newer state
 
-FollowsState = (
-    StopRanks | Launch | AllowRestore | Regroup | RestartRank | AllowRestore
-)  # the state is saved before these orders, or with them
+FollowsState = StopRanks | Launch | AllowRestore | Regroup | RestartRank  # the state is saved before these orders, or with them
 
 
 def _newest(found: Collection[Found]) -> tuple[SavedGroup | None, bool]:

@@ -24,7 +24,7 @@ _DATA: Any = torch.Tensor.data
 def steady_tensors(parameters: Iterable[torch.Tensor], parts: dict[str, Any]) -> list[tuple[Any, Any]]:
     """See ``Updates.steady``."""
     optimizers = [part.optim if is_zero(part) else part for part in parts.values() if isinstance(part, Optimizer)]
-    if not optimizers:
+    if not optimizers or not hasattr(torch, "accelerator"):  # an old PyTorch lacks it
         return []
     entries = [entry for optimizer in optimizers for entry in getattr(optimizer, "state", {}).values() if isinstance(entry, dict)]
     found = []
@@ -52,7 +52,7 @@ def announced(gate: Gate) -> Iterator[None]:
             if "data" not in vars(kind):
                 kind.data = _data(gate.before_change)
                 stack.callback(delattr, kind, "data")
-        for graph in (torch.cuda.CUDAGraph, torch.accelerator.Graph):
+        for graph in filter(None, (torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", None))):
             stack.enter_context(patched(graph, "replay", partial(preceded, before_change)))  # it may hold an update, and runs no hook
             stack.enter_context(patched(graph, "capture_begin", partial(preceded, gate.before_capture)))
         for name in ("resize_", "_share_fd_cpu_", "_share_filename_cpu_"):

@@ -1,4 +1,4 @@
-"""Real ports on loopback, each with its own event loop, as in an agent."""
+"""Real ports on loopback, each with its own event loop, as in an agent, and damage to the files that they serve."""
 
 from __future__ import annotations
 
@@ -37,3 +37,11 @@ def listening(shm: Path) -> Iterator[Port]:
     finally:
         done.set()
         thread.join()
+
+
+def flip(path: Path, at: int) -> None:
+    with path.open("r+b") as file:
+        file.seek(at)
+        byte = file.read(1)[0]
+        file.seek(at)
+        file.write(bytes([byte ^ 4]))

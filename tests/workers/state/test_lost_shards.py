@@ -15,7 +15,7 @@ from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from keepstep.snapshot.slots import headers
 from tests.workers.local_agents import led_spec
-from tests.workers.state.test_parity import flip
+from tests.workers.state.ports import flip
 from workers.agent.actor import Agent
 from workers.contract.messages import Grant, NodePlace
 from workers.state.copies import copies

@@ -18,7 +18,7 @@ from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import Part, SlotPart, headers
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
-from tests.workers.state.ports import listening
+from tests.workers.state.ports import flip, listening
 from workers.contract.agent_messages import HeldParity, Member
 from workers.state.channel import Channel
 from workers.state.parity import SCRUB, Parity
@@ -93,14 +93,6 @@ Make = Callable[[Sequence[Sequence[int]]], Nodes]
 def make(tmp_path: Path) -> Iterator[Make]:
     with contextlib.ExitStack() as stack:
         yield lambda sizes: Nodes(stack, tmp_path, sizes)
-
-
-def flip(path: Path, at: int) -> None:
-    with path.open("r+b") as file:
-        file.seek(at)
-        byte = file.read(1)[0]
-        file.seek(at)
-        file.write(bytes([byte ^ 4]))
 
 
 @pytest.mark.parametrize(
