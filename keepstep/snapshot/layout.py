@@ -49,11 +49,6 @@ def lay_out(specs: Sequence[LeafSpec], metadata: Mapping[str, str] | None = None
     return Layout(prefix, tuple(len(prefix) + start for start in starts), len(prefix) + at)
 
 
-def locate(data: memoryview) -> dict[str, memoryview]:
-    """Return the arrays in a safetensors file by path. Raises StateError if the file is invalid."""
-    return {path: data[start:end] for path, (start, end) in extents(lambda at, size: data[at : at + size], len(data)).items()}
-
-
 def extents(read: Callable[[int, int], memoryview], size: int) -> dict[str, tuple[int, int]]:
     """Return (start, end) in bytes of each array in a file of ``size`` bytes. ``read`` takes an offset and a size. Raises StateError."""
     try:

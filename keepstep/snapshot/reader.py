@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from keepstep.snapshot.layout import specs_from_json
 from keepstep.snapshot.mapped import MappedFile
 from keepstep.snapshot.pieces import DESCRIPTION, Elsewhere, OldRank, copies_in, digests, own_parts
-from keepstep.snapshot.saved_arrays import SavedArray, loaded
+from keepstep.snapshot.saved_arrays import SavedArray
 from keepstep.snapshot.slots import Header, Part, SlotPart, headers, map_slot, view_of
 from keepstep.snapshot.tree import StateError, unflatten
 
@@ -28,18 +28,6 @@ class Restored:
     shared: Any
     own: Any
     ranks: tuple[Any, ...] = ()
-
-    def loaded(self) -> Restored:
-        """Return it with a copy of every array. Raises StateUnavailable."""
-        return replace(self, shared=loaded(self.shared), own=loaded(self.own), ranks=loaded(self.ranks))
-
-
-def read_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -> Restored:
-    return open_snapshot(shm, rank, local_ranks, step).loaded()
-
-
-def read_staged(folder: Path, rank: int, world_size: int) -> Restored:
-    return open_copies(folder.parent, folder.name, rank, world_size).loaded()
 
 
 def open_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -> Restored:

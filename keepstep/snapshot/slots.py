@@ -17,7 +17,7 @@ import mmap
 import os
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
 from pathlib import Path
@@ -26,7 +26,7 @@ from typing import Any
 import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.blocks import matches, sums_size
+from keepstep.snapshot.blocks import BLOCK, matches, sums_size
 from keepstep.snapshot.format import SavedTree
 from keepstep.snapshot.layout import extents
 from keepstep.snapshot.tree import StateError, fill
@@ -141,6 +141,7 @@ class SlotPart:
     name: str
     image: memoryview
     text: memoryview
+    _verified: set[int] = field(default_factory=set, init=False, repr=False, compare=False)  # starts of blocks
 
     @property
     def sums(self) -> memoryview:
@@ -150,6 +151,14 @@ class SlotPart:
     def is_sound(self, checksum: int) -> bool:
         """Verify every byte. ``checksum``: that of the description, from the header."""
         return xxhash.xxh3_64_intdigest(self.text) == checksum and matches(self.image, self.sums)
+
+    def range_is_sound(self, start: int, size: int) -> bool:
+        """Verify the blocks that a range of the image touches, each only once. Verify the description first."""
+        for at in range(start - start % BLOCK, min(start + size, len(self.image)), BLOCK):
+            if at not in self._verified and not matches(self.image[at : at + BLOCK], self.sums, at):
+                return False
+            self._verified.add(at)
+        return True
 
     @cached_property
     def _described(self) -> Any:

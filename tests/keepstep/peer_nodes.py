@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 
 from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.reader import read_snapshot
 from keepstep.snapshot.slots import Header, Part, holdings, read_header, slot_path
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from tests.keepstep.restored import read_snapshot
 from tests.workers.make import group, look, spec, status
 from tests.workers.state.ports import listening
 from workers.agent.state_fetch import StateFetch

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import xxhash
 
-from keepstep.snapshot.blocks import BLOCK, matches
 from keepstep.snapshot.layout import extents
 from keepstep.snapshot.slots import Part, SlotPart, SlotView, headers, invalidate, open_slot
 from keepstep.snapshot.tree import StateError
@@ -28,7 +27,6 @@ class PinnedPart:
 
     def __init__(self, slot: SlotPart, checksum: int, shm: Path, rank: int, step: int) -> None:
         self.slot, self._snapshot = slot, (shm, rank, step)
-        self._verified: set[int] = set()  # starts of blocks
         if xxhash.xxh3_64_intdigest(slot.text) != checksum:
             raise self._damaged()
         self.extents = extents(self._read, len(slot.image))  # of the arrays that this slot stores
@@ -39,12 +37,9 @@ class PinnedPart:
         return (self._read(at, min(PIECE_BYTES, end - at)) for at in range(start, end, PIECE_BYTES))
 
     def _read(self, start: int, size: int) -> memoryview:
-        image = self.slot.image
-        for at in range(start - start % BLOCK, min(start + size, len(image)), BLOCK):
-            if at not in self._verified and not matches(image[at : at + BLOCK], self.slot.sums, at):
-                raise self._damaged()
-            self._verified.add(at)
-        return image[start : start + size]
+        if not self.slot.range_is_sound(start, size):
+            raise self._damaged()
+        return self.slot.image[start : start + size]
 
     def _damaged(self) -> UnusableSnapshot:
         if not invalidate(*self._snapshot):

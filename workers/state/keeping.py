@@ -23,7 +23,6 @@ import xxhash
 from pydantic import StringConstraints
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.blocks import BLOCK, matches
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.pieces import DESCRIPTION, FRAME, Piece, compared_paths, copies_in, describe, frame_of, own_parts, socket_path
 from keepstep.snapshot.slots import Header, map_slot, view_of
@@ -103,7 +102,6 @@ class _Copy:
     def __init__(self, path: Path, header: Header) -> None:
         with map_slot(path, header) as data:
             self.part = view_of(header, data).own
-        self._sound: set[int] = set()  # first bytes of blocks
         if xxhash.xxh3_64_intdigest(self.part.text) != header.own_xxh3:
             raise StateError(f"{self.part.name}: its description does not match its checksum")
         self._bytes(0, 8 + int.from_bytes(self._bytes(0, 8), "little"))  # which says where the arrays are
@@ -115,12 +113,9 @@ class _Copy:
         return self._bytes(first + start, size)
 
     def _bytes(self, start: int, size: int) -> memoryview:
-        image = self.part.image
-        for at in range(start - start % BLOCK, min(start + size, len(image)), BLOCK):
-            if at not in self._sound and not matches(image[at : at + BLOCK], self.part.sums, at):
-                raise StateError(f"{self.part.name}: a block does not match its checksum")
-            self._sound.add(at)
-        return image[start : start + size]
+        if not self.part.range_is_sound(start, size):
+            raise StateError(f"{self.part.name}: a block does not match its checksum")
+        return self.part.image[start : start + size]
 
 
 def _error_frame(error: Exception) -> bytes:

@@ -16,9 +16,9 @@ import keepstep
 from keepstep.protocol.status_page import StatusPage
 from keepstep.snapshot.download import SideDownload
 from keepstep.snapshot.probe import Probe
-from keepstep.snapshot.reader import read_snapshot
 from keepstep.snapshot.slots import holdings
 from tests.accelerators.counters import count
+from tests.keepstep.restored import read_snapshot
 
 run, shm = keepstep.start(), Path(os.environ["KEEPSTEP_SHM"])
 if simulated := sys.modules.get("simulated_device"):

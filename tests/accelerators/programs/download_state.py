@@ -7,9 +7,9 @@ from pathlib import Path
 import torch
 
 import keepstep
-from keepstep.snapshot.reader import read_snapshot
 from keepstep.snapshot.slots import holdings
 from tests.accelerators.counters import count, is_locked, switch
+from tests.keepstep.restored import read_snapshot
 
 run, shm = keepstep.start(), Path(os.environ["KEEPSTEP_SHM"])
 if "refused" in sys.argv:

@@ -6,9 +6,9 @@ from pathlib import Path
 import torch
 
 import keepstep
-from keepstep.snapshot.reader import read_snapshot
 from keepstep.snapshot.slots import HEADER, holdings, slot_path
 from tests.accelerators.counters import count
+from tests.keepstep.restored import read_snapshot
 
 run, shm = keepstep.start(), Path(os.environ["KEEPSTEP_SHM"])
 values = {str(i): torch.rand(200, 200) for i in range(8)}

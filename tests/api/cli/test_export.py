@@ -17,9 +17,9 @@ from typer.testing import CliRunner
 from keepstep import Client
 from keepstep.cli.main import app
 from keepstep.client.errors import ApiError, BadInput, ServerDown
-from keepstep.snapshot.reader import read_staged
 from tests.api.conftest import Running
 from tests.api.server_state import job, store_checkpoints  # noqa: F401, a fixture for here too
+from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
 from workers.checkpoint import catalog
 from workers.checkpoint.damage import corrupt_byte

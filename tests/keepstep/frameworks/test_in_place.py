@@ -11,10 +11,10 @@ import torch
 
 from keepstep.data import Batches
 from keepstep.position.draws import global_generators
-from keepstep.snapshot.reader import read_snapshot
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from tests.keepstep.frameworks.torch_runs import torch_run
+from tests.keepstep.restored import read_snapshot
 
 # name: (setup, which must define ``state``; a step; the result)
 CASES = {

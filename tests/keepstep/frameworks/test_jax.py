@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.notes import notes
-from keepstep.snapshot.reader import read_snapshot
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, Group
 from tests.keepstep.restore_testing import try_restore
+from tests.keepstep.restored import read_snapshot
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share
 

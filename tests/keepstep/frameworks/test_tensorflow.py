@@ -10,9 +10,9 @@ import pytest
 
 from keepstep.data import Batches
 from keepstep.protocol.notes import notes
-from keepstep.snapshot.reader import read_snapshot
 from tests.keepstep.frameworks.exact_resume import final_weights, newest_complete_step, step_lines
 from tests.keepstep.group import alone
+from tests.keepstep.restored import read_snapshot
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share

@@ -21,12 +21,12 @@ from keepstep.frameworks.pytorch.adapter import Torch, module_state
 from keepstep.snapshot.blocks import BLOCK
 from keepstep.snapshot.copying import Copier
 from keepstep.snapshot.frozen import Frozen
-from keepstep.snapshot.layout import LARGE, lay_out, locate
+from keepstep.snapshot.layout import LARGE, lay_out
 from keepstep.snapshot.outline import Outline
-from keepstep.snapshot.reader import read_snapshot
 from keepstep.snapshot.slots import holdings
 from keepstep.snapshot.tree import StateError, fill, flatten, materialize, scalars_json, spec_of, unflatten
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from tests.keepstep.restored import locate, read_snapshot
 from tests.keepstep.snapshot.random_trees import keys, same, trees
 
 

@@ -23,10 +23,11 @@ import pytest
 
 from keepstep.protocol.report import Source
 from keepstep.snapshot.format import FOLDER, folder_name
-from keepstep.snapshot.reader import Restored, read_snapshot, read_staged
+from keepstep.snapshot.reader import Restored
 from keepstep.snapshot.slots import read_header, slot_path, unpin
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from tests.keepstep.peer_nodes import Node, connected, fetch, send_own
+from tests.keepstep.restored import read_snapshot, read_staged
 from tests.workers.make import NOW, group, look, spec
 from workers.checkpoint import pinned
 from workers.checkpoint.catalog import stage

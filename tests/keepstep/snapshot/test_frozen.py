@@ -13,9 +13,9 @@ import torch
 from keepstep.snapshot.blocks import BLOCK, SUM
 from keepstep.snapshot.fingerprint import WORDS, fingerprints
 from keepstep.snapshot.layout import LARGE
-from keepstep.snapshot.reader import read_snapshot
 from keepstep.snapshot.slots import HEADER, holdings, open_slot, slot_path
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from tests.keepstep.restored import read_snapshot
 
 LAYERS = 6
 BASE = {f"shared/base{i}" for i in range(LAYERS)}

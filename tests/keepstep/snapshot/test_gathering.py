@@ -11,6 +11,7 @@ from keepstep.data import Batches
 from keepstep.snapshot.reader import open_copies
 from keepstep.snapshot.slots import Part, copy_path, read_header
 from tests.keepstep.peer_nodes import own, recover, send_own, shared, trained
+from tests.keepstep.restored import copied
 from tests.workers.make import group
 from workers.policy.group import Stage
 from workers.state.copies import drop_other_lineups, keep_for, set_aside
@@ -34,7 +35,7 @@ def test_one_node_gathers_the_state_of_all_old_ranks(shm: Path, memory: str) -> 
         restore, problems = recover(nodes, group(Stage.LOCATING, given=after).with_roster(leaving=before.nodes[::2], next_index=3))
     assert (restore.step, restore.world_size, problems) == (40, 6, [])
     keep_for(stays.shm, stays.ranks, after.world_size, 40)
-    state = open_copies(stays.shm, "copies-40", 0, 2, 6).loaded()
+    state = copied(open_copies(stays.shm, "copies-40", 0, 2, 6))
     assert [each["random"].tolist() for each in state.ranks] == [own(40, rank)["random"].tolist() for rank in range(6)]
     assert all((state.shared["model"][name] == value).all() for name, value in shared(40)["model"].items())
     assert read_header(copy_path(stays.shm, 2, 39)) is None

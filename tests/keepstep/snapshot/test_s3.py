@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from keepstep.snapshot.reader import read_staged
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.make import spec
 from workers.checkpoint.archive import archive

@@ -13,7 +13,6 @@ import pytest
 import torch
 
 from keepstep.snapshot.copying import Copier
-from keepstep.snapshot.reader import read_snapshot
 from keepstep.snapshot.slots import (
     AT_PINNED,
     AT_STATE,
@@ -30,6 +29,7 @@ from keepstep.snapshot.slots import (
 )
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from tests.keepstep.restored import read_snapshot
 
 
 def state(step: int, rank: int = 0) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -13,10 +13,10 @@ import pytest
 
 from keepstep.snapshot import room
 from keepstep.snapshot.format import FOLDER
-from keepstep.snapshot.reader import read_staged
 from keepstep.snapshot.slots import holdings
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from tests.keepstep.restored import read_staged
 from workers.checkpoint import catalog as catalogue
 from workers.checkpoint.catalog import catalog, remove, stage, sweep, unstage, verify
 from workers.checkpoint.writer import commit, write_share

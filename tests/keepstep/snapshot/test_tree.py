@@ -13,8 +13,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keepstep.snapshot.layout import lay_out, locate, partition
+from keepstep.snapshot.layout import lay_out, partition
 from keepstep.snapshot.tree import StateError, flatten, materialize, spec_of, unflatten
+from tests.keepstep.restored import locate
 from tests.keepstep.snapshot.random_trees import same, trees
 
 
