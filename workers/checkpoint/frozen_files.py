@@ -97,9 +97,13 @@ def remove_unneeded(storage_url: str, attempt: int) -> None:
 
 
 def _needed(root: LocalFolder | RemoteFolder) -> set[str] | None:
-    """Return the names in all manifests, or None if we cannot know what some checkpoint needs."""
+    """Return the names in all manifests, or None if we cannot know what some checkpoint needs.
+
+    Folders with other names count too, because a user may keep a checkpoint by copying or renaming it."""
     needed: set[str] = set()
-    for name in filter(parse_name, root.folders()):
+    for name in root.folders():
+        if parse_name(name) is None and root.child(name).size(MANIFEST) is None:
+            continue
         try:
             needed.update(file.name for file in parse_manifest(read_small(root.child(name), MANIFEST, LARGEST_MANIFEST)).files)
         except (FileNotFoundError, StateError):  # in progress, too new, or damaged: retention removes that one in its turn

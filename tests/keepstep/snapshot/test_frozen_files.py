@@ -19,9 +19,10 @@ from keepstep.snapshot.format import FOLDER, FROZEN, NodeShare
 from keepstep.snapshot.slots import Part, unpin
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url as s3_url
 from workers.checkpoint.archive import archive
-from workers.checkpoint.catalog import contents_of, discard, files_of, inspect, pin, read_manifest, remove, sweep, verify
+from workers.checkpoint.catalog import contents_of, discard, files_of, inspect, pin, read_manifest, remove, stage, sweep, verify
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.frozen_files import SLICES, remove_unneeded
 from workers.checkpoint.imported import open_checkpoint
@@ -68,7 +69,7 @@ class Job:
             unpin(self.shm / str(rank), [rank], self.step - 1)
             state = {"model": self.model(rank)}
             shared, own = (state, {}) if self.part is Part.SHARED else ({}, state)
-            assert writer.write(self.step, shared, {"parts": own}, pin=True)
+            assert writer.write(self.step, shared, {"parts": own, "elastic": True}, pin=True)
 
     def write(self) -> list[NodeShare]:
         self.train()
@@ -185,6 +186,25 @@ def test_a_frozen_file_stays_exactly_as_long_as_it_is_needed(job: Job) -> None:
     assert {file.name for file in job.frozen.files()} == both.keys() - {first}
     assert sweep(job.url, 3, 0) == []
     job.check(new.url)
+
+
+def test_a_checkpoint_that_was_renamed_by_hand_keeps_its_frozen_file(shm: Path, tmp_path: Path) -> None:
+    job = Job(shm, str(tmp_path))
+    best = Path(job.save().url).rename(tmp_path / FOLDER / "best")
+    remove_unneeded(job.url, 1)
+    job.check(str(best))
+
+
+@pytest.mark.parametrize("part", Part)
+def test_a_resize_reads_frozen_files(shm: Path, tmp_path: Path, part: Part) -> None:
+    job = Job(shm, str(tmp_path), 2, part)
+    record = job.save()
+    assert record.frozen_bytes > 2 * MIN_FROZEN_BYTES
+    assert stage(record.url, shm, "staged", [0], 1) is None
+    state = read_staged(shm / "staged", 0, 1)
+    for rank, own in enumerate(state.ranks):
+        np.testing.assert_equal((state.shared if part is Part.SHARED else own["parts"])["model"], job.model(rank))
+    assert len(state.ranks) == 2
 
 
 def test_a_failed_write_gives_back_only_its_own_frozen_file(shm: Path, tmp_path: Path) -> None:
