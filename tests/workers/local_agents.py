@@ -134,7 +134,7 @@ class Led:
         self.generation += 1
         self.group = replace(self.group, generation=self.generation)
         order = LaunchOrder(self.generation, restore, restore.step + 1, "127.0.0.1", 1, False)
-        orders = wired(order, self.spec, [agent.port.address for agent in self.agents if agent.port])
+        orders = wired(order, self.spec, [agent.port.address for agent in self.agents])
         for agent, own in zip(self.agents, orders, strict=True):
             await agent.apply(1, LaunchRanks(own), SavedGroup(1, self.generation, self.group))
 

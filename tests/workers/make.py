@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
+from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot
 from workers.contract.agent_messages import (
     AgentStatus,
@@ -128,6 +129,7 @@ def status(index: int, *ranks: RankReport, **changes: Any) -> AgentStatus:
         "pinned": {},
         "metrics": {},
         "silent": ages,
+        "inbox": InboxAddress("127.0.0.1", 5000 + index, "token"),
         "fenced": GENERATION - bool(ranks),
     }
     return AgentStatus(index=index, ranks=ranks, **fields | changes)

@@ -85,6 +85,6 @@ class StateFetch:
     def _source(self, source: OwnSource) -> Source:
         match source:
             case Holder(node, rank, port):
-                return Replica(MemorySource(self._shm) if node == self._index or port is None else PeerSource(port), rank)
+                return Replica(MemorySource(self._shm) if node == self._index else PeerSource(port), rank)
             case Rebuild(holders, others):
                 return ParitySource(holders, dict(others))

@@ -77,11 +77,11 @@ class Copy:
 
 @dataclass(frozen=True)
 class Holder:
-    """A node that has a part in its snapshot of ``rank``. ``port``: None in a job with one node."""
+    """A node that has a part in its snapshot of ``rank``."""
 
     node: int
     rank: int
-    port: InboxAddress | None
+    port: InboxAddress
 
 
 @dataclass(frozen=True)
@@ -171,7 +171,7 @@ class AgentStatus:
     problem_kind: FailureClass = FailureClass.UNKNOWN  # who is to blame for ``problem``, as far as one node can tell
     fenced: int = -1  # generations up to this one were stopped and never start again
     lineup: int | None = None  # ``lineup_hash`` of the one by which it has sorted its snapshots; None while ranks run
-    inbox: InboxAddress | None = None
+    inbox: InboxAddress = field(kw_only=True)  # this agent's port
     broken_links: tuple[Link, ...] = ()
     network_s: float = math.inf  # it ends its ranks when a link is silent for this long
     severed: Link | None = None  # the link for which it ended the ranks of this generation

@@ -237,7 +237,7 @@ class Coordinator:
         if self.group.spec != spec:
             return
         order = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous)
-        inboxes = [a.status.inbox for a in self._observation().agents if a.status and a.status.inbox]
+        inboxes = [a.status.inbox for a in self._observation().agents if a.status]
         orders = wired(replace(order, peers=peers), spec, inboxes)
         await self._send_launches(dict(zip(spec.lineup, orders, strict=True)), hosts)
 

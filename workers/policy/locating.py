@@ -140,7 +140,7 @@ def _parts(group: Group, seen: Observation) -> dict[tuple[int, int], _Parts]:
                 parts.whole.add(held.rank)
             if held.own_valid:
                 parts.repairable.add(held.rank)
-            if held.own_valid and agent.status and agent.status.inbox:
+            if held.own_valid and agent.status:
                 parts.places[held.rank] = agent.status.inbox
             if held.shared_valid:
                 parts.shared[held.rank % per_node][agent.index] = held.rank
@@ -150,10 +150,9 @@ def _parts(group: Group, seen: Observation) -> dict[tuple[int, int], _Parts]:
             parts.own[copy.rank].append(Holder(status.index, copy.rank, status.inbox))
             if copy.whole:
                 parts.shared[copy.rank % per_node].setdefault(status.index, copy.rank)
-            if status.inbox:
-                parts.places.setdefault(copy.rank, status.inbox)
+            parts.places.setdefault(copy.rank, status.inbox)
         for parity in status.parity:
-            found[parity.step, parity.world_size].parity += [(status.inbox, ranks) for ranks in parity.covers if status.inbox]
+            found[parity.step, parity.world_size].parity += [(status.inbox, ranks) for ranks in parity.covers]
     return found
 
 
@@ -169,7 +168,7 @@ def _gone(group: Group, parts: _Parts, world_size: int) -> list[int]:
 class _Replicas:
     """The nodes that have one part of the shared arrays."""
 
-    def __init__(self, ranks: dict[int, int], ports: dict[int, InboxAddress | None]) -> None:
+    def __init__(self, ranks: dict[int, int], ports: dict[int, InboxAddress]) -> None:
         self._nodes = sorted(ranks)
         self._ring = tuple(Holder(node, ranks[node], ports[node]) for node in self._nodes) * 2
 

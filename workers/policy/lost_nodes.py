@@ -73,7 +73,6 @@ def losses(group: Group, seen: Observation, now: float) -> dict[int, Loss]:
 def describe(group: Group, witness: AgentSeen, link: Link) -> str:
     """Name both ends of a broken link."""
     assert witness.status is not None
-    assert witness.status.inbox is not None
     return f"node {_name(group, witness)} at {witness.status.inbox.host} cannot reach its neighbor at {link.to.host}"
 
 

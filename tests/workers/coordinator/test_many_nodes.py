@@ -108,7 +108,7 @@ def test_the_server_gets_many_ranks_seldom_but_at_once_in_a_new_phase() -> None:
 def test_rules_allow_for_slower_heartbeats(nodes: int, lost: set[int], step: int) -> None:
     port = InboxAddress("10.0.0.2", 1, "t")
     witness = status(0, inbox=InboxAddress("10.0.0.1", 1, "t"), broken_links=(Link(port, 2.5),))
-    others = (AgentSeen(n, status(n, inbox=port if n == 1 else None), heard_at=NOW - 2.1) for n in range(1, nodes))
+    others = (AgentSeen(n, status(n, inbox=replace(port, port=n)), heard_at=NOW - 2.1) for n in range(1, nodes))
     seen = look(AgentSeen(0, witness, heard_at=NOW), *others)
     assert losses(group(Stage.TRAINING, given=spec(nodes)), seen, NOW).keys() == lost
     assert step_ahead([rank(n) for n in range(nodes)]) == step

@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from keepstep.protocol.report import ErrorReport
 from keepstep.rank.mask import Mask, Stream
 from keepstep.reasons import EventReason
+from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot
 from orchestrator.core.spec import MAX_SECRETS_BYTES
 from tests.workers.local_agents import led, led_spec
@@ -102,6 +103,7 @@ def status_with(text: str) -> AgentStatus:
         stopped=False,
         pinned={0: 5},
         incarnation=name,
+        inbox=InboxAddress(name, 1, name),
         problem=text,
         ranks=(report,),
         holdings=(StoredSnapshot(0, 5, 0, 0, False, False, True, text),),

@@ -110,7 +110,6 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
         await job.group.launch(RestoreOrder(Source.MEMORY, job.step))
         assert all(RoundFiles(agent.shm).verdict() for agent in job.agents)  # before a rank can overwrite the restored step
         await job.until(lambda: all(a.protection.rounds and a.protection.safe_steps().on_peers == job.step for a in job.agents))
-        assert job.agents[1].port is not None
         with contextlib.closing(await asyncio.to_thread(Channel.open, job.agents[1].port.address)) as channel:
             channel.send(Call(0, 10**6, Verdict(99, 99, 100)))
             with pytest.raises(StateError, match="generation 0 is out of date"):
@@ -154,7 +153,6 @@ def test_small_ranks_have_no_rounds_and_a_neighbor_counts_only_while_it_receives
         await job.shows(3, 3)
         assert [RoundFiles(agent.shm).verdict() for agent in job.agents] == [None, None]
         for agent in job.agents:
-            assert agent.port is not None
             for caller in agent.port._callers:
                 caller.cancel()
         await job.train(3)
