@@ -22,7 +22,7 @@ RECONNECT_S = 5.0
 
 @dataclass(frozen=True)
 class InboxAddress:
-    """Where an agent receives state. It accepts only senders that know ``token``."""
+    """The address of an agent's port. It accepts only callers that know ``token``."""
 
     host: Identifier
     port: int

@@ -165,8 +165,8 @@ class Agent(Supervisor):
         else:
             self._start_from(order)
         self._close_relay()
-        if order.keepers and order.restore.world_size:
-            self.relay = Relay(self.shm, order.keepers, order.restore.world_size)
+        if order.holders and order.restore.world_size:
+            self.relay = Relay(self.shm, order.holders, order.restore.world_size)
         self.links.connect(order.neighbors)
         self._missing = self._severed = None
         staged = staged_name(order.restore.url) if order.restore.url else None

@@ -1,6 +1,6 @@
 """Write pinned snapshots to storage as a checkpoint: each agent writes its node's share, then the coordinator commits the manifest.
 
-We never overwrite a file and write the manifest last. If the shares disagree, we commit nothing. Frozen arrays go into files
+We never overwrite a checkpoint, and write the manifest last. If the shares disagree, we commit nothing. Frozen arrays go into files
 of their own, unless storage has them already: see ``frozen_files``.
 """
 

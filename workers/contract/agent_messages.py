@@ -218,7 +218,7 @@ class LaunchOrder:
     parity_group: tuple[Member, ...] = ()  # the other nodes, in the order of the stripes that this one covers
     parent: InboxAddress | None = None  # in the tree of the rounds
     children: tuple[InboxAddress, ...] = ()
-    keepers: tuple[InboxAddress, ...] = ()  # only for a resize: all nodes, because each keeps a share of the old ranks' state
+    holders: tuple[InboxAddress, ...] = ()  # only for a resize: all nodes, because each keeps a share of the old ranks' state
 
 
 class Unfit(StrEnum):

@@ -19,7 +19,7 @@ def wired(order: LaunchOrder, spec: GroupSpec, ports: Sequence[InboxAddress]) ->
         return [order]
     if len(ports) != count:
         raise ValueError(f"only {len(ports)} of {count} agents have reported their port")
-    order = replace(order, keepers=tuple(ports) if order.restore.world_size else ())
+    order = replace(order, holders=tuple(ports) if order.restore.world_size else ())
     return [
         replace(
             order,

@@ -26,12 +26,11 @@ def parity_groups(racks: Sequence[str]) -> list[list[int]]:
 def covered_members(spec: GroupSpec, ports: Sequence[InboxAddress]) -> list[tuple[Member, ...]]:
     """Return for each node of the lineup the others of its group. It covers stripe 0 of the first, stripe 1 of the second, and so on.
 
-    ``ports``: those of the lineup. If one is missing, there are no groups."""
+    ``ports``: those of the lineup."""
     covered: list[tuple[Member, ...]] = [()] * len(spec.nodes)
-    if len(ports) == len(spec.nodes):
-        ranks, each = range(spec.world_size), spec.resources.processes_per_node
-        for group in parity_groups([place.rack for place in spec.nodes]):
-            members = [Member(ports[at], tuple(ranks[at * each : (at + 1) * each])) for at in group]
-            for turn, at in enumerate(group):
-                covered[at] = (*members[turn + 1 :], *members[:turn])
+    ranks, each = range(spec.world_size), spec.resources.processes_per_node
+    for group in parity_groups([place.rack for place in spec.nodes]):
+        members = [Member(ports[at], tuple(ranks[at * each : (at + 1) * each])) for at in group]
+        for turn, at in enumerate(group):
+            covered[at] = (*members[turn + 1 :], *members[:turn])
     return covered

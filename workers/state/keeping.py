@@ -124,10 +124,10 @@ def _error_frame(error: Exception) -> bytes:
 
 
 class Relay:
-    """Gets pieces from the ``keepers`` for this node's ranks, until ``close``. Raises OSError."""
+    """Gets pieces from the ``holders`` for this node's ranks, until ``close``. Raises OSError."""
 
-    def __init__(self, shm: Path, keepers: Sequence[InboxAddress], world_size: int) -> None:
-        self._keepers, self._world_size = keepers, world_size
+    def __init__(self, shm: Path, holders: Sequence[InboxAddress], world_size: int) -> None:
+        self._holders, self._world_size = holders, world_size
         self._homes: dict[Kept, dict[int, InboxAddress]] = {}  # by old rank
         self._lock, self._closed = threading.Lock(), threading.Event()
         self._listener = socket.socket(socket.AF_UNIX)
@@ -162,25 +162,25 @@ class Relay:
     def _frames(self, kept: Kept, pieces: Sequence[Piece]) -> Iterator[memoryview]:
         with self._lock:
             if kept not in self._homes:
-                self._homes[kept] = {rank: keeper for keeper in self._keepers for rank in self._patiently(partial(_ranks, kept), keeper)}
-        for keeper, run in groupby(pieces, lambda piece: self._homes[kept].get(piece[0])):
+                self._homes[kept] = {rank: holder for holder in self._holders for rank in self._patiently(partial(_ranks, kept), holder)}
+        for holder, run in groupby(pieces, lambda piece: self._homes[kept].get(piece[0])):
             left = list(run)[::-1]
-            if keeper is None:
+            if holder is None:
                 raise StateError(f"no node has the state of rank {left[-1][0]}")
-            yield from self._patiently(partial(_take, kept, left), keeper)
+            yield from self._patiently(partial(_take, kept, left), holder)
 
-    def _patiently(self, ask: Callable[[Channel], Iterator[T]], keeper: InboxAddress) -> Iterator[T]:
-        """Ask again while the keeper is unreachable. If its node is lost, the ranks should end for that reason, and not take the blame."""
+    def _patiently(self, ask: Callable[[Channel], Iterator[T]], holder: InboxAddress) -> Iterator[T]:
+        """Ask again while the holder is unreachable. If its node is lost, the ranks should end for that reason, and not take the blame."""
         until = None
         while True:
             try:
-                with contextlib.closing(Channel.open(keeper)) as channel:
+                with contextlib.closing(Channel.open(holder)) as channel:
                     yield from ask(channel)
                 return
             except ConnectionError as error:
                 until = until or time.monotonic() + UNREACHABLE_S
                 if time.monotonic() > until or self._closed.wait(RETRY_S):
-                    raise StateError(f"the node at {keeper.host} cannot be reached: {error}") from error
+                    raise StateError(f"the node at {holder.host} cannot be reached: {error}") from error
 
 
 def _ranks(kept: Kept, channel: Channel) -> Iterator[int]:

@@ -145,7 +145,7 @@ def test_large_arrays_are_compared_where_they_are(shm: Path, received: list[int]
 
 
 @pytest.mark.parametrize("fault", ["a block does not match its checksum", "the copy of rank 2 is gone", "cannot be reached"])
-def test_a_keeper_that_fails_is_not_the_fault_of_the_script(shm: Path, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+def test_a_holder_that_fails_is_not_the_fault_of_the_script(shm: Path, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
     monkeypatch.setattr(keeping, "UNREACHABLE_S", -1.0)
     with contextlib.ExitStack() as ports:
         nodes = ports.enter_context(connected(shm, 3))
@@ -170,12 +170,12 @@ def test_each_rank_of_a_checkpoint_is_in_one_share(saved_by: int, world_size: in
     assert saved_by != world_size or shares == [[0, 1], [2, 3], [4, 5]]
 
 
-@pytest.mark.parametrize(("saved_by", "keepers"), [(2, 0), (3, 2)])
-def test_only_a_resize_gives_each_node_the_ports_of_all(shm: Path, saved_by: int, keepers: int) -> None:
+@pytest.mark.parametrize(("saved_by", "holders"), [(2, 0), (3, 2)])
+def test_only_a_resize_gives_each_node_the_ports_of_all(shm: Path, saved_by: int, holders: int) -> None:
     restore = _order_for(group(Stage.LOCATING, given=spec(2)), CheckpointFound("url", 5, world_size=saved_by))
     with connected(shm, 2) as nodes:
         orders = wired(LaunchOrder(1, restore, 6, "127.0.0.1", 1, False), spec(2), [node.port for node in nodes])
-    assert [len(order.keepers) for order in orders] == [keepers] * 2
+    assert [len(order.holders) for order in orders] == [holders] * 2
 
 
 def test_real_agents_resume_a_checkpoint_of_three_ranks_with_two(shm: Path, tmp_path: Path) -> None:
