@@ -91,7 +91,7 @@ def test_beside_a_whole_one_it_is_passed_over(given: GroupSpec) -> None:
     record = write(given, 10)
     ours, older = tear(given, 20, generation=3), tear(given, 20, attempt=2)
     assert short(found_in(given)) == [(10, True), (20, False), (20, False)]  # reported once, as skipped
-    assert found_in(given) == (CheckpointFound(record.url, 10),)
+    assert found_in(given) == (CheckpointFound(record.url, 10, world_size=1),)
     assert (ours.exists(), older.exists()) == (False, False)
 
 
