@@ -28,19 +28,20 @@ from keepstep.protocol.report import RankPhase, StepTimes
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot
 from workers.agent.coordinator_state import Kept
-from workers.contract.agent_messages import AgentStatus
+from workers.contract.agent_messages import AgentStatus, FetchStatus, HeldParity
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Timeouts
-from workers.contract.messages import NodePlace, RankReport, RankState
-from workers.contract.orders import Keep, LaunchRanks, OpenRendezvous
+from workers.contract.messages import NodePlace, RankReport, RankState, SafeSteps
+from workers.contract.orders import FetchParts, Keep, LaunchRanks, OpenRendezvous
 from workers.contract.secrets import Secrets
 from workers.coordinator import actor, agents, checkpoint_listing
 from workers.coordinator.arguments import cut
-from workers.policy.actions import StopRanks
+from workers.policy.actions import AllowRestore, StopRanks
 from workers.policy.group import Found
 from workers.system import clock
 
 PER_NODE = 8
 STOP_S = 0.2  # for an agent to end its ranks
+START_S, FETCH_S, STEP_S = 0.5, 0.5, 1.0  # for a script to reach run.restore, for an agent to verify a step, and for a step
 TAIL = "step=1234 loss=2.559350 lr=0.0003 tokens/s=10234\n" * 50  # the last log lines of a rank that was killed
 T = TypeVar("T")
 
@@ -71,7 +72,7 @@ class Machine(selectors.DefaultSelector):
 
 
 class Agent:
-    """Answers as an agent does through Ray. Its ranks take one step a second."""
+    """Answers as an agent does through Ray. Its ranks take one step a second, and have a large, sharded state."""
 
     def __init__(self, job: Job, place: NodePlace) -> None:
         self.job, self.place, self.kept = job, place, Kept()
@@ -79,6 +80,9 @@ class Agent:
         self.started_at = 0.0
         self.ended_at: float | None = None
         self.killed = False  # its first rank
+        self.phase, self.fetching = RankPhase.STEP, False
+        self.fetch: FetchStatus | None = None
+        self._answered = 0  # the newest version that an order's answer reports
         self._waiting: list[asyncio.Future[Any]] = []
 
     def __getattr__(self, method: str) -> Any:
@@ -112,7 +116,7 @@ class Agent:
 
     def _poll(self, answer: asyncio.Future[Any], term: int, version: int, heartbeat_s: float) -> None:
         self._waiting = [answer]
-        self._answer(answer, self.status, heartbeat_s if self.version <= version else 0.0)
+        self._answer(answer, self.status, heartbeat_s if self.version <= max(version, self._answered) else 0.0)
 
     def _apply(self, answer: asyncio.Future[Any], term: int, order: object, state: Any) -> None:
         self.kept = self.kept if state is None else self.kept.after(state)
@@ -123,19 +127,40 @@ class Agent:
                 self._answer(answer, lambda: ("10.0.0.1", 4000, True, "0" * 32))
             case StopRanks(generation) if self.fenced < generation:
                 self.ended_at = self.ended_at or self.job.now()
-                self.changed()
                 self._answer(answer, lambda: self._stopped(generation), STOP_S)
             case LaunchRanks(launch) if launch.generation > max(self.generation, self.fenced):
                 self.generation, self.restored = launch.generation, launch.restore.step
                 self.started_at, self.ended_at, self.killed = self.job.now(), None, False
-                self.changed()
+                self._answered = self.version = self.version + 1
+                if launch.restore.pending:
+                    self.phase, self.fetching, self.fetch = RankPhase.START, False, FetchStatus()
+                    self._later(0.05)  # the ranks are forked
+                    self._later(START_S, phase=RankPhase.RESTORE)
+                self._answer(answer, self.status)
+            case FetchParts() if not self.fetching:
+                self.fetching = True
+                self._later(FETCH_S, fetch=FetchStatus(done=True))
+                self._answer(answer, self.status)
+            case AllowRestore() if self.fetch is not None:
+                self.fetch = None
+                self._answered = self.version = self.version + 1
+                self._later(FETCH_S)  # the ranks have restored
+                self._later(FETCH_S + STEP_S, phase=RankPhase.STEP)
                 self._answer(answer, self.status)
             case _:
                 self._answer(answer, self.status)
 
+    def _later(self, after_s: float, **changes: object) -> None:
+        def change() -> None:
+            with self.job.machine.elsewhere():
+                vars(self).update(changes)
+                self.changed()
+
+        asyncio.get_running_loop().call_later(after_s, change)
+
     def _stopped(self, generation: int) -> AgentStatus:
         self.fenced = generation
-        self.changed()
+        self._answered = self.version = self.version + 1
         return self.status()
 
     def changed(self) -> None:
@@ -147,13 +172,15 @@ class Agent:
         index, now, step = self.place.index, self.job.now(), self.job.step()
         numbers = range(index * PER_NODE, (index + 1) * PER_NODE) if self.generation >= 0 else ()
         stopped, address = self.fenced >= self.generation, f"10.0.{index // 256}.{index % 256}"
-        held = tuple(
-            StoredSnapshot(n, step - back, self.generation, back, False, True, True) for n in numbers for back in (0, 1) if stopped
-        )
+        kept = (step, step - 1) if numbers and (stopped or self.fetch) else ()
+        held = tuple(StoredSnapshot(n, at, self.generation, at % 2, False, True, True, verified=False) for n in numbers for at in kept)
+        others = [index - index % 4 + (index + turn) % 4 for turn in (1, 2, 3)]  # of its parity group
+        covers = tuple(tuple(other * PER_NODE + local for other in others) for local in range(PER_NODE))
         return AgentStatus(
             index, f"{index:032x}", self.version, True, None, self.generation, stopped, tuple(self._rank(n, step, now) for n in numbers),
             held, {}, {}, {}, at=now, silent=dict.fromkeys(numbers, 0.1), idle=dict.fromkeys(numbers, 0.1), fenced=self.fenced,
             lineup=self.job.spec.lineup_hash if stopped else None, inbox=InboxAddress(address, 4001, f"{index:032x}"), addresses=(address,),
+            parity=tuple(HeldParity(at, self.job.spec.world_size, covers) for at in kept), fetch=self.fetch,
         )  # fmt: skip
 
     def _rank(self, number: int, step: int, now: float) -> RankReport:
@@ -162,7 +189,10 @@ class Agent:
             number, place.index, place.node_id, number % PER_NODE, self.generation, 1000 + number, RankState.RUNNING, RankPhase.STEP, at,
             step, now, 1.0, 1.5, reports_steps=True, os_state="S", started_at=at, restored=self.restored, restored_at=at, first_step_at=at,
             new_step_at=at, node_name=place.name, times=times, recent_times=replace(times),
+            safe=None if number % PER_NODE else SafeSteps(step, step, step - 1),
         )  # fmt: skip
+        if self.phase is not RankPhase.STEP:
+            report = replace(report, phase=self.phase, step=None, step_at=None, restored_at=None, first_step_at=None, new_step_at=None)
         victim = self.killed and report.local_rank == 0
         if self.ended_at is None and not victim:
             return report
@@ -232,6 +262,12 @@ class Job:
         self._stuck_at, self.agents[0].killed = self.now(), True
         self.agents[0].changed()
         await self.until(lambda: self.calls["LaunchRanks"] >= len(self.agents))
+        return self.cost()
+
+    async def resume(self) -> Cost:
+        """Return the cost from the end of ``restart`` to the first new step."""
+        self.count()
+        await self.until(lambda: self.coordinator.group.training)
         return self.cost()
 
 
@@ -316,19 +352,21 @@ def main() -> None:
     options = parser.parse_args()
     call_s = ray_call_s() if options.ray else None
 
-    async def measure(job: Job) -> tuple[Cost, Cost]:
+    async def measure(job: Job) -> tuple[Cost, Cost, Cost]:
         await job.train(2.0)
-        return await job.train(options.seconds), await job.restart()
+        return await job.train(options.seconds), await job.restart(), await job.resume()
 
     def with_ray(cost: Cost, per_s: float) -> str:
         return "not measured" if call_s is None else f"{(cost.cpu_s + cost.calls * call_s) / per_s:.2f}"
 
-    print("| nodes | training: cores | with Ray | limit | kB/s sent | restart: CPU s | with Ray | limit | MB sent |\n" + "|---" * 9 + "|")
+    print("| nodes | training: cores | with Ray | limit | kB/s sent | restart: CPU s | with Ray | limit | MB sent ", end="")
+    print("| calls/s in training | calls in a restart | then, to the first step: CPU s | calls |\n" + "|---" * 13 + "|")
     for nodes in options.nodes:
-        train, restart = with_job(nodes, measure)
+        train, restart, resume = with_job(nodes, measure)
         cells = [nodes, f"{train.cpu_s / train.seconds:.3f}", with_ray(train, train.seconds), f"{train.unpickling_s / train.seconds:.3f}"]
         cells += [f"{train.bytes / train.seconds / 1e3:.0f}", f"{restart.cpu_s:.2f}", with_ray(restart, 1), f"{restart.unpickling_s:.2f}"]
-        print("|", " | ".join(map(str, [*cells, f"{restart.bytes / 1e6:.1f}"])), "|", flush=True)
+        cells += [f"{restart.bytes / 1e6:.1f}", round(train.calls / train.seconds), restart.calls, f"{resume.cpu_s:.2f}", resume.calls]
+        print("|", " | ".join(map(str, cells)), "|", flush=True)
     print("\nA restart lasts from the kill to the last launch order. The limit is the time to unpickle the agents' answers.")
     print("Goals with 1,024 nodes: at most 0.5 cores, and at most 3 s for a restart.")
     print("Ray's own work for each call is not included." if call_s is None else f"Ray adds {call_s * 1e3:.2f} ms to each call.")

@@ -66,6 +66,7 @@ from workers.state.parity_file import drop_parity
 from workers.system.background import in_thread
 
 LAUNCH_WAIT_S = 20.0  # a launch waits this long for the job's files, and again for its GPUs; then the coordinator repeats it
+REPORTING = (StopRanks, LaunchRanks, AllowRestore, Adopt)  # short orders that change the status of all nodes at once
 
 _Handler = TypeVar("_Handler", bound=Callable[..., Awaitable[Any]])
 _HANDLERS: dict[type[AgentOrder[Any]], str] = {}
@@ -92,12 +93,13 @@ class Agent(Supervisor):
         return Found(self.status(), previous_term, self.keeper.kept.state, self.keeper.kept.stamp)
 
     async def poll(self, term: int, version: int, heartbeat_s: float) -> AgentStatus:
-        """Return at the next change after ``version``, or after ``heartbeat_s``."""
+        """Return at the next change after ``version`` that no order's answer reports, or after ``heartbeat_s``."""
         self.leader.accept(term)
-        if self.version <= version:
-            self._change.clear()
-            with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._change.wait(), heartbeat_s)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(heartbeat_s):
+                while self._answering or self.version <= max(version, self._answered):
+                    self._change.clear()
+                    await self._change.wait()
         return self.status()
 
     async def apply(self, term: int, order: AgentOrder[Answer], state: SavedGroup | Stamp | None = None) -> Answer:
@@ -105,8 +107,20 @@ class Agent(Supervisor):
         self.leader.accept(term)
         if state is not None:
             self.keeper.update(state)
-        answer: Answer = await getattr(self, _HANDLERS[type(order)])(order)
+        handler = getattr(self, _HANDLERS[type(order)])
+        answer: Answer = await (self._instead_of_poll(handler(order)) if isinstance(order, REPORTING) else handler(order))
         return answer
+
+    async def _instead_of_poll(self, work: Awaitable[AgentStatus]) -> Any:
+        """Let an order's answer report the changes until then. If that answer is lost, the next heartbeat does."""
+        self._answering += 1
+        try:
+            status = await work
+            self._answered = status.version
+            return status
+        finally:
+            self._answering -= 1
+            self._change.set()
 
     # orders
 

@@ -12,6 +12,7 @@ from workers.contract.messages import RankReport, RankState
 
 WINDOW_S = 180.0  # recent times cover once to twice this much, or more if steps are slow
 _ZERO = StepTimes(0, 0.0)
+_ROUTINE = (RankPhase.COMPILE, RankPhase.EVAL, RankPhase.SAVE)  # a script may announce these at every step
 
 
 @dataclass(frozen=True)
@@ -70,7 +71,7 @@ def urgent(report: RankReport) -> tuple[object, ...]:
         report.first_step_at,
         report.new_step_at,
         report.failed_at,
-        report.phase,
+        RankPhase.STEP if report.phase in _ROUTINE else report.phase,
         report.restored_at,
         report.nonfinite,
     )

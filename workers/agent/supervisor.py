@@ -92,6 +92,7 @@ class Supervisor:
         self.stuck: list[int] = []
         self._missing: tuple[str, ...] | None = None  # of ``success.files``
         self._change = asyncio.Event()
+        self._answering, self._answered = 0, 0  # running orders that answer with the status, and the version of the last answer
         self._order = asyncio.Lock()  # serializes launch and stop
         self._work: Path | None = None
         self._closed = False

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 SHORTEST_S = 0.5
-PER_SECOND = 512  # heartbeats that a coordinator gets at most
+PER_SECOND = 256  # heartbeats that a coordinator gets at most
 
 
 def heartbeat_s(nodes: int) -> float:
-    """Return the seconds between two heartbeats of an agent: 0.5 up to 256 nodes, and 2 with 1,024."""
+    """Return the seconds between two heartbeats of an agent: 0.5 up to 128 nodes, and 4 with 1,024."""
     return max(SHORTEST_S, nodes / PER_SECOND)

@@ -42,6 +42,7 @@ from workers.policy.group import (
     ranks_of,
 )
 from workers.policy.hang_check import check_hang
+from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.incidents import now_training
 from workers.policy.lineup import keep_roster
 from workers.policy.lost_nodes import breaks
@@ -216,7 +217,7 @@ def _watch(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: 
 def _cause_known_at(seen: Observation, failed_at: float) -> float:
     """Return until when to wait for the real cause. If an agent has not responded since the failure, its node may be lost."""
     unheard = any(a.heard_at is not None and a.heard_at < failed_at for a in seen.agents)
-    return failed_at + (AGENT_LOST_S if unheard else REAL_CAUSE_S)
+    return failed_at + (AGENT_LOST_S + heartbeat_s(len(seen.agents)) - SHORTEST_S if unheard else REAL_CAUSE_S)
 
 
 def _all_exited(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn:

@@ -12,18 +12,22 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.report import RankPhase
 from keepstep.snapshot.neighbor import InboxAddress
 from tests.workers.local_agents import led, led_spec
-from tests.workers.make import GENERATION, NOTHING, NOW, group, look, rank, spec, status
+from tests.workers.make import GENERATION, NOTHING, NOW, VICTIM, group, look, rank, spec, status
 from workers.agent.coordinator_state import Kept, StateKeeper
+from workers.agent.rank_reports import urgent
 from workers.contract.agent_messages import LaunchOrder, Link
 from workers.contract.messages import NodePlace, Outcome
 from workers.contract.orders import Adopt, LaunchRanks
 from workers.coordinator import shell
 from workers.coordinator.shell import FIND_S, KEEPERS, Shell, patience
+from workers.policy.actions import StopRanks, Unstage
 from workers.policy.checkpoint_schedule import step_ahead
 from workers.policy.group import AgentSeen, Found, Observation, SavedGroup, Stage
 from workers.policy.lost_nodes import losses
+from workers.policy.restart import decide_group
 
 
 @pytest.fixture
@@ -35,15 +39,16 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 
 def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
     async def work(job: Any) -> None:
-        await job.train(1.1)  # the server has got the ranks by then
+        await job.train(2.1)  # the server has got the ranks by then
         step, version = job.coordinator.group.best_step, job.coordinator.shell.version
         job.count()
         await job.until(lambda: job.coordinator.group.best_step > step + 1)
         assert job.calls.keys() == {"poll"}
-        assert job.calls["poll"] <= 512 * (job.cost().seconds + 1)
+        assert job.calls["poll"] <= 256 * (job.cost().seconds + 2)
         assert job.coordinator.shell.version - version < job.calls["poll"] / 10, "decisions"
         assert job.sent["report"] < 20_000
         await job.restart()
+        assert job.calls["StopRanks"] == 512
         assert job.largest["StopRanks"] < 300
         assert job.largest["LaunchRanks"] < 4000  # a few ports, but not all hosts
         assert job.largest["Keep"] < 512 * 150 + 10_000
@@ -104,7 +109,7 @@ def test_the_server_gets_many_ranks_seldom_but_at_once_in_a_new_phase() -> None:
     assert leader.report(seen, NOW + 2, stored=True).ranks
 
 
-@pytest.mark.parametrize(("nodes", "lost", "step"), [(2, {1}, 42), (1024, set(), 48)])
+@pytest.mark.parametrize(("nodes", "lost", "step"), [(2, {1}, 42), (1024, set(), 56)])
 def test_rules_allow_for_slower_heartbeats(nodes: int, lost: set[int], step: int) -> None:
     port = InboxAddress("10.0.0.2", 1, "t")
     witness = status(0, inbox=InboxAddress("10.0.0.1", 1, "t"), broken_links=(Link(port, 2.5),))
@@ -112,6 +117,34 @@ def test_rules_allow_for_slower_heartbeats(nodes: int, lost: set[int], step: int
     seen = look(AgentSeen(0, witness, heard_at=NOW), *others)
     assert losses(group(Stage.TRAINING, given=spec(nodes)), seen, NOW).keys() == lost
     assert step_ahead([rank(n) for n in range(nodes)]) == step
+
+
+def test_a_consequence_is_not_judged_before_a_slow_heartbeat_is_overdue() -> None:
+    leader, seen = training(1024)
+    quiet = (replace(agent, heard_at=NOW - 0.2) for agent in seen.agents[1:])
+    assert decide_group(leader.group, look(status(0, VICTIM), *quiet), NOW + 5).reason == "WaitingForCulprit"
+
+
+def test_a_poll_does_not_repeat_the_answer_of_an_order(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path)) as one:
+            (agent,) = one.agents
+            await one.launch()
+            await one.until(lambda: (one.steps() or 0) > 3, look=False)
+            stop = asyncio.create_task(agent.apply(1, StopRanks(0)))
+            poll = asyncio.create_task(agent.poll(1, agent.version, 600))
+            assert (await stop).stopped
+            await asyncio.sleep(0)
+            assert not poll.done()
+            await agent.apply(1, Unstage())
+            assert (await asyncio.wait_for(poll, 60)).stopped
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(("phase", "at_once"), [(RankPhase.EVAL, False), (RankPhase.PAUSED, True), (RankPhase.DONE, True)])
+def test_a_phase_that_may_follow_each_step_waits_for_the_heartbeat(phase: RankPhase, at_once: bool) -> None:
+    assert (urgent(rank(0, step=41, phase=phase)) != urgent(rank(0, phase=RankPhase.STEP))) == at_once
 
 
 def test_agents_share_one_list_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
