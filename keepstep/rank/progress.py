@@ -19,7 +19,7 @@ class Progress:
         self._board, self._thread = board, get_native_id()
 
     def show(self) -> None:
-        """Record that the trainer has finished a batch."""
+        """Record that the trainer has finished a batch, or a resize has read an old rank."""
         if self._board is not None:
             self._board.progress()
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig, RestoreFrom
+from keepstep.rank.progress import PROGRESS
 from keepstep.snapshot.elastic import adapt
 from keepstep.snapshot.reader import Restored, open_copies, open_snapshot
 from keepstep.snapshot.tree import StateError, StateUnavailable
@@ -40,7 +41,7 @@ def read_state(environment: RankConfig, begin: RestoreFrom) -> Restored:
     try:
         if begin.staged is not None or begin.world_size is not None:
             folder = begin.staged or NodeFiles(environment.shm).copies(begin.step).name
-            return open_copies(environment.shm, folder, place.rank, place.world_size, begin.world_size)
+            return open_copies(environment.shm, folder, place.rank, place.world_size, begin.world_size, PROGRESS.show)
         first = place.rank - place.local_rank
         return open_snapshot(environment.shm, place.rank, range(first, first + place.local_world_size), begin.step)
     except (StateError, OSError) as error:

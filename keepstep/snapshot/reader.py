@@ -6,7 +6,7 @@ Its arrays are SavedArrays, which are read later. Any mismatch with the saved de
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -38,10 +38,13 @@ def open_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -
     return Restored(step, _part(list(slots.values()), Part.SHARED), _part([slots[rank]], Part.OWN))
 
 
-def open_copies(shm: Path, folder: str, rank: int, world_size: int, saved_by: int | None = None) -> Restored:
+def open_copies(
+    shm: Path, folder: str, rank: int, world_size: int, saved_by: int | None = None, progress: Callable[[], None] = lambda: None
+) -> Restored:
     """Open a folder of copies that the agent has verified. Raises StateError and OSError.
 
-    ``saved_by``: the number of ranks that took them, if it may have others too. Other nodes have the old ranks that it lacks."""
+    ``saved_by``: the number of ranks that took them, if it may have others too. Other nodes have the old ranks that it lacks.
+    ``progress`` is called after each of those, because thousands take minutes."""
     copies = copies_in(shm, folder, saved_by)
     if not (wholes := [(path, header) for path, header in copies.items() if header.complete]):
         raise StateError(f"{shm / folder} lacks the state that all ranks share")
@@ -51,11 +54,13 @@ def open_copies(shm: Path, folder: str, rank: int, world_size: int, saved_by: in
             raise StateError(f"{shm / folder} lacks the state of rank {rank}")
         return Restored(step, shared, _part([here[rank]], Part.OWN))
     owns = {old: _part([copy], Part.OWN, compared=True) for old, copy in here.items()}
-    if others := [old for old in range(saved_by) if old not in owns]:
+    first = rank * saved_by // world_size  # or all ranks would ask the same node at once
+    if others := [old for old in (*range(first, saved_by), *range(first)) if old not in owns]:
         elsewhere = Elsewhere(shm, folder)
         for old, description in zip(others, elsewhere.ask([(old, *DESCRIPTION) for old in others]), strict=True):
             (skeleton, rows, known), holder = json.loads(bytes(description)), OldRank(elsewhere, old)
             owns[old] = unflatten(skeleton, [SavedArray(spec, holder, known.get(spec.path)) for spec in specs_from_json(rows)])
+            progress()
     return Restored(step, shared, None, tuple(owns[old] for old in range(saved_by)))
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from keepstep.launcher.process_tree import os_state
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.errors import read_error
 from workers.agent.rank_reports import Window, from_board
@@ -46,8 +47,9 @@ class WatchedRank:
         if board.generation != report.generation:
             self.board = None
             return
+        read = board.progress if board.phase is RankPhase.RESTORE else None  # a large resize takes minutes
         self.signs.show(
-            (board.generation, board.step, board.phase, board.phase_at, board.restored_at, board.reports_steps, board.failed_at)
+            (board.generation, board.step, board.phase, board.phase_at, board.restored_at, board.reports_steps, board.failed_at, read)
         )
         self.signs.count(board.progress, board.thread)
         self.window = self.window.moved(board.times)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import random
 import socket
 import threading
 import time
@@ -127,7 +128,8 @@ class Relay:
     """Gets pieces from the ``holders`` for this node's ranks, until ``close``. Raises OSError."""
 
     def __init__(self, shm: Path, holders: Sequence[InboxAddress], world_size: int) -> None:
-        self._holders, self._world_size = holders, world_size
+        self._holders = random.sample(holders, len(holders))  # or all nodes would ask the same one at once
+        self._world_size = world_size
         self._homes: dict[Kept, dict[int, InboxAddress]] = {}  # by old rank
         self._lock, self._closed = threading.Lock(), threading.Event()
         self._listener = socket.socket(socket.AF_UNIX)

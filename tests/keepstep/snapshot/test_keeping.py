@@ -8,13 +8,19 @@ import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 
 from keepstep.frameworks.plain import random_state
-from keepstep.protocol.report import Source
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.rank_config import RestoreFrom
+from keepstep.protocol.report import RankPhase, Source
+from keepstep.protocol.status_page import StatusPage
+from keepstep.rank.progress import PROGRESS
+from keepstep.rank.restoring import read_state
 from keepstep.snapshot.elastic import adapt
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.reader import open_copies
@@ -26,7 +32,10 @@ from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.peer_nodes import PER_NODE, Node, connected, recover
 from tests.workers.local_agents import led, led_spec
-from tests.workers.make import group, spec
+from tests.workers.make import GENERATION, NOTHING, group, spec
+from tests.workers.make import rank as rank_report
+from workers.agent.rank_reports import Window
+from workers.agent.watched_rank import WatchedRank
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.staged import share_of
 from workers.checkpoint.writer import commit, write_share
@@ -176,6 +185,22 @@ def test_only_a_resize_gives_each_node_the_ports_of_all(shm: Path, saved_by: int
     with connected(shm, 2) as nodes:
         orders = wired(LaunchOrder(1, restore, 6, "127.0.0.1", 1, False), spec(2), [node.port for node in nodes])
     assert [len(order.holders) for order in orders] == [holders] * 2
+
+
+def test_each_old_rank_is_a_sign_of_life(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with connected(shm, 3) as nodes:
+        train(nodes, 3)
+        resize(nodes, 3, 2)
+        board = StatusPage.create(NodeFiles(nodes[0].shm).status_page(0), GENERATION, 1)
+        board.phase(RankPhase.RESTORE)
+        monkeypatch.setattr(PROGRESS, "_board", board)
+        watched = WatchedRank(rank_report(0, pid=None), LaunchOrder(GENERATION, NOTHING, 6, "", 1, False), Window(), nodes[0].shm, [])
+        watched.read_board()
+        before, config = watched.signs.shown, SimpleNamespace(shm=nodes[0].shm, place=RankPosition(0, 4, 0, PER_NODE, GENERATION))
+        with relays(nodes[:2], 6):
+            assert len(read_state(config, RestoreFrom(5, Source.PEER, None, 6)).ranks) == 6  # type: ignore[arg-type]
+        watched.read_board()
+    assert (board.read().progress, watched.signs.shown != before) == (3, True)
 
 
 def test_real_agents_resume_a_checkpoint_of_three_ranks_with_two(shm: Path, tmp_path: Path) -> None:
