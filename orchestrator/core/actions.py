@@ -67,6 +67,7 @@ class JobStep:
     periods: tuple[Period, ...] = ()  # of the attempt; upserted by number, or deleted if they have no length
     run_ended: RunEnded | None = None  # corrects the periods of an earlier attempt
     lost_steps: int = 0  # the job has failed without saving its last steps, so the ledger books their time as lost
+    same_ranks: bool = False  # the attempt's row has these ranks already, which can take megabytes
 
     @property
     def explanation_only(self) -> bool:

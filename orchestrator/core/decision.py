@@ -91,6 +91,7 @@ class JobDecision:
     def step(self) -> JobStep:
         recorded = self._events or self._incidents or self._checkpoints or self._pruned or self._checks
         after = (replace(self.job, look_again_at=None), self._attempt)
+        old, new = self._before[1], self._attempt
         return JobStep(
             job=replace(self.job, look_again_at=min(self._deadlines, default=None)),
             attempt=self._attempt,
@@ -101,4 +102,5 @@ class JobDecision:
             checks=tuple(self._checks),
             actions=tuple(self._actions),
             changed=bool(recorded) or after != self._before,
+            same_ranks=bool(old and new and old.ranks and old.ranks is new.ranks and old.number == new.number),
         )

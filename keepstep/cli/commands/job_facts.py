@@ -50,6 +50,8 @@ def _progress(job: Job, ranks: Sequence[Rank]) -> Facts:
         yield "step", f"{step:,}{share}{earlier}"
     # The speed is an average, so only the time of the last step shows that a job has stalled.
     last = max(filter(None, (rank["step_at"] for rank in ranks)), default=None) if job["state"] == "RUNNING" else None
+    if step is not None and all((rank["step"] or 0) < step for rank in ranks):  # a large job reports its ranks less often than its step
+        last = None
     yield "speed", ", ".join(filter(None, (speed(job["steps_per_second"]), last and f"last step {show.age(last)} ago")))
     yield "metrics", job["metrics"]
 

@@ -18,10 +18,12 @@ from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_values import STORED
 from orchestrator.errors import Unreadable
-from workers.contract.messages import Incident
+from workers.contract.messages import Incident, RankReport
 
 T = TypeVar("T")
 _ADAPTERS: dict[type, TypeAdapter[Any]] = {cls: TypeAdapter(cls) for cls in (Job, Attempt, Event, Incident, Checkpoint)}
+_RANKS = TypeAdapter(tuple[RankReport, ...])
+MANY_RANKS = 250_000  # characters; about 256 ranks
 
 
 def row(table: Table, value: Any, names: Collection[str] | None = None) -> dict[str, Any]:
@@ -81,8 +83,15 @@ def _scrubbed(item: Any) -> Any:
 
 
 def _decoded(name: str, text: str) -> Any:
+    if name == "ranks" and len(text) > MANY_RANKS:
+        return _many_ranks(text)
     # The spec's strict types accept a list as a tuple only when they parse JSON themselves.
     return _spec(text) if name == "spec" else from_json(text)
+
+
+@lru_cache(maxsize=8)  # they change seldom, but each reconciler pass and each page of a list reads them
+def _many_ranks(text: str) -> tuple[RankReport, ...]:
+    return _RANKS.validate_python(from_json(text))
 
 
 @lru_cache(maxsize=5000)  # every reconciler pass reads all active jobs, and a spec never changes

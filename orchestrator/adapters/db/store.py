@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 from secrets import token_hex
 
 from pydantic_core import to_json
-from sqlalchemy import Connection, Engine, and_, delete, exists, func, insert, or_, select, text, update
+from sqlalchemy import Connection, Engine, and_, bindparam, delete, exists, func, insert, or_, select, text, update
 
 from orchestrator.adapters.db import tickets
 from orchestrator.adapters.db.engine import reading, writing
@@ -44,9 +44,11 @@ _ATTEMPT_OPEN = sorted(state.value for state in AttemptState if state != Attempt
 _INTENT = ("desired", "grace_s", "forced")
 _EXPLANATION = ("reason", "message", "estimated_start_at", "look_again_at")
 _FIXED = ("id", "name", "spec", "created_at", "version", "parent", "origin", "deleting_at")
+_BESIDES_RANKS = tuple(column.name for column in ATTEMPTS.columns if column.name not in ("job_id", "number", "ranks"))
 
 # This runs often, and building a statement takes longer than running it.
 _RUNS = JOBS.c.id.in_(select(ATTEMPTS.c.job_id).where(ATTEMPTS.c.state.in_(_ATTEMPT_OPEN)))
+_UPDATE_ATTEMPT = update(ATTEMPTS).where(ATTEMPTS.c.job_id == bindparam("its_job"), ATTEMPTS.c.number == bindparam("its_number"))
 _UNFINISHED = (
     select(JOBS, ATTEMPTS)
     .join(ATTEMPTS, and_(ATTEMPTS.c.job_id == JOBS.c.id, ATTEMPTS.c.number == JOBS.c.attempt), isouter=True)
@@ -137,7 +139,7 @@ class SqlStore(JobQueries):
             guard(connection, fence)
             saved = guarded_update(connection, step.job, status)
             if step.attempt is not None:
-                upsert(connection, ATTEMPTS, [row(ATTEMPTS, step.attempt)], ("job_id", "number"))
+                _save_attempt(connection, step.attempt, step.same_ranks)
             insert_new(connection, EVENTS, [row(EVENTS, event) for event in step.events], ("job_id", "source", "source_seq"))
             incidents = {incident.key: row(INCIDENTS, incident) for incident in step.incidents}
             upsert(connection, INCIDENTS, list(incidents.values()), ("job_id", "attempt", "generation", "number"))
@@ -280,6 +282,14 @@ class SqlStore(JobQueries):
     def writable(self) -> bool:
         """Return whether the database accepted a write within the last second."""
         return self._write_probe.writable()
+
+
+def _save_attempt(connection: Connection, attempt: Attempt, same_ranks: bool) -> None:
+    if same_ranks:
+        keys = {"its_job": clean(attempt.job_id), "its_number": attempt.number}
+        if connection.execute(_UPDATE_ATTEMPT, row(ATTEMPTS, attempt, _BESIDES_RANKS) | keys).rowcount:
+            return
+    upsert(connection, ATTEMPTS, [row(ATTEMPTS, attempt)], ("job_id", "number"))
 
 
 def _add(connection: Connection, job: Job, event: Event, sealed: str | None) -> None:

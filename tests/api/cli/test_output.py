@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from keepstep.cli.commands.job_facts import job_facts
 from keepstep.client import Client
 from keepstep.client.speed import speed
 from orchestrator.core.actions import JobStep
@@ -63,6 +64,15 @@ def test_get_says_what_a_failure_would_cost(server: Running) -> None:
     assert shown["if a rank fails"] == "repeats 1 step (about 4 s), and resumes from memory"
     assert shown["if a node fails"] == "repeats 100 steps (about 6 min), and resumes from the newest checkpoint"
     assert Client().get(job.id)["node_loss"] == {"steps": 100, "seconds": pytest.approx(360), "source": "storage"}
+
+
+def test_get_does_not_take_old_rank_reports_for_a_stall(server: Running) -> None:
+    job, client = trained(server), Client()
+    found, ranks = client.get(job.id), client.ranks(job.id)
+    ranks[0]["step_at"] = found["created_at"]
+    assert "last step" in dict(job_facts(found, ranks, client.ledger(job.id)))["speed"]
+    found["step"] = 10**9
+    assert "last step" not in dict(job_facts(found, ranks, client.ledger(job.id)))["speed"]
 
 
 def test_get_leaves_out_empty_fields(server: Running) -> None:

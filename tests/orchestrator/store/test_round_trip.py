@@ -10,10 +10,12 @@ from dataclasses import MISSING, fields, replace
 from typing import Any
 
 import pytest
+from sqlalchemy.event import listen
 
 from keepstep.protocol.report import ErrorReport
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
+from orchestrator.core.decision import JobDecision
 from orchestrator.core.model import Event
 from orchestrator.core.states import JobState
 
@@ -49,6 +51,24 @@ def test_every_field_comes_back(store: SqlStore) -> None:
     ]
     assert [event.id for event in found] == sorted({event.id for event in found})
     assert store.open_jobs() == ([saved], {job.id: step.attempt})
+
+
+def test_many_ranks_are_parsed_and_written_only_when_they_change(store: SqlStore) -> None:
+    store.add_job(job := new_job(1), submitted(job), None, "h")
+    attempt = full_step(job).attempt
+    assert attempt is not None
+    store.save_step(JobStep(replace(job, attempt=attempt.number), attempt := replace(attempt, ranks=tuple(map(rank, range(512))))), FENCE)
+    sizes, ranks = list[int](), attempt.ranks
+    listen(store._engine, "before_cursor_execute", lambda *call: sizes.append(len(str(call[3]))))
+    for facts, is_small in (({"events_seen": 99}, True), ({"ranks": ranks[1:]}, False)):
+        (job,), attempts = store.open_jobs()
+        assert attempts[job.id].ranks[0] is store.attempts(job.id)[0].ranks[0]
+        decision = JobDecision(job, attempts[job.id], T0)
+        decision.learn_attempt(**facts)
+        store.save_step(decision.step(), FENCE)
+        attempt = replace(attempt, **facts)
+        assert store.attempts(job.id) == [attempt]
+        assert (max(sizes) < 20_000) == is_small
 
 
 def test_the_values_above_leave_no_field_at_its_default() -> None:
