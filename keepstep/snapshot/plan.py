@@ -13,7 +13,7 @@ from keepstep.snapshot.layout import ALIGN, LARGE, Layout, lay_out, partition, s
 from keepstep.snapshot.outline import Outline
 from keepstep.snapshot.tree import LeafSpec, flatten, scalars_json, spec_of
 
-_FROZEN = b',"frozen":'  # the last key of a description
+_FROZEN = b',"frozen":'  # the last key of an own description
 
 
 @dataclass(frozen=True)
@@ -37,14 +37,7 @@ class PartPlan:
         return found
 
     def describe(self, scalars: Sequence[Any]) -> bytes:
-        """Return the description. Until ``settle``, it lists all arrays that the copy may find frozen."""
-        maybe = [path for path in self.large if path not in self.frozen.changing]
-        return f'{self.text},"scalars":{scalars_json(scalars)}'.encode() + _ending(maybe)
-
-    def settle(self, description: bytes) -> bytes:
-        """Return the description with the arrays that the copy has found frozen. Its length stays."""
-        found = [path for path in self.large if path in self.frozen.paths]
-        return (description[: description.rindex(_FROZEN)] + _ending(found)).ljust(len(description))
+        return f'{self.text},"scalars":{scalars_json(scalars)}}}'.encode()
 
 
 @dataclass(frozen=True)
@@ -57,6 +50,18 @@ class Plan:
         """The sizes in bytes of both images, padded so that the second one is aligned."""
         shared = self.shared.layout.size
         return shared + -shared % ALIGN, self.own.layout.size
+
+    def describe(self, shared_scalars: Sequence[Any], own_scalars: Sequence[Any]) -> tuple[bytes, bytes]:
+        """Return the descriptions of both parts. Until ``settle``, the own one lists all arrays that the copy may find frozen.
+
+        It lists those of the shared part too: ranks learn them at different steps, and a shared part must be equal on all nodes."""
+        maybe = [path for part in (self.shared, self.own) for path in part.large if path not in part.frozen.changing]
+        return self.shared.describe(shared_scalars), self.own.describe(own_scalars)[:-1] + _ending(maybe)
+
+    def settle(self, own: bytes) -> bytes:
+        """Return the own description with the arrays that the copy has found frozen. Its length stays."""
+        found = [path for part in (self.shared, self.own) for path in part.large if path in part.frozen.paths]
+        return (own[: own.rindex(_FROZEN)] + _ending(found)).ljust(len(own))
 
 
 def plan_part(tree: Any, root: str, part: int, parts: int, frozen: Frozen) -> tuple[PartPlan, tuple[list[Any], list[Any]]]:

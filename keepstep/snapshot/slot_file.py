@@ -114,10 +114,11 @@ class SlotFile:
         memory, header, plan = self.memory, self.header, self._plan
         assert plan is not None
         assert memory is not None
+        blocks = [copier.copy(part) for copier, part in zip(self.copiers, arrays, strict=True)]
         sums = []
         places = header.shared_sections()[1], header.own_sections()[1]
-        for copier, planned, part, text, place in zip(self.copiers, (plan.shared, plan.own), arrays, texts, places, strict=True):
-            memory[place] = copier.copy(part) + planned.settle(text)
+        for block_sums, text, place in zip(blocks, (texts[0], plan.settle(texts[1])), places, strict=True):
+            memory[place] = block_sums + text
             sums.append(xxhash.xxh3_64_intdigest(memory[place]))
         self.header = replace(header, shared_xxh3=sums[0], own_xxh3=sums[1])
         return sum(copier.written for copier in self.copiers) + header.shared_text + header.own_text

@@ -194,7 +194,7 @@ class SlotPart:
 
     @property
     def frozen(self) -> frozenset[str]:
-        """The paths of arrays that will probably never change. That is a hint: only their checksums prove it."""
+        """The paths of arrays that will probably never change; only checksums prove that. The own part lists those of both parts."""
         return frozenset(self._described.get("frozen", ()))
 
 
@@ -307,7 +307,7 @@ def open_slot(shm: Path, rank: int, step: int) -> Iterator[SlotView]:
 def frozen_in(shm: Path, rank: int, step: int) -> frozenset[str]:
     """Return the paths that a snapshot lists as frozen. Empty if it cannot be read."""
     with contextlib.suppress(StateError, OSError), open_slot(shm, rank, step) as slot:
-        return slot.shared.frozen | slot.own.frozen
+        return slot.own.frozen
     return frozenset()
 
 

@@ -118,7 +118,7 @@ class SnapshotWriter:
         Until the draft is committed or given up, call only ``verdict``, ``copy`` and ``commit``."""
         plan, (shared_arrays, shared_scalars), (own_arrays, own_scalars) = self._read_state(shared, own)
         arrays = [shared_arrays[i] for i in plan.shared.indices] + [own_arrays[i] for i in plan.own.indices]
-        texts = plan.shared.describe(shared_scalars), plan.own.describe(own_scalars)
+        texts = plan.describe(shared_scalars, own_scalars)
         sizes = (*plan.sizes, *(sums_size(image) + len(text) for image, text in zip(plan.sizes, texts, strict=True)))
         needed = pages(HEADER + sum(sizes))
         if needed - SPARE > self.size:

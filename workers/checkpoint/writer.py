@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -91,33 +91,37 @@ def write_share(
         for rank, part in zip(ranks, shared, strict=True):
             if part.slot.tree != tree:
                 raise StateError(f"step {step}: ranks {ranks[0]} and {rank} differ in state that must be the same on all ranks")
-        files = _shared_files(shared, tied, node_index, node_count)
+        listed = {path for part in own for path in part.slot.frozen}
+        files = _shared_files(shared, tied, listed, node_index, node_count)
         for rank, part in zip(ranks, own, strict=True):
-            files.append(_file(rank_file(rank), _stored(part.slot.tree, part.slot.tied), part.slot.tied, part.slot.tree, [part]))
+            slot = part.slot
+            files.append(_file(rank_file(rank), _stored(slot.tree, slot.tied), slot.tied, slot.frozen, slot.tree, [part]))
         entries = _write_all(folder, FrozenFiles(folder.url), files, node_index, progress)
         nan, trees = sum(file.nan_bytes() for file in files), [part.slot.tree for part in own]
     agreed = xxhash.xxh3_64_hexdigest(json.dumps([vars(tree), sorted(tied.items())]).encode())
     return NodeShare(node_index, node_count, list(ranks), entries, agreed, is_finite(trees), allows_elastic(trees), nan)
 
 
-def _shared_files(parts: Sequence[PinnedPart], tied: Mapping[str, str], node_index: int, node_count: int) -> list[_File]:
+def _shared_files(parts: Sequence[PinnedPart], tied: Mapping[str, str], listed: Set[str], node_index: int, node_count: int) -> list[_File]:
     """The first nodes split the shared arrays by size. Node 0 also writes their description."""
     tree = parts[0].slot.tree
     specs = _stored(tree, tied)
     owner = partition({spec.path: spec.size for spec in specs}, min(node_count, MOST_SHARED_FILES))
     mine = [spec for spec in specs if owner[spec.path] == node_index]
-    return [_file(shared_file(node_index), mine, tied, None if node_index else tree, parts)] if mine or not node_index else []
+    return [_file(shared_file(node_index), mine, tied, listed, None if node_index else tree, parts)] if mine or not node_index else []
 
 
 def _stored(tree: SavedTree, tied: Mapping[str, str]) -> list[LeafSpec]:
     return [spec for spec in specs_from_json(tree.leaves) if spec.path not in tied]
 
 
-def _file(name: str, specs: Sequence[LeafSpec], tied: Mapping[str, str], tree: SavedTree | None, parts: Sequence[PinnedPart]) -> _File:
+def _file(
+    name: str, specs: Sequence[LeafSpec], tied: Mapping[str, str], listed: Set[str], tree: SavedTree | None, parts: Sequence[PinnedPart]
+) -> _File:
+    """``listed``: the paths that the snapshots list as frozen."""
     holders = {path: part for part in parts for path in part.extents}
     if missing := [spec.path for spec in specs if spec.path not in holders]:
         raise StateError(f"this node's snapshots lack {len(missing)} arrays, such as {missing[0]}")
-    listed = {path for part in parts for path in part.slot.frozen}
     frozen = {spec.path: spec.size for spec in specs if spec.path in listed}
     pays = sum(frozen.values()) >= max(MIN_FROZEN_BYTES, MIN_FROZEN_SHARE * sum(spec.size for spec in specs))
     return _File(name, specs, frozenset(frozen if pays else ()), tied, tree, holders)

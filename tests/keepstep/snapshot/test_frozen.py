@@ -48,7 +48,7 @@ class Adapted:
 
     def described(self) -> tuple[frozenset[str], bytes]:
         with open_slot(self.shm, 0, self.step) as slot:
-            return slot.shared.frozen, bytes(slot.shared.sums)
+            return slot.own.frozen, bytes(slot.shared.sums)
 
 
 def test_frozen_arrays_are_not_written_again_and_keep_their_blocks(shm: Path) -> None:
