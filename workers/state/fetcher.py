@@ -107,14 +107,14 @@ class Fetcher:
     def _from_any(self, sources: Sequence[Source], address: Address, take: Callable[[Source], T]) -> T:
         """Return the result of the first source that succeeds. Retries unreachable ones. Raises StateError with all reasons."""
         problems: dict[int, str] = {}
-        until = time.monotonic() + UNREACHABLE_S
+        failed_at: dict[int, float] = {}  # a large transfer may have run for minutes by then
         while not self._cancelled.is_set():
             for number, source in enumerate(sources):
                 try:
                     if number not in problems:
                         return take(source)
                 except ConnectionError as error:
-                    if time.monotonic() > until:
+                    if time.monotonic() > failed_at.setdefault(number, time.monotonic()) + UNREACHABLE_S:
                         problems[number] = str(error)
                 except (StateError, OSError) as error:
                     problems[number] = str(error)

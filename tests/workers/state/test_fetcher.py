@@ -6,6 +6,7 @@ import contextlib
 import os
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -22,7 +23,7 @@ from tests.keepstep.peer_nodes import flip
 from tests.workers.state.ports import listening
 from workers.state import fetcher as fetching
 from workers.state.fetcher import Cancelled, Fetcher, Wanted
-from workers.state.sources import Address, Fill, PeerSource, Source
+from workers.state.sources import Address, Fill, MemorySource, PeerSource, Replica, Source
 from workers.system.background import start_thread
 
 NOISE = np.random.default_rng(0).integers(0, 256, 4 * BLOCK, np.uint8)
@@ -104,9 +105,10 @@ def test_a_block_that_was_damaged_on_the_way_comes_from_the_next_source(tmp_path
     assert (usable(tmp_path), second.pieces) == ([(True, False)], [BLOCK])
 
 
-def test_a_broken_connection_is_resumed(tmp_path: Path, peer: PeerSource, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_broken_connection_is_resumed_however_long_it_has_run(tmp_path: Path, peer: PeerSource, monkeypatch: pytest.MonkeyPatch) -> None:
     def break_once(piece: memoryview) -> None:
         if len(way.pieces) == 4:
+            monkeypatch.setattr(time, "monotonic", lambda now=time.monotonic: now() + 2 * fetching.UNREACHABLE_S)
             raise ConnectionError
 
     monkeypatch.setattr(fetching, "RETRY_S", 0.01)
@@ -148,6 +150,17 @@ def test_a_rank_that_shares_nothing_needs_no_replica(tmp_path: Path) -> None:
     write(tmp_path / "peer", shared=False)
     with listening(tmp_path / "peer") as port:
         Fetcher(tmp_path).slot(replace(wanted(PeerSource(port.address)), shared=()))
+    assert usable(tmp_path) == [(True, False)]
+
+
+def test_a_replica_serves_although_its_rank_has_taken_other_snapshots(tmp_path: Path) -> None:
+    """So the two ranks know different things about which arrays are frozen."""
+    for rank, steps in enumerate([(6, 7), (7,)]):
+        (tmp_path / str(rank)).mkdir()
+        writer = SnapshotWriter(tmp_path / str(rank), RankPosition(rank, 2, 0, 1, 0), 0)
+        for step in steps:
+            writer.write(step, {"frozen": NOISE, "trained": NOISE + step}, {}, pin=False)
+    Fetcher(tmp_path).slot(Wanted(7, 2, 1, [MemorySource(tmp_path / "1")], [Replica(MemorySource(tmp_path / "0"), 0)]))
     assert usable(tmp_path) == [(True, False)]
 
 
