@@ -34,7 +34,7 @@ from workers.policy.checkpoint_actions import (
 from workers.policy.checkpoint_retention import to_prune
 from workers.policy.checkpoint_schedule import common_pin, pause, step_to_ask
 from workers.policy.group import KEPT_RECORDS, Group, Observation, Stage
-from workers.policy.locating import newest_in_memory
+from workers.policy.locating import newest_in_memory, without_storage
 
 COMMITS_IN = frozenset({Stage.TRAINING, Stage.FINISHING, Stage.ENDING, Stage.SAVING})
 LAST_TRIES = 3  # for the final checkpoint, because the write itself may be what kills an agent
@@ -122,6 +122,8 @@ def save_last(group: Group, seen: Observation, late: bool) -> tuple[Action, ...]
         return ()
     if stored and group.roster.untried and (group.best_step or 0) > (group.checkpoint_step or 0):
         return "the job was changing its nodes, and the new ones did not have the state yet"
+    if step is None and not unusable and (spread := without_storage(group, seen)) and spread.step > (group.checkpoint_step or 0):
+        return f"the ranks ended without a common snapshot, and the parts of step {spread.step} are not on the nodes of these ranks"
     if stored or step is None:
         check = _next_check(group)
         return short if check is None else (check,)

@@ -37,6 +37,11 @@ def await_state(group: Group, seen: Observation, now: float) -> Turn | None:
     return Decision(group, (StopRanks(group.generation),), "StateUnusable", now + REPEAT_S)
 
 
+def ranks_wait(group: Group, seen: Observation) -> bool:
+    """Return whether some ranks may not read their state yet. They would not follow SIGTERM either."""
+    return group.fetching or (group.stage is Stage.TRAINING and any(a.status and a.status.fetch for a in seen.agents))
+
+
 def _allow_restore(group: Group, now: float) -> Decision:
     if now - group.since > group.spec.timeouts.start_s + LAUNCH_S:  # waiting ranks are never taken for a hang
         return fail(group, now, launch_timeout(now))

@@ -26,7 +26,7 @@ from workers.policy.failing import (
     start_timeout,
     stop_ranks,
 )
-from workers.policy.fetching import await_state
+from workers.policy.fetching import await_state, ranks_wait
 from workers.policy.group import (
     AGENT_LOST_S,
     AGENT_RETURN_S,
@@ -81,7 +81,7 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
         and not _end_must_wait(group, seen, now)
     ):
         group = replace(group, end=seen.end)
-    if group.end is not None and (group.stage in _ENDS_AT_ONCE or group.fetching):
+    if group.end is not None and (group.stage in _ENDS_AT_ONCE or ranks_wait(group, seen)):
         group = end_idle(group, now)
     if group.roster.lost and group.stage in _BETWEEN_GENERATIONS:
         return after_loss(group, seen, now)

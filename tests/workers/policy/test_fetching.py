@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.protocol.report import RankPhase, Source
 from tests.workers.make import END, GENERATION, KILLED, NEXT, NOW, STOP, found, group, held, look, rank, recovery, said, short, status
-from workers.contract.agent_messages import FetchStatus, RestoreOrder
+from workers.contract.agent_messages import Copy, FetchStatus, RestoreOrder
 from workers.contract.messages import NodePlace, Outcome
 from workers.policy.actions import AllowRestore, FetchState, Launch
 from workers.policy.group import AgentSeen, Group, Observation, Stage
@@ -46,6 +46,8 @@ def stopped(*steps: int, **changes: Any) -> Observation:
         (fetching(), waiting(WORKS, FAILED), (Stage.STOPPING, STOP, "StateUnusable")),
         (fetching(since=NOW - 601), waiting(WORKS, DONE), (Stage.STOPPING, STOP, "StateUnusable")),
         (fetching(), waiting(WORKS, DONE, end=replace(END, save=True)), (Stage.TRAINING, FETCH, "FetchingState")),
+        (fetching(reports_steps=True), waiting(DONE, DONE, end=replace(END, save=True)), (Stage.SAVING, STOP, "WritingFinalCheckpoint")),
+        (fetching(restore=RestoreOrder(Source.PEER, 40)), waiting(None, DONE, end=END), (Stage.CLOSING, STOP, "StoppingRanks")),
         (fetching(), waiting(WORKS, DONE, end=END), (Stage.CLOSING, STOP, "StoppingRanks")),
     ],
 )
@@ -86,6 +88,12 @@ def test_nothing_left_fails_with_the_list_of_storage() -> None:
     failed = decide_group(fetching(), waiting(WORKS, FAILED), NOW).group
     after = decide_group(failed, stopped(40, catalog=(found(30, "torn"),)), NOW).group
     assert (after.outcome, after.reason) == (Outcome.FAILED, "NoValidCheckpoint")
+
+
+def test_an_end_says_so_if_only_the_ranks_before_a_resize_left_a_state() -> None:
+    seen = look(*(status(n, fenced=GENERATION, copies=(Copy(n, 40, True, 3), Copy(2, 40, True, 3))) for n in range(2)))
+    after = decide_group(group(Stage.SAVING, end=replace(END, save=True)), seen, NOW).group
+    assert "the parts of step 40" in str(after.unsaved)
 
 
 @pytest.mark.parametrize("lost", [AgentSeen(1, status(1), NOW - 1, died=True), status(1, KILLED, fetch=WORKS)])
