@@ -14,7 +14,7 @@ from keepstep.snapshot.slot_rule import Verdict
 from keepstep.snapshot.slots import COMPLETE, NOTHING
 from tests.simulation.rounds import Weather, World
 from workers.state import round_rules
-from workers.state.round_rules import PATIENCE_S, RETRY_S, TRIES, Answer, Call, Root, collected, decide, oldest_usable
+from workers.state.round_rules import PATIENCE_S, RETRY_S, TRIES, Answer, Call, Root, collected, decide, merged, oldest_usable
 
 FEWEST_SEEDS = 40
 
@@ -107,6 +107,13 @@ def test_one_failure_does_not_cost_the_protected_step() -> None:
     for _ in range(TRIES - 1):
         root = decide(root, Answer(problem="the other node closed the connection"), 0.0)
         assert (root.call.verdict.safe, root.call.protected) == (4, 4)
+
+
+@pytest.mark.parametrize("damaged", [False, True])
+def test_a_damaged_snapshot_costs_only_its_own_parity(damaged: bool) -> None:
+    root = Root(Call(0, 1, Verdict(4, 5, 5), attempt=TRIES, protected=4))
+    root = decide(root, merged([Answer(), Answer(problem="why", damaged=damaged)]), 0.0)
+    assert decide(root, Answer(steps=frozenset({6})), 0.0).call.attempt == damaged
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 33, 34, 1024])

@@ -30,6 +30,10 @@ from workers.system.background import start_thread
 SCRUB = 32  # a row that never changes is verified once in this many writes of its file
 
 
+class Damaged(StateError):
+    """A covered snapshot does not match its checksums."""
+
+
 @dataclass(frozen=True)
 class _Feed:
     """A covered rank: the connection to its node, its stripe, and its verified own description."""
@@ -182,5 +186,5 @@ def _fill(memory: memoryview, head: Head, feeds: Sequence[_Feed], unchanged: dic
         memory[head.description(feed.stripe)] = feed.description
 
 
-def _damaged(header: Header) -> StateError:
-    return StateError(f"the snapshot of rank {header.rank} at step {header.step} is damaged, or was overwritten while it was read")
+def _damaged(header: Header) -> Damaged:
+    return Damaged(f"the snapshot of rank {header.rank} at step {header.step} is damaged, or was overwritten while it was read")

@@ -58,6 +58,7 @@ class Answer:
     steps: frozenset[int] | None = None  # that all ranks have and hold; None: there are no training ranks
     progress: int = 0  # the newest step that any rank has finished
     problem: str | None = None  # why there is no parity
+    damaged: bool = False  # a snapshot is, which says nothing about the next step
 
 
 def oldest_usable(before: Verdict | None, verdict: Verdict, progress: int) -> int:
@@ -84,6 +85,7 @@ def merged(answers: Sequence[Answer]) -> Answer:
         frozenset.intersection(*steps) if steps else None,
         max((answer.progress for answer in answers), default=0),
         next((answer.problem for answer in answers if answer.problem), None),
+        any(answer.damaged for answer in answers),
     )
 
 
@@ -128,7 +130,7 @@ def _protecting(root: Root, answer: Answer, now: float) -> Root:
     if not answer.waiting and root.call.attempt < TRIES:
         return _calling(root, attempt=root.call.attempt + 1)
     problem = answer.problem or f"the parity of one step took more than {PATIENCE_S:.0f} s. Check the network between the nodes"
-    pause_s = min(RETRY_MAX_S, max(RETRY_S, 2 * root.pause_s))
+    pause_s = 0.0 if answer.damaged else min(RETRY_MAX_S, max(RETRY_S, 2 * root.pause_s))
     return _safe(replace(root, problem=problem, pause_s=pause_s, retry_at=now + pause_s), answer, protected=False)
 
 

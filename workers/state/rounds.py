@@ -22,7 +22,7 @@ from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import Header, headers
 from keepstep.snapshot.tree import StateError
 from workers.state.channel import Channel
-from workers.state.parity import Parity
+from workers.state.parity import Damaged, Parity
 from workers.state.port import Port
 from workers.state.round_rules import Answer, Call, Root, collected, decide, merged, oldest_usable
 from workers.system.background import start_thread
@@ -197,7 +197,7 @@ class Rounds:
         if protection is None or not protection.done():
             return Answer(waiting=True)
         error = protection.exception()
-        return Answer(problem=(str(error) or type(error).__name__) if error else None)
+        return Answer(problem=(str(error) or type(error).__name__) if error else None, damaged=isinstance(error, Damaged))
 
     def _headers(self) -> list[list[Header]]:
         seat = self._seat
