@@ -12,6 +12,8 @@ server = pytest.importorskip("moto.server", reason="needs moto[server]")
 
 @pytest.fixture
 def s3_url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    import s3fs  # first, or fsspec keeps the address of this server for all later tests
+
     running = server.ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
     running.start()
     host, port = running.get_host_and_port()
@@ -23,8 +25,6 @@ def s3_url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         "FSSPEC_S3_ENDPOINT_URL": f"http://{host}:{port}",
     }.items():
         monkeypatch.setenv(name, value)
-    import s3fs
-
     httpx.post(f"http://{host}:{port}/moto-api/reset", trust_env=False, timeout=60).raise_for_status()  # buckets outlive a server
     s3fs.S3FileSystem.clear_instance_cache()
     s3fs.S3FileSystem(endpoint_url=f"http://{host}:{port}").mkdir("bucket")
