@@ -295,7 +295,7 @@ class CheckpointRecord:
     write_seconds: float
     finite: bool = True  # False: metrics were NaN or infinite at this step
     ruined: bool = False  # NaN has spread through its arrays
-    frozen_bytes: int = 0  # the part of ``bytes`` that it shares with other checkpoints
+    frozen_bytes: int = field(default=0, compare=False)  # of ``bytes``, shared with other checkpoints; only its event keeps this
 
 
 @dataclass(frozen=True)
