@@ -176,7 +176,7 @@ def test_cancel_at_any_moment_leaves_nothing(place: Place, looks: int) -> None:
 def test_drills_need_a_running_job_and_a_valid_rank(place: Place) -> None:
     job = place.submit()
     assert error_code(place.service.drill, job.id, "kill", 0) == "job_not_running"
-    place.look(11)
+    place.look(8)
     assert place.service.job(job.id).state is JobState.RUNNING
     assert error_code(place.service.drill, job.id, "kill", 1) == "rank_out_of_range"
     assert place.service.drill(job.id, "kill", 0) == "kill: rank 0"
