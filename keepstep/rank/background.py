@@ -11,7 +11,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from keepstep.frameworks.registry import Adapter, Updates
@@ -49,7 +49,7 @@ class Background:
         self._streams: set[Any] = set()  # that have changed the tensors since the last flight
         self._holds: deque[tuple[Any, Any]] = deque(maxlen=64)  # events around the waits of streams
         self._hooks: ExitStack | None = None
-        self._process, self._lock = os.getpid(), threading.Lock()
+        self._process, self._lock = os.getpid(), threading.RLock()  # a signal handler may use ``.data``
         self.before_change = STOPWATCH.timed(CHECKPOINT, self._before_change)
 
     def steady(self, parts: dict[str, Any], shape_changes: int) -> Owned:
@@ -125,7 +125,7 @@ class Background:
     def _before_change(self) -> None:
         if self._hooks is None or os.getpid() != self._process:
             return
-        self._streams.update(map(sys.modules["torch"].accelerator.current_stream, self._devices) if not self.problem else ())
+        self._streams.update(() if self.problem else self._current_streams())
         if flight := self.flight:
             flight.wait()
         self._examine(counts=True)
@@ -148,9 +148,13 @@ class Background:
                 return
             if self.flight:
                 self.flight.join()
-            if path := examined[1].change():
-                self._changed(path, examined[0])
-            self._probation -= counts
+            with suppress(RuntimeError):  # then the probation goes on
+                if path := examined[1].change(self._current_streams()):
+                    self._changed(path, examined[0])
+                self._probation -= counts
+
+    def _current_streams(self) -> list[Any]:
+        return list(map(sys.modules["torch"].accelerator.current_stream, self._devices))
 
     def _changed(self, path: str, step: int) -> None:
         name = path.removeprefix("shared/").removeprefix("own/parts/").partition("/pieces/")[0]

@@ -142,6 +142,8 @@ class Snapshots:
             assert self.writer is not None
             if self.writer.newest == (step := flight.draft.header.step):
                 self.newest_step = self.regular_step = step
+            else:  # scripts like to swap their weights for an evaluation just when a checkpoint is due
+                self._pin_overdue |= flight.draft.header.pinned
             if flight.download:
                 self.interval.observe_backlog(flight.backlog_s)
             if self.background.is_typical and not flight.draft.cold:

@@ -13,6 +13,7 @@ from statistics import median
 
 SHARE = 0.01  # of the training time that snapshots may take
 WINDOW = 64  # recent steps considered
+FEWEST_STALLS = 3  # to lengthen the interval; with fewer, one slow snapshot would decide
 FIRST_DECISION_STEP = 8
 STEPS_BETWEEN_DECISIONS = 64
 
@@ -51,6 +52,8 @@ class SnapshotInterval:
         if not self.auto or not self._steps or not self._stalls:
             return self.every
         every = smallest_interval(median(self._stalls), median(self._steps) * SHARE)
+        if len(self._stalls) < FEWEST_STALLS:
+            every = min(every, self.every)
         return every if self._agreed else 1 << (every - 1).bit_length()
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
+from bisect import bisect_left
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from keepstep.snapshot.probe import Probe
@@ -27,6 +29,7 @@ class Steady:
         self.tensors = [arrays[i] for i in self.indices]
         self._specs = [specs[i] for i in self.indices]
         self._addresses = [addresses[i] for i in self.indices]
+        self._ascending = sorted(self._addresses)
         self._owners = [owners[address] for address in self._addresses]  # a DTensor counts its changes apart from its shard's
         sizes = [spec.size for spec in self._specs]
         self.largest = max(sizes, default=0)  # bytes
@@ -45,8 +48,8 @@ class Steady:
         return [one if i in steady else one.clone() if hasattr(one, "clone") else one.copy() for i, one in enumerate(arrays)]
 
     def overlaps(self, start: int, end: int) -> bool:
-        """Whether a tensor begins between these addresses."""
-        return any(start <= address < end for address in self._addresses)
+        """Whether a tensor begins between these addresses. fully_shard asks twice per parameter and step."""
+        return bisect_left(self._ascending, start) < bisect_left(self._ascending, end)
 
     def counted_change(self, aliases: Sequence[Any] | None = None) -> str | None:
         """Return the path of a tensor that torch knows to be changed, or that is in other memory now or in ``aliases``."""
@@ -59,9 +62,20 @@ class Steady:
         index = self.probe.first_difference([rows.cpu() for rows in self.reading], [rows.cpu() for rows in reading])
         return None if index is None else self._specs[index].path
 
-    def change(self) -> str | None:
-        """Return the path of a tensor that has changed in any way that we can see. It waits for the current stream."""
-        with sys.modules["torch"].no_grad():
+    def change(self, streams: Sequence[Any]) -> str | None:
+        """Return the path of a tensor that has changed in any way that we can see. It reads on ``streams``, and waits for them.
+
+        Raises RuntimeError without memory or a thread."""
+        # The caller may be in a forward pass, where tracers, autocast and selective checkpointing would take our operations for its own.
+        with ThreadPoolExecutor(1, "keepstep-probe") as thread:
+            return thread.submit(self._change, streams).result()
+
+    def _change(self, streams: Sequence[Any]) -> str | None:
+        torch = sys.modules["torch"]
+        for stream in streams:
+            torch.accelerator.set_device_index(stream.device.index)  # a new thread would start GPU 0
+            torch.accelerator.set_stream(stream)
+        with torch.no_grad():
             return self.counted_change() or self.difference(self.probe.read(self.tensors))
 
     def _count(self) -> list[int]:

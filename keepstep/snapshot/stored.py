@@ -6,7 +6,8 @@ Bytes are verified before they are used. Only the wanted array is in memory.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -44,6 +45,14 @@ class StoredArray:
     pieces: Sequence[tuple[Box, Piece]]
 
 
+@contextmanager
+def _with_remedy() -> Iterator[None]:
+    try:
+        yield
+    except StateError as error:
+        raise StateError(f"{error}. Download it again, or use another step") from error
+
+
 class StoredFiles:
     """The files of the checkpoint at ``path``. Every method raises StateError if they are damaged, and OSError."""
 
@@ -69,6 +78,7 @@ class StoredFiles:
             if entry.name not in self._places or self._places[entry.name][2] != entry.bytes:
                 raise StateError(f"{entry.name} is missing, or does not have {entry.bytes} bytes. Download the checkpoint again")
 
+    @_with_remedy()
     def trees(self) -> tuple[Any, list[Any]]:
         """Return (the tree that all ranks share, the own tree of each rank), with a StoredArray for each array."""
         return self._tree(0, Part.SHARED), [self._tree(rank, Part.OWN) for rank in range(self.manifest.world_size)]
@@ -91,6 +101,7 @@ class StoredFiles:
                 target[...] = np.frombuffer(self._bytes(piece), np.uint8).reshape(*box.shape, width)[copy.source]
         return out.reshape(-1).data
 
+    @_with_remedy()
     def digest(self, piece: Piece) -> str:
         """Return a checksum of the piece's bytes."""
         digest = xxhash.xxh3_64()
@@ -105,6 +116,7 @@ class StoredFiles:
     def _extent(self, piece: Piece) -> Extent:
         return self._extents(piece.rank, piece.part)[piece.spec.path]
 
+    @_with_remedy()
     def _bytes(self, piece: Piece, into: memoryview | None = None) -> memoryview:
         extent, at = self._extent(piece), 0
         data = np.empty(extent.size, np.uint8).data if into is None else into

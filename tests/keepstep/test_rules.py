@@ -105,6 +105,15 @@ def test_cadence_keeps_a_given_interval_and_what_it_cannot_judge() -> None:
     assert SnapshotInterval(None).decide() == 1
 
 
+def test_one_slow_snapshot_does_not_lengthen_the_interval() -> None:
+    found, decided = SnapshotInterval(None), []
+    found.observe_step(2.0)
+    for stall in (1.0, 0.01, 0.01, 1.0, 1.0):
+        found.observe_stall(stall)
+        decided.append(found.decide())
+    assert decided == [1, 1, 1, 26, 50]
+
+
 def test_the_backlog_of_a_device_counts_for_the_steps_that_caused_it() -> None:
     found = cadence(0.125, 0.025)
     found.observe_backlog(20 * 0.875)

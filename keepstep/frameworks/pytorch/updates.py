@@ -64,6 +64,7 @@ def announced(gate: Gate) -> Iterator[None]:
 
 def _update_hook(before_change: Callable[[], None]) -> Any:
     def after(closure: Callable[..., Any]) -> Any:
+        @wraps(closure)  # an optimizer may use its attributes
         def call(*args: Any, **options: Any) -> Any:
             loss = closure(*args, **options)
             before_change()

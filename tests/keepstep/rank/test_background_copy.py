@@ -68,6 +68,7 @@ def test_any_other_change_costs_that_snapshot_and_makes_copies_block(warm: Warm,
     rank = train(warm, shm, arguments, KEEPSTEP_EVERY_STEPS="4" if "one_element" in arguments else "")
     assert (rank["kept="], rank["threads="]) == ("1 2 3 5 6", "1 2 3 4")
     assert warning(shm).count(f"changed {name} after run.step of step 4") == 1
+    assert [one.step for one in holdings(shm, [0], verify=True) if one.pinned] == ([5] if "one_element" in arguments else [])
 
 
 def test_probation_finds_a_regular_change_that_comes_after_the_copy(warm: Warm, shm: Path) -> None:

@@ -160,7 +160,7 @@ def test_damage_is_never_read(shm: Path, tmp_path: Path) -> None:
         keepstep.load(tar)
     corrupt_byte(folder)
     for format in ("safetensors", "dcp"):
-        with pytest.raises(StateError, match=r"rank-0\.safetensors does not match its checksum"):
+        with pytest.raises(StateError, match=r"rank-0\.safetensors does not match its checksum.*Download it again"):
             keepstep.load(folder).export(tmp_path / "out", format=format)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a.tar", "storage"]
     with pytest.raises(StateError, match=r"it has no manifest\.json"):

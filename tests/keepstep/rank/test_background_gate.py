@@ -1,0 +1,74 @@
+"""The hooks that protect a copy in the background do not disturb the script that runs into them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
+
+from keepstep.run import Run
+from tests.keepstep.frameworks.torch_runs import torch_run
+
+BATCH = torch.ones(2, 8)
+
+
+class Scaled(torch.nn.Linear):
+    def forward(self, batch: torch.Tensor) -> torch.Tensor:
+        result = batch @ self.weight.t() * self.weight.data.abs().mean()
+        return torch.cat([result, result]).sin()
+
+
+def selectively_checkpointed(model: Scaled) -> Any:
+    contexts = partial(create_selective_checkpoint_contexts, [torch.ops.aten.cat.default])
+    return checkpoint(model, BATCH, use_reentrant=False, context_fn=contexts)
+
+
+def estimated_first(model: Scaled) -> Any:
+    with FakeTensorMode(allow_non_fake_inputs=True):
+        model(BATCH)
+    return model(BATCH)
+
+
+def traced(model: Scaled) -> Any:
+    return torch.jit.trace(model, BATCH)(BATCH)
+
+
+@pytest.fixture
+def run(shm: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
+    monkeypatch.setenv("KEEPSTEP_BACKGROUND_MB", "0")
+    yield (made := torch_run(shm))
+    made._session.snapshots.background.close()
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.trace")
+@pytest.mark.parametrize("forward", [selectively_checkpointed, estimated_first, traced])
+def test_a_forward_pass_that_uses_data_sees_nothing_of_the_probation(run: Run, forward: Callable[[Scaled], Any]) -> None:
+    model = Scaled(8, 8)
+    optimizer = torch.optim.SGD(model.parameters())
+    run.restore(model=model, optimizer=optimizer)
+    for _ in range(3):
+        forward(model).sum().backward()
+        optimizer.step()
+        run.step()
+    background = run._session.snapshots.background
+    assert (background.is_typical, background.problem) == (True, None)
+
+
+def test_a_closure_keeps_its_attributes(run: Run) -> None:
+    class Asks(torch.optim.SGD):
+        def step(self, closure: Any = None) -> Any:
+            return closure.func
+
+    model = Scaled(8, 8)
+    optimizer = Asks(model.parameters())
+    run.restore(model=model, optimizer=optimizer)
+    run.step()
+    closure: Any = lambda: None  # noqa: E731
+    closure.func = model
+    assert optimizer.step(closure) is model
