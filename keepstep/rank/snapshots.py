@@ -19,6 +19,7 @@ from keepstep.rank.reporter import Reporter
 from keepstep.rank.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.reasons import EventReason
 from keepstep.snapshot.admission import NoRoomForSnapshots, no_room, shortage_warning
+from keepstep.snapshot.download import any_pinned
 from keepstep.snapshot.draft import Draft
 from keepstep.snapshot.interval import SnapshotInterval, decides_at
 from keepstep.snapshot.own_state import OwnState
@@ -167,12 +168,18 @@ class Snapshots:
         self._say_why_copies_block()
         if owned and self._start(pin, owned, begun):
             return
-        if queue := self._reporter.queue:  # the device still trains, so this wait counts as training time
-            begun = time.perf_counter()
-            queue.drain()
-            self.interval.observe_backlog(time.perf_counter() - begun)
+        if self._reporter.queue:
+            self._drain()
             self._reporter.settle_metrics()  # a restart from this snapshot never reports these steps again
         self._save(pin, is_regular)
+
+    def _drain(self) -> float:
+        """Wait for the device, and return the seconds. It still trains, so they count as training time."""
+        assert self._reporter.queue is not None
+        begun = time.perf_counter()
+        self._reporter.queue.drain()
+        self.interval.observe_backlog(waited := time.perf_counter() - begun)
+        return waited
 
     @partial(STOPWATCH.timed, CHECKPOINT)
     @_without_gc()
@@ -184,6 +191,8 @@ class Snapshots:
         shared, own = self._capture()
         with self._room():
             draft = writer.draft(step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True)
+        if draft and self._reporter.queue and any_pinned(draft.arrays):
+            begun += self._drain()
         if draft is None or not self.background.start(draft, owned, partial(_commit, writer, draft, metrics, own.nonfinite_since)):
             return False
         self._start_s = time.perf_counter() - begun

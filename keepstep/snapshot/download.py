@@ -32,6 +32,11 @@ def devices_of(arrays: Sequence[Any]) -> set[Any]:
     return {device for device in {array.device for array in arrays if not getattr(array, "is_cpu", True)} if device.type == kind}
 
 
+def any_pinned(arrays: Sequence[Any]) -> bool:
+    """Whether a tensor is in pinned host memory, which a copy from a device may still be filling."""
+    return any(array.is_pinned() for array in arrays if getattr(array, "is_cpu", False))
+
+
 def download(parts: Parts, devices: set[Any], is_locked: bool) -> list[Any]:
     """Copy the tensors on ``devices``, and wait. Return the arrays of all parts, with targets instead of those."""
     torch = sys.modules["torch"]

@@ -36,8 +36,9 @@ class SnapshotInterval:
 
     def observe_backlog(self, seconds: float) -> None:
         """Add the time that a device still needed to the steps since the last call. The host only saw how long it took to queue them."""
-        self.backlog_s = seconds / max(1, self._queued)
-        for i in range(1, min(self._queued, WINDOW) + 1):
+        queued = max(1, self._queued)  # one step may have two waits
+        self.backlog_s = seconds / queued
+        for i in range(1, min(queued, len(self._steps)) + 1):
             self._steps[-i] += self.backlog_s
         self._queued = 0
 

@@ -61,6 +61,10 @@ def test_without_that_wait_the_update_races_with_the_copy(simulated: Warm, shm: 
     assert "StreamRace" in simulated.text(0)
 
 
+def test_a_copy_in_the_background_waits_for_state_on_its_way_to_the_host(simulated: Warm, shm: Path) -> None:
+    assert train_in_background(simulated, shm, "offloads")["kept="] == "1 2 3 4 5 6 7"
+
+
 @pytest.mark.slow
 def test_frozen_weights_are_compared_in_the_background(simulated: Warm, shm: Path) -> None:
     assert train_in_background(simulated, shm, "frozen")["kept="] == "1 2 3 4 5 6 7"

@@ -114,6 +114,16 @@ def test_one_slow_snapshot_does_not_lengthen_the_interval() -> None:
     assert decided == [1, 1, 1, 26, 50]
 
 
+def test_a_second_wait_for_the_device_counts_for_the_same_step() -> None:
+    found = SnapshotInterval(None)
+    for _ in range(3):
+        found.observe_step(0.1)
+        found.observe_backlog(0.0)
+        found.observe_backlog(1.9)
+        found.observe_stall(0.01)
+    assert found.decide() == 1
+
+
 def test_the_backlog_of_a_device_counts_for_the_steps_that_caused_it() -> None:
     found = cadence(0.125, 0.025)
     found.observe_backlog(20 * 0.875)

@@ -1,7 +1,7 @@
 """Trains with a snapshot of each step in the background. Prints the steps that were kept, and those in which the host waited.
 
 Arguments: "side" updates on another stream, "unguarded" removes the update's wait,
-"diverges" reports NaN, "fails" raises an error, and "frozen" has large frozen weights.
+"diverges" reports NaN, "fails" raises an error, "frozen" has large frozen weights, and "offloads" keeps a buffer on the host.
 """
 
 import contextlib
@@ -31,6 +31,8 @@ size = 200 if "frozen" in sys.argv else 2
 weights = nn.ParameterDict({"trained": torch.rand(200, 200), "frozen": nn.Parameter(torch.rand(size, size), requires_grad=False)})
 weights.register_buffer("seen", torch.zeros(3))
 weights.to(run.device)
+if "offloads" in sys.argv:
+    weights.seen = torch.zeros(3).pin_memory()
 optimizer = torch.optim.AdamW([weights["trained"]])
 side = torch.Stream() if "side" in sys.argv else None
 run.restore(model=weights, optimizer=optimizer)
@@ -41,7 +43,7 @@ def train():
     if side:
         torch.accelerator.current_stream().wait_stream(side)
     values = {"trained": torch.rand(200, 200), "seen": torch.rand(3)}
-    weights.seen.copy_(values["seen"], non_blocking=True)
+    weights.seen.copy_(values["seen"].to(run.device, non_blocking=True) if weights.seen.is_cpu else values["seen"], non_blocking=True)
     weights["trained"].grad = torch.ones_like(weights["trained"])
     loss = torch.tensor(float("nan") if "diverges" in sys.argv else run.steps + 1.0).to(run.device, non_blocking=True)
     if side:
