@@ -150,7 +150,9 @@ def beside_limits(ours: Measured, size: int, limits: Limits) -> str:
     fetches = [
         fact["agent_cpu_s"] / limits.transfer_s for fact in ours.restores("peer") if fact["rank"] == max(f["rank"] for f in ours.facts)
     ]
+    steps = [fact for fact in ours.calm if fact.get("step", 0) >= WARM_UP_STEPS]
     rows = {
+        "undisturbed steps with a snapshot": f"{len(ours.stalls)} of {len(steps)}",
         "CPU of `run.restore` and the agent after a rank kill, in copies into new pages": spread(restarts, 2),
         "CPU of the new node's agent until it has the state, in times `sendfile` plus hash": spread(fetches, 2),
         "shared memory, in times the node's state": spread((used / size for used in ours.memory), 2),

@@ -30,7 +30,9 @@ def main() -> None:
         waited_s, digest = updates[-1] - began, training.digest()
         began = time.perf_counter()
         run.step()
-        training.finished(run.steps, stall_s=waited_s + time.perf_counter() - began, digest=digest)
+        stall_s, snapshots = waited_s + time.perf_counter() - began, run._session.snapshots
+        newest = flight.draft.header.step if (flight := snapshots.background.flight) else snapshots.newest_step
+        training.finished(run.steps, digest=digest, **({"stall_s": stall_s} if newest == run.steps else {}))
 
 
 if __name__ == "__main__":

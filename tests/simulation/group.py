@@ -61,9 +61,8 @@ class SimGroup:
         self.watch: Callable[[SimGroup, bool], None] = lambda group, acted: None  # called before and after what follows from a decision
         self.orders = "done"  # or for the agents: lost, late, twice
         self.late: list[tuple[float, Callable[[float], None]]] = []
-        self._new_shell = partial(
-            Shell, spec, fence, keepers=2 if dice.faults and dice.fault(0.5) else KEEPERS
-        )  # with 2, small groups act as large ones
+        keepers = 2 if dice.faults and dice.fault(0.5) else KEEPERS  # with 2, small groups act as large ones
+        self._new_shell = partial(Shell, spec, fence, keepers=keepers)
         self.shell = self._new_shell(now)
         self.shell.take_over((), now)
         self._saving: tuple[SavedGroup, Collection[int]] | None = None  # on its way to these keepers
