@@ -10,7 +10,9 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import os
 import pickle
+import secrets
 import selectors
 import tempfile
 import time
@@ -336,6 +338,7 @@ def ray_call_s(calls: int = 2000) -> float:
         await asyncio.gather(*(ask(echo, calls // 100) for _ in range(100)))
         return (time.process_time() - begun) / calls
 
+    os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)  # or Ray leaves one in the home folder, which later clusters demand
     with tempfile.TemporaryDirectory() as folder:
         ray.init("local", num_cpus=1, include_dashboard=False, object_store_memory=80 * 2**20, _temp_dir=folder, logging_level="error")
         try:

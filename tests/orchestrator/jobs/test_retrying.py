@@ -88,13 +88,13 @@ def test_a_retry_starts_from_the_requested_step(place: Place) -> None:
     newest, created = place.service.retry(parent.id)
     assert created
     assert newest.origin is not None
-    place.store.save_check(parent.id, CheckpointCheck(known[0].url, 1.0, "a byte was changed"))
+    place.store.save_check(parent.id, CheckpointCheck(known[0].url, place.clock.at + 1, "a byte was changed"))
     assert error_code(place.service.retry, parent.id, known[0].step) == "checkpoint_damaged"
     older = place.service.retry(parent.id)[0]
     assert older.origin is not None
     assert older.origin.step == known[1].step
     for checkpoint in known:
-        place.store.save_check(parent.id, CheckpointCheck(checkpoint.url, 2.0, "a byte was changed"))
+        place.store.save_check(parent.id, CheckpointCheck(checkpoint.url, place.clock.at + 2, "a byte was changed"))
     assert error_code(place.service.retry, parent.id) == "no_sound_checkpoint"
 
 
@@ -173,7 +173,7 @@ def test_a_start_that_is_not_possible_names_its_field(place: Place) -> None:
     fresh = place.submit(name="fresh")
     assert refused(job=fresh.id).startswith(f"start_from.job: job {fresh.id} has no intact checkpoint; choose another job")
     for checkpoint in place.store.checkpoints(source.id, 9, None)[0]:
-        place.store.save_check(source.id, CheckpointCheck(checkpoint.url, 1.0, "a byte was changed"))
+        place.store.save_check(source.id, CheckpointCheck(checkpoint.url, place.clock.at + 1, "a byte was changed"))
     assert "start_from.step: the checkpoint of step 20 is damaged" in refused(job=source.id, step=20)
     assert "no intact checkpoint" in refused(job=source.id)
 
