@@ -370,7 +370,8 @@ def _settle(d: JobDecision) -> None:
         )
     elif attempt.outcome is Outcome.FAILED or attempt.reason == Reason.RUN_TIMEOUT:
         d.job_is(JobState.FAILED, attempt.reason, attempt.message + unsaved_remark(job, attempt), ended_at=attempt.ended_at)
-    elif attempt.outcome is Outcome.LOST and (verdict := give_up(job, attempt, d.now)) is not None:
+    elif attempt.outcome in (Outcome.LOST, None) and (verdict := give_up(job, attempt, d.now)) is not None:
+        # Without an outcome, the group may have spent the budget and disappeared before it could report that.
         d.job_is(JobState.FAILED, verdict[0], verdict[1] + unsaved_remark(job, attempt), ended_at=attempt.ended_at)
     elif job.desired is Desired.SUSPEND:
         suspend(d, "suspended; all its processes have ended")

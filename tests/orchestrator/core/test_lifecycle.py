@@ -126,6 +126,7 @@ AFTER = [
     ("suspended without an answer", running(**SUSPEND), {"reason": "SuspendRequested"}, S.SUSPENDED, "Suspended"),
     ("lost, and not relaunched", running(**SUSPEND), LOST, S.SUSPENDED, "Suspended"),
     ("lost, budget spent, during a suspend", running(spec=TWO, failures=INFRA, **SUSPEND), LOST, S.FAILED, "BudgetSpent"),
+    ("no answer, budget spent", running(spec=TWO, failures=INFRA, **SUSPEND), {"reason": "SuspendRequested"}, S.FAILED, "BudgetSpent"),
     ("suspended, whatever the budget", running(spec=TWO, failures=INFRA, **SUSPEND), STOPPED, S.SUSPENDED, "Suspended"),
     ("succeeded before it was suspended", running(**SUSPEND), {"outcome": Outcome.SUCCEEDED}, S.SUCCEEDED, "Completed"),
     ("failed before it was suspended", running(**SUSPEND), {"outcome": Outcome.FAILED, "reason": "UserError"}, S.FAILED, "UserError"),
