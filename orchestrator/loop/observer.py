@@ -46,7 +46,7 @@ class Observer:
         views = self._views(live, fence)
         silent = any(view.problem is not None for view in views.values())
         nodes = None if silent else self._seen_nodes()  # Ray does not respond: mark jobs now instead of waiting for more calls
-        views = self._stopwatch.time({key: self._placed(view, attempts[key[0]], nodes) for key, view in views.items()}, attempts)
+        views = self._stopwatch.time({key: self._placed(view, attempts[key[0]], nodes) for key, view in views.items()}, attempts, fence)
         orphaned_groups = frozenset[Key]() if nodes is None else self._orphaned_groups({job.id: job for job in jobs}, attempts)
         return World(
             tuple(jobs),

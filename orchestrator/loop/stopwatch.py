@@ -33,13 +33,14 @@ class Stopwatch:
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._monotonic = monotonic
         self._seen: dict[Key, _Seen] = {}
+        self._fence: int | None = None
 
-    def time(self, views: Mapping[Key, GroupView], attempts: Mapping[str, Attempt]) -> dict[Key, GroupView]:
-        """The views of a new look, with ``in_state_s`` and the time of their absence."""
+    def time(self, views: Mapping[Key, GroupView], attempts: Mapping[str, Attempt], fence: int | None) -> dict[Key, GroupView]:
+        """Return the views of a new look with their durations. A new ``fence`` resets them, because another server may have led."""
         now = self._monotonic()
-        before = self._seen
+        before = self._seen if fence == self._fence else {}
         seen = {key: _next(before.get(key), view, attempts[key[0]].state, now) for key, view in views.items()}
-        self._seen = seen  # at once, for several may look at a time
+        self._seen, self._fence = seen, fence  # at once, for several may look at a time
         return {key: _timed(view, seen[key]) for key, view in views.items()}
 
 
