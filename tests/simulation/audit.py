@@ -22,6 +22,7 @@ class Audit:
         self._placed_at: dict[Key, float] = {}
         self._wrong_clock: set[Key] = set()  # a server had one before the first timesheet came
         self._reported: dict[Key, float] = {}  # age of the group in the newest timesheet
+        self._sheets: dict[Key, dict[float, float]] = {}  # seconds in the newest timesheet of each ``opened_at``
         self._final: dict[Key, Buckets] = {}
         self.exact = 0  # attempts whose true time was known to TOLERANCE_S
 
@@ -32,8 +33,9 @@ class Audit:
         self._placed_at.setdefault(key, self._cluster.clock.now())
         if key not in self._reported and self._skewed():
             self._wrong_clock.add(key)
-        if attempt.meter.sheet is not None:
-            self._reported[key] = attempt.meter.sheet.age_s
+        if (sheet := attempt.meter.sheet) is not None:
+            self._reported[key] = sheet.age_s
+            self._sheets.setdefault(key, {})[sheet.opened_at] = sum(sheet.settled.values()) + sheet.pending_s
         if step.lost_steps:
             self._write_off(attempt.job_id)
         for period in step.periods:
@@ -65,8 +67,8 @@ class Audit:
         if len(groups) != 1 or key not in self._reported:
             return 0.0, now - placed_at + slack
         (group,) = groups
-        if group.group.books.opened_at != group.made_at:  # a coordinator found no state. In doubt, the job pays less
-            return 0.0, now - placed_at + slack
+        if group.group.books.opened_at != group.made_at:  # a coordinator found no state, so unwatched gaps are free
+            return sum(self._sheets[key].values()), now - placed_at + slack
         lead_in = group.made_at - placed_at
         least = 0.0 if slack else min(lead_in, UNWATCHED_START_S)
         if group.over_at is not None and attempt.ended_at == group.group.ended_at:

@@ -21,6 +21,7 @@ from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.scenarios import submit, training, trains_again, until
+from workers.agent.coordinator_state import Kept
 from workers.contract.health import HealthReport
 from workers.contract.timesheet import Bucket
 
@@ -190,6 +191,16 @@ def test_a_clock_jump_changes_nothing(run: Run, jump: float, after_s: float) -> 
         clock.skew = jump
     until(run, lambda: not run.unfinished())
     assert ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at)
+
+
+def test_a_job_pays_for_both_timesheets_if_all_state_is_lost(run: Run) -> None:
+    group = training(run)
+    for agent in group.reserved:
+        agent.kept = Kept()
+    group.coordinator_dies(run.clock.now(), back_in=3, forgets=True)
+    until(run, lambda: group.group.books.opened_at != group.made_at)
+    cancel(run)
+    assert ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at, abs=1)
 
 
 @pytest.mark.slow
