@@ -110,7 +110,7 @@ def kill_at_random(job: Job, kills: Mapping[str, Kill], count: int, seed: int, r
         what, moment, rank = chance.choice(list(kills)), chance.choice([*moments, "rebuild"]), chance.randrange(ranks)
         known = len(job.items("incidents"))
         if moment == "rebuild":
-            before = {node.name for node in folders(job)}
+            before = {node.name for node in folders(job) if any(node.glob("snap-*"))}  # without the spare
             kills["node"](job, chance.randrange(ranks))
             came, done = _rebuild(job, before), done + 1
         else:
