@@ -20,6 +20,8 @@ from workers.policy.causes import Cause
 from workers.policy.gpu_faults import gpu_fault
 
 ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
+# After gloo loses one peer, it can abort on the unfinished write to another.
+ABORTED_BY_GLOO = "throwing an instance of 'gloo::IoException'"
 # What a rank reports when it loses a peer (gloo, TensorFlow, JAX). NCCL's words are in the vendors' table.
 SECONDARY = (
     "Connection closed by peer",
@@ -99,7 +101,7 @@ def secondary(rank: RankReport) -> bool:
         vague = found.fault >= Fault.SYSTEM and any(words in _gpu_messages(rank) for words in SECONDARY)
         return vague or found.fault in gpu_faults.WAITED
     if _only_signal(rank):
-        return rank.signal == signals.SIGABRT and ABORTED_BY_JAX in rank.tail
+        return rank.signal == signals.SIGABRT and (ABORTED_BY_JAX in rank.tail or ABORTED_BY_GLOO in rank.tail)
     return _says(rank, SECONDARY) and not (rank.role and _says(rank, REMOTE_OPERATION) and _says(rank, REMOTE_USER_ERRORS))
 
 

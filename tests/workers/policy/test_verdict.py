@@ -39,6 +39,14 @@ def raised(type: str, message: str = "") -> RankReport:
             "signal SIGKILL rank 1",
             id="JAX aborts the survivor",
         ),
+        pytest.param(
+            [ended(0, -6, NOW - 2, tail="terminate called after throwing an instance of 'gloo::IoException'"), ended(1, -9)],
+            INFRASTRUCTURE,
+            "signal",
+            1,
+            "signal SIGKILL rank 1",
+            id="gloo aborts the survivor",
+        ),
         pytest.param([rank(0), ended(1, -11)], INFRASTRUCTURE, "signal", 1, "signal SIGSEGV", id="segmentation fault"),
         pytest.param([rank(0), ended(1, -40)], INFRASTRUCTURE, "signal", 1, "signal signal 40", id="a signal without a name"),
         pytest.param(
