@@ -90,7 +90,7 @@ class EventReason(StrEnum):
     RESTORE_TESTED = "RestoreTested"  # a checkpoint was loaded as a test, and equals its snapshot
     CHECKPOINT_UNVERIFIED = "CheckpointUnverified"  # a restore test or a drill's check failed, or could not run
     RETENTION_FAILED = "RetentionFailed"  # old checkpoints could not be deleted
-    SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # too little memory for snapshots, so a failure may repeat many steps
+    SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # snapshots or their parity lack memory or time, so a failure may cost more
 
     # The script
     STATE_NOT_SAVED = "StateNotSaved"  # something that training changes is in no snapshot, or the best model is gone
@@ -112,6 +112,10 @@ class EventReason(StrEnum):
     STRANGER_CONNECTED = "StrangerConnected"  # another user or machine connected to a port of the ranks
     STORE_UNPROTECTED = "StoreUnprotected"  # the kernel cannot keep other users of the node away from the rendezvous store
     RECORD_INCOMPLETE = "RecordIncomplete"  # output, files, values of curves or events were left out, or may be incomplete
+
+
+# Part of each SnapshotsDegraded that is about time, not about memory.
+COPIES_BLOCK = "From now on, KeepStep copies the state inside run.step, so snapshots pause training for longer or come less often"
 
 
 class Affects(Enum):

@@ -28,12 +28,24 @@ class NodeFiles:
         """A folder with copies of snapshots."""
         return self.shm / f"copies-{step}"
 
+    def parity(self, local_rank: int | str, slot: int | str) -> Path:
+        return self.shm / f"parity-{local_rank}-{slot}"
+
+    def restore_pending(self) -> Path:
+        """While this file exists, the snapshots to restore are not complete and verified on all nodes."""
+        return self.shm / "restore-pending"
+
+    def pieces(self) -> Path:
+        """The socket at which ranks ask for state that other nodes keep."""
+        return self.shm / "pieces"
+
     def staged(self, checkpoint: str) -> Path:
         """A folder with a checkpoint from storage, for a restart."""
         return self.shm / f"staged-{checkpoint}"
 
-    def staged_for_test(self, key: str) -> Path:
-        return self.shm / f"trial-{key}"
+    def restore_trees(self) -> Path:
+        """The descriptions that a restore test has read from storage."""
+        return self.shm / "trial-trees.json"
 
     def trace(self, rank: int) -> Path:
         """A link to the folder for a profile. The folder is on disk, because snapshots need the shared memory."""
@@ -41,6 +53,12 @@ class NodeFiles:
 
     def collective_question(self, rank: int) -> Path:
         return self.shm / f"collective-{rank}.ask"
+
+    def verdict(self) -> Path:
+        return self.shm / "verdict"
+
+    def bell(self) -> Path:
+        return self.shm / "bell"
 
     # Written by the launcher
 

@@ -7,9 +7,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig, RestoreFrom
+from keepstep.rank.progress import PROGRESS
 from keepstep.snapshot.elastic import adapt
-from keepstep.snapshot.reader import Restored, read_gathered, read_snapshot, read_staged
+from keepstep.snapshot.reader import Restored, open_copies, open_snapshot
 from keepstep.snapshot.tree import StateError, StateUnavailable
 from keepstep.stages.saved import SavedStage, unpack
 
@@ -37,12 +39,11 @@ def read_state(environment: RankConfig, begin: RestoreFrom) -> Restored:
     assert environment.shm is not None
     place = environment.place
     try:
-        if begin.staged is not None:
-            return read_staged(environment.shm / begin.staged, place.rank, place.world_size)
-        if begin.world_size is not None:
-            return read_gathered(environment.shm, begin.step, begin.world_size)
+        if begin.staged is not None or begin.world_size is not None:
+            folder = begin.staged or NodeFiles(environment.shm).copies(begin.step).name
+            return open_copies(environment.shm, folder, place.rank, place.world_size, begin.world_size, PROGRESS.show)
         first = place.rank - place.local_rank
-        return read_snapshot(environment.shm, place.rank, range(first, first + place.local_world_size), begin.step)
+        return open_snapshot(environment.shm, place.rank, range(first, first + place.local_world_size), begin.step)
     except (StateError, OSError) as error:
         raise StateUnavailable(f"restore: cannot read the state of step {begin.step}: {error}") from error
 

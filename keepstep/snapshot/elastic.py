@@ -9,15 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from keepstep.snapshot.format import SavedTree, without_arrays
 from keepstep.snapshot.own_state import ON_RESIZE, OwnState
+from keepstep.snapshot.saved_arrays import SavedArray, loaded
 from keepstep.snapshot.shards import SCATTERED, is_sharded, join_shards
 from keepstep.snapshot.tree import StateError, is_torch
-
-
-def allows_elastic(trees: Collection[SavedTree]) -> bool:
-    """Whether the scripts of all ranks passed elastic=True."""
-    return all(without_arrays(tree).elastic is True for tree in trees)
 
 
 def adapt(owns: Sequence[OwnState], rank: int, generators: Collection[str]) -> tuple[OwnState, tuple[str, ...]]:
@@ -91,6 +86,10 @@ def same(a: Any, b: Any) -> bool:
         return list(a) == list(b) and all(same(a[key], b[key]) for key in a)
     if isinstance(a, list | tuple):
         return len(a) == len(b) and all(map(same, a, b))
+    if isinstance(a, SavedArray):
+        if (a.spec.kind, a.spec.dtype, a.shape) != (b.spec.kind, b.spec.dtype, b.shape):
+            return False
+        return same(loaded(a), loaded(b)) if None in (a.digest, b.digest) else bool(a.digest == b.digest)
     if hasattr(a, "dtype"):
         return bool(a.dtype == b.dtype and a.shape == b.shape and _bytes(a) == _bytes(b))
     return bool(a == b) or (a != a and b != b)
@@ -105,7 +104,7 @@ def _bytes(array: Any) -> Any:
 
 
 def copied(node: Any) -> Any:
-    """Return a deep copy, because the arrays may be views of a file that will be deleted."""
+    """Return a deep copy. A SavedArray stays as it is."""
     if isinstance(node, dict):
         fresh = type(node)()
         for key, value in node.items():
@@ -115,4 +114,4 @@ def copied(node: Any) -> Any:
         return type(node)(copied(value) for value in node)
     if is_torch(node):
         return node.clone()
-    return node.copy() if hasattr(node, "dtype") else node
+    return node.copy() if hasattr(node, "dtype") and not isinstance(node, SavedArray) else node

@@ -13,6 +13,7 @@ from statistics import median
 
 SHARE = 0.01  # of the training time that snapshots may take
 WINDOW = 64  # recent steps considered
+FEWEST_STALLS = 3  # to lengthen the interval; with fewer, one slow snapshot would decide
 FIRST_DECISION_STEP = 8
 STEPS_BETWEEN_DECISIONS = 64
 
@@ -35,8 +36,9 @@ class SnapshotInterval:
 
     def observe_backlog(self, seconds: float) -> None:
         """Add the time that a device still needed to the steps since the last call. The host only saw how long it took to queue them."""
-        self.backlog_s = seconds / max(1, self._queued)
-        for i in range(1, min(self._queued, WINDOW) + 1):
+        queued = max(1, self._queued)  # one step may have two waits
+        self.backlog_s = seconds / queued
+        for i in range(1, min(queued, len(self._steps)) + 1):
             self._steps[-i] += self.backlog_s
         self._queued = 0
 
@@ -51,6 +53,8 @@ class SnapshotInterval:
         if not self.auto or not self._steps or not self._stalls:
             return self.every
         every = smallest_interval(median(self._stalls), median(self._steps) * SHARE)
+        if len(self._stalls) < FEWEST_STALLS:
+            every = min(every, self.every)
         return every if self._agreed else 1 << (every - 1).bit_length()
 
 

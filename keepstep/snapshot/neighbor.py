@@ -3,7 +3,7 @@
 With data parallelism, other nodes already have the model and the optimizer. They lack only a few kilobytes: random generators, the data
 position and buffers. The rank sends these itself, because its agent would be too late for short steps.
 
-The stream is the inbox's token, then for each snapshot its header, own arrays and own description. ``workers.agent.inbox`` reads it.
+The stream is the inbox's token, then for each snapshot its header, own arrays and own description. ``workers.state.inbox`` reads it.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from dataclasses import dataclass, field
 
 from keepstep.protocol.report import Identifier
 
-MAX_BYTES = 4 << 20  # larger own state, such as shards, is copied only with checkpoints
+MAX_BYTES = 4 << 20  # larger own state, such as shards, is protected by parity
 SEND_S = 0.05  # the longest that a step waits for the network
 RECONNECT_S = 5.0
 
 
 @dataclass(frozen=True)
 class InboxAddress:
-    """Where an agent receives state. It accepts only senders that know ``token``."""
+    """The address of an agent's port. It accepts only callers that know ``token``."""
 
     host: Identifier
     port: int

@@ -1,27 +1,28 @@
-"""Reads the state that a rank restores, from snapshot slots of its node or from a checkpoint staged in shared memory.
+"""Opens the state that a rank restores: the slots of its node, or a folder of copies, such as a staged checkpoint.
 
-Restored arrays are copies, never views of the files. Any mismatch with the saved description raises StateError.
+Its arrays are SavedArrays, which are read later. Any mismatch with the saved description raises StateError.
 """
 
 from __future__ import annotations
 
-import mmap
+import json
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from keepstep.snapshot.format import MANIFEST, Manifest, SavedTree, parse_manifest, rank_file
-from keepstep.snapshot.layout import locate, specs_from_json
-from keepstep.snapshot.slots import copy_path, map_slot, open_slot, read_header, view_of
-from keepstep.snapshot.tree import LeafSpec, StateError, materialize, numpy_type, unflatten
+from keepstep.snapshot.layout import specs_from_json
+from keepstep.snapshot.mapped import MappedFile
+from keepstep.snapshot.pieces import DESCRIPTION, Elsewhere, OldRank, copies_in, digests, own_parts
+from keepstep.snapshot.saved_arrays import SavedArray
+from keepstep.snapshot.slots import Header, Part, SlotPart, headers, map_slot, view_of
+from keepstep.snapshot.tree import StateError, unflatten
 
 
 @dataclass(frozen=True)
 class Restored:
     """``shared`` is equal on all ranks, ``own`` belongs to this rank. If another number of ranks saved the state, ``own`` is None and
-    ``ranks`` has the own trees of all ranks, as views of the files."""
+    ``ranks`` has the own trees of all ranks."""
 
     step: int
     shared: Any
@@ -29,81 +30,55 @@ class Restored:
     ranks: tuple[Any, ...] = ()
 
 
-def read_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -> Restored:
-    """Read a snapshot. The ``local_ranks`` together hold the shared arrays. Raises StateError, but does not verify checksums."""
-    with ExitStack() as stack:
-        slots = {r: stack.enter_context(open_slot(shm, r, step)) for r in local_ranks}
-        arrays: dict[str, memoryview] = {}
-        for slot in slots.values():
-            arrays.update(slot.shared.arrays)
-        mine = slots[rank]
-        shared = _assemble(mine.shared.tree, arrays)
-        own = _assemble(mine.own.tree, mine.own.arrays)
-    return Restored(step, shared, own)
+def open_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -> Restored:
+    """The ``local_ranks`` together hold the shared arrays. Raises StateError and OSError, but does not verify checksums."""
+    slots = {r: (path, header) for r, _, path, header in headers(shm, local_ranks) if header.complete and header.step == step}
+    if missing := [r for r in local_ranks if r not in slots]:
+        raise StateError(f"there is no complete snapshot of rank {missing[0]} at step {step} in {shm}")
+    return Restored(step, _part(list(slots.values()), Part.SHARED), _part([slots[rank]], Part.OWN))
 
 
-def read_gathered(shm: Path, step: int, world_size: int) -> Restored:
-    """Read the snapshots of ``world_size`` ranks, which the agent has copied to this node and verified. Raises StateError and OSError."""
-    owns, wholes = [], []
-    for rank in range(world_size):
-        path = copy_path(shm, rank, step)
-        header = read_header(path)
-        if header is None:
-            raise StateError(f"there is no copy of rank {rank} at step {step} in {shm}")
-        with map_slot(path, header, mmap.ACCESS_COPY) as data:
-            slot = view_of(header, data)
-        owns.append(_assemble(slot.own.tree, slot.own.arrays, _view))
-        wholes += [slot.shared] if header.complete else []
-    if not wholes:
-        raise StateError(f"the copies of step {step} in {shm} lack the state that all ranks share")
-    arrays = {name: array for whole in wholes for name, array in whole.arrays.items()}
-    return Restored(step, _assemble(wholes[0].tree, arrays), None, tuple(owns))
+def open_copies(
+    shm: Path, folder: str, rank: int, world_size: int, saved_by: int | None = None, progress: Callable[[], None] = lambda: None
+) -> Restored:
+    """Open a folder of copies that the agent has verified. Raises StateError and OSError.
+
+    ``saved_by``: the number of ranks that took them, if it may have others too. Other nodes have the old ranks that it lacks.
+    ``progress`` is called after each of those, because thousands take minutes."""
+    copies = copies_in(shm, folder, saved_by)
+    if not (wholes := [(path, header) for path, header in copies.items() if header.complete]):
+        raise StateError(f"{shm / folder} lacks the state that all ranks share")
+    shared, here, step, saved_by = _part(wholes, Part.SHARED), own_parts(copies), wholes[0][1].step, wholes[0][1].world_size
+    if saved_by == world_size:
+        if rank not in here:
+            raise StateError(f"{shm / folder} lacks the state of rank {rank}")
+        return Restored(step, shared, _part([here[rank]], Part.OWN))
+    owns = {old: _part([copy], Part.OWN, compared=True) for old, copy in here.items()}
+    first = rank * saved_by // world_size  # or all ranks would ask the same node at once
+    if others := [old for old in (*range(first, saved_by), *range(first)) if old not in owns]:
+        elsewhere = Elsewhere(shm, folder)
+        for old, description in zip(others, elsewhere.ask([(old, *DESCRIPTION) for old in others]), strict=True):
+            (skeleton, rows, known), holder = json.loads(bytes(description)), OldRank(elsewhere, old)
+            owns[old] = unflatten(skeleton, [SavedArray(spec, holder, known.get(spec.path)) for spec in specs_from_json(rows)])
+            progress()
+    return Restored(step, shared, None, tuple(owns[old] for old in range(saved_by)))
 
 
-def read_staged(folder: Path, rank: int, world_size: int) -> Restored:
-    """Read a checkpoint that was copied to this node and verified. Raises StateError and OSError."""
-    manifest = parse_manifest((folder / MANIFEST).read_bytes())
-    arrays: dict[str, memoryview] = {}
-    for name in sorted(set(manifest.where.values())):
-        arrays.update(_arrays(folder / name))
-    shared = _assemble(manifest.shared, arrays)
-    if manifest.world_size != world_size:
-        return Restored(manifest.step, shared, None, tuple(_own(folder, manifest, r, _view) for r in range(manifest.world_size)))
-    return Restored(manifest.step, shared, _own(folder, manifest, rank, materialize))
-
-
-def _own(folder: Path, manifest: Manifest, rank: int, make: Callable[[LeafSpec, memoryview], Any]) -> Any:
-    own = manifest.own.get(str(rank))
-    if own is None:
-        raise StateError(f"the checkpoint of step {manifest.step} has no state of rank {rank}")
-    return _assemble(own, _arrays(folder / rank_file(rank)) if own.leaves else {}, make)
-
-
-def _arrays(file: Path) -> dict[str, memoryview]:
-    with open(file, "rb") as opened:
-        # Copy on write, so that arrays can be writable views without changing the file.
-        return locate(memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY)))
-
-
-def _view(spec: LeafSpec, data: memoryview) -> Any:
-    """Like materialize, but without a copy. This works because arrays are aligned in our files."""
-    if not spec.size or spec.kind == "scalar":
-        return materialize(spec, data)
-    if spec.kind == "torch":
-        import torch
-
-        return torch.frombuffer(data, dtype=getattr(torch, spec.dtype)).view(spec.shape)
-    import numpy as np
-
-    return np.frombuffer(data, dtype=numpy_type(spec.dtype)).reshape(spec.shape)
-
-
-def _assemble(tree: SavedTree, arrays: Mapping[str, memoryview], make: Callable[[LeafSpec, memoryview], Any] = materialize) -> Any:
+def _part(slots: Sequence[tuple[Path, Header]], part: Part, compared: bool = False) -> Any:
+    """Return the tree of a part whose arrays are divided among ``slots``. ``compared``: give its arrays digests."""
+    opened = [_opened(path, header, part) for path, header in slots]
+    first, files = opened[0][0], {name: file for _, file in opened for name in file.places}
+    known: Mapping[str, int] = digests(first) if compared else {}
     leaves = []
-    for spec in specs_from_json(tree.leaves):
-        data = arrays.get(spec.path)
-        if data is None or len(data) != spec.size:
-            found = "is missing" if data is None else f"has {len(data)} bytes instead of {spec.size}"
+    for spec in specs_from_json(first.tree.leaves):
+        if (file := files.get(spec.path)) is None or file.places[spec.path][1] != spec.size:
+            found = "is missing" if file is None else f"has {file.places[spec.path][1]} bytes instead of {spec.size}"
             raise StateError(f"the saved array {spec.path} {found}")
-        leaves.append(make(spec, data))
-    return unflatten(tree.skeleton, leaves)
+        leaves.append(SavedArray(spec, file, known.get(spec.path)))
+    return unflatten(first.tree.skeleton, leaves)
+
+
+def _opened(path: Path, header: Header, part: Part) -> tuple[SlotPart, MappedFile]:
+    with map_slot(path, header) as data:
+        found, base = view_of(header, data).part(part), header.sections(part)[0].start
+    return found, MappedFile(path, {name: (base + start, size) for name, (start, size) in found.places.items()}, header)

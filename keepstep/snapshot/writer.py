@@ -1,46 +1,42 @@
 """Writes snapshots: it copies the newest training state into shared memory, which outlives the process.
 
-- The newest complete slot and a pinned slot are never overwritten. A slot becomes COMPLETE only after its last byte.
+- A pinned slot is never overwritten, nor the newest complete one. For large states, ``slot_rule`` says which slots stay instead.
+- A slot becomes COMPLETE only after its last byte.
 - The ranks of a node divide the shared arrays among themselves, so that their slots of one step together hold one copy.
 - Memory is reserved before use, so that a full /dev/shm raises OSError instead of causing SIGBUS.
 """
 
 from __future__ import annotations
 
-import json
-import mmap
-import os
-import struct
-from collections.abc import Sequence
+import contextlib
+import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from keepstep.protocol.round_files import RoundFiles
+from keepstep.snapshot import slot_rule
 from keepstep.snapshot.admission import slots_that_fit
-from keepstep.snapshot.copying import Copier
-from keepstep.snapshot.download import PageLock, devices_of, download
-from keepstep.snapshot.layout import ALIGN, Layout, lay_out, partition, spec_json
+from keepstep.snapshot.blocks import sums_size
+from keepstep.snapshot.download import download
+from keepstep.snapshot.draft import Draft
+from keepstep.snapshot.frozen import Frozen
 from keepstep.snapshot.neighbor import MAX_BYTES, InboxAddress, Neighbor
-from keepstep.snapshot.outline import Outline
+from keepstep.snapshot.plan import Plan, plan_part
+from keepstep.snapshot.slot_file import SPARE, SlotFile, pages
 from keepstep.snapshot.slots import (
-    AT_PINNED,
-    AT_STATE,
     COMPLETE,
     HEADER,
-    NOTHING,
-    PACKED_HEADER,
     SLOTS,
-    WRITING,
     Header,
     discard_newer,
-    read_header,
+    frozen_in,
     slot_path,
 )
-from keepstep.snapshot.tree import LeafSpec, flatten, scalars_json, spec_of
+from keepstep.snapshot.third_slot import ThirdSlot
 
-_SPARE = 64 * 1024  # bytes; room for a growing description
-_WORD = struct.Struct("<I")
-_WORDS = struct.Struct("<II")  # state and pinned
+ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
+ROUND_POLL_S = 0.002
 
 
 @dataclass(frozen=True)
@@ -60,118 +56,6 @@ class Written:
     cold: bool
 
 
-@dataclass(frozen=True)
-class _Part:
-    """The layout of one part of a slot, valid while the state keeps its structure."""
-
-    outline: Outline
-    indices: tuple[int, ...]  # indices of the arrays that this rank writes
-    specs: tuple[LeafSpec, ...]  # of these arrays
-    layout: Layout
-    text: str  # the description without scalars
-
-    def describe(self, scalars: Sequence[Any]) -> bytes:
-        return f'{self.text},"scalars":{scalars_json(scalars)}}}'.encode()
-
-
-@dataclass(frozen=True)
-class _Plan:
-    shared: _Part
-    own: _Part
-
-    @property
-    def sizes(self) -> tuple[int, int]:
-        """The sizes in bytes of both images, padded so that the second one is aligned."""
-        shared = self.shared.layout.size
-        return shared + -shared % ALIGN, self.own.layout.size
-
-
-class _Slot:
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self.memory: mmap.mmap | None = None
-        self.capacity = 0
-        self.header = read_header(path) or NOTHING
-        self._plan: _Plan | None = None
-        self._copiers: tuple[Copier, Copier] | None = None
-        self._page_lock: PageLock | None = None
-
-    @property
-    def exists(self) -> bool:
-        return self.header is not NOTHING
-
-    def refresh(self) -> None:
-        """Update the header, because an agent may have changed it."""
-        if self.memory is not None:
-            state, pinned = _WORDS.unpack_from(self.memory, AT_STATE)
-            if (state, pinned) != (self.header.state, self.header.pinned):
-                self.header = replace(self.header, state=state, pinned=bool(pinned))
-        elif self.exists:
-            self.header = read_header(self.path) or NOTHING
-
-    def reserve(self, size: int, plan: _Plan, devices: set[Any]) -> bool:
-        """Map at least ``size`` bytes with the layout ``plan``, for copies from ``devices``. Return True if that took or locked memory.
-
-        Raises OSError if there is none."""
-        cold = False
-        if self.memory is None or self.capacity < size:
-            cold = self._map(size)
-        assert self.memory is not None
-        if devices and self._page_lock is None:
-            self._page_lock, cold = PageLock(self.memory, next(iter(devices))), True
-        if self._plan is not plan:
-            _WORD.pack_into(self.memory, AT_STATE, WRITING)
-            shared, own = plan.sizes
-            self._copiers = (
-                Copier(self.memory, HEADER, shared, plan.shared.specs, plan.shared.layout),
-                Copier(self.memory, HEADER + shared, own, plan.own.specs, plan.own.layout),
-            )
-            self._plan = plan
-        return cold
-
-    def drop(self) -> None:
-        self.path.unlink(missing_ok=True)
-        self._page_lock = None
-        self._plan, self._copiers, self.memory, self.capacity, self.header = None, None, None, 0, NOTHING
-
-    def _map(self, size: int) -> bool:
-        self._page_lock, self._plan, self._copiers, self.memory = None, None, None, None  # releases the old mapping
-        fd = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
-        try:
-            before = os.fstat(fd).st_size
-            self.capacity = max(before, _pages(size))
-            if self.capacity > before:
-                os.posix_fallocate(fd, 0, self.capacity)
-            self.memory = mmap.mmap(fd, self.capacity)
-        finally:
-            os.close(fd)
-        return self.capacity > before
-
-    def fill(self, header: Header, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes], devices: set[Any]) -> None:
-        memory, copiers = self.memory, self._copiers
-        assert memory is not None
-        assert copiers is not None
-        _put_header(memory, replace(header, state=WRITING, pinned=False))
-        if devices and self._page_lock:
-            arrays = download(zip(arrays, (copier.targets for copier in copiers), strict=True), devices, self._page_lock.is_locked)
-        sums = []
-        for copier, part, text, (_, place) in zip(copiers, arrays, texts, (header.shared_sections(), header.own_sections()), strict=True):
-            digest = copier.copy(part)
-            memory[place] = text
-            digest.update(memory[place])
-            sums.append(digest.intdigest())
-        done = replace(header, shared_xxh3=sums[0], own_xxh3=sums[1])
-        _put_header(memory, replace(done, state=WRITING))
-        _WORD.pack_into(memory, AT_STATE, COMPLETE)
-        self.header = replace(done, state=COMPLETE)
-
-    def own_message(self) -> bytes:
-        """Return the header and the own part, for the neighbor."""
-        assert self.memory is not None
-        arrays, text = self.header.own_sections()
-        return b"".join((self.memory[:PACKED_HEADER], self.memory[arrays], self.memory[text]))
-
-
 class SnapshotWriter:
     """Writes the snapshots of one rank. ``restored`` is the step from which this generation starts; newer snapshots are discarded."""
 
@@ -179,29 +63,65 @@ class SnapshotWriter:
         discard_newer(shm, [place.rank], restored)
         self._place = place
         self._neighbor = None if neighbor is None else Neighbor(neighbor)
-        self._slots = [_Slot(slot_path(shm, place.rank, i)) for i in range(SLOTS)]
+        self._slots = [SlotFile(slot_path(shm, place.rank, i)) for i in range(SLOTS)]
+        self._third = ThirdSlot(self._slots)
+        self._devices: set[Any] | None = None  # of the newest snapshot, if that was large
         self._sequence = max((slot.header.sequence for slot in self._slots if slot.header.sound), default=0)
-        self._plan: _Plan | None = None
-        self._shm = shm
+        self._plan: Plan | None = None
+        self._frozen = Frozen(frozen_in(shm, place.rank, restored))
+        self.bytes_written = 0  # by the last snapshot; a slot keeps what has not changed
+        self._shm, self._rounds = shm, RoundFiles(shm)
         self.shape_changes = 0  # number of times that the state's structure changed
         self.size = 0  # size in bytes of the last slot that was admitted
         self.limit = SLOTS  # number of slots that fit into memory
         self.newest = max((s.header.step for s in self._slots if s.header.complete), default=0)
 
-    def takes(self, pin: bool) -> bool:
-        """Whether there is room for another snapshot now."""
-        return self._choose(pin) is not None
+    def verdict(self) -> slot_rule.Verdict | None:
+        """Return what the agents' rounds have settled, or None if this rank takes part in none."""
+        verdict = self._rounds.verdict()
+        if verdict is None and any(slot.header.large for slot in self._slots) and self._rounds.has_bell:
+            self._rounds.ring()
+            return slot_rule.Verdict()
+        return verdict
+
+    def agreed_step(self) -> int | None:
+        """Return the newest step of which this rank knows that all ranks have it, or 0. None without rounds."""
+        if (verdict := self.verdict()) is None:
+            return None
+        return verdict.agreed if any(slot.header.complete and slot.header.step == verdict.agreed for slot in self._slots) else 0
+
+    def takes(self, step: int, pin: bool, is_last: bool = False) -> bool:
+        """Whether a snapshot of ``step`` is of use and has a slot.
+
+        A last snapshot, or a checkpoint's without room for a third slot, may wait until a round has compared the ranks' steps."""
+        if (verdict := self.verdict()) is None or self.limit < 2:
+            return self._choose(pin) is not None
+        self._newest()
+        if not is_last and not (pin and not self._pinned()):
+            return slot_rule.wants([slot.header for slot in self._slots], verdict, step) and self._choose(False) is not None
+        deadline = time.monotonic() + ROUND_WAIT_S
+        while (slot := self._choose(pin)) is None and time.monotonic() < deadline:
+            time.sleep(ROUND_POLL_S)
+        return slot is not None
 
     def write(self, step: int, shared: Any, own: Any, pin: bool) -> Written | None:
-        """Save the state of ``step``. ``shared`` is equal on all ranks, ``own`` belongs to this rank.
+        """Save the state of ``step`` now. See ``draft``."""
+        draft = self.draft(step, shared, own, pin)
+        return None if draft is None else self.copy(draft)
+
+    def draft(self, step: int, shared: Any, own: Any, pin: bool, large: bool = False) -> Draft | None:
+        """Lay out the state of ``step``, and choose its slot. ``shared`` is equal on all ranks, ``own`` belongs to this rank.
 
         ``pin`` protects the slot until an agent unpins it, but has no effect while another slot is pinned. Returns None if no slot is free
-        (see ``limit``). Raises StateError for a value that cannot be saved, and OSError if shared memory is full."""
+        (see ``limit``). Raises StateError for a value that cannot be saved, and OSError if shared memory is full.
+
+        Until the draft is committed or given up, call only ``verdict``, ``copy`` and ``commit``."""
         plan, (shared_arrays, shared_scalars), (own_arrays, own_scalars) = self._read_state(shared, own)
-        arrays = [shared_arrays[i] for i in plan.shared.indices], own_arrays
-        texts = plan.shared.describe(shared_scalars), plan.own.describe(own_scalars)
-        needed = _pages(HEADER + sum(plan.sizes) + len(texts[0]) + len(texts[1]))
-        if needed - _SPARE > self.size:
+        arrays = [shared_arrays[i] for i in plan.shared.indices] + [own_arrays[i] for i in plan.own.indices]
+        texts = plan.describe(shared_scalars, own_scalars)
+        sizes = (*plan.sizes, *(sums_size(image) + len(text) for image, text in zip(plan.sizes, texts, strict=True)))
+        needed = pages(HEADER + sum(sizes))
+        if needed - SPARE > self.size:
             self._admit(needed)
         slot = self._choose(pin)
         if slot is not None and not slot.exists:  # other processes may have taken memory since
@@ -212,25 +132,65 @@ class SnapshotWriter:
         self._sequence += 1
         pin = pin and not self._pinned()
         counts = (self._place.rank, self._place.world_size, step, self._place.generation, self._sequence)
-        header = Header(COMPLETE, pin, *counts, *plan.sizes, len(texts[0]), len(texts[1]), 0, 0)
-        devices = devices_of(arrays)
-        cold = slot.reserve(header.end, plan, devices)
-        slot.fill(header, arrays, texts, devices)
-        if self._neighbor is not None and header.own_bytes <= MAX_BYTES:
-            self._neighbor.send(slot.own_message())
-        self.newest = step
-        return Written(pin, cold)
+        header = Header(COMPLETE, pin, *counts, sizes[0], sizes[1], sizes[2], sizes[3], 0, 0)
+        large = large or (self._neighbor is not None and header.own_bytes > MAX_BYTES) or self.verdict() is not None
+        return Draft(slot, replace(header, large=large), plan, arrays, texts)
+
+    def copy(self, draft: Draft) -> Written:
+        """Copy a draft now, and commit it. Raises OSError if shared memory is full."""
+        draft.open()
+        draft.fill(download(draft.parts(draft.arrays), draft.devices, draft.slot.is_locked) if draft.devices else draft.arrays)
+        self.commit(draft)
+        return Written(draft.header.pinned, draft.cold)
+
+    def commit(self, draft: Draft) -> None:
+        """Make a filled slot COMPLETE, and announce it."""
+        draft.slot.complete(draft.header.pinned)
+        self._devices = draft.devices if draft.header.large else None
+        if draft.header.large:
+            self._rounds.ring()
+        elif self._neighbor is not None:
+            self._neighbor.send(draft.slot.own_message())
+        self.newest, self.bytes_written = draft.header.step, draft.written
 
     def _admit(self, size: int) -> None:
         """Check for room before creating or growing a slot, and free slots that no longer fit."""
         self.size = size
         newest = self._newest()
-        has_one = newest is not None and _pages(newest.header.end) >= size - _SPARE  # however full memory gets, it can reuse that
+        has_one = newest is not None and pages(newest.header.end) >= size - SPARE  # however full memory gets, it can reuse that
         self.limit = min(self.limit, max(has_one, slots_that_fit(self._shm, size, self._place.local_world_size)))
         made = [s for s in self._slots if s.exists]
-        spare = [s for s in made if s is not newest and not (s.header.complete and s.header.pinned)]
-        for slot in spare[: max(0, len(made) - max(1, self.limit))]:
+        for slot in self._spare()[: max(0, len(made) - max(1, self.limit))]:
             slot.drop()
+
+    def _spare(self) -> list[SlotFile]:
+        """Return the existing slots that may be overwritten, best first."""
+        newest = self._newest()
+        if self.limit > 1 and (verdict := self.verdict()) is not None:
+            return [self._slots[i] for i in slot_rule.free_slots([slot.header for slot in self._slots], verdict)]
+        return self._unheld(newest)
+
+    def _unheld(self, newest: SlotFile | None) -> list[SlotFile]:
+        usable = [s for s in self._slots if s.exists and s is not newest and not (s.header.complete and s.header.pinned)]
+        return sorted(usable, key=lambda s: (s.header.complete, s.header.sequence))
+
+    def tend(self, pin_is_near: bool) -> None:
+        """Give a large state a third slot from shortly before a checkpoint until that is written. Call it between snapshots."""
+        if self._devices is None or self._plan is None or self.limit < 2 or self._third.is_busy:
+            return
+        spare, made = self._spare(), sum(slot.exists for slot in self._slots)
+        if not (pin_is_near or self._pinned()):
+            if made == SLOTS and spare:
+                self._third.free(spare[0])
+        elif made == SLOTS - 1:
+            with contextlib.suppress(OSError):
+                self.limit = max(made, slots_that_fit(self._shm, self.size, self._place.local_world_size))  # parity has its room by now
+            if self.limit == SLOTS:
+                self._third.create(self.size - SPARE, self._plan, self._devices)
+
+    def close(self) -> None:
+        """Wait until no thread works on a slot, so that another writer may follow."""
+        self._third.wait()
 
     def readmit(self) -> None:
         """Make the next ``write`` look for room again."""
@@ -239,10 +199,10 @@ class SnapshotWriter:
     def pin_newest(self) -> None:
         """Pin the newest complete slot, unless another one is pinned."""
         newest = self._newest()
-        if newest is not None and newest.memory is not None and not self._pinned():
-            _WORD.pack_into(newest.memory, AT_PINNED, 1)
+        if newest is not None and not self._pinned():
+            newest.pin()
 
-    def _newest(self) -> _Slot | None:
+    def _newest(self) -> SlotFile | None:
         for slot in self._slots:
             slot.refresh()
         return max((s for s in self._slots if s.header.complete), key=lambda s: s.header.sequence, default=None)
@@ -250,58 +210,41 @@ class SnapshotWriter:
     def _pinned(self) -> bool:
         return any(s.header.complete and s.header.pinned for s in self._slots)
 
-    def _choose(self, pin: bool) -> _Slot | None:
-        """Return the slot to overwrite: the oldest that is neither pinned nor the newest complete one. Existing slots have warm memory, so
-        a third one is created only while one is pinned. If only one fits, it is used for checkpoints."""
+    def _choose(self, pin: bool) -> SlotFile | None:
+        """Return the slot to overwrite. Only a checkpoint waits for a third slot that is being created."""
+        is_busy = self._third.is_busy
+        slot = self._best(pin)
+        if not is_busy or slot is None or slot.exists:
+            return slot
+        if not pin:
+            return None
+        self._third.wait()
+        return self._best(pin)
+
+    def _best(self, pin: bool) -> SlotFile | None:
+        """Existing slots have warm memory, so a third one is created only for a pin. If only one fits, it is used for checkpoints."""
         if self.limit == 0:
             return None
         newest = self._newest()
-        usable = [s for s in self._slots if s.exists and s is not newest and not (s.header.complete and s.header.pinned)]
-        if usable:
-            return min(usable, key=lambda s: (s.header.complete, s.header.sequence))
+        if self.limit > 1 and (verdict := self.verdict()) is not None:
+            index = slot_rule.choose([slot.header for slot in self._slots], verdict, self.limit, urgent=pin)
+            return None if index is None else self._slots[index]
+        if usable := self._unheld(newest):
+            return usable[0]
         missing = [s for s in self._slots if not s.exists]
         if missing and SLOTS - len(missing) < self.limit:
             return missing[0]
         return newest if self.limit == 1 and pin and not self._pinned() else None
 
-    def _read_state(self, shared: Any, own: Any) -> tuple[_Plan, tuple[list[Any], list[Any]], tuple[list[Any], list[Any]]]:
+    def _read_state(self, shared: Any, own: Any) -> tuple[Plan, tuple[list[Any], list[Any]], tuple[list[Any], list[Any]]]:
         """Return (layout, (arrays, scalars) of the shared part, (arrays, scalars) of the own part)."""
         if self._plan is not None:
-            known, mine = self._plan.shared.outline.read(shared), self._plan.own.outline.read(own)
+            known, mine = self._plan.shared.read(shared), self._plan.own.read(own)
             if known is not None and mine is not None:
                 return self._plan, known, mine
         place = self._place
-        shared_part, known = _plan(shared, "shared", place.local_rank, place.local_world_size)
-        own_part, mine = _plan(own, "own", 0, 1)
-        self._plan = _Plan(shared_part, own_part)
+        shared_part, known = plan_part(shared, "shared", place.local_rank, place.local_world_size, self._frozen)
+        own_part, mine = plan_part(own, "own", 0, 1, self._frozen)
+        self._plan = Plan(shared_part, own_part)
         self.shape_changes += 1
         return self._plan, known, mine
-
-
-def _plan(tree: Any, root: str, part: int, parts: int) -> tuple[_Part, tuple[list[Any], list[Any]]]:
-    """Lay out a tree of which this rank writes one of ``parts`` parts. Return the layout, and its (arrays, scalars)."""
-    scalars: list[Any] = []
-    skeleton, leaves = flatten(tree, root, scalars)
-    specs = [spec_of(path, leaf) for path, leaf in leaves]
-    owner = partition({s.path: s.size for s in specs}, parts)
-    indices = tuple(i for i, s in enumerate(specs) if owner[s.path] == part)
-    chosen = tuple(specs[i] for i in indices)
-    text = f'{{"skeleton":{json.dumps(skeleton)},"leaves":{json.dumps(spec_json(specs))}'
-    arrays = [leaf for _, leaf in leaves]
-    return _Part(Outline(skeleton, arrays), indices, chosen, lay_out(chosen), text), (arrays, scalars)
-
-
-def nothing_shared() -> tuple[bytes, bytes]:
-    """Return the arrays and the description of an empty shared part."""
-    part, (_, scalars) = _plan({}, "shared", 0, 1)
-    return part.layout.prefix + bytes(-part.layout.size % ALIGN), part.describe(scalars)
-
-
-def _pages(size: int) -> int:
-    """Return ``size`` plus room for a growing description, rounded up to whole pages, in bytes."""
-    return -(-(size + _SPARE) // mmap.PAGESIZE) * mmap.PAGESIZE
-
-
-def _put_header(memory: mmap.mmap, header: Header) -> None:
-    packed = header.pack()
-    memory[: len(packed)] = packed

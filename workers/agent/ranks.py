@@ -71,6 +71,7 @@ class Ranks:
         self.spec, self.mark, self.index, self.shm, self.tmp, self.logs = spec, mark, index, shm, tmp, logs
         self._files = NodeFiles(shm)
         self.generation = spec.first_generation - 1
+        self.order: LaunchOrder | None = None  # of that generation
         self.ready = False
         self.problem: str | None = None
         self.lacks_framework = False  # ``problem`` is that the job's own runtime has never imported it
@@ -227,10 +228,10 @@ class Ranks:
 
     def launch(self, order: LaunchOrder, staged: str | None) -> None:
         """Start the ranks of a generation. Their pids follow later. Raises ConnectionError if the launcher has exited."""
-        position = self.spec.lineup.index(self.index)
+        position = self.spec.positions[self.index]
         self.generation, self._uses_own_store, self._never_forked = order.generation, order.agent_store and position == 0, False
         recent = {number: rank.window.recent for number, rank in self._ranks.items()}
-        self.evidence, self._ranks = Evidence(), {}
+        self.order, self.evidence, self._ranks = order, Evidence(), {}
         for number in self.spec.processes_on(self.index):
             self._start(number, order, staged, recent_times=recent.get(number))
 
@@ -353,6 +354,10 @@ class Ranks:
             return rank.board.read().metrics if rank is not None and rank.board is not None else {}
         return {}
 
+    def finished_step(self) -> int:
+        """Return the newest step that a rank has finished. Any thread may call it."""
+        return max((board.step for rank in list(self._ranks.values()) if (board := rank.board)), default=0)
+
     def pids(self) -> dict[int, int]:
         """Return the process of each running rank."""
         return {n: r.report.pid for n, r in self._ranks.items() if r.report.ended_at is None and r.report.pid is not None}
@@ -364,6 +369,11 @@ class Ranks:
     def silent(self) -> dict[int, float]:
         """Return the seconds since each rank last reported a step or phase."""
         return {number: rank.signs.silent_s for number, rank in self._ranks.items()}
+
+    def excuse_silence(self) -> None:
+        """Count the ranks' silence from now on, because they had to wait for us."""
+        for rank in self._ranks.values():
+            rank.signs.shown_at = time.monotonic()
 
     def idle(self) -> dict[int, float]:
         """Return the seconds since each rank last showed any progress."""

@@ -13,7 +13,7 @@ import logging
 import os
 import time
 import uuid
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -26,30 +26,39 @@ from workers.agent.compiled_kernels import CompiledKernels
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.execs import Execs
 from workers.agent.gpu_memory import GpuMemory
-from workers.agent.inbox import Inbox
 from workers.agent.job_files import JobFiles
 from workers.agent.leader import Leader
 from workers.agent.links import PROBE_S, Links
 from workers.agent.network_interface import addresses_of, interface_of
-from workers.agent.peer_transfer import PeerTransfer
-from workers.agent.peers import PeerAgent
 from workers.agent.profiling import Profiling
+from workers.agent.protection import Protection
 from workers.agent.rank_environment import node_environment
 from workers.agent.ranks import LOG_FLUSH_S, Ranks
 from workers.agent.ray_settings import copy_parent_settings
 from workers.agent.share_writer import ShareWriter
 from workers.agent.snapshot_survey import SnapshotSurvey
 from workers.agent.staging import Staging
+from workers.agent.state_fetch import StateFetch
 from workers.agent.warm_launchers import WarmLauncher, node_folder
 from workers.agent.working_dir import home_of, missing, prepare
 from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import AgentStatus, Link
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import FailureClass, NodePlace
+from workers.contract.orders import Adopt
 from workers.contract.secrets import Secrets
 from workers.metrics.recorder import MetricRecorder
 from workers.preparation.context import CannotPrepare, ChangedInput, Preparation, UnusableJob
 from workers.preparation.node import prepare_node
+from workers.state.copies import drop_other_lineups
+from workers.state.inbox import Inbox
+from workers.state.keeping import Relay, serve_pieces
+from workers.state.parity import Parity
+from workers.state.port import Port
+from workers.state.rebuild import serve_parity
+from workers.state.rounds import serve_rounds
+from workers.state.sources import MemorySource, serve
+from workers.state.stripes import serve_stripes
 from workers.system.background import in_thread
 from workers.system.processes import MARK, SHM, end_group, make_folders, node_mark, remove_folders, temporary_folder
 
@@ -83,6 +92,7 @@ class Supervisor:
         self.stuck: list[int] = []
         self._missing: tuple[str, ...] | None = None  # of ``success.files``
         self._change = asyncio.Event()
+        self._answering, self._answered = 0, 0  # running orders that answer with the status, and the version of the last answer
         self._order = asyncio.Lock()  # serializes launch and stop
         self._work: Path | None = None
         self._closed = False
@@ -114,31 +124,40 @@ class Supervisor:
         self.files = JobFiles(self.ranks, self._changed)
         self.kernels = CompiledKernels(self.ranks)
         self.gpu_memory = GpuMemory(self.ranks)
-        self.inbox = Inbox(address) if spec.resources.nodes > 1 else None
+        self.inbox = Inbox()
+        self.relay: Relay | None = None  # of a generation that resizes
+        self.port = Port(address, self.inbox.receive)
+        self.parity = Parity(self.shm)  # each launch makes a new one
+        self.protection = Protection(self.ranks, self.inbox, changed)
         self.links = Links(spec.timeouts.network_s)
         self._severed: Link | None = None  # the broken link for which we ended this generation
-        self._adopt(spec if self.keeper.newest is None else replace(spec, nodes=self.keeper.newest.group.spec.nodes))
+        self._hosts: tuple[str, ...] = ()  # of the newest launch
+        self._adoption = Adopt((0, 0), (), ())  # the newest such order
+        self._adopt(replace(spec, nodes=self.keeper.kept.nodes or spec.nodes))
         self._tasks = [asyncio.create_task(t) for t in (self._prepare(), self._watch(), self._exit_without_leader(), self.kernels.keep())]
         if strategy_of(spec.framework, spec.strategy).peer_variables:
             self._tasks.append(asyncio.create_task(self._watch_ports()))
-        if self.inbox is not None:
-            self._tasks.append(asyncio.create_task(self.inbox.serve()))
+        if spec.resources.nodes > 1:
             self._tasks.append(asyncio.create_task(self._watch_links()))
+        self._open_port()
+
+    def _open_port(self) -> None:
+        """Answer the job's other nodes. A job on one node needs this too, when it moves."""
+        serve(self.port, MemorySource(self.shm))
+        serve_pieces(self.port, self.shm)
+        serve_stripes(self.port, MemorySource(self.shm))
+        serve_parity(self.port, self.shm)
+        serve_rounds(self.port, lambda: self.protection.rounds)
+        self._tasks.append(asyncio.create_task(self.port.serve()))
 
     def _adopt(self, spec: GroupSpec) -> None:
         """Take this node's place in the lineup of ``spec``. It does not count as stopped until it has surveyed its snapshots again."""
         self.spec = self.ranks.spec = spec
+        self.keeper.adopt(spec.nodes)
         self.survey = SnapshotSurvey(self.shm, self.ranks.numbers, spec.world_size, spec.first_generation - 2)
         self.staging = Staging(self.shm, self.ranks.numbers, spec.world_size, spec.timeouts.start_s)
         self.shares = ShareWriter(spec, self.index, self.shm)
-        self.peer_transfer = PeerTransfer(
-            self.shm,
-            self.index,
-            spec,
-            functools.cache(lambda node: PeerAgent(spec.key, node)),
-            lambda generation: self.ranks.generation == generation > self.fenced and not self._closed,
-            self._fetched,
-        )
+        self.fetch = StateFetch(self.shm, self.index, spec, self._changed)
 
     def _changed(self) -> None:
         self.version += 1
@@ -202,7 +221,11 @@ class Supervisor:
                 await asyncio.to_thread(report_strangers_at, self.shm, self.ranks.ports())
 
     async def _maintain(self) -> None:
-        """Check success files, save the coordinator's state, and restart the launcher, if necessary."""
+        """Free old copies, check success files, save the coordinator's state, and restart the launcher, if necessary."""
+        if self.protection.has_outgrown_restore():
+            async with self._order:  # a stop must not list what is being removed
+                if self.ranks.living:
+                    await asyncio.to_thread(self._drop_other_lineups)
         if self.spec.success.files and self._missing is None and self.ranks.all_succeeded and self._work is not None:
             generation = self.ranks.generation
             missing_now = await asyncio.to_thread(missing, self._work, self.spec.success.files)
@@ -219,6 +242,10 @@ class Supervisor:
             except OSError as error:
                 self.ranks.problem = f"cannot start its launcher: {error}"
                 self._changed()
+
+    def _drop_other_lineups(self) -> None:
+        drop_other_lineups(self.shm, self.ranks.numbers, self.spec.world_size)
+        self.parity.drop_other_sizes()
 
     def _read_progress(self) -> None:
         """Read status pages before pins: if a rank is seen past a step, its pin of that step must be visible too."""
@@ -255,8 +282,8 @@ class Supervisor:
             problem_kind=FailureClass.USER if self.ranks.problem and self.ranks.lacks_framework else self._problem_kind,
             generation=self.ranks.generation,
             stopped=stopped,
-            ranks=self.ranks.reports(),
-            holdings=self.survey.held if stopped else (),
+            ranks=self.protection.reports(),
+            holdings=self.survey.held,
             staged=dict(self.staging.answers),
             pinned=dict(self.survey.pinned),
             metrics=self.ranks.metrics(),
@@ -271,13 +298,13 @@ class Supervisor:
             stacks=self.ranks.evidence.stacks,
             notes=tuple(self.ranks.notes),
             jumps=tuple(self.recorder.check.warnings),
-            copies=self.survey.copies if stopped else (),
-            unfetched=dict(self.peer_transfer.unfetched),
+            copies=self.survey.copies,
+            parity=self.survey.parity,
+            fetch=self.fetch.status,
             saving=self.shares.progress,
             fenced=self.fenced,
-            lineup=self.spec.lineup if stopped else None,
-            gathered=self.peer_transfer.gathered,
-            inbox=self.inbox.address if self.inbox else None,
+            lineup=self.spec.lineup_hash if stopped else None,
+            inbox=self.port.address,
             broken_links=self.links.broken(),
             network_s=self.links.limit_s,
             severed=self._severed,
@@ -300,6 +327,8 @@ class Supervisor:
         async with self._order:
             self.fenced = max(self.fenced, generation)
             if self.ranks.generation <= generation and (self.survey.generation < self.ranks.generation or self.ranks.living):
+                self.protection.end()
+                self.fetch.cancel()
                 self.stuck = await self.ranks.stop(generation)
                 if self.ranks.all_succeeded and self.recorder.check.pending:  # the job ends, so later warnings would reach no user
                     await asyncio.to_thread(self.recorder.finish_check)
@@ -312,17 +341,20 @@ class Supervisor:
 
     async def _survey(self) -> None:
         generation, saving = self.ranks.generation, self.shares.progress
-        await self.survey.verify(generation, saving.step if saving else None, self.inbox.take(generation) if self.inbox else [])
+        await self.survey.take(generation, saving.step if saving else None, self.inbox.take(generation))
         self.ranks.notes += [note for note in self.survey.damaged() if note not in self.ranks.notes]
 
-    async def _fetched(self, ranks: Sequence[int], step: int | None) -> None:
-        await self.survey.fetched(ranks, step)
-        self._changed()
+    def _close_relay(self) -> None:
+        if self.relay is not None:
+            self.relay.close()
+        self.relay = None
 
     async def _close(self) -> list[int]:
         self._closed = True
         self.links.connect(())
-        await self.peer_transfer.end_fetch()
+        self.protection.end()
+        self.fetch.cancel()
+        self._close_relay()
         self.execs.close()
         left = self.ranks.close()
         self.preparation.close()

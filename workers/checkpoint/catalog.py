@@ -22,7 +22,7 @@ from typing import BinaryIO
 import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.elastic import allows_elastic
+from keepstep.snapshot.contents import Contents
 from keepstep.snapshot.format import (
     COMMITTED,
     FOLDER,
@@ -34,15 +34,18 @@ from keepstep.snapshot.format import (
     Manifest,
     age_key,
     folder_name,
+    frozen_is_missing,
+    is_frozen,
     parse_manifest,
     parse_name,
-    rank_file,
 )
 from keepstep.snapshot.room import MARGIN, free_bytes
 from keepstep.snapshot.tree import StateError
+from workers.checkpoint.frozen_files import FrozenFiles, frozen_url, remove_unneeded
 from workers.checkpoint.imported import CheckpointFolder, open_checkpoint
 from workers.checkpoint.owner import read_owner
-from workers.checkpoint.storage import CHUNK, open_folder, read_small
+from workers.checkpoint.staged import share_of, size_of_share, write_staged
+from workers.checkpoint.storage import CHUNK, LocalFolder, open_folder, read_small
 from workers.contract.agent_messages import CheckpointProblem, Unfit
 from workers.contract.messages import CheckpointRecord
 
@@ -111,7 +114,7 @@ def inspect(url: str, world_size: int | None) -> int:
     manifest = parse_manifest(read_small(folder, MANIFEST, LARGEST_MANIFEST))
     for file in manifest.files:
         _open_whole(folder, file).close()
-    _check_ranks(manifest, world_size or manifest.world_size)
+    check_ranks(manifest, world_size or manifest.world_size)
     return manifest.step
 
 
@@ -142,16 +145,38 @@ def problem_of(error: Exception) -> CheckpointProblem:
 _NOT_DAMAGED: dict[type[StateError], Unfit] = {IncompatibleCheckpoint: Unfit.UNSUITED, NoRoom: Unfit.NO_ROOM}
 
 
-def verify(url: str) -> CheckpointProblem | None:
-    """Read and check every byte. Returns None if all are correct."""
+def verify(url: str, files: Sequence[FileEntry] | None = None) -> CheckpointProblem | None:
+    """Read and check every byte of a checkpoint. Returns None if all are correct.
+
+    ``files``: read back only this share, and of a frozen file that is known already, only the next slice."""
     try:
         folder = open_checkpoint(url)
-        for file in read_manifest(folder)[0].files:
-            for _ in checked_chunks(folder, file):
-                pass
+        for file in read_manifest(folder)[0].files if files is None else files:
+            if files is not None and is_frozen(file.name):
+                FrozenFiles(url).check(file)
+            else:
+                _verify_whole(folder, file)
     except Exception as error:
         return problem_of(error)
     return None
+
+
+def _verify_whole(folder: CheckpointFolder, file: FileEntry) -> None:
+    try:
+        _uncache(folder, file)
+        for _ in checked_chunks(folder, file):
+            pass
+    except StateError:
+        if is_frozen(file.name):
+            FrozenFiles(folder.url).distrust(file)
+        raise
+
+
+def _uncache(folder: CheckpointFolder, file: FileEntry) -> None:
+    """Drop a file from this machine's page cache. Otherwise its writer would verify its own memory, not the storage."""
+    if isinstance(folder, LocalFolder):
+        with suppress(OSError), _open_whole(folder, file) as content:
+            os.posix_fadvise(content.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def staged_name(url: str) -> str:
@@ -167,30 +192,21 @@ def files_of(url: str) -> list[FileEntry]:
 def stage(
     url: str, shm: Path, name: str, ranks: Sequence[int], world_size: int, abandoned: threading.Event | None = None
 ) -> CheckpointProblem | None:
-    """Copy what ``ranks`` need to ``shm/name`` and verify it; everything if the number of ranks has changed. Returns None if successful.
+    """Copy the share of the node of ``ranks`` to ``shm/name``, and verify it. Returns None if successful.
 
     Stops with a problem once ``abandoned`` is set."""
     new_folder: Path | None = None
     try:
         folder = open_checkpoint(url)
-        manifest, data = read_manifest(folder)
-        _check_ranks(manifest, world_size)
-        if manifest.world_size != world_size:
-            ranks = range(manifest.world_size)
-        wanted = set(manifest.where.values()) | {rank_file(rank) for rank in ranks}
-        files = [file for file in manifest.files if file.name in wanted]
-        needed, free = round(MARGIN * sum(file.bytes for file in files)), free_bytes(shm)
+        manifest = read_manifest(folder)[0]
+        check_ranks(manifest, world_size)
+        contents, share = contents_of(folder, manifest), share_of(ranks, world_size, manifest.world_size)
+        needed, free = round(MARGIN * size_of_share(contents, share)), free_bytes(shm)
         if needed > free:
             more = "enlarge shared memory or the memory limit, or use more nodes"
             raise NoRoom(f"it needs {needed} bytes in {shm}, but only {free} are free; {more}")
         new_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=shm))  # its own name, because an earlier call may still hang in storage
-        for file in files:
-            with open(new_folder / file.name, "wb") as out:
-                for chunk in checked_chunks(folder, file):
-                    if abandoned is not None and abandoned.is_set():
-                        raise InterruptedError("the copy is no longer needed")
-                    out.write(chunk)
-        (new_folder / MANIFEST).write_bytes(data)
+        write_staged(contents, share, new_folder, abandoned)
         shutil.rmtree(shm / name, ignore_errors=True)
         new_folder.rename(shm / name)
     except Exception as error:
@@ -200,8 +216,9 @@ def stage(
     return None
 
 
-def _check_ranks(manifest: Manifest, world_size: int) -> None:
-    if manifest.world_size != world_size and not allows_elastic(manifest.own.values()):
+def check_ranks(manifest: Manifest, world_size: int) -> None:
+    """Raise IncompatibleCheckpoint unless ``world_size`` ranks can use the checkpoint."""
+    if manifest.world_size != world_size and not manifest.allows_elastic():
         raise IncompatibleCheckpoint(
             f"it was written by {manifest.world_size} ranks, but this job has {world_size}; "
             f"use {manifest.world_size} ranks, or call run.restore(..., elastic=True) in the script"
@@ -215,9 +232,9 @@ def unstage(shm: Path, name: str) -> None:
 
 def clear_staged(shm: Path) -> None:
     """Remove what a killed agent had staged completely or in part."""
-    for pattern in (NodeFiles(shm).staged("*").name, NodeFiles(shm).staged_for_test("*").name):
-        for folder in (*shm.glob(pattern), *shm.glob(f".{pattern}")):
-            shutil.rmtree(folder, ignore_errors=True)
+    pattern = NodeFiles(shm).staged("*").name
+    for folder in (*shm.glob(pattern), *shm.glob(f".{pattern}")):
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def sweep(storage_url: str, attempt: int, generation: int) -> list[str]:
@@ -237,6 +254,7 @@ def discard(storage_url: str, step: int, attempt: int, generation: int) -> None:
     folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation))
     if folder.size(MANIFEST) is None:
         folder.remove_all()
+        remove_unneeded(storage_url, attempt)
 
 
 def remove(url: str) -> bool:
@@ -287,6 +305,17 @@ def read_manifest(folder: CheckpointFolder) -> tuple[Manifest, bytes]:
     return parse_manifest(data), data
 
 
+def contents_of(folder: CheckpointFolder, manifest: Manifest) -> Contents:
+    """Return the way to read any part or range of a checkpoint in storage. It reads nothing yet."""
+
+    def open_at(file: FileEntry, start: int) -> RawIOBase | BinaryIO:
+        content = _open_whole(folder, file)
+        content.seek(start)
+        return content
+
+    return Contents(manifest, open_at)
+
+
 def _record(folder: CheckpointFolder) -> CheckpointRecord:
     manifest, data = read_manifest(folder)
     return record_of(manifest, folder.url, len(data))
@@ -310,7 +339,12 @@ def _open_whole(folder: CheckpointFolder, file: FileEntry) -> RawIOBase | Binary
     try:
         content = folder.open(file.name)
     except FileNotFoundError:
-        raise StateError(f"{file.name} is missing") from None
+        if not is_frozen(file.name):
+            raise StateError(f"{file.name} is missing") from None
+        try:
+            content = open_checkpoint(frozen_url(folder.url)).open(file.name)
+        except FileNotFoundError:
+            raise frozen_is_missing(file.name) from None
     if (found := content.seek(0, os.SEEK_END)) != file.bytes:
         content.close()
         raise StateError(f"{file.name} has {found} bytes instead of {file.bytes}; it was truncated")
@@ -332,4 +366,5 @@ def record_of(manifest: Manifest, url: str, size: int) -> CheckpointRecord:
         write_seconds=manifest.committed_at - manifest.started_at,
         finite=manifest.finite,
         ruined=manifest.ruined,
+        frozen_bytes=sum(file.bytes for file in manifest.files if is_frozen(file.name)),
     )

@@ -1,41 +1,71 @@
 """Write pinned snapshots to storage as a checkpoint: each agent writes its node's share, then the coordinator commits the manifest.
 
-We never overwrite a file and write the manifest last. If the shares disagree, we commit nothing.
+We never overwrite a checkpoint, and write the manifest last. If the shares disagree, we commit nothing. Frozen arrays go into files
+of their own, unless storage has them already: see ``frozen_files``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
-from itertools import chain
+import json
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
+import xxhash
+
+from keepstep.snapshot.file_index import FilePlan, RunningSums, plan_file
 from keepstep.snapshot.format import (
     COMMITTED,
     FOLDER,
-    LARGEST_MANIFEST,
+    FROZEN,
     MANIFEST,
     FileEntry,
     Manifest,
     NodeShare,
+    SavedTree,
+    allows_elastic,
     folder_name,
+    frozen_file,
     is_finite,
+    is_frozen,
     manifest_bytes,
     merge,
     rank_file,
     shared_file,
 )
-from keepstep.snapshot.layout import lay_out, partition, specs_from_json
-from keepstep.snapshot.slots import open_slot
+from keepstep.snapshot.layout import partition, specs_from_json
+from keepstep.snapshot.slots import Part
 from keepstep.snapshot.tree import LeafSpec, StateError
 from workers.checkpoint.catalog import record_of
+from workers.checkpoint.frozen_files import FrozenFiles
 from workers.checkpoint.nan_check import is_ruined, nan_bytes
 from workers.checkpoint.owner import FolderOwner, check
+from workers.checkpoint.pinned import PIECE_BYTES, PinnedPart, open_pinned
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, open_folder
 from workers.contract.messages import CheckpointRecord
+from workers.system.background import start_thread
 
-PIECE_BYTES = 8 << 20  # bytes between two progress reports
+MOST_SHARED_FILES = 64  # every node of a restart opens all of them
+MOST_THREADS = 8  # files that a node writes at once
+MIN_FROZEN_BYTES, MIN_FROZEN_SHARE = 8 << 20, 0.1  # of a file's arrays; less is not worth a file of its own
 Progress = Callable[[int, int], None]  # (bytes written, total bytes); an exception from it aborts the write
+
+
+@dataclass(frozen=True)
+class _File:
+    """A file to write. ``holders``: the slot of each array, by path. ``frozen``: the paths that go into a frozen file instead."""
+
+    name: str
+    specs: Sequence[LeafSpec]
+    frozen: frozenset[str]
+    tied: Mapping[str, str]
+    tree: SavedTree | None
+    holders: Mapping[str, PinnedPart]
+
+    def nan_bytes(self) -> int:
+        return nan_bytes(self.specs, {spec.path: self.holders[spec.path].slot.arrays[spec.path] for spec in self.specs})
 
 
 def write_share(
@@ -51,28 +81,50 @@ def write_share(
 ) -> NodeShare:
     """Write this node's share of the checkpoint of ``step``. The slots of its ``ranks`` must be pinned at that step.
 
-    The nodes split the shared arrays by size. Raises StateError (no such snapshot, storage full, already committed), OSError."""
+    Raises UnusableSnapshot, StateError (storage full, already committed), OSError."""
     folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation))
     if folder.size(MANIFEST) is not None:
         raise StateError(f"{folder.url} is committed already; KeepStep never overwrites a checkpoint")
-    with ExitStack() as stack:
-        slots = {rank: stack.enter_context(open_slot(shm, rank, step)) for rank in ranks}
-        tree = slots[ranks[0]].shared.tree
-        for rank, slot in slots.items():
-            if slot.shared.tree != tree:
+    with open_pinned(shm, ranks, step) as slots:
+        shared, own = ([slots[rank][part] for rank in ranks] for part in (Part.SHARED, Part.OWN))
+        tree, tied = shared[0].slot.tree, {path: first for part in shared for path, first in part.slot.tied.items()}
+        for rank, part in zip(ranks, shared, strict=True):
+            if part.slot.tree != tree:
                 raise StateError(f"step {step}: ranks {ranks[0]} and {rank} differ in state that must be the same on all ranks")
-        specs = specs_from_json(tree.leaves)
-        owner = partition({s.path: s.size for s in specs}, node_count)
-        own_share = [s for s in specs if owner[s.path] == node_index]
-        shared = {path: data for slot in slots.values() for path, data in slot.shared.arrays.items()}
-        own = {str(rank): slot.own.tree for rank, slot in slots.items()}
-        own_specs = {rank: specs_from_json(slot.own.tree.leaves) for rank, slot in slots.items()}
-        meter = _ProgressMeter(sum(s.size for s in [*own_share, *(s for specs in own_specs.values() for s in specs)]), progress)
-        files = [_write(folder, shared_file(node_index), own_share, shared, meter)] if own_share else []
-        files += [_write(folder, rank_file(rank), specs, slots[rank].own.arrays, meter) for rank, specs in own_specs.items() if specs]
-        nan = nan_bytes(own_share, shared) + sum(nan_bytes(specs, slots[rank].own.arrays) for rank, specs in own_specs.items())
-    where = {s.path: shared_file(node_index) for s in own_share}
-    return NodeShare(node_index, list(ranks), files, tree, own, where, nan)
+        listed = {path for part in own for path in part.slot.frozen}
+        files = _shared_files(shared, tied, listed, node_index, node_count)
+        for rank, part in zip(ranks, own, strict=True):
+            slot = part.slot
+            files.append(_file(rank_file(rank), _stored(slot.tree, slot.tied), slot.tied, slot.frozen, slot.tree, [part]))
+        entries = _write_all(folder, FrozenFiles(folder.url), files, node_index, progress)
+        nan, trees = sum(file.nan_bytes() for file in files), [part.slot.tree for part in own]
+    agreed = xxhash.xxh3_64_hexdigest(json.dumps([vars(tree), sorted(tied.items())]).encode())
+    return NodeShare(node_index, node_count, list(ranks), entries, agreed, is_finite(trees), allows_elastic(trees), nan)
+
+
+def _shared_files(parts: Sequence[PinnedPart], tied: Mapping[str, str], listed: Set[str], node_index: int, node_count: int) -> list[_File]:
+    """The first nodes split the shared arrays by size. Node 0 also writes their description."""
+    tree = parts[0].slot.tree
+    specs = _stored(tree, tied)
+    owner = partition({spec.path: spec.size for spec in specs}, min(node_count, MOST_SHARED_FILES))
+    mine = [spec for spec in specs if owner[spec.path] == node_index]
+    return [_file(shared_file(node_index), mine, tied, listed, None if node_index else tree, parts)] if mine or not node_index else []
+
+
+def _stored(tree: SavedTree, tied: Mapping[str, str]) -> list[LeafSpec]:
+    return [spec for spec in specs_from_json(tree.leaves) if spec.path not in tied]
+
+
+def _file(
+    name: str, specs: Sequence[LeafSpec], tied: Mapping[str, str], listed: Set[str], tree: SavedTree | None, parts: Sequence[PinnedPart]
+) -> _File:
+    """``listed``: the paths that the snapshots list as frozen."""
+    holders = {path: part for part in parts for path in part.extents}
+    if missing := [spec.path for spec in specs if spec.path not in holders]:
+        raise StateError(f"this node's snapshots lack {len(missing)} arrays, such as {missing[0]}")
+    frozen = {spec.path: spec.size for spec in specs if spec.path in listed}
+    pays = sum(frozen.values()) >= max(MIN_FROZEN_BYTES, MIN_FROZEN_SHARE * sum(spec.size for spec in specs))
+    return _File(name, specs, frozenset(frozen if pays else ()), tied, tree, holders)
 
 
 def commit(
@@ -93,17 +145,16 @@ def commit(
     Raises StateError if the shares are incomplete, Fenced if a later generation owns the folder, Abandoned, OSError."""
     root = open_folder(storage_url).child(FOLDER)
     folder = root.child(folder_name(step, attempt, generation))
-    shared, own, where, files = merge(shares, world_size)
+    nodes, files = merge(shares, world_size)
+    places = [folder, root.child(FROZEN)] if any(is_frozen(file.name) for file in files) else [folder]
+    sizes = {file.name: file.size for place in places for file in place.files()}
     for file in files:
-        found = folder.size(file.name)
-        if found != file.bytes:
-            raise StateError(f"{folder.url}/{file.name} has {found} bytes, but its writer reported {file.bytes}; not committed")
-    nodes = [share.ranks for share in sorted(shares, key=lambda s: s.node_index)]
-    finite, ruined = is_finite(own), is_ruined(shares)
-    manifest = Manifest(job_id, attempt, generation, step, world_size, nodes, started_at, now, files, shared, own, where, finite, ruined)
+        if (found := sizes.get(file.name)) != file.bytes:
+            url = places[is_frozen(file.name)].url
+            raise StateError(f"{url}/{file.name} has {found} bytes, but its writer reported {file.bytes}; not committed")
+    facts = (all(share.finite for share in shares), is_ruined(shares), all(share.elastic for share in shares))
+    manifest = Manifest(job_id, attempt, generation, step, world_size, nodes, started_at, now, files, *facts)
     data = manifest_bytes(manifest)
-    if len(data) > LARGEST_MANIFEST:
-        raise StateError(f"its manifest has {len(data)} bytes, the limit is {LARGEST_MANIFEST}; use fewer ranks or larger arrays")
     check(storage_url, FolderOwner(job_id, attempt, generation))
     if not wanted():
         raise Abandoned(f"generation {generation} ended before the commit, or the write was abandoned")
@@ -119,29 +170,106 @@ class Abandoned(StateError):
 
 
 class _ProgressMeter:
-    """Counts the written bytes and reports them."""
+    """Counts the bytes that all threads have written, and reports them. After ``failure`` is set, it stops every thread."""
 
     def __init__(self, total: int, progress: Progress) -> None:
-        self._total, self._progress, self._written = total, progress, 0
+        self._total, self._progress, self._written, self._lock = total, progress, 0, threading.Lock()
+        self.failure: BaseException | None = None
         progress(0, total)
 
-    def pieces(self, data: memoryview) -> Iterator[memoryview]:
-        for start in range(0, len(data), PIECE_BYTES):
-            piece = data[start : start + PIECE_BYTES]
-            yield piece
-            self._written += len(piece)
+    def add(self, count: int) -> None:
+        with self._lock:
+            if self.failure is not None:
+                raise Abandoned("another file of this share could not be written")
+            self._written += count
             self._progress(self._written, self._total)
 
+    @contextmanager
+    def reading(self) -> Iterator[Callable[[int], None]]:
+        """Show a pass that only reads as progress, so that it does not look like a stall. Then take it back."""
+        counts: list[int] = []
 
-def _write(
-    folder: LocalFolder | RemoteFolder, name: str, specs: Sequence[LeafSpec], arrays: dict[str, memoryview], meter: _ProgressMeter
-) -> FileEntry:
-    missing = [s.path for s in specs if s.path not in arrays]
-    if missing:
-        raise StateError(f"this node's snapshots lack {len(missing)} arrays, such as {missing[0]}")
-    layout = lay_out(specs)
-    # In the order of the file.
-    ordered = sorted(range(len(specs)), key=lambda i: (layout.offsets[i], specs[i].size))
-    body = (piece for i in ordered for piece in meter.pieces(arrays[specs[i].path]))
-    size, xxh3 = folder.write(name, chain([layout.prefix], body))
-    return FileEntry(name, size, xxh3)
+        def add(count: int) -> None:
+            counts.append(count)
+            self.add(count)
+
+        try:
+            yield add
+        finally:
+            with self._lock:
+                self._written -= sum(counts)
+
+
+def _write_all(
+    folder: LocalFolder | RemoteFolder, frozen: FrozenFiles, files: Sequence[_File], node_index: int, progress: Progress
+) -> list[FileEntry]:
+    total = sum(spec.size for file in files for spec in file.specs)
+    meter = _ProgressMeter(total, progress)
+    if total <= PIECE_BYTES:
+        return [entry for file in files for entry in _write(folder, frozen, file, node_index, meter)]
+
+    places = threading.Semaphore(MOST_THREADS)
+
+    def write(file: _File) -> list[FileEntry]:
+        try:
+            with places:
+                return _write(folder, frozen, file, node_index, meter)
+        except Exception as error:
+            meter.failure = meter.failure or error
+            return []
+
+    writes = [start_thread(write, file) for file in files]
+    entries = [entry for call in writes for entry in call.result()]
+    if meter.failure is not None:
+        raise meter.failure
+    return entries
+
+
+def _write(folder: LocalFolder | RemoteFolder, frozen: FrozenFiles, file: _File, node_index: int, meter: _ProgressMeter) -> list[FileEntry]:
+    """Write a file, and then its frozen file unless storage has a sound one. ``remove_unneeded`` relies on this order."""
+    changing = [spec for spec in file.specs if spec.path not in file.frozen]
+    kept = _Bytes(plan_file([spec for spec in file.specs if spec.path in file.frozen], file.tied, None), file.holders)
+    others = [kept.as_frozen(node_index, meter)] if file.frozen else []
+    main = _Bytes(plan_file(changing, file.tied, file.tree, [other.name for other in others]), file.holders)
+    entry = main.entry(file.name, *folder.write(file.name, main.chunks(meter.add)), node_index)
+    for other in others:
+        try:
+            with meter.reading() as report:
+                frozen.check(other, report)
+        except (StateError, OSError):
+            frozen.folder.write(other.name, kept.chunks(meter.add))
+        else:
+            meter.add(sum(spec.size for spec in kept.plan.specs))
+    return [entry, *others]
+
+
+class _Bytes:
+    """The bytes of a file, straight from the slots."""
+
+    def __init__(self, plan: FilePlan, holders: Mapping[str, PinnedPart]) -> None:
+        self.plan, self._holders, self._index = plan, holders, b""
+
+    def chunks(self, report: Callable[[int], None]) -> Iterator[bytes | memoryview]:
+        running = RunningSums()
+        running.add(self.plan.prefix)
+        yield self.plan.prefix
+        for spec in self.plan.specs:
+            for piece in self._holders[spec.path].pieces(spec.path):
+                running.add(piece)
+                yield piece
+                report(len(piece))
+        self._index = running.sums() + self.plan.text
+        yield self._index
+
+    def entry(self, name: str, size: int, xxh3: str, node_index: int) -> FileEntry:
+        """Call it after the last chunk."""
+        return FileEntry(name, size, xxh3, node_index, len(self._index), xxhash.xxh3_64_hexdigest(self._index))
+
+    def as_frozen(self, node_index: int, meter: _ProgressMeter) -> FileEntry:
+        """Name the file by its content, without writing it."""
+        digest, size = xxhash.xxh3_64(), 0
+        with meter.reading() as report:
+            for chunk in self.chunks(report):
+                digest.update(chunk)
+                size += len(chunk)
+        return self.entry(frozen_file(digest.hexdigest(), xxhash.xxh3_64_hexdigest(self._index)), size, digest.hexdigest(), node_index)

@@ -76,21 +76,58 @@ class Copy:
 
 
 @dataclass(frozen=True)
-class Fetch:
-    """The nodes that can complete a rank's snapshot, nearest first. ``own``: empty if the rank still has its own part.
-    ``shared``: empty if it trains alone and shares no state."""
+class Holder:
+    """A node that has a part in its snapshot of ``rank``."""
 
+    node: int
     rank: int
-    own: tuple[int, ...]
-    shared: tuple[int, ...]
+    port: InboxAddress
 
 
 @dataclass(frozen=True)
-class Offer:
-    """A valid part of a snapshot that another agent can copy: the file in shared memory, and its header."""
+class Rebuild:
+    """The nodes with the parity of a rank, by stripe. ``others``: (rank, a node with its own part) for the other ranks in that parity."""
 
-    name: str
-    header: bytes
+    holders: tuple[InboxAddress, ...]
+    others: tuple[tuple[int, InboxAddress], ...]
+
+
+OwnSource = Holder | Rebuild  # where a rank's own part can come from
+
+
+@dataclass(frozen=True)
+class Fetch:
+    """A snapshot that a node needs, and where to get the parts that it lacks or finds damaged, best source first."""
+
+    rank: int
+    own: tuple[OwnSource, ...]
+    shared: tuple[Holder, ...]
+
+
+@dataclass(frozen=True)
+class FetchStatus:
+    """How far a node is with the state for which its ranks wait. ``problem``: why it cannot complete that state."""
+
+    done: bool = False  # it has verified every byte
+    from_peers: bool = False
+    problem: str | None = None
+
+
+@dataclass(frozen=True)
+class Member:
+    """Another node of a parity group, and its training ranks."""
+
+    port: InboxAddress
+    ranks: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class HeldParity:
+    """A node's parity of ``step``. ``covers``: for each file, the rank of which it covers stripe 0, 1, and so on; None: no rank."""
+
+    step: int
+    world_size: int  # when the snapshots were taken
+    covers: tuple[tuple[int | None, ...], ...]
 
 
 @dataclass(frozen=True)
@@ -113,7 +150,7 @@ class AgentStatus:
     generation: int  # newest generation launched here, -1 before
     stopped: bool  # no rank runs here
     ranks: tuple[RankReport, ...]
-    holdings: tuple[StoredSnapshot, ...]  # snapshots in memory, verified when stopped
+    holdings: tuple[StoredSnapshot, ...]  # snapshots in memory, from a stop until ranks may restore
     staged: dict[Identifier, CheckpointProblem | None]  # checkpoint URL -> problem; None: ready to restore
     pinned: dict[int, int]  # rank -> step of its pinned snapshot
     metrics: dict[str, float]
@@ -127,14 +164,14 @@ class AgentStatus:
     stacks: tuple[RankStacks, ...] = ()
     notes: tuple[tuple[int, EventReason, str], ...] = ()  # events as (rank, reason, message), oldest first
     jumps: tuple[tuple[int, str], ...] = ()  # resumes at which a curve jumped, as (the generation before, message), oldest first
-    copies: tuple[Copy, ...] = ()  # memory checkpoints, reported when stopped
-    unfetched: dict[int, str] = field(default_factory=dict)  # step -> why it cannot be completed from other nodes
+    copies: tuple[Copy, ...] = ()  # reported as long as ``holdings``
+    parity: tuple[HeldParity, ...] = ()  # the same
+    fetch: FetchStatus | None = None  # None unless the ranks wait for their state
     saving: SaveProgress | None = None  # this node's share of a checkpoint
     problem_kind: FailureClass = FailureClass.UNKNOWN  # who is to blame for ``problem``, as far as one node can tell
     fenced: int = -1  # generations up to this one were stopped and never start again
-    lineup: tuple[int, ...] | None = None  # the one by which it has sorted its snapshots; None while ranks run
-    gathered: int | None = None  # it has verified copies of all ranks at this step
-    inbox: InboxAddress | None = None
+    lineup: int | None = None  # ``lineup_hash`` of the one by which it has sorted its snapshots; None while ranks run
+    inbox: InboxAddress = field(kw_only=True)  # this agent's port
     broken_links: tuple[Link, ...] = ()
     network_s: float = math.inf  # it ends its ranks when a link is silent for this long
     severed: Link | None = None  # the link for which it ended the ranks of this generation
@@ -155,12 +192,13 @@ class OutputsResult:
 
 @dataclass(frozen=True)
 class RestoreOrder:
-    """The state that all ranks of a generation restore."""
+    """The state that all ranks of a generation restore. ``pending``: they must wait until all nodes have fetched and verified it."""
 
     source: Source
     step: int
     url: str | None = None  # checkpoint folder, if the source is storage
-    world_size: int | None = None  # if another number of ranks took the snapshots
+    world_size: int | None = None  # if another number of ranks saved it
+    pending: bool = False
 
 
 @dataclass(frozen=True)
@@ -176,7 +214,11 @@ class LaunchOrder:
     store_secret: str = field(default="", repr=False)  # signs entries, because users of the job's other nodes can write too
     neighbors: tuple[InboxAddress, ...] = ()  # of the next and the previous node
     peers: tuple[str, ...] = ()  # "host:port" of each rank, if the strategy needs them
-    hosts: tuple[str, ...] = ()  # the addresses of all nodes in the lineup; connections from others are refused
+    hosts: tuple[str, ...] = ()  # the addresses of the lineup, which alone may connect; empty: as at the agent's last launch
+    parity_group: tuple[Member, ...] = ()  # the other nodes, in the order of the stripes that this one covers
+    parent: InboxAddress | None = None  # in the tree of the rounds
+    children: tuple[InboxAddress, ...] = ()
+    holders: tuple[InboxAddress, ...] = ()  # only for a resize: all nodes, because each keeps a share of the old ranks' state
 
 
 class Unfit(StrEnum):
@@ -209,6 +251,7 @@ class CheckpointFound:
     problem: CheckpointProblem | None = None
     finite: bool = True  # False: metrics were NaN or infinite at this step
     manifest: bool = True  # False: left from an interrupted write or removal
+    world_size: int | None = None  # of the job that wrote it
 
 
 @dataclass(frozen=True)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass, field, fields
+from functools import cached_property
 from typing import Literal
 
 from keepstep.frameworks.trials import Trial
 from keepstep.rank.roles import serves
-from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin
+from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin, RankReport
 from workers.contract.names import group_key
+
+MAX_GRACE_S = 3600.0
 
 # Sections of the job spec, with the same names and units. "auto" leaves a value to KeepStep.
 
@@ -50,11 +54,17 @@ class Timeouts:
     hang_s: float | Literal["auto"] = "auto"
     deadlock_s: float | Literal["auto"] = "auto"
     silence_s: float | None = None
-    grace_s: float = 30.0
+    grace_s: float | Literal["auto"] = "auto"
     network_s: float | Literal["auto"] = "auto"
     shrink_s: float = 10.0
     replace_s: float = 900.0
     prepare_s: float = 3600.0
+
+
+def grace_period(grace_s: float | Literal["auto"], ranks: Iterable[RankReport]) -> float:
+    """Return the seconds between SIGTERM and SIGKILL. Ranks finish their step and two more before they save; "auto" allows a fourth."""
+    step_s = max((rank.step_seconds or 0.0 for rank in ranks), default=0.0)
+    return min(MAX_GRACE_S, max(30.0, float(math.ceil(4 * step_s + 20)))) if grace_s == "auto" else grace_s
 
 
 @dataclass(frozen=True)
@@ -145,7 +155,7 @@ class GroupSpec:
         """Number of ranks on all nodes, including serving ones."""
         return len(self.nodes) * self.resources.processes_per_node
 
-    @property
+    @cached_property
     def world_size(self) -> int:
         """Number of training ranks."""
         return self.processes - sum(map(serves, self.roles))
@@ -155,10 +165,24 @@ class GroupSpec:
         """Number of nodes with a training rank. They come first in the lineup."""
         return math.ceil(self.world_size / self.resources.processes_per_node)
 
-    @property
+    @cached_property
     def lineup(self) -> tuple[int, ...]:
         """Indexes of ``nodes``."""
         return tuple(place.index for place in self.nodes)
+
+    @cached_property
+    def lineup_hash(self) -> int:
+        """Names the lineup in a message of constant size. Python hashes numbers alike in every process."""
+        return hash(self.lineup)
+
+    @cached_property
+    def positions(self) -> dict[int, int]:
+        """The position of each node in the lineup, by index."""
+        return {index: position for position, index in enumerate(self.lineup)}
+
+    def __getstate__(self) -> dict[str, object]:
+        """Leave the cached values out of messages."""
+        return {one.name: getattr(self, one.name) for one in fields(self)}
 
     def ranks_on(self, index: int) -> tuple[int, ...]:
         """Return the training ranks of a node."""
@@ -169,14 +193,14 @@ class GroupSpec:
 
     def processes_on(self, index: int) -> tuple[int, ...]:
         """Return all ranks of a node; none if it is not in the lineup."""
-        if index not in self.lineup:
+        if index not in self.positions:
             return ()
-        first = self.lineup.index(index) * self.resources.processes_per_node
+        first = self.positions[index] * self.resources.processes_per_node
         return tuple(range(first, first + self.resources.processes_per_node))
 
     def neighbor(self, index: int, side: int) -> int:
         """Return the index of the next (``side`` = 1) or previous (-1) node. The lineup forms a ring."""
-        return self.lineup[(self.lineup.index(index) + side) % len(self.nodes)]
+        return self.lineup[(self.positions[index] + side) % len(self.nodes)]
 
     @property
     def key(self) -> str:

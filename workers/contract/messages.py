@@ -87,6 +87,7 @@ class NodePlace:
     index: int
     node_id: str
     name: str = field(default="", compare=False)
+    rack: str = field(default="", compare=False)  # its label "rack"
 
     @property
     def label(self) -> str:
@@ -147,6 +148,15 @@ class Failure:
 
 
 @dataclass(frozen=True)
+class SafeSteps:
+    """What a node knows about the steps that a restart would find. 0: there is none. None: that does not depend on this node."""
+
+    finished: int  # by one of its ranks, at the same moment
+    in_memory: int | None  # after the loss of a rank
+    on_peers: int | None  # after the loss of a node
+
+
+@dataclass(frozen=True)
 class RankReport:
     """One rank of the current generation."""
 
@@ -191,6 +201,7 @@ class RankReport:
     role: Identifier | None = None
     restarts: int = 0  # how often it has restarted alone in this generation
     last_words: str = ""  # of a rank with GPUs that failed: recent lines with which a library ends a process
+    safe: SafeSteps | None = None  # only for the first rank of a node, while ranks run
 
     @property
     def serves(self) -> bool:
@@ -284,6 +295,7 @@ class CheckpointRecord:
     write_seconds: float
     finite: bool = True  # False: metrics were NaN or infinite at this step
     ruined: bool = False  # NaN has spread through its arrays
+    frozen_bytes: int = field(default=0, compare=False)  # of ``bytes``, shared with other checkpoints; only its event keeps this
 
 
 @dataclass(frozen=True)
@@ -320,7 +332,7 @@ class GroupReport:
     phase: GroupPhase
     reason: str  # of the outcome; empty until then
     message: str
-    ranks: tuple[RankReport, ...] = ()
+    ranks: tuple[RankReport, ...] = ()  # empty: keep the last ones; a large job sends them seldom
     step: int | None = None  # newest step finished by every rank
     best_step: int | None = None
     longest_pause: float = 0.0  # longest harmless time between two steps, seconds

@@ -24,7 +24,7 @@ from workers.system.background import in_thread
 
 _log = logging.getLogger(__name__)
 READ_S = 30.0  # list again after this long without an answer
-USED_IN = frozenset({Stage.LOCATING, Stage.STAGING, Stage.FETCHING})
+USED_IN = frozenset({Stage.LOCATING, Stage.STAGING})
 
 
 @dataclass
@@ -99,7 +99,7 @@ def read_catalog(spec: GroupSpec, generation: int) -> tuple[tuple[CheckpointFoun
 
 def found_in(listed: Iterable[CheckpointRef]) -> tuple[CheckpointFound, ...]:
     """Convert a catalog for ``workers.policy``."""
-    return tuple(CheckpointFound(c.url, c.step, c.problem, c.finite, c.manifest) for c in listed)
+    return tuple(CheckpointFound(c.url, c.step, c.problem, c.finite, c.manifest, c.record.world_size if c.record else None) for c in listed)
 
 
 def read_origin(origin: Origin) -> list[CheckpointRef]:

@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Any
+from collections.abc import Callable, Collection, Sequence
 
-from workers.checkpoint.catalog import catalog, remove, verify
+from workers.checkpoint.catalog import catalog, remove
 from workers.checkpoint.damage import corrupt_byte
+from workers.checkpoint.frozen_files import remove_unneeded
 from workers.contract.agent_messages import Unfit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
-from workers.coordinator.checkpoint_commit import STALL_S, Committer
+from workers.contract.orders import (
+    TryShare,
+)
+from workers.coordinator.checkpoint_commit import STALL_S, CallAll, Committer
 from workers.coordinator.checkpoint_listing import found_in
+from workers.coordinator.checkpoint_read_back import Reader, read_back
 from workers.policy.checkpoint_actions import (
     BytesRead,
-    Copied,
-    CopyToPeers,
     Failed,
     Prune,
     Pruned,
@@ -30,22 +31,22 @@ from workers.policy.checkpoint_actions import (
     TryRestore,
 )
 
-MIN_BYTES_PER_S = 10e6  # slowest accepted speed of reading back, bytes per second
 RESTORE_TEST_S = 330.0  # for a restore test; agents give up sooner
 
 
 class CheckpointTasks:
-    """``call`` and ``progress``: see Committer; ``changed`` is called after each result and each task."""
+    """``each``: see Agents; ``progress``: see Committer; ``changed`` is called after each result and each task."""
 
     def __init__(
         self,
         spec: GroupSpec,
-        call: Callable[..., Awaitable[Mapping[int, Any]]],
+        call: CallAll,
+        each: Callable[[], Sequence[Reader]],
         progress: Callable[[], SaveProgress | None],
         now: Callable[[], float],
         changed: Callable[[], None],
     ) -> None:
-        self._spec, self._call, self._changed = spec, call, changed
+        self._spec, self._call, self._each, self._changed = spec, call, each, changed
         self.committer = Committer(spec, call, progress, self._report, now)
         self._calls = self.committer.calls
         self._results: list[Result] = []
@@ -74,10 +75,8 @@ class CheckpointTasks:
             match task:
                 case SaveCheckpoint():
                     await self.committer.save(task)
-                case CopyToPeers():
-                    self._report(await self._copy(task))
                 case TryRestore(url, step):
-                    answers = await asyncio.wait_for(self._call("try_restore", url, step), RESTORE_TEST_S)
+                    answers = await asyncio.wait_for(self._call(TryShare(url, step)), RESTORE_TEST_S)
                     self._report(RestoreTried(task, tuple(answers[index] for index in sorted(answers))))
                 case ReadBack():
                     self._report(await self._read_back(task))
@@ -89,18 +88,9 @@ class CheckpointTasks:
             del self.running[task]
             self._changed()
 
-    async def _copy(self, task: CopyToPeers) -> Copied:
-        """Copy a memory checkpoint. Drop the previous one if this one is complete on all nodes, else drop this one."""
-        answers = await self._call("guard_copies" if task.guard else "copy_slots", task.step, task.generation, task.complete)
-        problem = next((f"node {index}: {problem}" for index, problem in answers.items() if problem), None)
-        if self.committer.leading == task.generation and (problem or task.guard):
-            with contextlib.suppress(Exception):  # the next copy removes what is left
-                await self._call("drop_copies", task.complete if problem else task.step)
-        return Copied(task, problem)
-
     async def _read_back(self, task: ReadBack) -> BytesRead:
         begun = time.monotonic()
-        problem = await self._calls.make(verify, task.url, limit_s=STALL_S + task.bytes / MIN_BYTES_PER_S)
+        problem = await read_back(task.url, self._each(), self._calls)
         if problem is not None and problem.why is not Unfit.DAMAGED:
             raise OSError(f"{task.url}: {problem}")
         seconds = time.monotonic() - begun
@@ -109,7 +99,7 @@ class CheckpointTasks:
         return BytesRead(task, None, seconds, found_in(await self._calls.make(catalog, self._spec.storage_url, limit_s=STALL_S)))
 
     async def _prune(self, urls: tuple[str, ...]) -> Pruned:
-        """Remove checkpoints. Continue after errors, but stop at a timeout."""
+        """Remove checkpoints, then the frozen files that only they needed. Continue after errors, but stop at a timeout."""
         gone, stuck = [], []
         for url in urls:
             try:
@@ -120,6 +110,11 @@ class CheckpointTasks:
                 break
             except OSError as error:
                 stuck.append(str(error))
+        else:
+            try:
+                await self._calls.make(remove_unneeded, self._spec.storage_url, self._spec.attempt, limit_s=STALL_S)
+            except OSError as error:  # also a timeout
+                stuck.append(f"frozen files that no checkpoint needs were not removed: {str(error) or 'storage did not respond in time'}")
         return Pruned(tuple(gone), tuple(stuck))
 
     async def corrupt_newest(self, damaged: Collection[str]) -> str:
@@ -134,5 +129,5 @@ class CheckpointTasks:
         except Exception:
             self._drilled.discard(newest.url)
             raise
-        self.start(ReadBack(newest.url, newest.record.bytes, drilled=True))
+        self.start(ReadBack(newest.url, drilled=True))
         return f"step {newest.step}: {done}. The event StateUnusable follows when KeepStep notices. A restart uses the previous checkpoint"

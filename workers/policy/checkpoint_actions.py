@@ -10,17 +10,18 @@ from dataclasses import dataclass
 
 from workers.contract.agent_messages import CheckpointFound, RestoreTestResult
 from workers.contract.messages import CheckpointRecord
+from workers.contract.orders import AgentOrder
 
 
 @dataclass(frozen=True)
-class RequestCheckpoint:
+class RequestCheckpoint(AgentOrder[None]):
     """Order: pin the ranks' snapshots of ``step``."""
 
     step: int
 
 
 @dataclass(frozen=True)
-class Unpin:
+class Unpin(AgentOrder[None]):
     """Order: allow the ranks to overwrite their snapshots of ``steps``."""
 
     steps: tuple[int, ...]
@@ -36,17 +37,6 @@ class SaveCheckpoint:
 
 
 @dataclass(frozen=True)
-class CopyToPeers:
-    """Task: copy pinned snapshots within each node's memory; with ``guard``, fetch the copies of the previous node. ``complete``: step of
-    the newest memory checkpoint on all nodes."""
-
-    generation: int
-    step: int
-    complete: int | None
-    guard: bool = False
-
-
-@dataclass(frozen=True)
 class TryRestore:
     """Task: restore a checkpoint on every node as a test."""
 
@@ -56,10 +46,9 @@ class TryRestore:
 
 @dataclass(frozen=True)
 class ReadBack:
-    """Task: verify every byte of a checkpoint, then list all in storage. ``drilled``: a drill damaged it."""
+    """Task: let the nodes verify all bytes of a checkpoint, then list all in storage. ``drilled``: a drill damaged it."""
 
     url: str
-    bytes: int
     drilled: bool = False
 
 
@@ -71,17 +60,19 @@ class Prune:
 
 
 Order = RequestCheckpoint | Unpin
-Task = SaveCheckpoint | CopyToPeers | TryRestore | ReadBack | Prune
+Task = SaveCheckpoint | TryRestore | ReadBack | Prune
 
 
 @dataclass(frozen=True)
 class Failed:
-    """``unwanted``: the generation ended first, so storage is not to blame; ``agent_died``: its successor finds the same snapshots."""
+    """``unwanted``: the generation ended first, so storage is not to blame; ``agent_died``: its successor finds the same snapshots;
+    ``unusable``: a snapshot of this step is damaged or gone, so only another step can be saved."""
 
     task: Task
     problem: str
     unwanted: bool = False
     agent_died: bool = False
+    unusable: bool = False
 
 
 @dataclass(frozen=True)
@@ -90,14 +81,6 @@ class Saved:
 
     record: CheckpointRecord
     late: bool = False
-
-
-@dataclass(frozen=True)
-class Copied:
-    """``problem``: why a node has no copy."""
-
-    task: CopyToPeers
-    problem: str | None
 
 
 @dataclass(frozen=True)
@@ -126,7 +109,7 @@ class Pruned:
     stuck: tuple[str, ...]
 
 
-Result = Saved | Copied | RestoreTried | BytesRead | Pruned | Failed
+Result = Saved | RestoreTried | BytesRead | Pruned | Failed
 
 
 @dataclass(frozen=True)
@@ -140,6 +123,6 @@ class CheckpointState:
     restores: bool | None = None  # result of the last restore test
     tried: str | None = None  # URL of the last checkpoint with a restore test, whatever its result
     read_back: str | None = None  # URL of the last checkpoint that was read back, whatever its result
-    copies_fail: bool = False  # reported once, until copies work again
     last_problem: str | None = None  # why the final state is not in storage
+    last_unusable: tuple[int, ...] = ()  # steps that could not become the final checkpoint, newest first
     last_tries: int = 0  # failed writes of the final checkpoint

@@ -1,12 +1,11 @@
-"""PURE: decides when to request, save, test, copy and remove checkpoints.
+"""PURE: decides when to request, save, test and remove checkpoints.
 
 ``take_results`` applies the results of finished tasks to the group. ``tend`` returns the next actions while ranks train, ``save_last``
 after they have ended. ``coordinator.checkpoint_tasks`` runs the tasks.
 
     RequestCheckpoint -> ranks pin the step -> SaveCheckpoint -> TryRestore -> Unpin -> ReadBack -> Prune
-                                               CopyToPeers --------------------^ -> CopyToPeers(guard)
 
-One checkpoint is in progress at a time. Snapshots stay pinned until they are stored, tested and copied. Old checkpoints are removed only
+One checkpoint is in progress at a time. Snapshots stay pinned until they are stored and tested. Old checkpoints are removed only
 after a newer one was read back without errors. A failure costs the checkpoint, never the training.
 """
 
@@ -20,8 +19,6 @@ from workers.contract.messages import CheckpointRecord
 from workers.policy.actions import Action, StopRanks
 from workers.policy.checkpoint_actions import (
     BytesRead,
-    Copied,
-    CopyToPeers,
     Failed,
     Prune,
     Pruned,
@@ -37,7 +34,7 @@ from workers.policy.checkpoint_actions import (
 from workers.policy.checkpoint_retention import to_prune
 from workers.policy.checkpoint_schedule import common_pin, pause, step_to_ask
 from workers.policy.group import KEPT_RECORDS, Group, Observation, Stage
-from workers.policy.locating import newest_in_memory
+from workers.policy.locating import newest_in_memory, without_storage
 
 COMMITS_IN = frozenset({Stage.TRAINING, Stage.FINISHING, Stage.ENDING, Stage.SAVING})
 LAST_TRIES = 3  # for the final checkpoint, because the write itself may be what kills an agent
@@ -50,7 +47,7 @@ def committing(group: Group) -> int | None:
 
 def busy(seen: Observation) -> bool:
     """Return whether a task is running that the next one must wait for."""
-    return any(not (isinstance(t, CopyToPeers) and t.guard) and not (isinstance(t, ReadBack) and t.drilled) for t in seen.tasks)
+    return any(not (isinstance(t, ReadBack) and t.drilled) for t in seen.tasks)
 
 
 # while ranks train
@@ -73,9 +70,7 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
     if done or check is not None:
         return group, (*_unpin(done), *(() if check is None else (check,)))
     if step is not None:
-        copies = len(group.spec.nodes) > 1 and not any(isinstance(t, CopyToPeers) for t in seen.tasks)
-        copy = (CopyToPeers(group.generation, step, group.mirrored),) if copies else ()
-        return group, (SaveCheckpoint(group.generation, step), *copy)
+        return group, (SaveCheckpoint(group.generation, step),)
     if stale:
         text = f"step {min(stale)} was not saved: storage is slower than the checkpoint interval, or a rank was already past this step"
         return _say_once(group, now, EventReason.CHECKPOINT_FAILED, text), _unpin(stale)
@@ -98,7 +93,7 @@ def _next_check(group: Group) -> ReadBack | None:
     newest, state = _newest(group), group.checkpointing
     if newest is None or state.restores is False or state.read_back == newest.url:
         return None
-    return ReadBack(newest.url, newest.bytes)
+    return ReadBack(newest.url)
 
 
 def _newest(group: Group) -> CheckpointRecord | None:
@@ -115,23 +110,31 @@ def _unpin(steps: set[int]) -> tuple[Unpin, ...]:
 def save_last(group: Group, seen: Observation, late: bool) -> tuple[Action, ...] | str | None:
     """Save the newest snapshot of all ranks after they have ended. Return the next actions (empty: wait), a message if it cannot be saved,
     or None when it is stored. ``late``: do not wait until it is read back."""
-    step = newest_in_memory(group, seen)
+    unusable = group.checkpointing.last_unusable
+    step = newest_in_memory(group, seen, without=unusable)
     stored = step is None or step <= (group.checkpoint_step or 0)
+    short = _short_of(unusable[0], group.checkpoint_step) if unusable else None
     if late and stored and step is not None:
-        return None
+        return short
     if not all(a.missing_since is None and a.status and a.status.stopped and a.status.fenced >= group.generation for a in seen.agents):
         return (StopRanks(group.generation),)
     if busy(seen):
         return ()
     if stored and group.roster.untried and (group.best_step or 0) > (group.checkpoint_step or 0):
         return "the job was changing its nodes, and the new ones did not have the state yet"
+    if step is None and not unusable and (spread := without_storage(group, seen)) and spread.step > (group.checkpoint_step or 0):
+        return f"the ranks ended without a common snapshot, and the parts of step {spread.step} are not on the nodes of these ranks"
     if stored or step is None:
         check = _next_check(group)
-        return None if check is None else (check,)
+        return short if check is None else (check,)
     if group.checkpointing.last_problem is not None:
         return group.checkpointing.last_problem
     bad = next((c.url for c in group.checkpoints if (c.generation, c.step) == (group.generation, step)), None)
     return f"step {step}: the checkpoint at {bad} is damaged" if bad else (SaveCheckpoint(group.generation, step, last=True),)
+
+
+def _short_of(step: int, stored: int | None) -> str:
+    return f"a snapshot of step {step} was damaged" + ("" if stored is None else f", so the newest checkpoint has step {stored}")
 
 
 # results
@@ -147,8 +150,6 @@ def take_results(group: Group, seen: Observation, now: float) -> Follow:
         match result:
             case Saved():
                 group, more = _take_saved(group, result, now)
-            case Copied():
-                group, more = _take_copied(group, result, now)
             case RestoreTried():
                 group, more = _take_trial(group, result, now), ()
             case BytesRead():
@@ -170,21 +171,8 @@ def _take_saved(group: Group, result: Saved, now: float) -> Follow:
         return group, ()
     group = replace(group, checkpoints=(*group.checkpoints, record)[-KEPT_RECORDS:])
     size = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
+    size += f". Of these, {record.frozen_bytes / 2**20:.1f} MiB are frozen and stored once per job" if record.frozen_bytes else ""
     return group.say(now, EventReason.CHECKPOINT_COMMITTED, f"step {record.step}: {size}"), ()
-
-
-def _take_copied(group: Group, result: Copied, now: float) -> Follow:
-    task = result.task
-    if task.generation != group.generation:
-        return group, ()
-    if result.problem is not None:
-        if group.checkpointing.copies_fail or group.stage is not Stage.TRAINING:  # ending the ranks interrupts copies
-            return group, ()
-        text = f"step {task.step} was not copied to other nodes' memory: {result.problem}"
-        return _note(group, copies_fail=True).say(now, EventReason.CHECKPOINT_FAILED, text), ()
-    if not task.guard:
-        return group, (replace(task, guard=True),)
-    return _note(replace(group, mirrored=task.step), copies_fail=False), ()
 
 
 def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
@@ -237,10 +225,13 @@ def _take_failure(group: Group, failed: Failed, now: float) -> Group:
         case SaveCheckpoint(generation, step, last):
             text = f"step {step}: {failed.problem}"
             group = _note(group, failed=(generation, step))
-            if not failed.unwanted:
+            if not (failed.unwanted or failed.unusable):
                 failures = group.checkpointing.failures + 1
                 group = _note(group, failures=failures, retry_at=now + pause(failures))
-            if last:
+            if last and failed.unusable:
+                group = _note(group, last_unusable=(*group.checkpointing.last_unusable, step))
+                text += ". KeepStep saves an older step instead, if all ranks have one"
+            elif last:
                 tries = group.checkpointing.last_tries + 1
                 group = _note(group, last_tries=tries, last_problem=None if failed.agent_died and tries < LAST_TRIES else text)
             return group.say(now, EventReason.CHECKPOINT_FAILED, text)
@@ -253,7 +244,6 @@ def _take_failure(group: Group, failed: Failed, now: float) -> Group:
             return _note(group, read_back=url).say(now, EventReason.RETENTION_FAILED, f"old checkpoints were not removed: {failed.problem}")
         case Prune():
             return _say_once(group, now, EventReason.RETENTION_FAILED, f"old checkpoints were not removed: {failed.problem}")
-    return group  # an agent is gone, which has its own event
 
 
 def _note(group: Group, **changes: Any) -> Group:

@@ -46,7 +46,6 @@ class Stage(StrEnum):
     WARMING = "WARMING"  # launchers import the framework, agents unpack the working directory
     LOCATING = "LOCATING"  # looking for the state to start from
     STAGING = "STAGING"  # agents read and verify a checkpoint
-    FETCHING = "FETCHING"  # agents copy missing state from other nodes' memory
     LAUNCHING = "LAUNCHING"
     TRAINING = "TRAINING"
     STOPPING = "STOPPING"  # after a failure or for a move: ranks are being stopped, a new generation follows
@@ -64,7 +63,6 @@ SHOWN: dict[Stage, tuple[GroupPhase, GroupPhase, str]] = {
     Stage.WARMING: (GroupPhase.WARMING, GroupPhase.RECOVERING, "importing the framework"),
     Stage.LOCATING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "looking for the newest valid state"),
     Stage.STAGING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "reading and verifying a checkpoint"),
-    Stage.FETCHING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "copying state from other nodes' memory"),
     Stage.LAUNCHING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "starting the ranks"),
     Stage.STOPPING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "stopping the ranks"),
     Stage.REPLACING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "replacing a node"),
@@ -122,7 +120,7 @@ class Roster:
 
     next_index: int
     spares: tuple[Spare, ...] = ()
-    leaving: tuple[NodePlace, ...] = ()  # they offer their snapshots until the next launch
+    leaving: tuple[NodePlace, ...] = ()  # they offer their snapshots until the lineup has its state
     retired: tuple[NodePlace, ...] = ()  # their agents and reservations are being removed
     lost: frozenset[int] = frozenset()  # indexes in the lineup; a node that is cut off may come back
     draining: frozenset[int] = frozenset()  # indexes
@@ -194,8 +192,7 @@ class Group:
     restore: RestoreOrder | None = None
     excluded: tuple[CheckpointFound, ...] = ()  # damaged or unwanted checkpoints that this attempt ignores
     away_since: float | None = None  # since when a listed checkpoint cannot be read
-    unfetched: tuple[int, ...] = ()  # steps that could not be completed from other nodes in this recovery
-    mirrored: int | None = None  # step of the newest memory checkpoint that is complete on all nodes
+    unfetched: tuple[int, ...] = ()  # steps that could not be completed from the nodes' memory in this recovery
     checkpoints: tuple[CheckpointRecord, ...] = ()  # committed by this attempt, oldest first
     pruned: tuple[str, ...] = ()  # urls that retention removed
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
@@ -228,7 +225,8 @@ class Group:
         return (*self.spec.nodes, *(spare.place for spare in self.roster.spares), *self.roster.leaving)
 
     def place(self, index: int) -> NodePlace:
-        return next(place for place in self.members if place.index == index)
+        position = self.spec.positions.get(index)
+        return next(place for place in self.members if place.index == index) if position is None else self.spec.nodes[position]
 
     def report_of(self, rank: int | None) -> RankReport | None:
         return next((r for r in (*self.ranks, *self.serving) if r.rank == rank), None)
@@ -281,6 +279,11 @@ class Group:
         return self.started_at is None
 
     @property
+    def fetching(self) -> bool:
+        """Whether ranks start while their nodes still verify or fetch the state."""
+        return self.restore is not None and self.restore.pending and self.stage in (Stage.LAUNCHING, Stage.TRAINING)
+
+    @property
     def stepping(self) -> bool:
         """Whether every rank of this generation has finished a step, new or repeated."""
         stepped = [r for r in self.ranks if r.generation == self.generation and r.step]
@@ -300,6 +303,8 @@ class Group:
             if self.training:
                 return GroupPhase.RUNNING, self._training_text()
             phase = GroupPhase.STARTING if first else GroupPhase.RECOVERING
+            if self.fetching:
+                return phase, "verifying the state, and copying missing parts from other nodes' memory"
             if self.stepping and self.restore is not None and self.best_step is not None:
                 return phase, f"repeating steps {self.restore.step + 1} to {self.best_step}"
             return phase, "waiting for the first new step"
@@ -315,14 +320,31 @@ class Group:
         return f"{text}; it leaves {draining} when a replacement is ready" if draining else text
 
 
+Stamp = tuple[int, int]  # (term, sequence) of a saved state; the highest is the newest
+
+
 @dataclass(frozen=True)
 class SavedGroup:
-    """A Group saved with an agent for the next coordinator. The highest (term, sequence) is the newest."""
+    """A Group saved with an agent for the next coordinator, without the reports of its ranks."""
 
     term: int
     sequence: int
     group: Group
     at: float = 0.0  # Unix time on the clock of the coordinator that saved it
+
+    @property
+    def stamp(self) -> Stamp:
+        return self.term, self.sequence
+
+
+@dataclass(frozen=True)
+class Found:
+    """What a new coordinator learns from an agent. ``term``: the highest that it has followed; ``stamp``: the newest that it has seen."""
+
+    status: AgentStatus
+    term: int
+    state: SavedGroup | None
+    stamp: Stamp
 
 
 def new_group(spec: GroupSpec, now: float) -> Group:

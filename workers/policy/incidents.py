@@ -9,10 +9,9 @@ from typing import Any
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.contract.messages import FollowUp, Incident, RankReport
+from workers.policy.causes import Cause
 from workers.policy.group import KEPT_INCIDENTS, Group, Recovery
 from workers.policy.verdict import Verdict
-
-SICK_NODE = "sick_node"  # the cause of a move off a node with a fault
 
 
 def put(group: Group, incident: Incident) -> Group:
@@ -41,17 +40,19 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
     role = f", in role {blamed.role}" if blamed and blamed.role else ""
     where = f"{role}, on node {blamed.place.label}" if blamed else ""
     steps = [r.step for r in group.ranks if r.step and r.generation == group.generation]
+    if not steps and group.books.generation == group.generation:  # the coordinator was lost with all agents
+        steps = [group.books.step]
     restored = group.restore.step if group.restore is not None else 0
     return Incident(
         job_id=group.spec.job_id,
         attempt=group.spec.attempt,
         generation=max(group.generation, group.spec.first_generation),
         at=at,
-        cause=verdict.cause,
+        cause=verdict.cause.value,
         kind=verdict.kind,
         evidence=f"{verdict.evidence}{where}",
         hint=verdict.advice,
-        action=FollowUp.REPLACE if verdict.cause == "node_lost" else FollowUp.RESTART,
+        action=FollowUp.REPLACE if verdict.cause == Cause.NODE_LOST else FollowUp.RESTART,
         blamed_rank=verdict.rank,
         blamed_node=node,
         blamed_node_name=_node_name(group, node),

@@ -1,6 +1,6 @@
 """PURE: changes the nodes of a running group: replaces lost and draining ones, shrinks and grows. ``lineup`` chooses the nodes.
 
-    a node is lost ---------------------------------> REPLACING -> STOPPING -> LOCATING -> FETCHING -> LAUNCHING
+    a node is lost ---------------------------------> REPLACING -> STOPPING -> LOCATING -> LAUNCHING
     a better lineup is ready -> ranks pause -> STOPPING --^
 
 The lineup changes only while no rank can run on any of its nodes, including the lost ones.
@@ -12,17 +12,19 @@ from dataclasses import replace
 from itertools import takewhile
 
 from keepstep.protocol.report import RankPhase
-from keepstep.reasons import EventReason, Reason
+from keepstep.reasons import COPIES_BLOCK, EventReason, Reason
 from workers.contract.agent_messages import AgentStatus
+from workers.contract.group_spec import grace_period
 from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
 from workers.policy.actions import Action, PauseRanks, StopRanks, TerminateRanks
 from workers.policy.budget import TABLE
+from workers.policy.causes import Cause
 from workers.policy.checkpoint_schedule import common_pin, step_ahead
 from workers.policy.checkpointing import busy
 from workers.policy.ending import STOP_LIMIT_S, lose_group
 from workers.policy.failing import fail, lose_for, node_names, node_verdict, not_ready
 from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, Recovery, Stage, Turn
-from workers.policy.incidents import SICK_NODE, amend, new_incident, put
+from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lineup import Lineup, best_lineup, shun, sizes
 from workers.policy.lost_nodes import losses
 from workers.policy.verdict import Verdict
@@ -40,7 +42,7 @@ def after_loss(group: Group, seen: Observation, now: float) -> Turn:
     index = min(group.roster.lost)
     verdict, evidence = node_verdict(group, seen, index, now), losses(group, seen, now)[index].evidence
     if group.recovery is not None and _follows_from_loss(group, verdict):
-        facts = {"cause": verdict.cause, "kind": verdict.kind, "evidence": evidence, "hint": "", "action": FollowUp.REPLACE}
+        facts = {"cause": verdict.cause.value, "kind": verdict.kind, "evidence": evidence, "hint": "", "action": FollowUp.REPLACE}
         group = amend(group, **facts, at=min(verdict.at, group.recovery.incident.at), blamed_node=verdict.node, blamed_rank=None)
     if group.first or len(group.roster.lost) == len(group.members):
         return lose_for(group, now, verdict, verdict.node, Reason.NODE_LOST, f"{evidence}, so the job needs other nodes")
@@ -84,7 +86,7 @@ def replace_nodes(group: Group, seen: Observation, now: float) -> Turn:
         return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
     if changed := next((a.status.problem for a in seen.others if a.status and a.status.input_changed), None):
         evidence = f"the replacement node cannot prepare the job: {changed}"
-        return not_ready(group, seen, now, Verdict(FailureClass.USER, "cannot_prepare", None, evidence, "cannot_prepare", now))
+        return not_ready(group, seen, now, Verdict(FailureClass.USER, Cause.CANNOT_PREPARE, None, evidence, "cannot_prepare", now))
     lineup = best_lineup(group, now)
     if lineup is not None and lineup != group.spec.nodes:
         for place in group.spec.nodes:
@@ -104,7 +106,8 @@ def _has_stopped(group: Group, status: AgentStatus | None) -> bool:
 
 def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
     roster, before = group.roster, group.spec.nodes
-    out, new = [place for place in before if place not in lineup], [place for place in lineup if place not in before]
+    staying = set(before) & set(lineup)
+    out, new = [place for place in before if place not in staying], [place for place in lineup if place not in staying]
     changes = "; ".join(f"{what}: {_names(places)}" for what, places in (("out", out), ("in", new)) if places)
     if len(lineup) == len(before):
         action, text = FollowUp.REPLACE, changes
@@ -115,7 +118,7 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
         faults = [fault for fault in _faults(group, out) if fault not in incident.message]  # the monitor may be slower than a rank's crash
         group = amend(group, action=action, action_reason=text, hint="; ".join(filter(None, (incident.hint, *faults))))
     group = group.with_roster(
-        spares=tuple(spare for spare in roster.spares if spare.place not in lineup),
+        spares=tuple(spare for spare in roster.spares if spare.place not in new),
         leaving=(*roster.leaving, *(place for place in out if place.index not in roster.lost)),
         retired=(*roster.retired, *(place for place in out if place.index in roster.lost)),
         lost=frozenset(),
@@ -137,12 +140,12 @@ def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
     """Handle a failed rank. Its script is not to blame on a sick node, or right after a resize. Then we don't use that size again."""
     size = len(group.spec.nodes)
     if verdict.kind is FailureClass.USER and (blamed := group.report_of(verdict.rank)) and _seems_sick(group, blamed.place):
-        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause="hardware", advice="this node has a fault")
+        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=Cause.HARDWARE, advice="this node has a fault")
     elif group.roster.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
         group = group.with_roster(failed_sizes=group.roster.failed_sizes | {size})
         evidence = f"the script cannot continue with a world size of {group.spec.world_size}: {verdict.evidence}"
-        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause="cannot_resize", rank=None, evidence=evidence)
-    if verdict.cause == "hardware" and (blamed := group.report_of(verdict.rank)) and _stays_broken(group, blamed.place, now):
+        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=Cause.CANNOT_RESIZE, rank=None, evidence=evidence)
+    if verdict.cause == Cause.HARDWARE and (blamed := group.report_of(verdict.rank)) and _stays_broken(group, blamed.place, now):
         text = f"node {blamed.place.label} keeps failing, so the job needs other nodes: {verdict.evidence}"
         return lose_for(replace(group, recovery=None), now, verdict, blamed.node_id, Reason.CANNOT_START, text)
     return fail(group, now, verdict)
@@ -150,10 +153,11 @@ def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
 
 def _stays_broken(group: Group, place: NodePlace, now: float) -> bool:
     """Return whether restarts have not helped, and no drain has come. A monitor misses some faults, and a check moves no job."""
-    if place.index in group.roster.draining or [(i.cause, i.blamed_node) for i in group.incidents[-1:]] != [("hardware", place.node_id)]:
+    newest = [(i.cause, i.blamed_node) for i in group.incidents[-1:]]
+    if place.index in group.roster.draining or newest != [(Cause.HARDWARE, place.node_id)]:
         return False
     step = group.best_step if group.reports_steps else None
-    before = list(takewhile(lambda failure: (failure.cause, failure.step) == ("hardware", step), reversed(group.failures)))
+    before = list(takewhile(lambda failure: (failure.cause, failure.step) == (Cause.HARDWARE, step), reversed(group.failures)))
     return bool(before) and (now - before[-1].at >= MONITOR_S or len(before) + 1 >= TABLE[FailureClass.INFRASTRUCTURE].same)
 
 
@@ -161,7 +165,7 @@ def _seems_sick(group: Group, place: NodePlace) -> bool:
     """Ranks restart on a broken GPU before the node's monitor reports it, and then fail with all kinds of errors."""
     incident = group.recovery.incident if group.recovery else None
     return place.index in group.roster.sick or (
-        incident is not None and (incident.cause, incident.blamed_node) == ("hardware", place.node_id)
+        incident is not None and (incident.cause, incident.blamed_node) == (Cause.HARDWARE, place.node_id)
     )
 
 
@@ -186,7 +190,7 @@ def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
 def _better_lineup(group: Group, seen: Observation, now: float) -> Lineup | None:
     """Return a lineup that is worth a restart. Growing is not, if ranks may lack the memory for a snapshot."""
     if group.roster.short_since is None:
-        notes = (reason for a in seen.agents if a.status for _, reason, _ in a.status.notes)
+        notes = (reason for a in seen.agents if a.status for _, reason, text in a.status.notes if COPIES_BLOCK not in text)
         if not group.roster.spares or EventReason.SNAPSHOTS_DEGRADED in notes:
             return None
     lineup = best_lineup(group, now)
@@ -197,7 +201,7 @@ def finish_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], 
     """Stop the ranks once they have paused, or exited after SIGTERM. None: they are still training."""
     move = group.move  # None with paused ranks if the previous coordinator died before it saved its decision
     if move is not None and move.step is None:
-        if any(r.ended_at is None for r in ranks) and now < move.at + group.spec.timeouts.grace_s:
+        if any(r.ended_at is None for r in ranks) and now < move.at + grace_period(group.spec.timeouts.grace_s, ranks):
             return Decision(group, (TerminateRanks(group.generation),), "GraceRunning", now + REPEAT_S)
     elif not _have_paused(ranks, now):
         return None
@@ -213,7 +217,7 @@ def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:
     sick = [place for place in group.spec.nodes if place.index in group.roster.sick and place not in lineup]
     if not sick:
         return group
-    verdict = Verdict(FailureClass.INFRASTRUCTURE, SICK_NODE, None, "; ".join(_faults(group, sick)), SICK_NODE, stopped_at)
+    verdict = Verdict(FailureClass.INFRASTRUCTURE, Cause.SICK_NODE, None, "; ".join(_faults(group, sick)), "sick_node", stopped_at)
     incident = replace(new_incident(group, verdict, sick[0].node_id, stopped_at), action=FollowUp.REPLACE)
     return replace(put(group, incident), recovery=Recovery(incident, stopped_at)).say(now, EventReason.FAILURE, incident.message)
 

@@ -15,8 +15,9 @@ import pytest
 from keepstep.snapshot.neighbor import MAX_BYTES, InboxAddress
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from workers.agent import links
-from workers.agent.inbox import Inbox
-from workers.checkpoint import peer_copies
+from workers.state.copies import copies, keep_own
+from workers.state.inbox import Inbox
+from workers.state.port import Port
 from workers.system.processes import CLUSTER_MARK
 
 PLACE = RankPosition(rank=1, world_size=2, local_rank=0, local_world_size=1, generation=3)
@@ -28,22 +29,23 @@ def write(writer: SnapshotWriter, step: int, size: int = 100) -> None:
 
 def test_the_newest_small_states_arrive_and_strangers_are_ignored(tmp_path: Path) -> None:
     async def receive() -> None:
-        inbox = Inbox("127.0.0.1")
-        serving = asyncio.create_task(inbox.serve())
-        stranger = SnapshotWriter(tmp_path, replace(PLACE, rank=0), 0, replace(inbox.address, token="0" * 32))
-        stale = SnapshotWriter(tmp_path, replace(PLACE, rank=2, generation=2), 0, inbox.address)
-        writer = SnapshotWriter(tmp_path, PLACE, 0, inbox.address)
+        inbox = Inbox()
+        port = Port("127.0.0.1", inbox.receive)
+        serving = asyncio.create_task(port.serve())
+        stranger = SnapshotWriter(tmp_path, replace(PLACE, rank=0), 0, replace(port.address, token="0" * 32))
+        stale = SnapshotWriter(tmp_path, replace(PLACE, rank=2, generation=2), 0, port.address)
+        writer = SnapshotWriter(tmp_path, PLACE, 0, port.address)
         for step in range(1, 6):
             for each in (stranger, stale, writer):
                 write(each, step, MAX_BYTES if step == 4 else 100)
         while 5 not in [header.step for header, _ in inbox._received[1]]:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         for header, data in inbox.take(3):
-            peer_copies.keep_own(tmp_path, header, data if header.step != 3 else data[:-1] + b"!")
+            keep_own(tmp_path, header, data if header.step != 3 else data[:-1] + b"!")
         serving.cancel()
 
     asyncio.run(asyncio.wait_for(receive(), 60))
-    assert [(copy.rank, copy.step, copy.whole) for copy in peer_copies.copies(tmp_path)] == [(1, 2, False), (1, 5, False)]
+    assert [(copy.rank, copy.step, copy.whole) for copy in copies(tmp_path)] == [(1, 2, False), (1, 5, False)]
 
 
 @pytest.mark.parametrize("neighbor", ["never reads", "is gone"])

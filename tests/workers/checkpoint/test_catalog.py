@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.snapshot.format import FOLDER, MANIFEST, NodeShare, SavedTree, folder_name
+from keepstep.snapshot.format import FOLDER, MANIFEST, NodeShare, folder_name
 from tests.workers.make import rank, spec, status
 from workers.checkpoint.owner import OWNER, Fenced, FolderOwner, claim, read_owner
 from workers.checkpoint.writer import commit
@@ -49,7 +49,7 @@ def given(tmp_path: Path) -> GroupSpec:
 
 def write(given: GroupSpec, step: int, attempt: int = 3, generation: int = 4) -> CheckpointRecord:
     """A whole checkpoint, of a state without arrays."""
-    share = NodeShare(0, [0], [], SavedTree({"step": step}, []), {}, {})
+    share = NodeShare(0, 1, [0], [], "")
     return commit(given.storage_url, given.job_id, attempt, generation, step, 1, [share], 1.0, 2.0)
 
 
@@ -91,7 +91,7 @@ def test_beside_a_whole_one_it_is_passed_over(given: GroupSpec) -> None:
     record = write(given, 10)
     ours, older = tear(given, 20, generation=3), tear(given, 20, attempt=2)
     assert short(found_in(given)) == [(10, True), (20, False), (20, False)]  # reported once, as skipped
-    assert found_in(given) == (CheckpointFound(record.url, 10),)
+    assert found_in(given) == (CheckpointFound(record.url, 10, world_size=1),)
     assert (ours.exists(), older.exists()) == (False, False)
 
 

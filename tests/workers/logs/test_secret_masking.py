@@ -18,15 +18,19 @@ from hypothesis import strategies as st
 from keepstep.protocol.report import ErrorReport
 from keepstep.rank.mask import Mask, Stream
 from keepstep.reasons import EventReason
+from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot
 from orchestrator.core.spec import MAX_SECRETS_BYTES
 from tests.workers.local_agents import led, led_spec
 from tests.workers.local_ranks import ranked
 from tests.workers.make import spec
-from workers.contract.agent_messages import AgentStatus, CheckpointProblem, ProcessStack, RankStacks, Unfit
+from workers.contract.agent_messages import AgentStatus, CheckpointProblem, FetchStatus, ProcessStack, RankStacks, Unfit
 from workers.contract.messages import RankReport, RankState
 from workers.contract.secrets import Secrets
 from workers.logs.capture import LogPump
+from workers.policy.actions import (
+    StageCheckpoint,
+)
 
 VALUE = "tok_4f9a\\7c\n"
 values = st.lists(st.text("abc", min_size=1, max_size=9), min_size=1, max_size=3)
@@ -99,6 +103,7 @@ def status_with(text: str) -> AgentStatus:
         stopped=False,
         pinned={0: 5},
         incarnation=name,
+        inbox=InboxAddress(name, 1, name),
         problem=text,
         ranks=(report,),
         holdings=(StoredSnapshot(0, 5, 0, 0, False, False, True, text),),
@@ -107,7 +112,7 @@ def status_with(text: str) -> AgentStatus:
         missing_files=(name,),
         stacks=(stacks,),
         notes=((0, EventReason.RECORD_INCOMPLETE, text),),
-        unfetched={5: text},
+        fetch=FetchStatus(problem=text),
     )
 
 
@@ -125,7 +130,7 @@ def test_a_path_or_a_file_that_is_called_like_a_value_is_still_found(tmp_path: P
         async with led(given, "print('to postgres')", Secrets({"DB_USER": "postgres"})) as group:
             await group.launch()
             await group.until(lambda: group.agents[0].status().missing_files is not None, look=False)
-            return await group.agents[0].stage(1, url)
+            return await group.agents[0].apply(1, StageCheckpoint(url))
 
     status = asyncio.run(run())
     assert (list(status.staged), status.missing_files, status.ranks[0].tail) == ([url], (file,), "to ***")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import RankPhase
-from keepstep.reasons import EventReason
+from keepstep.reasons import COPIES_BLOCK, EventReason
 from keepstep.snapshot.neighbor import InboxAddress
 from tests.workers.make import (
     GENERATION,
@@ -222,7 +222,7 @@ def test_a_suspension_that_cannot_wait_any_longer_says_what_it_lost() -> None:
     assert "changing its nodes" in decide_group(before, look(status(0), status(1), end=EndRequest(NOW - 301, 30, True)), NOW).group.unsaved
 
 
-@pytest.mark.parametrize(("silent_s", "reason"), [(44, "FetchingFromPeers"), (46, "ReadingCatalog")])
+@pytest.mark.parametrize(("silent_s", "reason"), [(44, "Launching"), (46, "ReadingCatalog")])
 def test_a_slow_leaving_node_keeps_the_only_copy(silent_s: float, reason: str) -> None:
     before = trained(Stage.LOCATING, (), {"leaving": (PLACES[2],)}, given=spec(1))
     leaving = AgentSeen(2, status(2, copies=(Copy(0, 40, True, 1),)), NOW - silent_s)
@@ -237,8 +237,9 @@ def test_an_old_spare_may_restart_its_launcher() -> None:
     assert (said(restarted), said(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["NodesChanging"])
 
 
-@pytest.mark.parametrize(("notes", "events"), [((), ["NodesChanging"]), (((0, EventReason.SNAPSHOTS_DEGRADED, ""),), [])])
-def test_a_job_grows_only_if_it_can_take_a_snapshot(notes: tuple[Any, ...], events: list[str]) -> None:
+@pytest.mark.parametrize(("texts", "events"), [([], ["NodesChanging"]), ([""], []), ([COPIES_BLOCK], ["NodesChanging"])])
+def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], events: list[str]) -> None:
+    notes = tuple((0, EventReason.SNAPSHOTS_DEGRADED, text) for text in texts)
     before = trained(Stage.TRAINING, roster={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
     assert said(decide_group(before, look(status(0, rank(0), notes=notes), others=(SPARE,)), NOW)) == events
 

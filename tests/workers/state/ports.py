@@ -1,0 +1,47 @@
+"""Real ports on loopback, each with its own event loop, as in an agent, and damage to the files that they serve."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+from workers.state.inbox import Inbox
+from workers.state.keeping import serve_pieces
+from workers.state.port import Port
+from workers.state.rebuild import serve_parity
+from workers.state.sources import MemorySource, serve
+from workers.state.stripes import serve_stripes
+
+
+@contextlib.contextmanager
+def listening(shm: Path) -> Iterator[Port]:
+    """Yield a port that serves the snapshots in ``shm``."""
+    port, done = Port("127.0.0.1", Inbox().receive), threading.Event()
+    serve(port, MemorySource(shm))
+    serve_stripes(port, MemorySource(shm))
+    serve_parity(port, shm)
+    serve_pieces(port, shm)
+
+    async def run() -> None:
+        serving = asyncio.create_task(port.serve())
+        await asyncio.to_thread(done.wait)
+        serving.cancel()
+
+    thread = threading.Thread(target=asyncio.run, args=(run(),))
+    thread.start()
+    try:
+        yield port
+    finally:
+        done.set()
+        thread.join()
+
+
+def flip(path: Path, at: int) -> None:
+    with path.open("r+b") as file:
+        file.seek(at)
+        byte = file.read(1)[0]
+        file.seek(at)
+        file.write(bytes([byte ^ 4]))

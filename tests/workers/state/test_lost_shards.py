@@ -1,0 +1,186 @@
+"""A real coordinator, agents and ranks with shards of 20 MB lose nodes before any checkpoint exists."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from keepstep.protocol.report import Source
+from keepstep.reasons import EventReason
+from keepstep.snapshot.slots import headers
+from tests.workers.local_agents import led_spec
+from tests.workers.state.ports import flip
+from workers.agent.actor import Agent
+from workers.contract.messages import Grant, NodePlace
+from workers.state.copies import copies
+from workers.state.parity_file import held_parity
+
+if TYPE_CHECKING:
+    from tests.workers.local_group import Group
+
+pytestmark = pytest.mark.slow
+WAIT_S = 90.0
+
+# Each step adds 1 to random integers. A rank finishes no step unless its whole shard is right, and waits at the step in the file "until".
+PLAIN = """
+import time
+import numpy as np
+import keepstep
+run = keepstep.start()
+first = np.random.default_rng(run.rank).integers(0, 2**20, 2_500_000)
+weights = run.restore(state=first).state
+while True:
+    assert (weights == first + run.steps).all()
+    while run.steps >= int(open("until").read() or 0):
+        time.sleep(0.02)
+    run.step(state=(weights := weights + 1))
+"""
+FULLY_SHARD = """
+import os, time
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+import keepstep
+run = keepstep.start()
+torch.manual_seed(0)
+model = torch.nn.Module()
+model.weights = torch.nn.Parameter(torch.randint(0, 2**20, (int(os.environ["ROWS"]), 1024)).float())
+fully_shard(model, mesh=init_device_mesh("cpu", (run.world_size,)))
+first = model.weights.to_local().detach().clone()
+model.weights.grad = -torch.ones_like(model.weights)
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+run.restore(model=model, optimizer=optimizer, elastic=True)
+while True:
+    assert torch.equal(model.weights.to_local(), first + run.steps)
+    while run.steps >= int(open("until").read() or 0):
+        time.sleep(0.02)
+    dist.barrier()
+    optimizer.step()
+    run.step()
+"""
+
+
+class Job:
+    """It trains only when the test says so. So the machine's load does not decide how far parity lags behind."""
+
+    def __init__(self, group: Group, until: Path) -> None:
+        self.group, self._until, self.step = group, until, 0
+
+    @property
+    def agents(self) -> list[Agent]:
+        return [self.group.actors[index].agent for index in self.group.coordinator.group.spec.lineup if index in self.group.actors]
+
+    def events(self, reason: EventReason) -> str:
+        return "\n".join(event.message for event in self.group.coordinator.group.events if event.reason == reason)
+
+    async def train(self) -> None:
+        """Finish one more step, and wait until it is safe."""
+        self.step += 1
+        self._until.write_text(str(self.step))
+        await self.safe()
+
+    async def safe(self) -> None:
+        def is_safe() -> bool:
+            nodes, found = len(self.group.coordinator.group.spec.nodes), [a.protection.safe_steps() for a in self.agents if a.ranks.living]
+            return [safe.on_peers if nodes > 1 else safe.in_memory for safe in found] == [self.step] * nodes
+
+        await self.group.until(is_safe, WAIT_S)
+
+    async def lose(self, *positions: int, replaced: bool = True) -> tuple[Source, int | None]:
+        """Lose nodes at once. Return what the ranks restore."""
+        coordinator = self.group.coordinator
+        generation, lineup = coordinator.group.generation, coordinator.group.spec.nodes
+        await self.group.lose_nodes(*(lineup[at] for at in positions))
+        if replaced:
+            await self.group.until(lambda: len(coordinator.group.roster.lost) == len(positions))  # or it would give the new nodes back
+            first = coordinator.group.roster.next_index
+            await coordinator.grant(Grant(tuple(NodePlace(index, f"n{index}") for index in range(first, first + len(positions)))), 1)
+        return await self.restored(generation)
+
+    async def restored(self, after: int) -> tuple[Source, int | None]:
+        def is_back() -> bool:
+            ranks = [r for agent in self.agents for r in agent.ranks.reports() if r.generation > after and r.restored_at and not r.ended_at]
+            return len(ranks) == self.group.coordinator.group.spec.world_size
+
+        await self.group.until(is_back, WAIT_S)
+        restore = self.group.coordinator.group.restore
+        assert restore is not None
+        return restore.source, restore.step
+
+
+def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story: Callable[[Job], Awaitable[None]], **limits: Any) -> None:
+    from tests.workers.local_group import coordinated
+
+    async def main() -> None:
+        torch = {"framework": "pytorch", "strategy": "ddp", "env": {"ROWS": str(5000 * nodes)}} if script is FULLY_SHARD else {}
+        spec = led_spec(folder, nodes, **torch | limits)
+        (until := folder / "work" / "until").parent.mkdir()
+        until.touch()
+        async with coordinated(spec, patch, script) as group:
+            job = Job(group, until)
+            await job.train()
+            await job.train()
+            await story(job)
+            assert group.coordinator.group.checkpoints == ()
+            assert all(incident.cause != "exception" for incident in group.coordinator.group.incidents)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("script", "nodes"), [(PLAIN, 3), pytest.param(FULLY_SHARD, 2, marks=pytest.mark.soak)], ids=["parity", "mirror of fully_shard"]
+)
+def test_lost_nodes_come_back_one_after_the_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, nodes: int) -> None:
+    async def story(job: Job) -> None:
+        assert await job.lose(0) == (Source.PEER, 2)
+        await job.safe()  # the new node protects the restored step
+        generation = job.group.coordinator.group.generation
+        await job.group.kill_agent(job.agents[0].index)
+        assert await job.restored(generation) == (Source.MEMORY, 2)
+        assert await job.lose(1) == (Source.PEER, 2)
+        await job.train()
+
+    run(tmp_path, monkeypatch, script, nodes, story)
+
+
+@pytest.mark.soak
+def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(job: Job) -> None:
+        assert await job.lose(2) == (Source.PEER, 2)
+        await job.train()
+        for agent in job.agents:
+            state = next(header.end for *_, header in headers(agent.shm, agent.ranks.numbers))
+            assert sum(path.stat().st_blocks * 512 for path in agent.shm.rglob("*") if path.is_file()) < 3 * state
+
+        generation, damaged = job.group.coordinator.group.generation, job.agents[1]
+        flip(next(path for *_, path, header in headers(damaged.shm, [1]) if header.step == job.step), 10**7)
+        os.kill(damaged.ranks.pids()[1], signal.SIGKILL)
+        assert await job.restored(generation) == (Source.PEER, 3)
+        await job.train()
+
+        assert await job.lose(0, 3) == (Source.NONE, 0)
+        assert "Two nodes of one parity group were lost" in job.events(EventReason.STATE_UNUSABLE)
+
+    run(tmp_path, monkeypatch, FULLY_SHARD, 4, story)
+
+
+@pytest.mark.soak
+def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(job: Job) -> None:
+        for position in (1, 0, 1):
+            assert await job.lose(position, replaced=False) == (Source.PEER, job.step)
+            assert sizes(job) == {len(job.agents) + 1}  # the restored step stays protected
+            await job.train()
+            await job.group.until(lambda: sizes(job) == {len(job.agents)} - {1} and not any(copies(agent.shm) for agent in job.agents))
+
+    def sizes(job: Job) -> set[int]:
+        return {held.world_size for agent in job.agents for held in held_parity(agent.shm)}
+
+    run(tmp_path, monkeypatch, FULLY_SHARD, 4, story, min_nodes=1, shrink_s=0.0)
