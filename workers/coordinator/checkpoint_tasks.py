@@ -6,6 +6,8 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Sequence
 
+from ray.exceptions import RayActorError
+
 from workers.checkpoint.catalog import catalog, remove
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.frozen_files import remove_unneeded
@@ -82,6 +84,8 @@ class CheckpointTasks:
                     self._report(await self._read_back(task))
                 case Prune(urls):
                     self._report(await self._prune(urls))
+        except RayActorError:
+            self._report(Failed(task, "KeepStep's agent on a node died"))
         except Exception as error:
             self._report(Failed(task, str(error) or f"{self._spec.storage_url} did not respond in time"))
         finally:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ray.exceptions import ActorDiedError
 
 from keepstep.snapshot.format import NodeShare
 from tests.workers.make import GENERATION, spec
@@ -157,6 +158,15 @@ def test_whatever_happens_a_task_ends_with_a_result(tmp_path: Path, task: Task) 
     (result,) = asyncio.run(site.run(task))
     assert result.task == task  # type: ignore[union-attr]
     assert not site.tasks.running
+
+
+def test_a_restore_test_says_in_plain_words_that_an_agent_died(tmp_path: Path) -> None:
+    def dies() -> None:
+        raise ActorDiedError
+
+    site, task = Site(tmp_path), TryRestore("/c/40", 40)
+    site.answers[TryShare] = dies
+    assert asyncio.run(site.run(task)) == (Failed(task, "KeepStep's agent on a node died"),)
 
 
 def test_pruning_removes_frozen_files_that_nothing_needs(tmp_path: Path) -> None:
