@@ -42,7 +42,7 @@ def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
         await job.train(2.1)  # the server has got the ranks by then
         step, version = job.coordinator.group.best_step, job.coordinator.shell.version
         job.count()
-        await job.until(lambda: job.calls and job.coordinator.group.best_step > step + 1)
+        await job.until(lambda: job.calls["poll"] >= 512 and job.coordinator.group.best_step > step + 1)
         assert job.calls.keys() == {"poll"}
         assert job.calls["poll"] <= 256 * (job.cost().seconds + 2)
         assert job.coordinator.shell.version - version < job.calls["poll"] / 10, "decisions"
