@@ -6,7 +6,7 @@ SOURCES = {
     "memory": "resumes from memory",
     "peer": "resumes from other nodes' memory",
     "storage": "resumes from the newest checkpoint",
-    "none": "starts over, because there is no checkpoint yet",
+    "none": "starts over, because the job has no checkpoint yet",
 }
 
 

@@ -32,7 +32,7 @@ class RoundFiles:
     def ring(self) -> None:
         """Wake the agent, because a snapshot is complete. It never blocks."""
         with contextlib.suppress(OSError):
-            bell = os.open(self._bell, os.O_RDWR | os.O_NONBLOCK)  # as a reader too, so that there is no SIGPIPE
+            bell = os.open(self._bell, os.O_RDWR | os.O_NONBLOCK)  # as a reader too, to avoid SIGPIPE
             try:
                 os.write(bell, b"!")
             finally:

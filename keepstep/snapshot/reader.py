@@ -34,7 +34,7 @@ def open_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -
     """The ``local_ranks`` together hold the shared arrays. Raises StateError and OSError, but does not verify checksums."""
     slots = {r: (path, header) for r, _, path, header in headers(shm, local_ranks) if header.complete and header.step == step}
     if missing := [r for r in local_ranks if r not in slots]:
-        raise StateError(f"there is no complete snapshot of rank {missing[0]} at step {step} in {shm}")
+        raise StateError(f"{shm} has no complete snapshot of rank {missing[0]} at step {step}")
     return Restored(step, _part(list(slots.values()), Part.SHARED), _part([slots[rank]], Part.OWN))
 
 

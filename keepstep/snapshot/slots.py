@@ -301,7 +301,7 @@ def open_slot(shm: Path, rank: int, step: int) -> Iterator[SlotView]:
             if now is None or (now.sequence, now.state) != (header.sequence, COMPLETE):
                 raise StateError(f"snapshot of rank {rank} at step {step} was overwritten while it was read. Restart from an older state")
             return
-    raise StateError(f"there is no complete snapshot of rank {rank} at step {step} in {shm}")
+    raise StateError(f"{shm} has no complete snapshot of rank {rank} at step {step}")
 
 
 def frozen_in(shm: Path, rank: int, step: int) -> frozenset[str]:

@@ -24,7 +24,7 @@ class Kept:
     nodes: tuple[NodePlace, ...] = ()
 
     def after(self, state: SavedGroup | Stamp) -> Kept:
-        """Return what is kept once ``state`` has arrived: this object, if it is no news."""
+        """Return what is kept once ``state`` has arrived: this object, if nothing changes."""
         if not isinstance(state, SavedGroup):
             return replace(self, stamp=state) if state > self.stamp else self
         newer = self.state is None or state.stamp > self.state.stamp

@@ -40,7 +40,7 @@ def write_staged(contents: Contents, share: Sequence[int], folder: Path, abandon
             out.seek(HEADER)
             for chunk in _image(contents, rank, part):
                 if abandoned is not None and abandoned.is_set():
-                    raise InterruptedError("the copy is no longer needed")
+                    raise InterruptedError("the copy was canceled")
                 sums.add(chunk)
                 out.write(chunk)
             size = out.tell() - HEADER

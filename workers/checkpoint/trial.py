@@ -91,7 +91,7 @@ def _streamed(contents: Contents, arrays: Mapping[str, Extent], abandoned: threa
         first = 0
         for chunk in contents.chunks(Extent(file, 0, max(end for _, end, _ in waiting))):
             if abandoned.is_set():
-                raise InterruptedError("the test is no longer needed")
+                raise InterruptedError("the test was canceled")
             data, stop = bytes(chunk), first + len(chunk)
             while waiting and waiting[0][0] < stop:
                 begun.append(waiting.popleft())

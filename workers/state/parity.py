@@ -128,7 +128,7 @@ class Parity:
         newest = dict(sorted(ages.values()))  # by step; if the groups have changed, the restored step has parity of two generations
         free = {file: age for file, age in ages.items() if age[0] not in self._kept or age[1] < newest[age[0]]}
         if not free:
-            raise StateError(f"there is no place for the parity of step {step}, because that of steps {sorted(self._kept)} must stay")
+            raise StateError(f"the parity of step {step} does not fit, because that of steps {sorted(self._kept)} must stay")
         return min(free, key=free.__getitem__)
 
     @contextlib.contextmanager

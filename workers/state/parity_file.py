@@ -135,7 +135,7 @@ class ParityFile:
         return os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
 
     def reserve(self, file: int, size: int) -> None:
-        """Map ``size`` bytes of the open file, and free what it has far beyond that. Raises OSError if there is no room."""
+        """Map ``size`` bytes of the open file, and free what it has far beyond that. Raises OSError if space runs out."""
         status = os.fstat(file)
         capacity = status.st_size if size <= status.st_size <= pages(size) + SPARE else pages(size)
         if capacity > status.st_size:
