@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from types import ModuleType
 
@@ -121,3 +122,5 @@ def test_a_70b_model_on_8192_ranks_commits_a_small_manifest(monkeypatch: pytest.
     assert len(bench.SHAPES) == 723
     assert found["manifest, bytes per rank"] < 200
     assert found["a node's message to the coordinator, bytes"] < 2000
+    found = asyncio.run(bench.measure_resize(tmp_path / "resize", 128))
+    assert (found["descriptions that a new rank reads"], found["a summary, bytes"] < 300) == (2, True)

@@ -12,6 +12,7 @@ from keepstep.protocol.rank_config import RankConfig, RestoreFrom
 from keepstep.rank.progress import PROGRESS
 from keepstep.snapshot.elastic import adapt
 from keepstep.snapshot.reader import Restored, open_copies, open_snapshot
+from keepstep.snapshot.summary import Sample
 from keepstep.snapshot.tree import StateError, StateUnavailable
 from keepstep.stages.saved import SavedStage, unpack
 
@@ -58,19 +59,31 @@ def stages_of(environment: RankConfig, state: Restored, elastic: bool) -> tuple[
             f"restore: {before} ranks saved the state of step {state.step}, but this job now has {world_size}. "
             f"Run it with {before} ranks, or call run.restore(..., elastic=True)"
         )
-    lists, currents = zip(*(unpack(state.step, state.shared, own) for own in state.ranks), strict=True)
     try:
-        stages = [_adapted(by_rank, rank) for by_rank in zip(*lists, strict=True)]
+        stages, current = resized(state, rank, world_size)
     except StateError as error:
         raise StateError(f"restore: cannot resume step {state.step} of {before} ranks with {world_size}: {error}") from error
     if rank == min(before, world_size - 1):  # the first rank that may reseed generators
-        names = ", ".join(sorted(stages[currents[0]].reseed))
+        names = ", ".join(sorted(stages[current].reseed))
         seeds = f" New random seeds for ranks from {before} on: {names}" if names else ""
         print(f"keepstep: Resuming step {state.step} of {before} ranks with {world_size} ranks.{seeds}", flush=True)
+    return stages, current
+
+
+def resized(state: Restored, rank: int, world_size: int) -> tuple[list[SavedStage], int]:
+    """Return the result of ``stages_of`` for a state that another number of ranks saved. Raises StateError."""
+    assert state.ranks is not None
+    sample = Sample(state.ranks.summaries(), rank, world_size)
+    trees: dict[int, Any] = {}
+    while len(trees) < len(sample.ranks):  # in growing batches, so that state that differs on all ranks is refused early
+        trees = state.ranks.trees(sample.ranks[: 3 + 2 * len(trees)])
+        lists, currents = zip(*(unpack(state.step, state.shared, own) for own in trees.values()), strict=True)
+        stages = [_adapted(dict(zip(trees, each, strict=True)), len(state.ranks), rank) for each in zip(*lists, strict=True)]
+    sample.complete([stage.own.parts for stage in stages], trees, state.ranks.holder)
     return stages, currents[0]
 
 
-def _adapted(by_rank: tuple[SavedStage, ...], rank: int) -> SavedStage:
-    stage = by_rank[rank % len(by_rank)]
-    own, reseed = adapt([each.own for each in by_rank], rank, stage.generators)
+def _adapted(by_rank: dict[int, SavedStage], saved_by: int, rank: int) -> SavedStage:
+    stage = by_rank[rank % saved_by]
+    own, reseed = adapt({old: each.own for old, each in by_rank.items()}, saved_by, rank, stage.generators)
     return replace(stage, own=replace(own, elastic=True), reseed=reseed)

@@ -6,7 +6,7 @@ Anything else raises an error with its path, so that nothing is lost silently.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from keepstep.snapshot.own_state import ON_RESIZE, OwnState
@@ -15,33 +15,33 @@ from keepstep.snapshot.shards import SCATTERED, is_sharded, join_shards
 from keepstep.snapshot.tree import StateError, is_torch
 
 
-def adapt(owns: Sequence[OwnState], rank: int, generators: Collection[str]) -> tuple[OwnState, tuple[str, ...]]:
-    """Return (the own state of ``rank``, its random generators that need a new seed), given the states of all saved ranks in order.
+def adapt(owns: Mapping[int, OwnState], saved_by: int, rank: int, generators: Collection[str]) -> tuple[OwnState, tuple[str, ...]]:
+    """Return (the own state of ``rank``, its random generators that need a new seed). Raises StateError naming what cannot be adapted.
 
-    ``generators`` names parts that are random generators. Raises StateError naming what cannot be adapted."""
-    if any(own.window for own in owns):
+    ``owns``: by old rank, the states of all ``saved_by`` ranks or of a ``summary.Sample``. Equal values come from the first one.
+    ``generators`` names parts that are random generators."""
+    if any(own.window for own in owns.values()):
         raise StateError(
-            f"it was saved in the middle of an accumulation window, whose gradients belong to {len(owns)} ranks. "
+            f"it was saved in the middle of an accumulation window, whose gradients belong to {saved_by} ranks. "
             "Use a checkpoint from the end of a window, or the same number of ranks"
         )
-    if refused := [key for own in owns for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]:
+    if refused := [key for own in owns.values() for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]:
         raise StateError(f"state at {min(refused)} cannot be used with another number of ranks")
-    base, reseed = owns[rank % len(owns)], []
+    base, reseed = owns[rank % saved_by], []
     adapted = OwnState(**{name: copied(getattr(base, name)) for name, rule in ON_RESIZE.items() if rule == "copy"})
-    for name in owns[0].parts:
-        states = [own.parts.get(name) for own in owns]
-        if name in owns[0].lead:  # the next forward pass copies rank 0's buffers to all ranks
-            adapted.parts[name] = _merged(name, states[:1])
+    for name in dict.fromkeys(name for own in owns.values() for name in own.parts):
+        states = [own.parts.get(name) for own in owns.values()]
+        if 0 in owns and name in owns[0].lead and name in owns[0].parts:  # the next forward pass copies rank 0's buffers to all ranks
+            adapted.parts[name] = _merged(name, [owns[0].parts[name]])
         elif name in generators and not all(same(states[0], state) for state in states[1:]):
             adapted.parts[name] = copied(base.parts[name])
-            reseed += [name] if rank >= len(owns) else []
+            reseed += [name] if rank >= saved_by else []
         else:
             adapted.parts[name] = _merged(name, states)
-    for name in owns[0].random:
-        states = [own.random.get(name) for own in owns]
-        adapted.random[name] = copied(base.random.get(name))
-        equal = len(owns) > 1 and all(same(states[0], state) for state in states[1:])
-        reseed += [name] if rank >= len(owns) and not equal else []
+    for name, state in base.random.items():
+        adapted.random[name] = copied(state)
+        equal = saved_by > 1 and all(same(state, own.random.get(name)) for own in owns.values())
+        reseed += [name] if rank >= saved_by and not equal else []
     return adapted, tuple(reseed)
 
 

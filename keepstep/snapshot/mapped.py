@@ -12,8 +12,8 @@ from pathlib import Path
 
 from keepstep.snapshot.layout import LARGE
 from keepstep.snapshot.saved_arrays import Range
-from keepstep.snapshot.slots import PACKED_HEADER, Header, parse_header
-from keepstep.snapshot.tree import StateUnavailable
+from keepstep.snapshot.slots import PACKED_HEADER, Header, parse_header, view_of
+from keepstep.snapshot.tree import StateError, StateUnavailable
 
 POPULATE_READ = 22  # for madvise, since Linux 5.14
 
@@ -21,24 +21,33 @@ _open: weakref.WeakSet[MappedFile] = weakref.WeakSet()
 
 
 class MappedFile:
-    """``places``: (start, size) in bytes by path. The file must still have ``header`` after each read. Raises OSError.
+    """``places``: (start, size) in bytes by path. None: those of the own part, which the first read looks up. Raises OSError.
 
-    The file stays readable if it is removed or renamed."""
+    The file must still have ``header`` after each read. It stays readable if it is removed or renamed."""
 
-    def __init__(self, path: Path, places: Mapping[str, tuple[int, int]], header: Header) -> None:
-        self.places, self._name, self._header = places, path.name, header
+    def __init__(self, path: Path, places: Mapping[str, tuple[int, int]] | None, header: Header) -> None:
+        self._places, self._name, self._header = places, path.name, header
         self._file = os.open(path, os.O_RDONLY)
         self.close = weakref.finalize(self, os.close, self._file)
         _open.add(self)
 
+    def mapped(self) -> mmap.mmap:
+        """The mapping ends with its last view. Raises OSError and ValueError."""
+        return mmap.mmap(self._file, 0, access=mmap.ACCESS_COPY)  # private, and writable because torch warns otherwise
+
     def read(self, ranges: Sequence[Range]) -> Iterator[memoryview]:
         try:
-            memory = mmap.mmap(self._file, 0, access=mmap.ACCESS_COPY)  # private, and writable because torch warns otherwise
-        except (OSError, ValueError) as error:
+            view = memoryview(memory := self.mapped())
+            if self._places is None:
+                base, found = self._header.own_sections()[0].start, view_of(self._header, view).own.places
+                self._places = {name: (base + start, size) for name, (start, size) in found.items()}
+        except (OSError, ValueError, StateError) as error:
             raise StateUnavailable(f"restore: cannot read {self._name}: {error}") from error
-        view = memoryview(memory)  # the mapping ends with its last view
         for path, start, size in ranges:
-            at = self.places[path][0] + start
+            first, length = self._places.get(path, (0, -1))
+            if start + size > length:
+                raise StateUnavailable(f"restore: {self._name} has no bytes {start} to {start + size} of {path}")
+            at = first + start
             if at + size > len(view):
                 raise StateUnavailable(f"restore: {self._name} was truncated while it was read")
             if size >= LARGE:

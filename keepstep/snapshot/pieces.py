@@ -14,18 +14,20 @@ import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.saved_arrays import Range
+from keepstep.snapshot.layout import specs_from_json
+from keepstep.snapshot.saved_arrays import Range, SavedArray
 from keepstep.snapshot.shards import SCATTERED
 from keepstep.snapshot.slots import COMPLETE, OWN_ONLY, Header, SlotPart, read_header
-from keepstep.snapshot.tree import StateError, StateUnavailable
+from keepstep.snapshot.tree import StateError, StateUnavailable, unflatten
 
 Piece = tuple[int, str, int, int]  # an old rank, then a Range of its own part
 DESCRIPTION = Range("", 0, 0)  # stands for the result of ``describe``
+SUMMARY = Range("", 1, 0)  # stands for a ``summary.Summary``
 FRAME = struct.Struct("<?QQ")  # whether it is the text of an error, its size, its xxh3
 SHARED_FILE = "shared"  # in a staged checkpoint
 
@@ -47,14 +49,20 @@ def compared_paths(part: SlotPart) -> list[str]:
     return [path for path in part.arrays if "/pieces/" not in path and f"/{SCATTERED}/" not in path]
 
 
-def digests(part: SlotPart) -> dict[str, int]:
+def _digests(part: SlotPart) -> dict[str, int]:
     """Return the checksums with which a resize compares arrays."""
     arrays = part.arrays
     return {path: xxhash.xxh3_64_intdigest(arrays[path]) for path in compared_paths(part)}
 
 
 def describe(part: SlotPart) -> bytes:
-    return json.dumps([part.tree.skeleton, part.tree.leaves, digests(part)], separators=(",", ":")).encode()
+    return json.dumps([part.tree.skeleton, part.tree.leaves, _digests(part)], separators=(",", ":")).encode()
+
+
+def described_tree(description: bytes, holder: Any) -> Any:
+    """Return the tree for a result of ``describe``. ``holder`` may be None if no array will be read. Raises StateError."""
+    skeleton, rows, digests = json.loads(description)
+    return unflatten(skeleton, [SavedArray(spec, holder, digests.get(spec.path)) for spec in specs_from_json(rows)])
 
 
 def frame_of(data: bytes | memoryview, is_error: bool = False) -> bytes:

@@ -6,17 +6,61 @@ Its arrays are SavedArrays, which are read later. Any mismatch with the saved de
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from keepstep.snapshot.layout import specs_from_json
 from keepstep.snapshot.mapped import MappedFile
-from keepstep.snapshot.pieces import DESCRIPTION, Elsewhere, OldRank, copies_in, digests, own_parts
-from keepstep.snapshot.saved_arrays import SavedArray
+from keepstep.snapshot.pieces import DESCRIPTION, SUMMARY, Elsewhere, OldRank, copies_in, describe, described_tree, own_parts
+from keepstep.snapshot.saved_arrays import Holder, LazyList, SavedArray
 from keepstep.snapshot.slots import Header, Part, SlotPart, headers, map_slot, view_of
-from keepstep.snapshot.tree import StateError, unflatten
+from keepstep.snapshot.summary import Summary, summarize
+from keepstep.snapshot.tree import StateError, StateUnavailable, unflatten
+
+
+class OldRanks(LazyList):
+    """The own trees of the ``count`` ranks before a resize. Other nodes have those that are not ``here``. Raises OSError.
+
+    ``progress`` is called after each description. Its methods raise StateUnavailable."""
+
+    def __init__(self, count: int, here: dict[int, tuple[Path, Header]], elsewhere: Elsewhere, progress: Callable[[], None]) -> None:
+        self._count, self._here, self._elsewhere, self._progress = count, here, elsewhere, progress
+        self._files = {old: MappedFile(path, None, header) for old, (path, header) in here.items()}
+        self._trees: dict[int, Any] = {}
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __getitem__(self, old: Any) -> Any:
+        return self.trees([range(self._count)[old]])[old]
+
+    def holder(self, old: int) -> Holder:
+        return self._files.get(old) or OldRank(self._elsewhere, old)
+
+    def summaries(self) -> list[Summary]:
+        if len(self._here) == self._count:  # a job on one node has no relay
+            return [summarize(old, tree)[0] for old, tree in enumerate(self)]
+        return [Summary(*json.loads(bytes(text))) for text in self._elsewhere.ask([(old, *SUMMARY) for old in range(self._count)])]
+
+    def trees(self, ranks: Sequence[int]) -> dict[int, Any]:
+        new = [old for old in ranks if old not in self._trees]
+        try:
+            for old in filter(self._here.__contains__, new):
+                self._add(old, describe(view_of(self._here[old][1], memoryview(self._files[old].mapped())).own))
+            if others := [old for old in new if old not in self._here]:
+                for old, description in zip(others, self._elsewhere.ask([(old, *DESCRIPTION) for old in others]), strict=True):
+                    self._add(old, bytes(description))
+        except StateUnavailable:
+            raise
+        except (StateError, OSError, ValueError) as error:
+            raise StateUnavailable(f"restore: cannot read the state of an old rank: {error}") from error
+        return {old: self._trees[old] for old in ranks}
+
+    def _add(self, old: int, description: bytes) -> None:
+        self._trees[old] = described_tree(description, self.holder(old))
+        self._progress()
 
 
 @dataclass(frozen=True)
@@ -27,7 +71,7 @@ class Restored:
     step: int
     shared: Any
     own: Any
-    ranks: tuple[Any, ...] = ()
+    ranks: OldRanks | None = None
 
 
 def open_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -> Restored:
@@ -43,8 +87,7 @@ def open_copies(
 ) -> Restored:
     """Open a folder of copies that the agent has verified. Raises StateError and OSError.
 
-    ``saved_by``: the number of ranks that took them, if it may have others too. Other nodes have the old ranks that it lacks.
-    ``progress`` is called after each of those, because thousands take minutes."""
+    ``saved_by``: the number of ranks that took them, if it may have others too. ``progress``: see OldRanks."""
     copies = copies_in(shm, folder, saved_by)
     if not (wholes := [(path, header) for path, header in copies.items() if header.complete]):
         raise StateError(f"{shm / folder} lacks the state that all ranks share")
@@ -53,28 +96,19 @@ def open_copies(
         if rank not in here:
             raise StateError(f"{shm / folder} lacks the state of rank {rank}")
         return Restored(step, shared, _part([here[rank]], Part.OWN))
-    owns = {old: _part([copy], Part.OWN, compared=True) for old, copy in here.items()}
-    first = rank * saved_by // world_size  # or all ranks would ask the same node at once
-    if others := [old for old in (*range(first, saved_by), *range(first)) if old not in owns]:
-        elsewhere = Elsewhere(shm, folder)
-        for old, description in zip(others, elsewhere.ask([(old, *DESCRIPTION) for old in others]), strict=True):
-            (skeleton, rows, known), holder = json.loads(bytes(description)), OldRank(elsewhere, old)
-            owns[old] = unflatten(skeleton, [SavedArray(spec, holder, known.get(spec.path)) for spec in specs_from_json(rows)])
-            progress()
-    return Restored(step, shared, None, tuple(owns[old] for old in range(saved_by)))
+    return Restored(step, shared, None, OldRanks(saved_by, here, Elsewhere(shm, folder), progress))
 
 
-def _part(slots: Sequence[tuple[Path, Header]], part: Part, compared: bool = False) -> Any:
-    """Return the tree of a part whose arrays are divided among ``slots``. ``compared``: give its arrays digests."""
+def _part(slots: Sequence[tuple[Path, Header]], part: Part) -> Any:
+    """Return the tree of a part whose arrays are divided among ``slots``."""
     opened = [_opened(path, header, part) for path, header in slots]
-    first, files = opened[0][0], {name: file for _, file in opened for name in file.places}
-    known: Mapping[str, int] = digests(first) if compared else {}
+    first, files = opened[0][0], {name: (file, size) for found, file in opened for name, (_, size) in found.places.items()}
     leaves = []
     for spec in specs_from_json(first.tree.leaves):
-        if (file := files.get(spec.path)) is None or file.places[spec.path][1] != spec.size:
-            found = "is missing" if file is None else f"has {file.places[spec.path][1]} bytes instead of {spec.size}"
-            raise StateError(f"the saved array {spec.path} {found}")
-        leaves.append(SavedArray(spec, file, known.get(spec.path)))
+        file, size = files.get(spec.path, (None, 0))
+        if file is None or size != spec.size:
+            raise StateError(f"the saved array {spec.path} {'is missing' if file is None else f'has {size} bytes instead of {spec.size}'}")
+        leaves.append(SavedArray(spec, file))
     return unflatten(first.tree.skeleton, leaves)
 
 

@@ -65,6 +65,10 @@ class SavedArray:
         return target.dtype == self.dtype and all(target.stride()) and not (target.is_meta or target.is_conj() or target.is_neg())
 
 
+class LazyList(Sequence[Any]):
+    """A list in a tree that makes each item at its first use. ``loaded`` turns it into a list."""
+
+
 class _Copy(NamedTuple):
     array: SavedArray
     rows: Range
@@ -135,7 +139,7 @@ def loaded(tree: Any) -> Any:
 def saved_arrays(tree: Any) -> Iterator[SavedArray]:
     if isinstance(tree, SavedArray):
         yield tree
-    elif isinstance(tree, dict | list | tuple):
+    elif isinstance(tree, dict | list | tuple | LazyList):
         items = tree.values() if isinstance(tree, dict) else tree
         for item in () if SCALARS.issuperset(map(type, items)) else items:
             yield from saved_arrays(item)
@@ -148,4 +152,6 @@ def with_arrays(tree: Any, arrays: dict[SavedArray, Any]) -> Any:
         return kind({key: with_arrays(item, arrays) for key, item in tree.items()})
     if kind in (list, tuple):
         return kind(tree if SCALARS.issuperset(map(type, tree)) else (with_arrays(item, arrays) for item in tree))
-    return arrays.get(tree, tree) if kind is SavedArray else tree
+    if kind is SavedArray:
+        return arrays.get(tree, tree)
+    return [with_arrays(item, arrays) for item in tree] if isinstance(tree, LazyList) else tree

@@ -8,11 +8,11 @@ restored only with the same layout. Values that only some ranks hold are in a no
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
-from keepstep.snapshot.saved_arrays import Reads
+from keepstep.snapshot.saved_arrays import Holder, LazyList, Reads, SavedArray
 from keepstep.snapshot.tree import SHARDED as SHARDED
 from keepstep.snapshot.tree import StateError
 
@@ -126,8 +126,58 @@ def boxes(node: dict[str, Any]) -> list[Box]:
     return [Box(tuple(offset), tuple(piece.shape)) for offset, piece in node["pieces"]]
 
 
+class Places:
+    """Where several old ranks have their pieces of an array, as (rank, offset, shape). Arrays that are sharded alike share this object."""
+
+    def __init__(self, rows: Sequence[tuple[Any, ...]], near: int) -> None:
+        self.rows, self._near = rows, near
+        self._found: dict[Box, list[int]] = {}
+
+    def touching(self, wanted: Box) -> list[int]:
+        """Return the indices of the rows that overlap ``wanted``. Of replicas, it takes the rank nearest to ``near``."""
+        if wanted not in self._found:
+            found = list(range(len(self.rows)))
+            for d, (start, length) in enumerate(zip(wanted.offset, wanted.shape, strict=True)):
+                found = [i for i in found if start - self.rows[i][2][d] < self.rows[i][1][d] < start + length and self.rows[i][2][d]]
+            found.sort(key=lambda i: -abs(self.rows[i][0] - self._near))
+            self._found[wanted] = sorted({(*self.rows[i][1], *self.rows[i][2]): i for i in found}.values())
+        return self._found[wanted]
+
+
+class Spread(LazyList):
+    """The pieces of an array after a resize. Each source is a piece, and the places of those that differ from it only in their box.
+
+    ``holder`` returns that of an old rank."""
+
+    def __init__(self, sources: Sequence[tuple[SavedArray, Places]], holder: Callable[[int], Holder]) -> None:
+        self._sources, self._holder = sources, holder
+        self._made: dict[tuple[SavedArray, int], list[Any]] = {}
+
+    def __len__(self) -> int:
+        return sum(len(places.rows) for _, places in self._sources)
+
+    def __getitem__(self, index: Any) -> Any:
+        for like, places in self._sources:
+            if index < len(places.rows):
+                return self._piece(like, places, index)
+            index -= len(places.rows)
+        raise IndexError(index)
+
+    def touching(self, wanted: Box) -> list[list[Any]]:
+        return [self._piece(like, places, index) for like, places in self._sources for index in places.touching(wanted)]
+
+    def _piece(self, like: SavedArray, places: Places, index: int) -> list[Any]:
+        if (like, index) not in self._made:
+            rank, offset, shape = places.rows[index]
+            spec = replace(like.spec, shape=tuple(shape), size=math.prod(shape) * like.dtype.itemsize)
+            self._made[like, index] = [offset, SavedArray(spec, self._holder(rank))]
+        return self._made[like, index]
+
+
 def read_box(reads: Reads, node: dict[str, Any], wanted: Box, target: Any) -> Any:
     """Let ``reads`` fill ``target`` with a box of the node's array, and return ``target``. Raises StateError for missing elements."""
+    if isinstance(node["pieces"], Spread):
+        node = {"pieces": node["pieces"].touching(wanted)}
     for copy in plan_copies(wanted, boxes(node)):
         reads.add(node["pieces"][copy.piece][1], target[(*copy.target, ...)], copy.source)
     return target

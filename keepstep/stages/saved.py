@@ -56,3 +56,9 @@ def unpack(step: int, shared: dict[str, Any], own: dict[str, Any]) -> tuple[list
         for (key, steps, generators, finished, its_own), its_shared in zip(rows, others, strict=True)
     ]
     return stages, others.index(None)
+
+
+def own_states(own: dict[str, Any]) -> list[tuple[list[str], OwnState]]:
+    """Return (generators, own state) of each stage, without the shared tree."""
+    stages, _ = unpack(0, {STAGES: [None] * len(own.get(STAGES) or [None])}, own)
+    return [(stage.generators, stage.own) for stage in stages]

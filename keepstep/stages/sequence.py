@@ -93,9 +93,10 @@ class Stages:
         if handover.restored is None:
             try:
                 state = self._read_restored(begin)
+                own = state.ranks[self._environment.place.rank % len(state.ranks)] if state.ranks else state.own
             except StateError:  # ``begin`` reports it
                 return begin.step
-            self._remember(unpack(state.step, state.shared, state.own or state.ranks[0])[0])
+            self._remember(unpack(state.step, state.shared, own)[0])
         assert handover.restored is not None
         key = find_caller().key  # the script asks in another place than it restores, and maybe outside its loops
         saved = [StageKey(*fields) for fields, _ in handover.restored]

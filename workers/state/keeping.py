@@ -2,7 +2,7 @@
 
     rank --Unix socket--> its agent's Relay --port--> the node that keeps the old rank
 
-That node verifies the blocks of each piece before it sends it. The relay holds one piece at a time.
+That node verifies the blocks of each piece before it sends it. The relay holds one piece at a time, and the summaries of all old ranks.
 """
 
 from __future__ import annotations
@@ -25,14 +25,30 @@ from pydantic import StringConstraints
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.pieces import DESCRIPTION, FRAME, Piece, compared_paths, copies_in, describe, frame_of, own_parts, socket_path
+from keepstep.snapshot.pieces import (
+    DESCRIPTION,
+    FRAME,
+    SUMMARY,
+    Piece,
+    compared_paths,
+    copies_in,
+    describe,
+    described_tree,
+    frame_of,
+    own_parts,
+    socket_path,
+)
 from keepstep.snapshot.slots import Header, map_slot, view_of
+from keepstep.snapshot.summary import summarize
 from keepstep.snapshot.tree import StateError
 from workers.state.channel import Channel
 from workers.state.fetcher import RETRY_S, UNREACHABLE_S
 from workers.state.port import Port
 
-DESCRIPTIONS = 64  # of old ranks; every new rank asks for them
+DESCRIPTIONS = 64  # of old ranks; several new ranks may ask for one
+SUMMARIES = 8192  # every node asks for them
+
+_summarizing = threading.Lock()  # or each node that asks early would repeat that work
 
 T = TypeVar("T")
 
@@ -84,6 +100,10 @@ def _verified(files: dict[int, tuple[Path, Header]], pieces: Sequence[Piece]) ->
         for _, *wanted in its_pieces:
             if tuple(wanted) == DESCRIPTION:
                 yield _description(*files[rank])
+            elif tuple(wanted) == SUMMARY:
+                with _summarizing:
+                    summary = _summary(*files[rank])
+                yield summary
             else:
                 copy = copy or _Copy(*files[rank])
                 yield copy.read(*wanted)  # type: ignore[arg-type]
@@ -95,6 +115,12 @@ def _description(path: Path, header: Header) -> bytes:
     for name in compared_paths(copy.part):
         copy.read(name, 0, len(copy.part.arrays[name]))
     return describe(copy.part)
+
+
+@lru_cache(SUMMARIES)
+def _summary(path: Path, header: Header) -> bytes:
+    tree = described_tree(_description(path, header), None)
+    return json.dumps(summarize(header.rank, tree)[0], separators=(",", ":")).encode()
 
 
 class _Copy:
@@ -130,7 +156,7 @@ class Relay:
     def __init__(self, shm: Path, holders: Sequence[InboxAddress], world_size: int) -> None:
         self._holders = random.sample(holders, len(holders))  # or all nodes would ask the same one at once
         self._world_size = world_size
-        self._homes: dict[Kept, dict[int, InboxAddress]] = {}  # by old rank
+        self._homes: dict[Kept, dict[int, tuple[InboxAddress, bytes]]] = {}  # by old rank: its node, the frame of its summary
         self._lock, self._closed = threading.Lock(), threading.Event()
         self._listener = socket.socket(socket.AF_UNIX)
         NodeFiles(shm).pieces().unlink(missing_ok=True)
@@ -161,15 +187,19 @@ class Relay:
             except StateError as error:
                 rank.sendall(_error_frame(error), socket.MSG_NOSIGNAL)
 
-    def _frames(self, kept: Kept, pieces: Sequence[Piece]) -> Iterator[memoryview]:
+    def _frames(self, kept: Kept, pieces: Sequence[Piece]) -> Iterator[bytes | memoryview]:
         with self._lock:
             if kept not in self._homes:
-                self._homes[kept] = {rank: holder for holder in self._holders for rank in self._patiently(partial(_ranks, kept), holder)}
-        for holder, run in groupby(pieces, lambda piece: self._homes[kept].get(piece[0])):
-            left = list(run)[::-1]
+                found = ((holder, each) for holder in self._holders for each in self._patiently(partial(_summaries, kept), holder))
+                self._homes[kept] = {rank: (holder, frame) for holder, (rank, frame) in found}
+        homes = self._homes[kept]
+        if missing := [rank for rank, *_ in pieces if rank not in homes]:
+            raise StateError(f"no node has the state of rank {missing[0]}")
+        for holder, run in groupby(pieces, lambda piece: None if piece[1:] == SUMMARY else homes[piece[0]][0]):
             if holder is None:
-                raise StateError(f"no node has the state of rank {left[-1][0]}")
-            yield from self._patiently(partial(_take, kept, left), holder)
+                yield b"".join(homes[rank][1] for rank, *_ in run)
+            else:
+                yield from self._patiently(partial(_take, kept, list(run)[::-1]), holder)
 
     def _patiently(self, ask: Callable[[Channel], Iterator[T]], holder: InboxAddress) -> Iterator[T]:
         """Ask again while the holder is unreachable. If its node is lost, the ranks should end for that reason, and not take the blame."""
@@ -185,9 +215,11 @@ class Relay:
                     raise StateError(f"the node at {holder.host} cannot be reached: {error}") from error
 
 
-def _ranks(kept: Kept, channel: Channel) -> Iterator[int]:
+def _summaries(kept: Kept, channel: Channel) -> Iterator[tuple[int, bytes]]:
+    """Yield each old rank that a node keeps, with the frame of its summary."""
     channel.send(kept)
-    yield from channel.receive(Ranks).ranks
+    ranks = channel.receive(Ranks).ranks
+    yield from zip(ranks, map(bytes, _take(kept, [(rank, *SUMMARY) for rank in reversed(ranks)], channel)), strict=True)
 
 
 def _take(kept: Kept, left: list[Piece], channel: Channel) -> Iterator[memoryview]:

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from keepstep.frameworks.plain import Plain
-from keepstep.snapshot.elastic import adapt
+from keepstep.snapshot import elastic
 from keepstep.snapshot.format import SavedTree, allows_elastic
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.shards import SCATTERED, boxes, sharded
@@ -18,6 +18,10 @@ from keepstep.snapshot.tree import StateError, flatten
 
 def saved(parts: dict[str, Any], random: Any = 0, **more: Any) -> OwnState:
     return OwnState.from_tree({"parts": parts, "random": {"python": random}} | more)
+
+
+def adapt(owns: list[OwnState], rank: int, generators: list[str]) -> tuple[OwnState, tuple[str, ...]]:
+    return elastic.adapt(dict(enumerate(owns)), len(owns), rank, generators)
 
 
 def test_equal_values_are_copied_not_aliased() -> None:

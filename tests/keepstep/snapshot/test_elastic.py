@@ -47,7 +47,7 @@ def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: 
         if ranks == 3:  # another node keeps one of the old ranks
             (shm / "other" / "staged").mkdir(parents=True)
             (folder / "staged" / "snap-1-0").rename(shm / "other" / "staged" / "snap-1-0")
-        with listening(shm / "other") as port, closing(Relay(folder, [port.address], 2)):
+        with listening(shm / "other") as other, listening(folder) as own, closing(Relay(folder, [own.address, other.address], 2)):
             outputs = warm.run(folder, ranks, command.replace("STEPS", "5"), [0] * ranks, restore)
         assert outputs[0]["restored=3"] == f"found={state}"
         for step in (4, 5):

@@ -20,8 +20,7 @@ from keepstep.protocol.rank_config import RestoreFrom
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.progress import PROGRESS
-from keepstep.rank.restoring import read_state
-from keepstep.snapshot.elastic import adapt
+from keepstep.rank.restoring import read_state, resized
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.reader import open_copies
 from keepstep.snapshot.saved_arrays import Reads, loaded
@@ -83,7 +82,7 @@ def resize(nodes: list[Node], before: int, after: int) -> None:
 def parts_of(node: Node, folder: str, rank: int, world_size: int) -> Any:
     state = open_copies(node.shm, folder, rank, world_size)
     assert loaded(state.shared)["b"].tolist() == [0, 1, 2, 3]
-    return adapt([OwnState.from_tree(own) for own in state.ranks], rank, [])[0].parts
+    return resized(state, rank, world_size)[0][0].own.parts
 
 
 def check_shard(node: Node, folder: str, rank: int, world_size: int) -> None:
@@ -198,9 +197,9 @@ def test_each_old_rank_is_a_sign_of_life(shm: Path, monkeypatch: pytest.MonkeyPa
         watched.read_board()
         before, config = watched.signs.shown, SimpleNamespace(shm=nodes[0].shm, place=RankPosition(0, 4, 0, PER_NODE, GENERATION))
         with relays(nodes[:2], 6):
-            assert len(read_state(config, RestoreFrom(5, Source.PEER, None, 6)).ranks) == 6  # type: ignore[arg-type]
+            assert len(list(read_state(config, RestoreFrom(5, Source.PEER, None, 6)).ranks)) == 6  # type: ignore[arg-type]
         watched.read_board()
-    assert (board.read().progress, watched.signs.shown != before) == (3, True)
+    assert (board.read().progress, watched.signs.shown != before) == (6, True)
 
 
 def test_real_agents_resume_a_checkpoint_of_three_ranks_with_two(shm: Path, tmp_path: Path) -> None:
