@@ -29,7 +29,7 @@ from orchestrator.core.unsaved_work import unsaved_remark
 from orchestrator.core.without_group import continues_from, resume, run_limit, run_timeout_text, suspend, without_group
 from workers.contract.group_spec import grace_period
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
-from workers.policy.ending import FINAL_SAVE_S
+from workers.policy.final_checkpoint import FINAL_SAVE_S
 
 END_MARGIN_S = 60.0  # after the grace period, before a group that does not end is removed
 NEVER_ANSWERED_S = 10.0  # time to end for a group that never answered, which has no ranks yet

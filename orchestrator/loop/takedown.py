@@ -17,7 +17,7 @@ from orchestrator.core.plan import plan
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import Conflict, Unavailable
 from orchestrator.ports import Clock, Groups, Store
-from workers.policy.ending import FINAL_SAVE_S
+from workers.policy.final_checkpoint import FINAL_SAVE_S
 
 RESPONSE_S = 15.0  # for a group to report; its coordinator may be restarting
 POLL_INTERVAL_S = 0.25

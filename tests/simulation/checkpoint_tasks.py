@@ -75,7 +75,8 @@ class SimTasks:
         self.running, self._results = {}, []
 
     def _end(self, task: Task, agents: list[SimAgent], now: float) -> Result:
-        away = not all(agent.answers for agent in agents)
+        absent = task.absent if isinstance(task, SaveCheckpoint) else ()
+        away = not all(agent.answers or agent.index in absent for agent in agents)
         if away and not isinstance(task, ReadBack | Prune):
             return Failed(task, "an agent is away", agent_died=True)
         match task:

@@ -132,22 +132,22 @@ def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failure
     assert any(event.message.startswith("training continues after") for event in group.group.events)
 
 
-@pytest.mark.parametrize("ending", ["a killed rank", "a lost node"])
+@pytest.mark.parametrize("ending", ["a killed rank", "a lost node", "two lost nodes"])
 def test_steps_that_a_failed_job_could_not_save_count_as_lost(run: Run, ending: str) -> None:
     resources = {"nodes": 2, "cpus_per_node": 4}
     run.submit(
         {"name": "a", "framework": "plain", "command": ["train", "999"], "resources": resources, "restart": {"max_infrastructure": 0}}
     )
     until(run, lambda: (run.job(run.jobs[0]).step or 0) > 30)
-    if ending == "a lost node":
-        run.cluster.down = {"node1"}
-    else:
+    if ending == "a killed rank":
         run.cluster.groups[run.jobs[0], 1].rank_fails("kill", run.clock.now())
+    else:
+        run.cluster.down = {"node1"} if ending == "a lost node" else {"node0", "node1"}
     until(run, lambda: not run.unfinished())
     job, (incident,), totals = run.job(run.jobs[0]), run.store.incidents(run.jobs[0], 10, None)[0], ledger(run).totals
-    assert job.checkpoint_step == (20 if ending == "a lost node" else job.best_step)
+    assert job.checkpoint_step == (20 if ending == "two lost nodes" else job.best_step)
     assert (incident.lost_steps, totals.steps) == (job.best_step - job.checkpoint_step, pytest.approx(job.checkpoint_step))
-    assert (Bucket.REPEATED_STEPS in totals.seconds) == (ending == "a lost node")
+    assert (Bucket.REPEATED_STEPS in totals.seconds) == (ending == "two lost nodes")
 
 
 def test_a_cancel_while_unreachable_counts_until_the_group_is_removed(run: Run) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,7 +29,8 @@ from workers.policy.actions import (
 )
 from workers.policy.checkpoint_actions import Task
 from workers.policy.checkpoint_schedule import save_progress
-from workers.policy.checkpointing import committing, save_last, take_results, tend
+from workers.policy.checkpointing import committing, take_results, tend
+from workers.policy.final_checkpoint import save_last
 from workers.policy.group import AgentSeen, Group, Observation, SavedGroup, Stage, new_group, ranks_of
 
 NO_SECRETS = Secrets()
@@ -69,9 +70,9 @@ class Led:
         self.tasks = CheckpointTasks(given, self.call, lambda: each, lambda: save_progress(self.seen().agents), time.time, lambda: None)
         self.generation = -1
 
-    async def call(self, order: AgentOrder[Any]) -> dict[int, Any]:
+    async def call(self, order: AgentOrder[Any], without: Collection[int] = ()) -> dict[int, Any]:
         """Send an order to all agents. As with Ray, an agent finishes it even if the caller stops waiting."""
-        orders = [asyncio.ensure_future(agent.apply(1, order)) for agent in self.agents]
+        orders = [asyncio.ensure_future(agent.apply(1, order)) for agent in self.agents if agent.index not in without]
         answers = await asyncio.gather(*map(asyncio.shield, orders), return_exceptions=True)
         for answer in answers:
             if isinstance(answer, BaseException):
@@ -106,8 +107,8 @@ class Led:
 
     async def save_last(self) -> str | None:
         """Return why the newest state of the ended ranks is not in storage, or None if it is."""
-        self.group = replace(self.group, stage=Stage.FINISHING)
-        while isinstance(last := save_last(self.group, self.seen(), late=False), tuple):
+        self.group = replace(self.group, stage=Stage.FINISHING, since=time.time())
+        while isinstance(last := save_last(self.group, self.seen(), time.time()), tuple):
             await self._act(*last)
             await asyncio.sleep(0.01)
             await self.look()

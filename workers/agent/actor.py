@@ -280,9 +280,9 @@ class Agent(Supervisor):
         return self.status()
 
     @_handles(WriteShare)
-    async def write_share(self, order: WriteShare) -> NodeShare | None:
+    async def write_share(self, order: WriteShare) -> list[NodeShare]:
         self.recorder.flush_soon()  # so that a restart from this checkpoint leaves no gap in the curves
-        return await self.shares.write(order.step, order.generation) if self.ranks.numbers else None
+        return await self.shares.write(order)
 
     @_handles(AbandonShare)
     async def abandon_share(self, order: AbandonShare) -> None:

@@ -1,5 +1,7 @@
 """Write this node's share of a checkpoint from pinned snapshots, in a thread, while training continues. Read it back.
 
+For a final checkpoint, the node may first fetch snapshots: its own, or those of an absent node, whose share it then writes too.
+
 Only one write at a time has a caller that waits for it. An abandoned write stops at its next piece. If storage hangs, it cannot stop, so we
 allow at most MAX_HANGING of those.
 """
@@ -8,16 +10,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from keepstep.snapshot.format import FileEntry, NodeShare
+from keepstep.snapshot.slots import headers
 from keepstep.snapshot.tree import StateError
+from workers.agent.state_fetch import wanted_by
 from workers.checkpoint.catalog import verify
 from workers.checkpoint.writer import write_share
-from workers.contract.agent_messages import CheckpointProblem
+from workers.contract.agent_messages import CheckpointProblem, Fetch
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
-from workers.system.background import Calls, in_thread
+from workers.contract.orders import WriteShare
+from workers.state.fetcher import Fetcher
+from workers.system.background import Calls, in_thread, start_thread
 
 MAX_HANGING = 2  # abandoned writes that still wait for storage
 MAX_READING = 4  # read-backs at a time, those that hang included
@@ -26,12 +33,12 @@ MAX_READING = 4  # read-backs at a time, those that hang included
 class ShareWrite:
     """A write in progress. ``abandoned`` releases its caller at once and ends the write at its next piece."""
 
-    def __init__(self, step: int, generation: int) -> None:
-        self.progress = SaveProgress(step, 0, 0)
-        self.generation = generation
+    def __init__(self, order: WriteShare) -> None:
+        self.order = order
+        self.progress = SaveProgress(order.step, 0, 0)
         self.abandoned = asyncio.Event()
         self.done = False
-        self.work: asyncio.Task[NodeShare] | None = None
+        self.work: asyncio.Task[list[NodeShare]] | None = None
 
     def report_progress(self, count: int, total: int) -> None:
         """Called by the writing thread. Raises StateError to stop an abandoned write."""
@@ -54,19 +61,21 @@ class ShareWriter:
         """Return the progress of the current write; None if there is none."""
         return self._writing.progress if self._writing else None
 
-    async def write(self, step: int, generation: int) -> NodeShare:
-        """Write the share, or join the same write if an earlier coordinator started it. Raises StateError, OSError."""
+    async def write(self, order: WriteShare) -> list[NodeShare]:
+        """Write the shares, or join the same write if an earlier coordinator started it. Raises StateError, OSError."""
         current = self._writing
-        if current is not None and (current.progress.step, current.generation) == (step, generation) and not current.abandoned.is_set():
-            return await self._wait_for(current)
+        if current is not None and replace(current.order, repairs=order.repairs) == order and not current.abandoned.is_set():
+            shares = await self._wait_for(current)
+            if current.order == order:  # otherwise a node was lost meanwhile
+                return shares
         self.stuck = [w for w in self.stuck if not w.done]
         if len(self.stuck) >= MAX_HANGING:
             raise StateError(f"{len(self.stuck)} earlier writes still wait for {self._spec.storage_url}; KeepStep retries when it responds")
-        writing = self._writing = ShareWrite(step, generation)
-        writing.work = asyncio.create_task(self._write(writing))
+        writing = self._writing = ShareWrite(order)
+        writing.work = asyncio.create_task(in_thread(self._write, writing))
         return await self._wait_for(writing)
 
-    async def _wait_for(self, writing: ShareWrite) -> NodeShare:
+    async def _wait_for(self, writing: ShareWrite) -> list[NodeShare]:
         work = writing.work
         assert work is not None
         abandoned = asyncio.create_task(writing.abandoned.wait())
@@ -91,11 +100,32 @@ class ShareWriter:
         if self._writing is not None and self._writing.progress.step == step:
             self._writing.abandoned.set()
 
-    async def _write(self, writing: ShareWrite) -> NodeShare:
-        spec = self._spec
-        checkpoint = (spec.storage_url, writing.progress.step, spec.attempt, writing.generation)
-        place = (spec.positions[self._index], spec.training_nodes, spec.ranks_on(self._index))
+    def _write(self, writing: ShareWrite) -> list[NodeShare]:
+        spec, order = self._spec, writing.order
+        repairs = [repair for repair in order.repairs if repair.writer == self._index]
+        nodes = [node for node in dict.fromkeys((self._index, *(repair.node for repair in repairs))) if spec.ranks_on(node)]
+        checkpoint = (self._shm, spec.storage_url, order.step, spec.attempt, order.generation)
         try:
-            return await in_thread(write_share, self._shm, *checkpoint, *place, writing.report_progress)
+            if any(repair.node != self._index for repair in repairs):
+                self._make_room(order.step)
+            self._fetch(writing, [fetch for repair in repairs for fetch in repair.fetches])
+            places = ((spec.positions[node], spec.training_nodes, spec.ranks_on(node)) for node in nodes)
+            return [write_share(*checkpoint, *place, writing.report_progress) for place in places]
         finally:
             writing.done = True
+
+    def _make_room(self, step: int) -> None:
+        """Free this node's other steps, so that an absent node's snapshots fit. No rank will use them again."""
+        for *_, path, header in headers(self._shm, self._spec.ranks_on(self._index)):
+            if header.step != step:
+                path.unlink(missing_ok=True)
+
+    def _fetch(self, writing: ShareWrite, fetches: Sequence[Fetch]) -> None:
+        """Complete the snapshots in slots, all at once. It counts as progress, or a large rebuild would look like storage that hangs."""
+        fetcher = Fetcher(self._shm, lambda count: writing.report_progress(0, writing.progress.total_bytes + count))
+        wanted = (wanted_by(self._shm, self._index, writing.order.step, self._spec.world_size, fetch) for fetch in fetches)
+        try:
+            for call in [start_thread(fetcher.slot, each) for each in wanted]:
+                call.result()
+        finally:
+            fetcher.cancel()

@@ -74,17 +74,20 @@ class StateFetch:
 
     def _works(self, fetcher: Fetcher, restore: RestoreOrder, fetches: Sequence[Fetch]) -> list[Callable[[], bool]]:
         """Return a call for each snapshot. After a resize, those are the copies in this node's share of the old ranks."""
+        wanted = partial(wanted_by, self._shm, self._index, restore.step, restore.world_size or self._spec.world_size)
         if restore.world_size is None:
-            return [partial(fetcher.slot, self._wanted(restore, fetch, whole=True)) for fetch in fetches]
-        return [partial(fetcher.copy, self._wanted(restore, fetch, whole=bool(fetch.shared))) for fetch in fetches]
+            return [partial(fetcher.slot, wanted(fetch)) for fetch in fetches]
+        return [partial(fetcher.copy, wanted(fetch, whole=bool(fetch.shared))) for fetch in fetches]
 
-    def _wanted(self, restore: RestoreOrder, fetch: Fetch, whole: bool) -> Wanted:
-        own, shared = [self._source(each) for each in fetch.own], [self._source(each) for each in fetch.shared] if whole else None
-        return Wanted(restore.step, restore.world_size or self._spec.world_size, fetch.rank, own, shared)
 
-    def _source(self, source: OwnSource) -> Source:
-        match source:
+def wanted_by(shm: Path, index: int, step: int, world_size: int, fetch: Fetch, whole: bool = True) -> Wanted:
+    """Return the snapshot of ``fetch`` with its sources, as the node ``index`` reaches them."""
+
+    def source(named: OwnSource) -> Source:
+        match named:
             case Holder(node, rank, port):
-                return Replica(MemorySource(self._shm) if node == self._index else PeerSource(port), rank)
+                return Replica(MemorySource(shm) if node == index else PeerSource(port), rank)
             case Rebuild(holders, others):
                 return ParitySource(holders, dict(others))
+
+    return Wanted(step, world_size, fetch.rank, [*map(source, fetch.own)], [*map(source, fetch.shared)] if whole else None)

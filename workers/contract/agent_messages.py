@@ -105,6 +105,15 @@ class Fetch:
 
 
 @dataclass(frozen=True)
+class Repair:
+    """The snapshots that ``writer`` must fetch before it writes the checkpoint share of ``node``. They differ if ``node`` is absent."""
+
+    node: int
+    writer: int
+    fetches: tuple[Fetch, ...]
+
+
+@dataclass(frozen=True)
 class FetchStatus:
     """How far a node is with the state for which its ranks wait. ``problem``: why it cannot complete that state."""
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Generic, TypeVar
 
 from keepstep.snapshot.format import FileEntry, NodeShare
-from workers.contract.agent_messages import AgentStatus, CheckpointProblem, Fetch, LaunchOrder, OutputsResult, RestoreTestResult
+from workers.contract.agent_messages import AgentStatus, CheckpointProblem, Fetch, LaunchOrder, OutputsResult, Repair, RestoreTestResult
 from workers.contract.execs import ExecOrder
 from workers.contract.messages import NodePlace
 from workers.contract.profiles import Profile
@@ -69,12 +69,13 @@ class FetchParts(AgentOrder[AgentStatus]):
 
 
 @dataclass(frozen=True)
-class WriteShare(AgentOrder[NodeShare | None]):
-    """Write the node's share of a checkpoint from its pinned snapshots. Answer None if its ranks only serve."""
+class WriteShare(AgentOrder[list[NodeShare]]):
+    """Write the node's share of a checkpoint from its pinned snapshots, and the shares that ``repairs`` give it."""
 
     long = True
     step: int
     generation: int
+    repairs: tuple[Repair, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -252,9 +252,10 @@ class Agents:
             self.heard(index, answer)
         return answer
 
-    async def call(self, order: AgentOrder[Answer], everyone: bool = False) -> Mapping[int, Answer]:
+    async def call(self, order: AgentOrder[Answer], everyone: bool = False, without: Collection[int] = ()) -> Mapping[int, Answer]:
         """Send an order to the lineup, or to all agents. See ``call_each``."""
-        return await self.call_each(dict.fromkeys(self._agents if everyone else self._spec.value.lineup, order))
+        nodes = self._agents if everyone else self._spec.value.lineup
+        return await self.call_each({index: order for index in nodes if index not in without})
 
     async def call_each(self, orders: Mapping[int, AgentOrder[Answer]], state: State = None) -> Mapping[int, Answer]:
         """Send each node that has an agent its order, and return the answers by node. Raises the first error after all answered."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -40,7 +40,7 @@ ABANDON_S, DISCARD_S = 5.0, 10.0
 class CallAll(Protocol):
     """Sends an order to the agents of the lineup, and returns their answers by node."""
 
-    def __call__(self, order: AgentOrder[Answer], /) -> Awaitable[Mapping[int, Answer]]: ...
+    def __call__(self, order: AgentOrder[Answer], /, *, without: Collection[int] = ()) -> Awaitable[Mapping[int, Answer]]: ...
 
 
 class _Commit:
@@ -81,7 +81,7 @@ class Committer:
             # The previous coordinator may have committed it without reporting it.
             record = await self.calls.make(committed, spec.storage_url, spec.job_id, step, spec.attempt, generation, limit_s=STALL_S)
             if record is None:
-                shares = await self._shares(step, generation)
+                shares = await self._shares(task)
                 whole = (spec.storage_url, spec.job_id, spec.attempt, generation, step, spec.world_size, shares, started, self.now())
                 record = await self.calls.make(commit.run, *whole, limit_s=STALL_S)
             self.report(Saved(record))
@@ -110,23 +110,23 @@ class Committer:
         with contextlib.suppress(Exception):
             await self.calls.make(discard, self.spec.storage_url, task.step, self.spec.attempt, task.generation, limit_s=STALL_S)
 
-    async def _shares(self, step: int, generation: int) -> list[NodeShare]:
+    async def _shares(self, task: SaveCheckpoint) -> list[NodeShare]:
         """Let all nodes write their shares. After STALL_S without progress, abandon them and raise TimeoutError."""
-        work = asyncio.ensure_future(self.call(WriteShare(step, generation)))
+        work = asyncio.ensure_future(self.call(WriteShare(task.step, task.generation, task.repairs), without=task.absent))
         last, moved_at = None, time.monotonic()
         while not work.done():
             await asyncio.wait({work}, timeout=PROGRESS_CHECK_S)
             progress = self.progress()
-            if self.leading != generation:
-                await self._abandon(step, work)
-                raise Abandoned(f"generation {generation} ended before the commit")
+            if self.leading != task.generation:
+                await self._abandon(task.step, work)
+                raise Abandoned(f"generation {task.generation} ended before the commit")
             if progress != last:
                 last, moved_at = progress, time.monotonic()
             elif not work.done() and time.monotonic() - moved_at > STALL_S:
-                await self._abandon(step, work)
+                await self._abandon(task.step, work)
                 written = f" ({last.bytes} of {last.total_bytes} bytes were written)" if last is not None else ""
                 raise TimeoutError(self._hung() + written)
-        return [share for share in work.result().values() if share is not None]
+        return [share for shares in work.result().values() for share in shares]
 
     async def _abandon(self, step: int, work: asyncio.Future[Any]) -> None:
         work.cancel()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from workers.contract.agent_messages import CheckpointFound, RestoreTestResult
+from workers.contract.agent_messages import CheckpointFound, Repair, RestoreTestResult
 from workers.contract.messages import CheckpointRecord
 from workers.contract.orders import AgentOrder
 
@@ -29,11 +29,13 @@ class Unpin(AgentOrder[None]):
 
 @dataclass(frozen=True)
 class SaveCheckpoint:
-    """Task: write the snapshots of ``step`` to storage and commit them. ``last``: the ranks have ended."""
+    """Task: write the snapshots of ``step`` to storage and commit them. ``last``: the ranks have ended; ``absent``: nodes to skip."""
 
     generation: int
     step: int
     last: bool = False
+    absent: frozenset[int] = frozenset()
+    repairs: tuple[Repair, ...] = ()
 
 
 @dataclass(frozen=True)

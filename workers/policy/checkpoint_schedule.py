@@ -28,8 +28,8 @@ def common_pin(statuses: Sequence[AgentStatus], world_size: int) -> tuple[int | 
 
 
 def save_progress(agents: Iterable[AgentSeen]) -> SaveProgress | None:
-    """Return the progress of the current checkpoint, summed over all nodes."""
-    parts = [a.status.saving for a in agents if a.status is not None and a.status.saving is not None]
+    """Return the progress of the current checkpoint, summed over the nodes that respond."""
+    parts = [a.status.saving for a in agents if a.status and a.status.saving and a.missing_since is None and not a.node_lost]
     if not parts:
         return None
     step = max(p.step for p in parts)

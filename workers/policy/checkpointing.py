@@ -1,7 +1,7 @@
 """PURE: decides when to request, save, test and remove checkpoints.
 
-``take_results`` applies the results of finished tasks to the group. ``tend`` returns the next actions while ranks train, ``save_last``
-after they have ended. ``coordinator.checkpoint_tasks`` runs the tasks.
+``take_results`` applies the results of finished tasks to the group. ``tend`` returns the next actions while ranks train, and
+``final_checkpoint`` after they have ended. ``coordinator.checkpoint_tasks`` runs the tasks.
 
     RequestCheckpoint -> ranks pin the step -> SaveCheckpoint -> TryRestore -> Unpin -> ReadBack -> Prune
 
@@ -16,7 +16,7 @@ from typing import Any
 
 from keepstep.reasons import EventReason
 from workers.contract.messages import CheckpointRecord
-from workers.policy.actions import Action, StopRanks
+from workers.policy.actions import Action
 from workers.policy.checkpoint_actions import (
     BytesRead,
     Failed,
@@ -34,7 +34,6 @@ from workers.policy.checkpoint_actions import (
 from workers.policy.checkpoint_retention import to_prune
 from workers.policy.checkpoint_schedule import common_pin, pause, step_to_ask
 from workers.policy.group import KEPT_RECORDS, Group, Observation, Stage
-from workers.policy.locating import newest_in_memory, without_storage
 
 COMMITS_IN = frozenset({Stage.TRAINING, Stage.FINISHING, Stage.ENDING, Stage.SAVING})
 LAST_TRIES = 3  # for the final checkpoint, because the write itself may be what kills an agent
@@ -66,7 +65,7 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
     waits = now < group.checkpointing.retry_at or seen.storage_hangs
     pins = stale if step is None else {step}
     done = {s for s in pins if (group.generation, s) in attempted or s <= (group.checkpoint_step or 0) or (s == step and waits)}
-    check = _next_check(group)
+    check = next_check(group)
     if done or check is not None:
         return group, (*_unpin(done), *(() if check is None else (check,)))
     if step is not None:
@@ -88,7 +87,7 @@ def _next_trial(group: Group, pinned: int | None) -> TryRestore | None:
     return TryRestore(newest.url, newest.step)
 
 
-def _next_check(group: Group) -> ReadBack | None:
+def next_check(group: Group) -> ReadBack | None:
     """Return the task that reads the newest checkpoint back, which allows removing old ones. None if its restore test failed."""
     newest, state = _newest(group), group.checkpointing
     if newest is None or state.restores is False or state.read_back == newest.url:
@@ -102,39 +101,6 @@ def _newest(group: Group) -> CheckpointRecord | None:
 
 def _unpin(steps: set[int]) -> tuple[Unpin, ...]:
     return (Unpin(tuple(sorted(steps))),) if steps else ()
-
-
-# when they have ended
-
-
-def save_last(group: Group, seen: Observation, late: bool) -> tuple[Action, ...] | str | None:
-    """Save the newest snapshot of all ranks after they have ended. Return the next actions (empty: wait), a message if it cannot be saved,
-    or None when it is stored. ``late``: do not wait until it is read back."""
-    unusable = group.checkpointing.last_unusable
-    step = newest_in_memory(group, seen, without=unusable)
-    stored = step is None or step <= (group.checkpoint_step or 0)
-    short = _short_of(unusable[0], group.checkpoint_step) if unusable else None
-    if late and stored and step is not None:
-        return short
-    if not all(a.missing_since is None and a.status and a.status.stopped and a.status.fenced >= group.generation for a in seen.agents):
-        return (StopRanks(group.generation),)
-    if busy(seen):
-        return ()
-    if stored and group.roster.untried and (group.best_step or 0) > (group.checkpoint_step or 0):
-        return "the job was changing its nodes, and the new ones did not have the state yet"
-    if step is None and not unusable and (spread := without_storage(group, seen)) and spread.step > (group.checkpoint_step or 0):
-        return f"the ranks ended without a common snapshot, and the parts of step {spread.step} are not on the nodes of these ranks"
-    if stored or step is None:
-        check = _next_check(group)
-        return short if check is None else (check,)
-    if group.checkpointing.last_problem is not None:
-        return group.checkpointing.last_problem
-    bad = next((c.url for c in group.checkpoints if (c.generation, c.step) == (group.generation, step)), None)
-    return f"step {step}: the checkpoint at {bad} is damaged" if bad else (SaveCheckpoint(group.generation, step, last=True),)
-
-
-def _short_of(step: int, stored: int | None) -> str:
-    return f"a snapshot of step {step} was damaged" + ("" if stored is None else f", so the newest checkpoint has step {stored}")
 
 
 # results

@@ -12,18 +12,17 @@ from dataclasses import replace
 from keepstep.protocol.report import RankPhase
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FollowUp, Outcome, RankReport
-from workers.policy.actions import Action, StopRanks, TerminateRanks
-from workers.policy.checkpointing import save_last
+from workers.policy.actions import StopRanks, TerminateRanks
+from workers.policy.final_checkpoint import AFTER_WAITING, FINAL_SAVE_S, save_last
 from workers.policy.group import AGENT_RETURN_S, REPEAT_S, Decision, Group, Observation, Stage, copying, gone_agents, ranks_of
 from workers.policy.incidents import put
 
-FINAL_SAVE_S = 900.0  # for the final checkpoint; KeepStep gives up sooner if storage accepts no data
 ON_REQUEST = "ended on request"
 STOP_LIMIT_S = 120.0  # after this, removing the group must end the ranks
 
 
 def finish(group: Group, seen: Observation, now: float) -> Decision:
-    last = _save_last(group, seen, now)
+    last = save_last(group, seen, now)
     if isinstance(last, tuple):
         return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
     if last is not None:
@@ -58,24 +57,8 @@ def _skipped_remark(group: Group) -> str:
     return f"; work may be missing after {', '.join(group.skipped[-3:])}; see the event WorkSkipped" if group.skipped else ""
 
 
-def _save_last(group: Group, seen: Observation, now: float) -> tuple[Action, ...] | str | None:
-    """Call ``save_last``, and give up when the checkpoint can no longer be written."""
-    problem = _cannot_save(group, seen, now)
-    last = save_last(group, seen, late=problem is not None)
-    return problem if problem is not None and isinstance(last, tuple) else last
-
-
 def _unsaved(group: Group, now: float, why: str) -> Group:
     return replace(group, unsaved=why).say(now, EventReason.CHECKPOINT_FAILED, f"the final checkpoint was not written: {why}")
-
-
-def _cannot_save(group: Group, seen: Observation, now: float) -> str | None:
-    """Return why the final checkpoint can no longer be written, or None."""
-    if any(a.node_lost for a in seen.agents) or (gone_agents(seen, now) and now - group.since > AGENT_RETURN_S):
-        return "a node that held part of the final state is gone"
-    if now - group.since > AGENT_RETURN_S and any(a.status and a.status.stuck for a in seen.agents):
-        return "processes that hold the final state survived SIGKILL"
-    return f"not written within {FINAL_SAVE_S:.0f} s" if now - group.since > FINAL_SAVE_S else None
 
 
 def end_idle(group: Group, now: float) -> Group:
@@ -89,7 +72,7 @@ def end_idle(group: Group, now: float) -> Group:
 
 def saving(group: Group, seen: Observation, now: float) -> Decision:
     """End the ranks, then write their newest snapshots to storage."""
-    last = _save_last(group, seen, now) if group.end is None or group.end.save else None
+    last = save_last(group, seen, now) if group.end is None or group.end.save else None
     if isinstance(last, tuple):
         return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
     if last is not None:
@@ -150,8 +133,8 @@ def _report_unsaved(group: Group, ranks: tuple[RankReport, ...], now: float) -> 
 def lose_group(group: Group, now: float, reason: Reason, message: str) -> Decision:
     if group.recovery is not None:
         group = put(group, replace(group.recovery.incident, action=FollowUp.RELAUNCH, action_reason=message))
-    # Otherwise a node is missing, or storage has the newest state.
-    saves = reason in (Reason.CANNOT_START, Reason.START_TIMEOUT) and group.stage is not Stage.PLACING
+    cannot_start = reason in (Reason.CANNOT_START, Reason.START_TIMEOUT) and group.stage is not Stage.PLACING
+    saves = cannot_start or (reason in AFTER_WAITING and not group.first)  # otherwise storage has the newest state
     return (give_up if saves else close_group)(group, now, Outcome.LOST, reason, message)
 
 

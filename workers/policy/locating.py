@@ -10,13 +10,14 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from itertools import groupby
+from itertools import cycle, groupby
 
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from keepstep.snapshot.neighbor import InboxAddress
-from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Fetch, Holder, OwnSource, RestoreOrder, Unfit
+from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Fetch, Holder, OwnSource, Repair, RestoreOrder, Unfit
 from workers.policy.group import Group, Observation, holders
 from workers.policy.rebuilding import Cover, rebuilds, share_parity
 
@@ -25,21 +26,9 @@ NAMED_RANGES = 8  # of ranks, in a message
 NONFINITE = CheckpointProblem(Unfit.UNWANTED, "its metrics were NaN or infinite")
 
 
-def newest_in_memory(group: Group, seen: Observation, without: tuple[int, ...] = ()) -> int | None:
-    """Return the newest step of which every rank has a snapshot on its own node, apart from the steps ``without``. It may be unverified."""
-    held: dict[int, set[int]] = {}
-    for agent in seen.agents:
-        for h in agent.status.holdings if agent.status else ():
-            if h.valid:
-                held.setdefault(h.rank, set()).add(h.step)
-    if len(held) < group.spec.world_size:
-        return None
-    return max(set.intersection(*held.values()).difference(without), default=None)
-
-
-def without_storage(group: Group, seen: Observation) -> RestoreOrder | None:
-    """Return the newest state that the nodes' memory can restore."""
-    found, ours = _parts(group, seen), group.spec.world_size
+def without_storage(group: Group, seen: Observation, unusable: tuple[int, ...] = ()) -> RestoreOrder | None:
+    """Return the newest state that the nodes' memory can restore, apart from the steps ``unusable``."""
+    found, ours = {key: parts for key, parts in _parts(group, seen).items() if key[0] not in unusable}, group.spec.world_size
     for step, world_size in sorted(found, key=lambda key: (key[0], key[1] == ours), reverse=True):
         parts = found[step, world_size]
         if len(parts.whole) == ours and not (parts.unverified and step in group.unfetched):
@@ -56,7 +45,26 @@ def plan_fetches(group: Group, seen: Observation) -> dict[int, tuple[Fetch, ...]
         return {}
     nodes = [a.index for a in seen.agents if a.status and a.status.fetch and not a.status.fetch.done]
     world_size, per_node, lineup = restore.world_size or spec.world_size, spec.resources.processes_per_node, spec.lineup
-    parts = _parts(group, seen)[restore.step, world_size]
+    fetch = _sources(group, seen, _parts(group, seen)[restore.step, world_size], world_size)
+    if restore.world_size is not None:
+        every, shares = [fetch(rank) for rank in range(world_size)], _shares(group, seen, restore.step, world_size)
+        return {node: tuple(every[r] if whole else replace(every[r], shared=()) for r, whole in shares[node].items()) for node in nodes}
+    first = {node: position * per_node for position, node in enumerate(lineup)}
+    return {node: tuple(map(fetch, range(first[node], min(first[node] + per_node, world_size)))) for node in nodes}
+
+
+def plan_repairs(group: Group, seen: Observation, step: int) -> tuple[Repair, ...]:
+    """Return who fetches what before a checkpoint of ``step`` can be written. The nodes in ``seen`` stand in for the others, in turn."""
+    spec, present = group.spec, dict.fromkeys(agent.index for agent in seen.agents)
+    parts = _parts(group, seen)[step, spec.world_size]
+    lacking = {node: ranks for node in spec.lineup if (ranks := [rank for rank in spec.ranks_on(node) if rank not in parts.whole])}
+    fetch, stand_ins = _sources(group, seen, parts, spec.world_size), cycle(present)
+    return tuple(Repair(node, node if node in present else next(stand_ins), tuple(map(fetch, ranks))) for node, ranks in lacking.items())
+
+
+def _sources(group: Group, seen: Observation, parts: _Parts, world_size: int) -> Callable[[int], Fetch]:
+    """Return a function that lists the sources of a rank's snapshot."""
+    per_node, lineup = group.spec.resources.processes_per_node, group.spec.lineup
     ports = {a.index: a.status.inbox for a in holders(group, seen) if a.status}
     replicas = {local: _Replicas(by_node, ports) for local, by_node in parts.shared.items()}
     rebuilt = rebuilds(parts.parity, parts.places, set(range(world_size)))  # any part may turn out to be damaged
@@ -68,11 +76,7 @@ def plan_fetches(group: Group, seen: Observation) -> dict[int, tuple[Fetch, ...]
             shared = tuple(holder for holder in shared if (holder.node, holder.rank) != (lineup[position], rank))
         return Fetch(rank, (*parts.own.get(rank, ()), *([rebuilt[rank]] if rank in rebuilt else ())), shared)
 
-    if restore.world_size is not None:
-        every, shares = [fetch(rank) for rank in range(world_size)], _shares(group, seen, restore.step, world_size)
-        return {node: tuple(every[r] if whole else replace(every[r], shared=()) for r, whole in shares[node].items()) for node in nodes}
-    first = {node: position * per_node for position, node in enumerate(lineup)}
-    return {node: tuple(map(fetch, range(first[node], min(first[node] + per_node, world_size)))) for node in nodes}
+    return fetch
 
 
 def _shares(group: Group, seen: Observation, step: int, world_size: int) -> dict[int, dict[int, bool]]:

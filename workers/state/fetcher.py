@@ -53,10 +53,12 @@ class Wanted:
 
 
 class Fetcher:
-    """``slot`` and ``copy`` return whether they needed a source. They raise StateError, OSError and Cancelled."""
+    """``slot`` and ``copy`` return whether they needed a source. They raise StateError, OSError and Cancelled.
 
-    def __init__(self, shm: Path) -> None:
-        self._shm = shm
+    Their threads call ``wrote`` with the bytes of each write."""
+
+    def __init__(self, shm: Path, wrote: Callable[[int], None] = lambda count: None) -> None:
+        self._shm, self._wrote = shm, wrote
         self._cancelled = threading.Event()
         self._files: list[_File] = []
 
@@ -89,7 +91,7 @@ class Fetcher:
             if not wanted.is_in(header):
                 raise StateError(f"the header of rank {wanted.rank} was damaged during the transfer")
             header = replace(header, state=WRITING, pinned=False, sequence=sequence)
-        self._files.append(file := _File(self._cancelled))
+        self._files.append(file := _File(self._cancelled, self._wrote))
         with file.opened(path, header):
             needed = self._fill(_PartInFile(file, header, wanted.address(Part.OWN)), wanted.own)
             if wanted.shared is not None:
@@ -128,8 +130,8 @@ class Fetcher:
 class _File:
     """A file that changes only under ``lock``, and never after ``cancelled`` is set."""
 
-    def __init__(self, cancelled: threading.Event) -> None:
-        self.lock, self._cancelled, self._fd = threading.Lock(), cancelled, -1
+    def __init__(self, cancelled: threading.Event, wrote: Callable[[int], None]) -> None:
+        self.lock, self._cancelled, self._wrote, self._fd = threading.Lock(), cancelled, wrote, -1
 
     @contextlib.contextmanager
     def opened(self, path: Path, header: Header) -> Iterator[None]:
@@ -156,6 +158,7 @@ class _File:
             while data:
                 count = os.pwrite(self._fd, data, at)
                 data, at = data[count:], at + count
+                self._wrote(count)
 
     @contextlib.contextmanager
     def _unless_cancelled(self) -> Iterator[None]:

@@ -16,7 +16,7 @@ from orchestrator.core.without_group import waiting_since
 from tests.orchestrator.decisions import CANCEL, END, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, SILENT, attempt, job, seen, spec
 from workers.contract.messages import Origin, Outcome, RankReport, RankState
-from workers.policy.ending import FINAL_SAVE_S
+from workers.policy.final_checkpoint import FINAL_SAVE_S
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ from workers.checkpoint.catalog import catalog, pin, verify
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.owner import FolderOwner, claim, read_owner
 from workers.contract.agent_messages import RestoreOrder
+from workers.contract.orders import WriteShare
 from workers.coordinator import checkpoint_commit
 from workers.coordinator.checkpoint_listing import read_catalog
 from workers.policy import checkpoint_schedule
@@ -367,7 +368,7 @@ def test_a_share_that_another_coordinator_asked_for_is_waited_for_and_written_on
             await group.launch()
             await ended(group)
             shares, pipe = group.agents[0].shares, hang(tmp_path, 30)
-            first, second = (asyncio.create_task(shares.write(30, 0)) for _ in range(2))
+            first, second = (asyncio.create_task(shares.write(WriteShare(30, 0))) for _ in range(2))
             await group.until(lambda: shares.progress is not None, look=False)
             assert not any((await asyncio.wait({first, second}, timeout=0.1))[0])
             shares.abandon(30)

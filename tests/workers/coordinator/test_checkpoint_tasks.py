@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -48,11 +48,11 @@ class Site:
     def __init__(self, storage: Path) -> None:
         self.storage = storage
         self.orders: list[AgentOrder[Any]] = []
-        self.answers: dict[type, Callable[[], Any]] = {WriteShare: lambda: SHARE}
+        self.answers: dict[type, Callable[[], Any]] = {WriteShare: lambda: [SHARE]}
         self.tasks = CheckpointTasks(spec(nodes=1, storage_url=str(storage)), self.call, list, lambda: None, time.time, lambda: None)
         self.tasks.committer.leading = GENERATION
 
-    async def call(self, order: AgentOrder[Any]) -> dict[int, Any]:
+    async def call(self, order: AgentOrder[Any], without: Collection[int] = ()) -> dict[int, Any]:
         self.orders.append(order)
         answer = self.answers.get(type(order), lambda: None)()
         return {0: await answer if asyncio.iscoroutine(answer) else answer}

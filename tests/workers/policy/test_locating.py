@@ -13,7 +13,7 @@ from tests.workers.make import NOW, committed, found, group, held, idle, look, s
 from workers.contract.agent_messages import AgentStatus, Copy, Fetch, FetchStatus, Holder, RestoreOrder
 from workers.policy.actions import Launch, ReadCatalog, StageCheckpoint
 from workers.policy.group import AgentSeen, Observation, Stage
-from workers.policy.locating import SOURCES, newest_in_memory, plan_fetches, without_storage
+from workers.policy.locating import SOURCES, plan_fetches, without_storage
 from workers.policy.restart import decide_group
 from workers.policy.restoring import STORAGE_S
 
@@ -52,11 +52,10 @@ LARGE = look(node(0, large(0, 39), large(0, 40)), node(1, large(1, 39), large(1,
         (with_memory((), ()), None),
         (look(status(0, holdings=(held(0, 40),)), AgentSeen(1, None)), None),
         (look(status(0, holdings=(held(0, 40), held(0, 39))), status(1, holdings=(held(1, 40, valid=False), held(1, 39)))), 39),
-        (look(status(0, holdings=(held(0, 40, shared=False), held(0, 39))), status(1, holdings=(held(1, 40), held(1, 39)))), 39),
     ],
 )
 def test_newest_step_that_all_ranks_hold(seen: Observation, step: int | None) -> None:
-    assert newest_in_memory(group(Stage.LOCATING), seen) == step
+    assert without_storage(group(Stage.LOCATING), seen) == (step and memory(step))
 
 
 @pytest.mark.parametrize(

@@ -112,8 +112,8 @@ def test_the_best_lineup(size: int, roster: dict[str, Any], ready: tuple[int, ..
         ((2,), (status(0), replace(GONE, ranks_ended_by=NOW + 1)), 1, (Stage.REPLACING, STOP, "StoppingRanks")),
         ((2,), (status(0), GONE), 1, (Stage.STOPPING, (Release(PLACES[1]),), "LineupChanged")),
         ((), (status(0), GONE), 899, (Stage.REPLACING, (), "WaitingForReplacement")),
-        ((), (status(0), GONE), 901, (Stage.CLOSING, STOP, "NodeLost")),
-        ((), (replace(GONE, index=0), GONE), 1, (Stage.CLOSING, STOP, "NodeLost")),
+        ((), (status(0), GONE), 901, (Stage.SAVING, STOP, "NodeLost")),
+        ((), (replace(GONE, index=0), GONE), 1, (Stage.SAVING, STOP, "NodeLost")),
     ],
 )
 def test_replacing(spares: tuple[int, ...], agents: tuple[Any, ...], waited_s: float, expected: tuple[Any, ...]) -> None:

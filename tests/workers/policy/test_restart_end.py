@@ -44,7 +44,7 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import CheckpointRecord, GroupPhase, Outcome
 from workers.policy.actions import Launch
 from workers.policy.checkpoint_actions import CheckpointState
-from workers.policy.ending import FINAL_SAVE_S
+from workers.policy.final_checkpoint import FINAL_SAVE_S
 from workers.policy.group import AGENT_RETURN_S, AgentSeen, EndRequest, Group, Observation, Stage
 from workers.policy.restart import decide_group
 

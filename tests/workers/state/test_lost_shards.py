@@ -9,15 +9,20 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
+from keepstep.snapshot.format import rank_file
 from keepstep.snapshot.slots import headers
 from tests.workers.local_agents import led_spec
 from tests.workers.state.ports import flip
 from workers.agent.actor import Agent
+from workers.checkpoint.catalog import verify
 from workers.contract.messages import Grant, NodePlace
+from workers.policy.group import Stage
 from workers.state.copies import copies
 from workers.state.parity_file import held_parity
 
@@ -128,7 +133,7 @@ def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story:
             await job.train()
             await job.train()
             await story(job)
-            assert group.coordinator.group.checkpoints == ()
+            assert group.coordinator.group.checkpoints == () or group.coordinator.group.stage is Stage.ENDED
             assert all(incident.cause != "exception" for incident in group.coordinator.group.incidents)
 
     asyncio.run(main())
@@ -148,6 +153,26 @@ def test_lost_nodes_come_back_one_after_the_other(tmp_path: Path, monkeypatch: p
         await job.train()
 
     run(tmp_path, monkeypatch, script, nodes, story)
+
+
+@pytest.mark.parametrize("suspended", [True, pytest.param(False, marks=pytest.mark.soak)], ids=["suspended", "no replacement comes"])
+def test_survivors_save_the_share_of_a_lost_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suspended: bool) -> None:
+    async def story(job: Job) -> None:
+        coordinator, stand_in = job.group.coordinator, job.agents[0]
+        await job.group.lose_nodes(coordinator.group.spec.nodes[1])
+        await job.group.until(lambda: coordinator.group.roster.lost)
+        if suspended:
+            await coordinator.end(0.0, True, 1)
+        await job.group.until(lambda: coordinator.group.stage is Stage.ENDED, WAIT_S)
+        assert coordinator.group.unsaved is None
+        (saved,) = coordinator.group.checkpoints
+        assert (saved.step, verify(saved.url)) == (2, None)
+        for rank in range(3):
+            (weights,) = (array for array in load_file(f"{saved.url}/{rank_file(rank)}").values() if array.size == 2_500_000)
+            assert (weights == np.random.default_rng(rank).integers(0, 2**20, 2_500_000) + 2).all()
+        assert [(rank, header.step) for rank, *_, header in headers(stand_in.shm, range(3))] == [(0, 2), (1, 2)]  # no more than before
+
+    run(tmp_path, monkeypatch, PLAIN, 3, story, replace_s=900.0 if suspended else 0.0)
 
 
 @pytest.mark.soak

@@ -1,0 +1,77 @@
+"""Which step a group saves when it ends without some of its nodes or snapshots, and who writes which share."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tests.workers.make import DIED, GENERATION, LATE, LEFT, NOW, STOP, STUCK, committed, group, held, look, recovery, spec, status
+from workers.contract.agent_messages import Copy, HeldParity
+from workers.contract.messages import Outcome, SaveProgress
+from workers.policy.actions import Regroup
+from workers.policy.checkpoint_actions import SaveCheckpoint
+from workers.policy.checkpoint_schedule import save_progress
+from workers.policy.final_checkpoint import GONE, save_last
+from workers.policy.group import Group, Observation, Stage
+from workers.policy.restart import decide_group
+
+BARE = status(0, holdings=(held(0, 39), held(0, 40)))
+MIRRORS = replace(BARE, parity=(HeldParity(39, 2, ((1,),)),))
+SAVING, WAITED = group(Stage.SAVING), group(Stage.SAVING, LATE)
+STANDS_IN = (39, {1}, [(1, 0, [1])])
+
+
+def summary(actions: Any) -> Any:
+    """Return (step, absent nodes, [(node, writer, fetched ranks)]) of a save, and anything else as it is."""
+    match actions:
+        case (SaveCheckpoint(_, step, True, absent, repairs),):
+            return step, absent, [(repair.node, repair.writer, [fetch.rank for fetch in repair.fetches]) for repair in repairs]
+    return actions
+
+
+@pytest.mark.parametrize(
+    ("before", "seen", "expected"),
+    [
+        pytest.param(SAVING, look(MIRRORS, LEFT), STANDS_IN, id="from parity"),
+        pytest.param(SAVING, look(replace(BARE, copies=(Copy(1, 39, False, 2),)), LEFT), STANDS_IN, id="from a neighbor's copy"),
+        pytest.param(SAVING, look(BARE, LEFT), GONE, id="nothing protects it"),
+        pytest.param(replace(SAVING, checkpoints=(committed(40),)), look(BARE, LEFT), None, id="it was saved before the loss"),
+        pytest.param(replace(SAVING, checkpoints=(committed(39),)), look(MIRRORS, LEFT), None, id="done"),
+        pytest.param(SAVING, look(MIRRORS, DIED), STOP, id="an agent may return with a newer step"),
+        pytest.param(WAITED, look(MIRRORS, DIED), STANDS_IN, id="it does not return"),
+        pytest.param(WAITED, look(MIRRORS, STUCK), STANDS_IN, id="its ranks cannot be killed"),
+        pytest.param(SAVING, look(MIRRORS, status(1)), (39, set(), [(1, 1, [1])]), id="a node with empty memory writes its own share"),
+        pytest.param(SAVING, look(MIRRORS, status(1, lineup=7)), (Regroup((0, 1)),), id="it must know its place first"),
+        pytest.param(SAVING, look(BARE, status(1, holdings=(held(1, 40, shared=False),))), (40, set(), [(1, 1, [1])]), id="damage"),
+    ],
+)
+def test_what_is_saved_and_by_whom(before: Group, seen: Observation, expected: Any) -> None:
+    assert summary(save_last(before, seen, NOW)) == expected
+
+
+def test_each_absent_node_has_another_stand_in() -> None:
+    survivors = [status(node, holdings=(held(node, 40),), parity=(HeldParity(40, 4, ((node + 2,),)),)) for node in (0, 1)]
+    seen = look(*survivors, replace(LEFT, index=2), replace(LEFT, index=3))
+    assert summary(save_last(group(Stage.SAVING, given=spec(4)), seen, NOW)) == (40, {2, 3}, [(2, 0, [2]), (3, 1, [3])])
+
+
+@pytest.mark.parametrize(
+    ("stage", "other", "reason"),
+    [
+        pytest.param(Stage.REPLACING, replace(LEFT, ranks_ended_by=NOW), "NodeLost", id="no replacement is free"),
+        pytest.param(Stage.STOPPING, DIED, "NodeLost", id="an agent does not return"),
+        pytest.param(Stage.STOPPING, STUCK, "ProcessesStuck", id="ranks cannot be killed"),
+    ],
+)
+def test_a_group_that_gives_up_on_a_node_saves_without_waiting_again(stage: Stage, other: Any, reason: str) -> None:
+    seen, before = look(MIRRORS, other), group(stage, NOW - 901, started_at=NOW - 1000, recovery=recovery())
+    lost = decide_group(before, seen, NOW).group
+    assert (lost.stage, lost.outcome, lost.reason, lost.generation) == (Stage.SAVING, Outcome.LOST, reason, GENERATION)
+    assert summary(decide_group(lost, seen, NOW).actions) == STANDS_IN
+
+
+def test_the_last_report_of_a_lost_node_does_not_hide_the_progress_of_an_older_step() -> None:
+    seen = look(status(0, saving=SaveProgress(39, 5, 9)), replace(LEFT, status=status(1, saving=SaveProgress(40, 1, 9))))
+    assert save_progress(seen.agents) == SaveProgress(39, 5, 9)

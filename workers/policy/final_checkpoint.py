@@ -1,0 +1,86 @@
+"""PURE: saves the newest state after the ranks have ended for good. ``checkpointing`` takes the results of its tasks.
+
+It saves the step that a restart would choose. If a node is absent, another one rebuilds its share and writes it too.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.reasons import Reason
+from workers.contract.agent_messages import RestoreOrder
+from workers.policy.actions import Action, Regroup, StopRanks
+from workers.policy.checkpoint_actions import SaveCheckpoint
+from workers.policy.checkpointing import busy, next_check
+from workers.policy.group import AGENT_RETURN_S, Group, Observation, gone_agents, holders
+from workers.policy.locating import plan_repairs, without_storage
+
+FINAL_SAVE_S = 900.0  # KeepStep gives up sooner if storage accepts no data
+AFTER_WAITING = (Reason.NODE_LOST, Reason.PROCESSES_STUCK)  # the group has already waited for its nodes when it ends for these
+GONE = "a node that held part of the final state is gone"
+STUCK = "processes that hold the final state survived SIGKILL"
+
+Next = tuple[Action, ...] | str | None
+
+
+def save_last(group: Group, seen: Observation, now: float) -> Next:
+    """Return the next actions (empty: wait), a message if the newest state cannot be saved, or None when it is stored."""
+    absent = _absent(group, seen, now)
+    seen = replace(seen, agents=tuple(a for a in seen.agents if a.index not in absent))
+    newest = without_storage(group, seen, group.checkpointing.last_unusable)
+    is_stored = newest is not None and newest.step <= (group.checkpoint_step or 0)
+    last: Next = _prepare(group, seen)
+    if last is None:
+        last = _conclude(group, newest, absent) if newest is None or is_stored else _write(group, seen, newest, absent)
+    if isinstance(last, tuple) and now - group.since > FINAL_SAVE_S:
+        return _shortfall(group) if is_stored else f"not written within {FINAL_SAVE_S:.0f} s"
+    return last
+
+
+def _absent(group: Group, seen: Observation, now: float) -> dict[int, str]:
+    """Return the nodes for which we no longer wait, with the reason."""
+    has_waited = group.reason in AFTER_WAITING
+    is_late = has_waited or now - group.since > AGENT_RETURN_S
+    stuck = {a.index: STUCK for a in seen.agents if is_late and a.status and (a.status.stuck or (has_waited and not a.status.stopped))}
+    return stuck | {a.index: GONE for a in gone_agents(seen, now) if is_late or a.node_lost}
+
+
+def _prepare(group: Group, seen: Observation) -> tuple[Action, ...] | None:
+    """Return what must happen before the nodes' reports of their memory count. None: nothing."""
+    if not all(a.missing_since is None and a.status and a.status.stopped and a.status.fenced >= group.generation for a in seen.agents):
+        return (StopRanks(group.generation),)
+    if busy(seen):
+        return ()
+    if any(a.status and a.status.lineup not in (None, group.spec.lineup_hash) for a in holders(group, seen)):
+        return (Regroup(group.spec.lineup),)
+    return None
+
+
+def _write(group: Group, seen: Observation, newest: RestoreOrder, absent: dict[int, str]) -> Next:
+    step = newest.step
+    if newest.world_size is not None:
+        return f"the ranks ended without a common snapshot, and the parts of step {step} are not on the nodes of these ranks"
+    if group.checkpointing.last_problem is not None:
+        return group.checkpointing.last_problem
+    if bad := next((c.url for c in group.checkpoints if (c.generation, c.step) == (group.generation, step)), None):
+        return f"step {step}: the checkpoint at {bad} is damaged"
+    return (SaveCheckpoint(group.generation, step, True, frozenset(absent), plan_repairs(group, seen, step)),)
+
+
+def _conclude(group: Group, newest: RestoreOrder | None, absent: dict[int, str]) -> Next:
+    """Handle a group whose memory has nothing newer than storage."""
+    if newest is None and (group.best_step or 0) > (group.checkpoint_step or 0):
+        if absent:
+            return absent[min(absent)]
+        if group.roster.untried:
+            return "the job was changing its nodes, and the new ones did not have the state yet"
+    check = None if absent else next_check(group)  # it would wait for the absent nodes
+    return _shortfall(group) if check is None else (check,)
+
+
+def _shortfall(group: Group) -> str | None:
+    """Return why storage lacks the newest step, if a damaged snapshot is the reason."""
+    unusable, stored = group.checkpointing.last_unusable, group.checkpoint_step
+    if not unusable:
+        return None
+    return f"a snapshot of step {unusable[0]} was damaged" + ("" if stored is None else f", so the newest checkpoint has step {stored}")
