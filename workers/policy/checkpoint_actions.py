@@ -119,6 +119,7 @@ class CheckpointState:
     """Progress of checkpointing, besides the checkpoint records."""
 
     asked: tuple[int, int] = (-1, 0)  # (generation, step) of the last request
+    missed: bool = False  # not all ranks have pinned a checkpoint's step, so another one is due
     failed: tuple[int, int] = (-1, 0)  # (generation, step) of the last failed save; a thread may still write its files
     failures: int = 0  # failed saves in a row
     retry_at: float = 0.0  # earliest next save

@@ -36,9 +36,9 @@ def save_progress(agents: Iterable[AgentSeen]) -> SaveProgress | None:
     return SaveProgress(step, sum(p.bytes for p in parts if p.step == step), sum(p.total_bytes for p in parts if p.step == step))
 
 
-def step_to_ask(group: Group, ranks: Sequence[RankReport], asked: tuple[int, int], now: float) -> int | None:
-    """Return the step to request if a checkpoint is due by time. ``asked``: (generation, step) of the previous request."""
-    every = interval(group, now)
+def step_to_ask(group: Group, ranks: Sequence[RankReport], asked: tuple[int, int], now: float, missed: bool = False) -> int | None:
+    """Return the step to request if a checkpoint is due by time, or was ``missed``. ``asked``: (generation, step) of the last request."""
+    every = -math.inf if missed and not _pins_soon(group, ranks) else interval(group, now)
     steps = [r.step for r in ranks if r.step]
     if every is None or not steps or len(steps) < group.spec.world_size:
         return None
@@ -47,6 +47,12 @@ def step_to_ask(group: Group, ranks: Sequence[RankReport], asked: tuple[int, int
     if now - last < every or (asked[0] == group.generation and min(steps) <= asked[1]):
         return None
     return step_ahead(ranks)
+
+
+def _pins_soon(group: Group, ranks: Sequence[RankReport]) -> bool:
+    """Return whether ``every_steps`` brings a checkpoint before a request could."""
+    every = group.spec.checkpoint.every_steps
+    return isinstance(every, int) and step_ahead(ranks) // every > min(r.step or 0 for r in ranks) // every
 
 
 def step_ahead(ranks: Sequence[RankReport]) -> int:

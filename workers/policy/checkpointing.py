@@ -71,12 +71,22 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
     if step is not None:
         return group, (SaveCheckpoint(group.generation, step),)
     if stale:
-        text = f"step {min(stale)} was not saved: storage is slower than the checkpoint interval, or a rank was already past this step"
-        return _say_once(group, now, EventReason.CHECKPOINT_FAILED, text), _unpin(stale)
-    wanted = None if waits else step_to_ask(group, [r for s in statuses for r in s.ranks if not r.serves], group.checkpointing.asked, now)
+        return _missed(group, now, min(stale)), _unpin(stale)
+    ranks = [r for s in statuses for r in s.ranks if not r.serves]
+    makes_up = group.checkpointing.missed and not any(s.pinned for s in statuses)  # a rank pins only one step at a time
+    wanted = None if waits else step_to_ask(group, ranks, group.checkpointing.asked, now, makes_up)
     if wanted is None:
         return group, ()
-    return _note(group, asked=(group.generation, wanted)), (RequestCheckpoint(wanted),)
+    return _note(group, asked=(group.generation, wanted), missed=False), (RequestCheckpoint(wanted),)
+
+
+def _missed(group: Group, now: float, step: int) -> Group:
+    """Note that only some ranks have pinned ``step``. We don't make up for a step that we asked for, or it might never end."""
+    if group.checkpointing.missed:  # a rank that has dropped its snapshot pins the next one
+        return group
+    why = "storage is slower than the checkpoint interval, or a rank has dropped or skipped its snapshot"
+    group = _say_once(group, now, EventReason.CHECKPOINT_FAILED, f"step {step} was not saved: {why}. KeepStep saves a later step")
+    return _note(group, missed=group.checkpointing.asked != (group.generation, step))
 
 
 def _next_trial(group: Group, pinned: int | None) -> TryRestore | None:
@@ -132,7 +142,7 @@ def _take_saved(group: Group, result: Saved, now: float) -> Follow:
     record = result.record
     if result.late and group.outcome is None and committing(group) != record.generation:
         return group, (Prune((record.url,)),)
-    group = _note(group, failures=0, retry_at=0.0)
+    group = _note(group, failures=0, retry_at=0.0, missed=False)
     if any(c.url == record.url for c in group.checkpoints):
         return group, ()
     group = replace(group, checkpoints=(*group.checkpoints, record)[-KEPT_RECORDS:])

@@ -101,6 +101,31 @@ def test_a_skipped_step_is_reported_once() -> None:
     assert decide_group(first.group, pins(40, 42), NOW).group == first.group
 
 
+def test_if_only_some_ranks_drop_a_pinned_snapshot_all_are_asked_for_a_later_step_once() -> None:
+    """Rank 1 has dropped step 40, and pinned the next one instead."""
+    now = trains()
+    for step, pinned, actions in [
+        (41, (40, 41), (UNPIN,)),
+        (42, (None, 41), ()),
+        (43, (None, 41), (Unpin((41,)),)),
+        (43, (None, None), (RequestCheckpoint(45),)),
+        (44, (None, None), ()),
+        (47, (45, None), (Unpin((45,)),)),
+        (48, (None, None), ()),
+    ]:
+        seen = look(*(status(n, rank(n, step=step), pinned={} if pin is None else {n: pin}) for n, pin in enumerate(pinned)))
+        decision = decide_group(now, seen, NOW)
+        assert decision.actions == actions, step
+        now = decision.group
+    assert [event.message.partition(":")[0] for event in now.events] == ["step 40 was not saved", "step 45 was not saved"]
+
+
+@pytest.mark.parametrize(("every_steps", "actions"), [(40, (RequestCheckpoint(42),)), (2, ())])
+def test_a_missed_checkpoint_is_not_requested_if_a_regular_one_comes_as_soon(every_steps: int, actions: Any) -> None:
+    before = trains(spec=spec(every_steps=every_steps), state=CheckpointState(missed=True))
+    assert decide_group(before, pins(None, None), NOW).actions == actions
+
+
 def test_by_time_the_ranks_are_asked_once() -> None:
     before = trains(spec=spec(every_seconds=5.0), state=CheckpointState())
     first = decide_group(before, pins(None, None), NOW)
