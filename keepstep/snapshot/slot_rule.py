@@ -14,7 +14,7 @@ from keepstep.snapshot.slots import NOTHING, Header
 
 @dataclass(frozen=True)
 class Verdict:
-    """What the rounds have settled. No field ever decreases within a generation."""
+    """What the rounds have settled. Within a generation, only ``agreed`` may decrease: back to ``safe``, if it is damaged."""
 
     safe: int = 0  # all ranks have this step; 0: none yet
     agreed: int = 0  # likewise; newer than ``safe`` while its parity is computed

@@ -37,6 +37,7 @@ class Weather:
     failures: float = 0.0  # share of the calls to protect a step
     limit: int = SLOTS
     kills: int = 0
+    damage: bool = False  # is the reason of the failures
 
     @classmethod
     def of(cls, dice: random.Random) -> Weather:
@@ -44,7 +45,7 @@ class Weather:
         return cls(
             pick((1, 2, 3, 4)), pick((1, 2)), pick((0.05, 0.3, 2, 30)), pick((0.001, 0.05, 0.5)), pick((0.01, 0.5, 2)), pick((1, 1, 2, 7)),
             pick((5, 13) if drift else (0, 2, 5, 13)), drift, pick((0, 0, 0.03)), pick((0, 0, 0, 0.05, 1)), pick((3, 3, 3, 2)),
-            pick((0, 1, 3)),
+            pick((0, 1, 3)), dice.random() < 0.5,
         )  # fmt: skip
 
     @property
@@ -216,7 +217,7 @@ class World:
         assert step in self._common() or step < node.verdict.agreed, "a step was overwritten during its round"
         failed = self.dice.random() < self.weather.failures
         node.parity |= set() if failed else {step}
-        node.protection = Answer(problem="no room" if failed else None)
+        node.protection = Answer(problem="why" if failed else None, damaged=failed and self.weather.damage)
         self._answer_if_ready(node)
 
     def _answer_if_ready(self, node: Node) -> None:

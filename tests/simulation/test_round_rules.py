@@ -116,6 +116,17 @@ def test_a_damaged_snapshot_costs_only_its_own_parity(damaged: bool) -> None:
     assert decide(root, Answer(steps=frozenset({6})), 0.0).call.attempt == damaged
 
 
+def test_a_damaged_step_does_not_replace_the_safe_one_unless_the_next_is_damaged_too() -> None:
+    damaged = Answer(problem="why", damaged=True)
+    root = decide(Root(Call(0, 1, Verdict(4, 5, 5), attempt=TRIES, protected=4)), damaged, 0.0)
+    assert root.call == Call(0, 2, Verdict(4, 4, 6), protected=4)
+    root = decide(root, Answer(steps=frozenset({6})), 0.0)
+    assert decide(root, Answer(), 0.0).call.protected == 6
+    for _ in range(TRIES):
+        root = decide(root, damaged, 0.0)
+    assert (root.call.verdict.safe, root.call.protected) == (6, 0)
+
+
 @pytest.mark.parametrize("nodes", [1, 2, 33, 34, 1024])
 def test_the_tree_reaches_every_node_once(nodes: int) -> None:
     edges = [(at, child) for at in range(nodes) for child in round_rules.children_of(at, nodes)]

@@ -3,7 +3,7 @@
 The root sends a ``Call`` down the tree, and gets one ``Answer`` for all nodes. So it decides only while every node is alive.
 
     collect: wait until each rank has a pending step    -> no step in common: raise ``next``, and collect again
-    protect: wait until each node has parity of it      -> the step is safe
+    protect: wait until each node has parity of it      -> the step is safe; if it is damaged, collect again
 
 If parity keeps failing or takes too long, steps become safe without it for a while. A lost rank then stays cheap, and a lost node does not.
 """
@@ -130,6 +130,9 @@ def _protecting(root: Root, answer: Answer, now: float) -> Root:
     if not answer.waiting and root.call.attempt < TRIES:
         return _calling(root, attempt=root.call.attempt + 1)
     problem = answer.problem or f"the parity of one step took more than {PATIENCE_S:.0f} s. Check the network between the nodes"
+    verdict = root.call.verdict
+    if answer.damaged and root.problem is None and verdict.agreed > verdict.safe:  # only once: a bad slot would freeze the safe step
+        return _calling(replace(root, problem=problem), verdict=Verdict(verdict.safe, verdict.safe, _ahead(root, answer)), attempt=0)
     pause_s = 0.0 if answer.damaged else min(RETRY_MAX_S, max(RETRY_S, 2 * root.pause_s))
     return _safe(replace(root, problem=problem, pause_s=pause_s, retry_at=now + pause_s), answer, protected=False)
 
