@@ -61,7 +61,7 @@ def test_two_nodes_of_one_group_die_together(tmp_path: Path) -> None:
         kill_nodes_of(job, 1, 2)
         wait_until_recovered(job)
         assert job.items("incidents")[-1]["restored_from"] == "storage"
-        assert job.messages("StateUnusable", "parity")
+        assert any("ranks 1 to 2 at" in message for message in job.messages("StateUnusable", "parity"))
         assert_exact(job)
 
 

@@ -100,16 +100,17 @@ def report_gone(group: Group, seen: Observation, now: float, restore: RestoreOrd
     """Record an event if ``restore`` loses more than a step because the state of some ranks is in no node's memory."""
     if restore.source not in (Source.STORAGE, Source.NONE) or group.roll_back is not None:
         return group
-    newer = {key: parts for key, parts in _parts(group, seen).items() if key[0] > restore.step + 1}
-    gone = {step: _gone(group, parts, world_size) for (step, world_size), parts in newer.items()}
+    found = _parts(group, seen)
+    gone = {step: _gone(group, parts, world_size) for (step, world_size), parts in found.items() if step > restore.step + 1}
     step = min(gone, key=lambda step: (len(gone[step]), -step), default=None)
     if step is None or not gone[step]:  # if a fetch has failed, its event says why
         return group
+    ranks = sorted(set(gone[step]).difference(*(parts.whole for parts in found.values()))) or gone[step]  # the others only lag behind
     instead = f"the checkpoint of step {restore.step}" if restore.source is Source.STORAGE else "its start"
     why = "That state was lost or damaged together with its parity or its copy on other nodes, or it was not protected yet"
-    if any(share_parity(parts.parity, set(gone[step])) for parts in newer.values()):
+    if any(share_parity(parts.parity, set(ranks)) for parts in found.values()):
         why = "Two nodes of one parity group were lost or damaged at once, and parity makes up for only one"
-    text = f"no node has the state of {_name_ranks(gone[step])} at step {step}, so the job goes back to {instead}. {why}"
+    text = f"no node has the state of {_name_ranks(ranks)} at step {step}, so the job goes back to {instead}. {why}"
     return group.say(now, EventReason.STATE_UNUSABLE, text)
 
 
