@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.accelerators import error_texts as texts
-from keepstep.accelerators.error_texts import ErrorText, Fault
+from keepstep.accelerators.error_texts import ABORTED_BY_JAX, ErrorText, Fault
 from keepstep.accelerators.vendors import VENDORS
 from keepstep.protocol.report import ErrorReport
 from tests.workers.make import NOW, PEER_GONE, ended, error, group, look, rank, spec, status
@@ -20,7 +20,7 @@ from workers.logs.last_words import LastWords
 from workers.policy.gpu_faults import MEANINGS
 from workers.policy.group import Stage
 from workers.policy.restart import decide_group
-from workers.policy.verdict import ABORTED_BY_JAX, judge, secondary
+from workers.policy.verdict import judge, secondary
 
 RECORDED = Path(__file__).parent / "recorded"
 HARDWARE, NETWORK = ("infrastructure", "hardware"), ("infrastructure", "network")

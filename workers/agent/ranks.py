@@ -254,7 +254,7 @@ class Ranks:
         self._files.status_page(number).unlink(missing_ok=True)
         report = RankReport(number, self.index, place.node_id, local_rank, order.generation, None, RankState.LAUNCHED, **known)
         report = replace(report, started_at=time.time(), node_name=place.name, role=self.spec.role_of(number))
-        last_words = LastWords() if self.spec.resources.gpus_per_node else None
+        last_words = LastWords(has_gpus=bool(self.spec.resources.gpus_per_node))
         self._ranks[number] = WatchedRank(report, order, Window(report.recent_times), self.shm, self._folders, last_words)
         log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number), last_words)
         env = {**self._secrets.values, **rank_environment(self.spec, position, local_rank, order, str(self.shm), self.saved, staged)}

@@ -28,7 +28,7 @@ class WatchedRank:
     window: Window
     shm: Path
     folders: list[str]  # where the rank writes; checked for a full disk when it fails
-    last_words: LastWords | None = None  # None without GPUs
+    last_words: LastWords = field(default_factory=LastWords)
     board: StatusPage | None = None
     signs: Signs = field(default_factory=Signs)
 
@@ -61,7 +61,7 @@ class WatchedRank:
             disk_full=describe_full_disks(self.folders) if failed_now else report.disk_full,
             os_state=os_state(report.pid) if report.pid and report.ended_at is None else None,
         )
-        if board.failed_at is not None and self.last_words is not None:  # after a GPU error, the process may never exit
+        if board.failed_at is not None:  # after a GPU error, the process may never exit
             self.report = replace(self.report, last_words=self.last_words.explaining(board.failed_at, self.report.step_at))
 
     def record_exit(self, at: float, code: int, tail: str, evidence: Evidence) -> None:
@@ -79,9 +79,8 @@ class WatchedRank:
             oom_killed=self.signs.oom_killed() if code != 0 else None,
             disk_full=self.report.disk_full or (describe_full_disks(self.folders) if code > 0 and not self.report.signaled_by_us else None),
         )
-        if code != 0 and self.last_words is not None:
+        if code != 0:
             failed_at = self.report.failed_at or (at if code > 0 else self.last_words.printed_at)  # a core dump can take minutes
             self.report = replace(self.report, last_words=self.last_words.explaining(failed_at, self.report.step_at))
-        if code != 0:
             frames = evidence.frames_since(self.report.step_at or 0.0, self.report.rank)
             self.report = replace(self.report, unrepeated=unrepeated_work(self.shm, self.report, frames))

@@ -200,7 +200,7 @@ class RankReport:
     recent_times: StepTimes | None = None  # of the last minutes; right after a restart in place, those from before it
     role: Identifier | None = None
     restarts: int = 0  # how often it has restarted alone in this generation
-    last_words: str = ""  # of a rank with GPUs that failed: recent lines with which a library ends a process
+    last_words: str = ""  # of a rank that failed: recent lines with which a library ends a process
     safe: SafeSteps | None = None  # only for the first rank of a node, while ranks run
 
     @property

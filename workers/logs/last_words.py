@@ -1,10 +1,11 @@
-"""Keeps the lines with which a GPU library ends a rank. Hundreds of stack frames may follow them, so the log's tail is not enough. PURE."""
+"""Keeps the lines with which a library ends a rank. Hundreds of stack frames may follow them, so the log's tail is not enough. PURE."""
 
 from __future__ import annotations
 
 import re
 from typing import NamedTuple
 
+from keepstep.accelerators.error_texts import ABORTED_BY_GLOO, ABORTED_BY_JAX
 from keepstep.accelerators.vendors import VENDORS
 
 BEFORE, AFTER = 400, 1000  # bytes kept around a marker
@@ -12,7 +13,8 @@ LINE_CHARS = 500
 RECENT_S = 60.0  # an older line did not end the rank
 SURVIVED_S = 1.0  # nor did one that a step followed this much later
 _RAISED = b"Error: "
-_MARKERS = (*dict.fromkeys(marker.encode() for vendor in VENDORS for marker in vendor.aborts), _RAISED)
+_LOST_PEER = (ABORTED_BY_GLOO.encode(), ABORTED_BY_JAX.encode())
+_GPU_ERRORS = (*dict.fromkeys(marker.encode() for vendor in VENDORS for marker in vendor.aborts), _RAISED)
 _EXCEPTION = re.compile(rb"^(?:\[rank\d+\]: )?(?:\w+\.)*[A-Z]\w*Error: ", re.MULTILINE)  # the end of a traceback
 
 
@@ -25,7 +27,8 @@ class _Kept(NamedTuple):
 class LastWords:
     """The newest line with each marker. One thread may feed it while another reads. Times are Unix times."""
 
-    def __init__(self) -> None:
+    def __init__(self, has_gpus: bool = True) -> None:
+        self._markers = (*_LOST_PEER, *_GPU_ERRORS) if has_gpus else _LOST_PEER
         self.printed_at = 0.0
         self._kept: dict[bytes, _Kept] = {}
         self._end = b""  # of the output so far, because a line may arrive in pieces
@@ -36,7 +39,7 @@ class LastWords:
         if not data:
             return
         text, first, offset = self._end + data, max(0, len(self._end) - AFTER), self._size - len(self._end)
-        for marker in _MARKERS:
+        for marker in self._markers:
             at = text.rfind(marker, first)
             if at >= 0 and marker is _RAISED:
                 at = max((found.start() for found in _EXCEPTION.finditer(text, first)), default=-1)

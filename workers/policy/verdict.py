@@ -10,7 +10,7 @@ import signal as signals
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from keepstep.accelerators.error_texts import Fault
+from keepstep.accelerators.error_texts import ABORTED_BY_GLOO, ABORTED_BY_JAX, Fault
 from keepstep.accelerators.faults import Finding
 from keepstep.frameworks.registry import KERAS_3_FIT
 from keepstep.snapshot.admission import UNPROTECTED, NoRoomForSnapshots
@@ -19,9 +19,6 @@ from workers.policy import gpu_faults
 from workers.policy.causes import Cause
 from workers.policy.gpu_faults import gpu_fault
 
-ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
-# After gloo loses one peer, it can abort on the unfinished write to another.
-ABORTED_BY_GLOO = "throwing an instance of 'gloo::IoException'"
 # What a rank reports when it loses a peer (gloo, TensorFlow, JAX). NCCL's words are in the vendors' table.
 SECONDARY = (
     "Connection closed by peer",
@@ -101,7 +98,7 @@ def secondary(rank: RankReport) -> bool:
         vague = found.fault >= Fault.SYSTEM and any(words in _gpu_messages(rank) for words in SECONDARY)
         return vague or found.fault in gpu_faults.WAITED
     if _only_signal(rank):
-        return rank.signal == signals.SIGABRT and (ABORTED_BY_JAX in rank.tail or ABORTED_BY_GLOO in rank.tail)
+        return rank.signal == signals.SIGABRT and (_printed(rank, ABORTED_BY_JAX) or _printed(rank, ABORTED_BY_GLOO))
     return _says(rank, SECONDARY) and not (rank.role and _says(rank, REMOTE_OPERATION) and _says(rank, REMOTE_USER_ERRORS))
 
 
@@ -179,7 +176,7 @@ def _early_exit(early: RankReport, victim: RankReport) -> Verdict:
 
 def _only_signal(rank: RankReport) -> bool:
     """Return whether a signal explains the rank's end. A crash that follows an exception does not."""
-    from_outside = rank.signal in KILLS or rank.drill is not None or ABORTED_BY_JAX in rank.tail
+    from_outside = rank.signal in KILLS or rank.drill is not None or _printed(rank, ABORTED_BY_JAX)
     return rank.signal is not None and (rank.error is None or from_outside)
 
 
@@ -248,6 +245,10 @@ def _says(rank: RankReport, words: Sequence[str]) -> bool:
     """Search the rank's exception, or its last log lines if there is none."""
     text = rank.error.message + rank.error.traceback if rank.error else rank.tail
     return any(w in text for w in words)
+
+
+def _printed(rank: RankReport, words: str) -> bool:
+    return words in rank.tail or words in rank.last_words
 
 
 def _gpu_messages(rank: RankReport) -> str:

@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.accelerators.error_texts import ABORTED_BY_GLOO, ABORTED_BY_JAX
 from keepstep.snapshot.slots import holdings
 from tests.workers.local_ranks import ranked
+from workers.policy.verdict import secondary
 
 ENDS = """
 import sys
@@ -41,3 +43,14 @@ def test_only_a_good_end_keeps_the_last_step(tmp_path: Path, end: str, code: int
             return report.exit_code
 
     assert asyncio.run(run()) == code
+
+
+def test_a_long_stack_does_not_hide_that_a_lost_peer_aborted_the_rank(tmp_path: Path) -> None:
+    lines = (ABORTED_BY_GLOO, ABORTED_BY_JAX, "a bug")
+    script = f"import os\nprint({lines}[int(os.environ['RANK'])], *range(500), sep='\\n', flush=True)\nos.abort()"
+
+    async def run() -> list[bool]:
+        async with ranked(tmp_path, script, len(lines)) as one:
+            return [secondary(report) for report in await one.all_ended()]
+
+    assert asyncio.run(run()) == [True, True, False]
