@@ -27,7 +27,7 @@ def await_state(group: Group, seen: Observation, now: float) -> Turn | None:
     if restore is None or not restore.pending:
         return _allow_restore(group, now) if waiting else None
     problem = next((f"node {group.place(index).label}: {fetch.problem}" for index, fetch in waiting.items() if fetch.problem), None)
-    if problem is None and all(fetch.done for fetch in waiting.values()):
+    if problem is None and all(a.status for a in seen.agents) and all(fetch.done for fetch in waiting.values()):
         return state_is_ready(_say_source(group, restore, any(fetch.from_peers for fetch in waiting.values()), now))
     if problem is None and now - group.since <= group.spec.timeouts.start_s:
         return Decision(group, (FetchState(group.generation),), "FetchingState", now + REPEAT_S)

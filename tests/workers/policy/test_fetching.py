@@ -55,6 +55,11 @@ def test_ranks_restore_only_when_all_nodes_are_done(before: Group, seen: Observa
     assert short(decide_group(before, seen, NOW)) == expected
 
 
+def test_a_new_coordinator_lets_no_rank_restore_before_it_has_heard_every_node() -> None:
+    seen = look(waiting(DONE).agents[0], AgentSeen(1, None, NOW - 10, alive=True))
+    assert short(decide_group(fetching(), seen, NOW)) == (Stage.TRAINING, FETCH, "FetchingState")
+
+
 def test_leaving_nodes_stay_until_all_nodes_are_done() -> None:
     before, others = fetching(unfetched=(41,)).with_roster(leaving=(LEAVES,), next_index=3), (AgentSeen(2, status(2)),)
     launched = decide_group(before.go(Stage.LOCATING, NOW), stopped(40, others=others), NOW).group
