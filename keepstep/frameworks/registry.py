@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from keepstep.protocol.rank_config import RankConfig
     from keepstep.rank.agreement import Store
     from keepstep.snapshot.own_state import OwnState
+    from keepstep.snapshot.steady import Owned
 
 
 @dataclass(frozen=True)
@@ -283,8 +284,8 @@ class Gate(Protocol):
     def before_change(self) -> Callable[[], None]:
         """Returns once steady tensors may change on the current stream."""
 
-    def before_free(self, start: int, end: int) -> None:
-        """Return once the memory between these addresses may be freed."""
+    def before_use(self, start: int, end: int) -> None:
+        """Return once the memory between these addresses may be changed on any stream, or freed."""
 
     def before_capture(self) -> None:
         """Return once no other thread uses the device."""
@@ -294,8 +295,8 @@ class Gate(Protocol):
 class Updates(Protocol):
     """Optional for an ``Adapter`` of torch tensors. With it, large states are copied during the next step."""
 
-    def steady(self, parts: dict[str, Any]) -> Sequence[tuple[Any, Any]]:
-        """Return (tensor, each plain tensor inside it or else itself) for the tensors that only an optimizer's update should change."""
+    def steady(self, parts: dict[str, Any]) -> Owned | None:
+        """Return the tensors that only an optimizer's update should change, if there are any."""
 
     def announce(self, gate: Gate) -> AbstractContextManager[None]:
         """Until the context ends, call the gate before each update, and before anything else that is known to change such tensors."""

@@ -20,7 +20,7 @@ from keepstep.rank.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.reasons import COPIES_BLOCK
 from keepstep.snapshot.draft import Draft
 from keepstep.snapshot.flight import Flight
-from keepstep.snapshot.steady import Owned, Steady
+from keepstep.snapshot.steady import Owned, Split, Steady
 
 PROBATION = 2  # updates
 PATIENCE_S = 1.0  # for a device, after the script has failed
@@ -43,6 +43,7 @@ class Background:
         self.is_typical = False  # the newest flight costs what later ones will
         self._probation = PROBATION
         self._on_probation: tuple[int, Steady] | None = None  # with its step
+        self._split: Split | None = None  # of the newest flight
         self._blocks_once = False
         self._sized_for: int | None = None  # the writer's ``shape_changes`` when the state was too small
         self._devices: set[Any] = set()
@@ -52,27 +53,29 @@ class Background:
         self._process, self._lock = os.getpid(), threading.RLock()  # a signal handler may use ``.data``
         self.before_change = STOPWATCH.timed(CHECKPOINT, self._before_change)
 
-    def steady(self, parts: dict[str, Any], shape_changes: int) -> Owned:
-        """Return the tensors that a thread may copy; none if this snapshot must block. Call it after ``land``."""
+    def steady(self, parts: dict[str, Any], shape_changes: int) -> Owned | None:
+        """Return the tensors that a thread may copy; None if this snapshot must block. Call it after ``land``."""
         self._examine(counts=False)
         if self._updates is None or self._threshold is None or self.problem or self._sized_for == shape_changes:
-            return ()
+            return None
         owned = self._updates.steady(parts)
-        self.is_large = self.is_large or (bool(owned) and sum(plain.nbytes for _, plain in owned) >= self._threshold)
+        self.is_large = self.is_large or (owned is not None and sum(tensor.nbytes for tensor in owned.tensors) >= self._threshold)
         self._sized_for = None if self.is_large else shape_changes
         blocks, self._blocks_once = self._blocks_once, False
-        return owned if self.is_large and not blocks else ()
+        return owned if self.is_large and not blocks else None
 
     def start(self, draft: Draft, owned: Owned, commit: Callable[[], None]) -> bool:
         """Start a flight. Return False if the snapshot must block after all."""
-        torch, steady = sys.modules["torch"], Steady(draft.arrays, draft.specs, owned)
-        if not steady.is_most:
+        whole = self._probation > 0 or draft.header.pinned  # a checkpoint outlives the job
+        if not (self._split and self._split.fits(draft.arrays, draft.specs, owned, whole)):
+            self._split = Split(draft.arrays, draft.specs, owned, whole)
+        if not self._split.is_most:
             return False
         self._follow_updates(draft.devices)
-        whole = self._probation > 0 or draft.header.pinned  # a checkpoint outlives the job
         try:
-            with torch.no_grad():
-                self.flight = Flight(draft, steady, whole, commit)
+            with sys.modules["torch"].no_grad():
+                steady = Steady(self._split, draft.arrays, owned)
+                self.flight = Flight(draft, steady, commit)
         except RuntimeError:  # out of memory or threads. A broken device fails in the blocking copy too
             return False
         self.is_typical = not whole
@@ -130,7 +133,7 @@ class Background:
             flight.wait()
         self._examine(counts=True)
 
-    def before_free(self, start: int, end: int) -> None:
+    def before_use(self, start: int, end: int) -> None:
         if (flight := self.flight) and os.getpid() == self._process and flight.reads(start, end):
             flight.join()
 

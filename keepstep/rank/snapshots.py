@@ -164,7 +164,7 @@ class Snapshots:
         if not writer.takes(self._stage.job_steps, pin, is_last):
             return
         begun = time.perf_counter()
-        owned = () if is_last else self.background.steady(self._stage.parts, writer.shape_changes)
+        owned = None if is_last else self.background.steady(self._stage.parts, writer.shape_changes)
         self._say_why_copies_block()
         if owned and self._start(pin, owned, begun):
             return

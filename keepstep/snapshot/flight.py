@@ -29,10 +29,9 @@ class Flight:
     The thread calls ``commit`` for a good copy. Otherwise it sets ``changed`` to the path of a tensor, or ``error``. ``stall_s`` is the
     time that training has lost on the host, and ``backlog_s`` the time that the host has waited for the device."""
 
-    def __init__(self, draft: Draft, steady: Steady, whole: bool, commit: Callable[[], None]) -> None:
+    def __init__(self, draft: Draft, steady: Steady, commit: Callable[[], None]) -> None:
         self.draft, self._commit = draft, commit
         self._steady: Steady | None = steady
-        steady.note(whole)
         self._arrays, draft.arrays = steady.with_clones(draft.arrays), []
         self.download = SideDownload(draft.devices) if draft.devices else None
         self.changed: str | None = None
@@ -52,7 +51,7 @@ class Flight:
 
     def reads(self, start: int, end: int) -> bool:
         """Whether it may still read memory between these addresses."""
-        return (steady := self._steady) is not None and steady.overlaps(start, end)
+        return (steady := self._steady) is not None and steady.split.overlaps(start, end) and threading.current_thread() is not self._thread
 
     def wait(self) -> None:
         """Return once the caller may change the tensors, on its current stream."""
@@ -105,11 +104,11 @@ class Flight:
 
     def _copy(self, steady: Steady) -> bool:
         """Fill the slot, and look for changes. Return False if it gave up."""
-        draft, arrays, download = self.draft, self._arrays, self.download
+        draft, arrays, download, split = self.draft, self._arrays, self.download, steady.split
         if download:
             download.enter()
         aliases = [tensor.detach() for tensor in steady.tensors]  # they keep the memory, also after ``tensor.data = other``
-        for i, alias in zip(steady.indices, aliases, strict=True):
+        for i, alias in zip(split.indices, aliases, strict=True):
             arrays[i] = alias
         if changed := steady.counted_change(aliases):
             self.changed = changed
@@ -117,7 +116,7 @@ class Flight:
         draft.open()
         if download:
             arrays = download.queue(draft.parts(arrays), draft.slot.is_locked)
-            steady.reading, after = download.fetch(steady.reading, steady.probe.read(aliases))
+            steady.reading, after = download.fetch(steady.reading, split.probe.read(aliases))
             self._released.set()
             if not download.poll(self._abandoned):
                 return False
@@ -125,12 +124,12 @@ class Flight:
             draft.fill(arrays)
         else:
             draft.fill(arrays)
-            after = steady.probe.read(aliases)
+            after = split.probe.read(aliases)
             self._released.set()
-        self._closed.wait(steady.largest / SLOWEST_WRITE)  # torch counts a change only when it is done
+        self._closed.wait(split.largest / SLOWEST_WRITE)  # torch counts a change only when it is done
         self._close()
         targets = draft.targets()
-        copied = steady.probe.read([targets[i] for i in steady.indices])
+        copied = split.probe.read([targets[i] for i in split.indices])
         self.changed = self.changed or steady.difference(after) or steady.difference(copied)
         return True
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import sys
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from operator import mul
 from typing import Any
@@ -14,39 +15,65 @@ _INTEGERS = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}  # by bytes; NaN eq
 
 
 class Probe:
-    """Reads samples along the diagonal of each tensor. ``whole``: also the sum of all its elements, which takes a pass over its memory.
+    """Reads samples along the diagonal of each tensor, and the sums of those at the indices ``summed``. A sum takes a pass over memory.
 
     A reading does not depend on a tensor's device or strides."""
 
-    def __init__(self, tensors: Sequence[Any], whole: bool) -> None:
-        self._whole = whole
-        groups = defaultdict(list)
-        for i, tensor in enumerate(tensors):
-            if whole or tensor.dim():  # scalars are counters, which only an optimizer touches
-                groups[tensor.device, tensor.dtype].append(i)
-        self._groups = list(groups.values())
+    def __init__(self, tensors: Sequence[Any], summed: Sequence[int]) -> None:
+        self._sampled = _groups(tensors, (i for i, one in enumerate(tensors) if one.dim()))  # only an optimizer touches its counters
+        self._summed = _groups(tensors, summed)
+        self._gathers = [_gather([tensors[i] for i in indices]) for indices in self._sampled]
 
-    def read(self, tensors: Sequence[Any]) -> list[Any]:
-        """Return a reading: matrices of integers with one row per tensor. Call it under ``no_grad``."""
-        torch, reading = sys.modules["torch"], []
-        for indices in self._groups:
-            group = [tensors[i] for i in indices]
-            integer = getattr(torch, _INTEGERS[group[0].itemsize])
-            rows = torch.cat([one.as_strided((SAMPLES,), _diagonal(one.shape, one.stride())) for one in group])
-            rows = rows.view(integer).view(-1, SAMPLES)
-            if self._whole:
-                rows = torch.column_stack([rows, torch.stack([one.detach().view(integer).sum(dtype=integer) for one in group])])
-            reading.append(rows)
-        return reading
+    def read(self, tensors: Sequence[Any], unmoved: bool = False) -> list[Any]:
+        """Return a reading: matrices of integers with one row per tensor. Call it under ``no_grad``.
+
+        ``unmoved``: the tensors have the addresses and strides of the first ones. That is much faster."""
+        sampled = zip(self._sampled, self._gathers, strict=True)
+        samples = [gather() if unmoved and gather else _samples([tensors[i] for i in indices]) for indices, gather in sampled]
+        return samples + [_sums([tensors[i] for i in indices]) for indices in self._summed]
 
     def first_difference(self, before: Sequence[Any], after: Sequence[Any]) -> int | None:
         """Return the index of a tensor in which two readings on the host differ, or None."""
-        for indices, old, new in zip(self._groups, before, after, strict=True):
+        for indices, old, new in zip(self._sampled + self._summed, before, after, strict=True):
             if not old.equal(new):
                 return indices[int((old != new).any(1).nonzero()[0])]
         return None
 
 
+def _groups(tensors: Sequence[Any], indices: Iterable[int]) -> list[list[int]]:
+    groups = defaultdict(list)
+    for i in indices:
+        groups[tensors[i].device, tensors[i].dtype].append(i)
+    return list(groups.values())
+
+
+def _integer(group: Sequence[Any]) -> Any:
+    return getattr(sys.modules["torch"], _INTEGERS[group[0].itemsize])
+
+
+def _sums(group: Sequence[Any]) -> Any:
+    integer = _integer(group)
+    return sys.modules["torch"].stack([one.detach().view(integer).sum(dtype=integer) for one in group]).view(-1, 1)
+
+
+def _samples(group: Sequence[Any]) -> Any:
+    rows = sys.modules["torch"].cat([one.as_strided((SAMPLES,), (_diagonal(one.shape, one.stride()),)) for one in group])
+    return rows.view(_integer(group)).view(-1, SAMPLES)
+
+
+def _gather(group: Sequence[Any]) -> Callable[[], Any] | None:
+    """Return a function that takes the ``_samples`` of tensors in host memory in one operation. It keeps none of them alive."""
+    torch, width = sys.modules["torch"], group[0].itemsize
+    if not all(one.is_cpu and one.data_ptr() % width == 0 and not one.is_neg() and not one.is_conj() for one in group):
+        return None
+    starts, steps = torch.tensor([(one.data_ptr() // width, _diagonal(one.shape, one.stride())) for one in group], device="cpu").split(1, 1)
+    first = int(starts.min())
+    places = starts - first + steps * torch.arange(SAMPLES, device="cpu")
+    memory = (ctypes.c_char * ((int(places.max()) + 1) * width)).from_address(first * width)  # only ``places`` in it are ours
+    span = torch.frombuffer(memory, dtype=_integer(group))
+    return lambda: span.take(places)
+
+
 @lru_cache(maxsize=4096)
-def _diagonal(shape: tuple[int, ...], strides: tuple[int, ...]) -> tuple[int]:
-    return (sum(map(mul, ((length - 1) // (SAMPLES - 1) for length in shape), strides)),)
+def _diagonal(shape: tuple[int, ...], strides: tuple[int, ...]) -> int:
+    return sum(map(mul, ((length - 1) // (SAMPLES - 1) for length in shape), strides))

@@ -6,7 +6,7 @@ import sys
 from bisect import bisect_left
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, NamedTuple
 
 from keepstep.snapshot.probe import Probe
 from keepstep.snapshot.tree import LeafSpec
@@ -14,53 +14,80 @@ from keepstep.snapshot.tree import LeafSpec
 CLONED_SHARE = 1 / 8  # of the steady bytes; clones take time, and memory on the device
 CLONED_BYTES = (1 << 20, 256 << 20)  # always allowed, and never exceeded
 
-Owned = Sequence[tuple[Any, Any]]  # (a parameter or a moment, a plain tensor inside it or else itself)
+
+class Owned(NamedTuple):
+    """Plain ``tensors`` with their ``addresses``. The owner of each is the parameter or moment that it is, or that it is inside of."""
+
+    owners: list[Any]
+    tensors: list[Any]
+    addresses: list[int]
+    aliased: frozenset[int]  # addresses at which the script can write without a trace
 
 
-class Steady:
-    """The steady ``tensors`` among ``arrays``, with their ``indices``, and what they were like at its creation.
+class Split:
+    """Which ``arrays`` are steady, and how to read them. ``whole``: sum all of them, not only those with an alias.
 
-    It keeps no storage alive that the script has replaced."""
+    It holds no tensor, so it can serve each snapshot that it ``fits``."""
 
-    def __init__(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: Owned) -> None:
-        owners = {plain.data_ptr(): owner for owner, plain in owned}
-        addresses = {i: arrays[i].data_ptr() for i, spec in enumerate(specs) if spec.kind == "torch" and spec.size}
-        self.indices = [i for i, address in addresses.items() if address in owners and specs[i].dtype != "complex128"]
-        self.tensors = [arrays[i] for i in self.indices]
-        self._specs = [specs[i] for i in self.indices]
-        self._addresses = [addresses[i] for i in self.indices]
-        self._ascending = sorted(self._addresses)
-        self._owners = [owners[address] for address in self._addresses]  # a DTensor counts its changes apart from its shard's
-        sizes = [spec.size for spec in self._specs]
+    def __init__(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: Owned, whole: bool) -> None:
+        places = {address: place for place, address in enumerate(owned.addresses)}
+        candidates = (i for i, spec in enumerate(specs) if spec.kind == "torch" and spec.size and spec.dtype != "complex128")
+        self.indices = [i for i in candidates if arrays[i].data_ptr() in places]
+        self.others = sorted(set(range(len(specs))) - set(self.indices))
+        tensors = [arrays[i] for i in self.indices]
+        self.paths = [specs[i].path for i in self.indices]
+        self.addresses, self._strides = _positions(tensors)
+        self.places = [places[address] for address in self.addresses]  # in ``owned``
+        self._ascending = sorted(self.addresses)
+        self._source = specs, owned.addresses, owned.aliased, whole
+        sizes = [specs[i].size for i in self.indices]
         self.largest = max(sizes, default=0)  # bytes
         allowed = min(max(sum(sizes) * CLONED_SHARE, CLONED_BYTES[0]), CLONED_BYTES[1])
         self.is_most = bool(sizes) and sum(spec.size for spec in specs) - sum(sizes) <= allowed
+        self.probe = Probe(tensors, [n for n, address in enumerate(self.addresses) if whole or address in owned.aliased])
 
-    def note(self, whole: bool) -> None:
-        """Note the versions, and take a ``reading`` on the current stream. See ``Probe`` for ``whole``."""
-        self._versions = self._count()
-        self.probe = Probe(self.tensors, whole)
-        self.reading = self.probe.read(self.tensors)
-
-    def with_clones(self, arrays: Sequence[Any]) -> list[Any]:
-        """Return ``arrays`` with a clone of each one that is not steady."""
-        steady = set(self.indices)
-        return [one if i in steady else one.clone() if hasattr(one, "clone") else one.copy() for i, one in enumerate(arrays)]
+    def fits(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: Owned, whole: bool) -> bool:
+        if not self.is_most or (specs, owned.addresses, owned.aliased, whole) != self._source:
+            return False
+        return _positions([arrays[i] for i in self.indices]) == (self.addresses, self._strides)
 
     def overlaps(self, start: int, end: int) -> bool:
         """Whether a tensor begins between these addresses. fully_shard asks twice per parameter and step."""
         return bisect_left(self._ascending, start) < bisect_left(self._ascending, end)
 
+
+def _positions(tensors: Sequence[Any]) -> tuple[list[int], list[Any]]:
+    return [tensor.data_ptr() for tensor in tensors], [tensor.stride() for tensor in tensors]
+
+
+class Steady:
+    """The steady ``tensors`` of one snapshot, with their versions and a ``reading`` on the current stream. Create it under ``no_grad``.
+
+    It keeps no storage alive that the script has replaced."""
+
+    def __init__(self, split: Split, arrays: Sequence[Any], owned: Owned) -> None:
+        self.split, self.tensors = split, [arrays[i] for i in split.indices]
+        self._owners = [owned.owners[place] for place in split.places]  # a DTensor counts its changes apart from its shard's
+        self._versions = self._count()
+        self.reading = split.probe.read(self.tensors, unmoved=True)
+
+    def with_clones(self, arrays: Sequence[Any]) -> list[Any]:
+        """Return ``arrays`` with a clone of each one that is not steady."""
+        result = list(arrays)
+        for i in self.split.others:
+            result[i] = arrays[i].clone() if hasattr(arrays[i], "clone") else arrays[i].copy()
+        return result
+
     def counted_change(self, aliases: Sequence[Any] | None = None) -> str | None:
         """Return the path of a tensor that torch knows to be changed, or that is in other memory now or in ``aliases``."""
         addresses = [tensor.data_ptr() for tensor in aliases or self.tensors]
-        found = zip(self._specs, self._versions, self._count(), self._addresses, addresses, strict=True)
-        return next((spec.path for spec, version, count, before, now in found if version != count or before != now), None)
+        found = zip(self.split.paths, self._versions, self._count(), self.split.addresses, addresses, strict=True)
+        return next((path for path, version, count, before, now in found if version != count or before != now), None)
 
     def difference(self, reading: Sequence[Any]) -> str | None:
         """Return the path of a tensor whose values differ in ``reading``. It waits for readings on a device."""
-        index = self.probe.first_difference([rows.cpu() for rows in self.reading], [rows.cpu() for rows in reading])
-        return None if index is None else self._specs[index].path
+        index = self.split.probe.first_difference([rows.cpu() for rows in self.reading], [rows.cpu() for rows in reading])
+        return None if index is None else self.split.paths[index]
 
     def change(self, streams: Sequence[Any]) -> str | None:
         """Return the path of a tensor that has changed in any way that we can see. It reads on ``streams``, and waits for them.
@@ -76,7 +103,7 @@ class Steady:
             torch.accelerator.set_device_index(stream.device.index)  # a new thread would start GPU 0
             torch.accelerator.set_stream(stream)
         with torch.no_grad():
-            return self.counted_change() or self.difference(self.probe.read(self.tensors))
+            return self.counted_change() or self.difference(self.split.probe.read(self.tensors))
 
     def _count(self) -> list[int]:
         return [tensor._version + owner._version for tensor, owner in zip(self.tensors, self._owners, strict=True)]

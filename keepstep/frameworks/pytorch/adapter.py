@@ -42,6 +42,7 @@ from keepstep.frameworks.pytorch.device_queue import TorchQueue
 from keepstep.frameworks.pytorch.group import watch_collectives
 from keepstep.frameworks.pytorch.joining import create_group
 from keepstep.frameworks.pytorch.optimizers import load_optimizer
+from keepstep.frameworks.pytorch.owned import Ownership
 from keepstep.frameworks.pytorch.placing import Places, noted, placed
 from keepstep.frameworks.pytorch.profiling import profiled
 from keepstep.frameworks.pytorch.settings import TorchSettings
@@ -58,7 +59,7 @@ from keepstep.frameworks.pytorch.sharded import (
 )
 from keepstep.frameworks.pytorch.timeouts import lift_timeouts
 from keepstep.frameworks.pytorch.timing import Timing
-from keepstep.frameworks.pytorch.updates import announced, steady_tensors
+from keepstep.frameworks.pytorch.updates import announced
 from keepstep.frameworks.pytorch.wrapping import uncompiled, unwrap
 from keepstep.frameworks.registry import Gate
 from keepstep.position.sources import begin_restored_epoch
@@ -67,6 +68,7 @@ from keepstep.rank.agreement import Store
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.saved_arrays import Reads, loaded
 from keepstep.snapshot.shards import is_sharded, is_subclass
+from keepstep.snapshot.steady import Owned
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
 
@@ -89,6 +91,7 @@ class Torch:
         self.queue = None if self.device.type == "cpu" else TorchQueue(self.device)
         self._windows = Windows()
         self._trainable = Trainable({})
+        self._ownership = Ownership()
         self._orders: dict[str, BucketOrder] = {}
         self.timing = Timing(self.device) if launched else None
         if self.timing:
@@ -198,8 +201,8 @@ class Torch:
         for order in self._orders.values():
             order.step_finished()
 
-    def steady(self, parts: dict[str, Any]) -> list[tuple[Any, Any]]:
-        return steady_tensors(self._trainable.parameters(), parts)
+    def steady(self, parts: dict[str, Any]) -> Owned | None:
+        return self._ownership.find(self._trainable.parameters(), parts)
 
     def announce(self, gate: Gate) -> contextlib.AbstractContextManager[None]:
         return announced(gate)

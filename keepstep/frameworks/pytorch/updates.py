@@ -1,44 +1,18 @@
-"""Knows which tensors only an update changes, and announces whatever is about to change or free them."""
+"""Announces whatever is about to change or free the tensors of a copy in the background, or to make an alias that could."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial, wraps
 from typing import Any
 
 import torch
 from torch.distributed.tensor import DTensor
-from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from keepstep.frameworks.arrays import inner_tensors
 from keepstep.frameworks.patching import patched, preceded
-from keepstep.frameworks.pytorch.sharded import is_zero
-from keepstep.frameworks.pytorch.subclasses import PLAIN
 from keepstep.frameworks.registry import Gate
-
-_DATA: Any = torch.Tensor.data
-
-
-def steady_tensors(parameters: Iterable[torch.Tensor], parts: dict[str, Any]) -> list[tuple[Any, Any]]:
-    """See ``Updates.steady``."""
-    optimizers = [part.optim if is_zero(part) else part for part in parts.values() if isinstance(part, Optimizer)]
-    if not optimizers or not hasattr(torch, "accelerator"):  # an old PyTorch lacks it
-        return []
-    entries = [entry for optimizer in optimizers for entry in getattr(optimizer, "state", {}).values() if isinstance(entry, dict)]
-    found = []
-    for owner in (*parameters, *(value for entry in entries for value in entry.values())):
-        local = owner._local_tensor if type(owner) is DTensor else owner
-        if type(local) in PLAIN:
-            found.append((owner, local))
-        elif isinstance(local, torch.Tensor) and not is_lazy(local):
-            found += [(owner, inner) for inner in _plain_inside(local)]
-    return [pair for pair in found if pair[1].layout is torch.strided and not pair[1].is_inference()]
-
-
-def _plain_inside(tensor: Any) -> list[Any]:
-    return [tensor] if type(tensor) in PLAIN else [plain for inner in inner_tensors(tensor).values() for plain in _plain_inside(inner)]
 
 
 @contextlib.contextmanager
@@ -48,10 +22,10 @@ def announced(gate: Gate) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         stack.enter_context(register_optimizer_step_pre_hook(_update_hook(before_change)))
         stack.enter_context(patched(torch.nn.Module, "load_state_dict", partial(preceded, before_change)))
-        for kind in (torch.nn.Parameter, DTensor):  # version counters miss writes through ``.data``
-            if "data" not in vars(kind):
-                kind.data = _data(gate.before_change)
-                stack.callback(delattr, kind, "data")
+        before_data = torch.compiler.disable(partial(_before_data, gate))  # version counters miss writes through these aliases
+        stack.enter_context(_Property("data", before_data).installed())
+        for name in ("numpy", "__dlpack__"):
+            stack.enter_context(_Method(name, torch.compiler.disable(partial(_before_use, gate))).installed())
         for graph in filter(None, (torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", None))):
             stack.enter_context(patched(graph, "replay", partial(preceded, before_change)))  # it may hold an update, and runs no hook
             stack.enter_context(patched(graph, "capture_begin", partial(preceded, gate.before_capture)))
@@ -97,16 +71,55 @@ def _needs_one_graph() -> bool:
     return bool(InstructionTranslator.current_tx().one_graph)
 
 
-def _data(before_change: Callable[[], None]) -> property:
-    def read(tensor: torch.Tensor) -> Any:
-        before_change()
-        return _DATA.__get__(tensor)
+class _Method:
+    """Calls ``before`` with each tensor whose attribute ``name`` is used.
 
-    def replace(tensor: torch.Tensor, value: torch.Tensor) -> None:
-        before_change()
-        _DATA.__set__(tensor, value)
+    ``torch.Tensor`` itself still gives the original, because subclasses look that up in their tables."""
 
-    return property(torch.compiler.disable(read), torch.compiler.disable(replace))
+    def __init__(self, name: str, before: Callable[[Any], None]) -> None:
+        self._name, self._before, self._original = name, before, getattr(torch.Tensor, name)
+
+    def __get__(self, tensor: Any, kind: Any = None) -> Any:
+        if tensor is None:
+            return self._original
+        self._before(tensor)
+        return self._original.__get__(tensor, kind)
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or other is self._original  # or torch.compile would think that each subclass overrides it
+
+    def __hash__(self) -> int:
+        return hash(self._original)
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator[None]:
+        setattr(torch.Tensor, self._name, self)
+        try:
+            yield
+        finally:
+            if vars(torch.Tensor).get(self._name) is self:
+                setattr(torch.Tensor, self._name, self._original)
+
+
+class _Property(_Method):
+    def __set__(self, tensor: Any, value: Any) -> None:
+        self._before(tensor)
+        self._original.__set__(tensor, value)
+
+
+def _before_data(gate: Gate, tensor: Any) -> None:
+    if isinstance(tensor, torch.nn.Parameter | DTensor):  # this may be an update, for which only its stream has to wait
+        gate.before_change()
+    else:
+        _before_use(gate, tensor)
+
+
+def _before_use(gate: Gate, owner: Any) -> None:
+    """Wait if a copy reads the memory of this tensor or storage."""
+    with contextlib.suppress(RuntimeError), torch._C.DisableTorchFunction():  # it may have no memory of its own
+        storage = owner if isinstance(owner, torch.UntypedStorage) else owner.untyped_storage()
+        if storage.device.type != "meta" and (size := storage.nbytes()):
+            gate.before_use(storage.data_ptr(), storage.data_ptr() + size)
 
 
 def _freeing(gate: Gate, method: Any) -> Any:
@@ -115,10 +128,7 @@ def _freeing(gate: Gate, method: Any) -> Any:
     @wraps(method)
     def call(owner: Any, *args: Any, **options: Any) -> Any:
         if not torch.compiler.is_compiling():
-            with contextlib.suppress(RuntimeError):  # it has no memory of its own
-                storage = owner if isinstance(owner, torch.UntypedStorage) else owner.untyped_storage()
-                if storage.device.type != "meta" and (size := storage.nbytes()):
-                    gate.before_free(storage.data_ptr(), storage.data_ptr() + size)
+            _before_use(gate, owner)
         return method(owner, *args, **options)
 
     return call

@@ -4,6 +4,7 @@ Arguments: how it trains, a change that it makes right after ``run.step``, and t
 """
 
 import contextlib
+import ctypes
 import os
 import re
 import signal
@@ -11,6 +12,7 @@ import sys
 import threading
 from pathlib import Path
 
+import numpy as np
 import torch
 from torch import nn
 from torch.distributed.fsdp import fully_shard
@@ -58,7 +60,15 @@ else:
 scaler = torch.amp.GradScaler("cpu", enabled=how == "scaler")
 run.restore(model=model, optimizer=optimizer, scaler=scaler)
 weight = layers[0].weight
-alias = local(weight).data
+if change == "old_numpy":
+    alias = weight.detach().numpy()
+elif change == "from_numpy":
+    weight.data = torch.from_numpy(alias := weight.detach().numpy().copy())
+elif change in ("old_data", "free") or run.device.type != "cpu":
+    alias = local(weight).data
+else:  # only the address, as a kernel has it
+    memory = (ctypes.c_char * local(weight).nbytes).from_address(local(weight).data_ptr())
+    alias = torch.frombuffer(memory, dtype=weight.dtype).view(-1, 200)
 update = (lambda: Descent.step(optimizer)) if how == "by_hand" else optimizer.step  # that class has no hooks before its first instance
 if how in ("compiled", "one_graph"):
     model, update = torch.compile(model, backend="eager"), torch.compile(update, backend="eager", fullgraph=how == "one_graph")
@@ -118,21 +128,31 @@ def replay():
     alias.add_(1)
 
 
+def one_element():
+    alias[3, 5] += 1
+
+
 def late():
     filled.wait()
-    alias[3, 5] += 1
+    one_element()
 
 
 UNANNOUNCED = {  # element (3, 5) is in no sample
     "counted": lambda: nn.init.constant_(weight if how == "fully_shard" else weight[3, 5], 1),
-    "moment": lambda: optimizer.state[weight]["exp_avg"].data.zero_(),
-    "numpy": lambda: alias.numpy().__imul__(0.5),
-    "one_element": lambda: alias[3, 5].add_(1),
+    "moment": lambda: optimizer.state[weight]["exp_avg"].zero_(),
+    "kernel": lambda: alias.mul_(0.5),
+    "one_element": one_element,
+    "old_data": one_element,
+    "old_numpy": one_element,
+    "from_numpy": one_element,
     "there_and_back": there_and_back,
 }
 CHANGES = UNANNOUNCED | {
     "nothing": lambda: None,
     "data": lambda: weight.data[3, 5].add_(1),
+    "moment_data": lambda: local(optimizer.state[weight]["exp_avg"]).data[3, 5].add_(1),
+    "numpy": lambda: weight.detach().numpy()[3, 5:6].fill(1),
+    "dlpack": lambda: torch.from_numpy(np.from_dlpack(weight.detach()))[3, 5].add_(1),
     "replaced": lambda: setattr(weight, "data", weight.detach() + 1),
     "loaded": lambda: layers.load_state_dict({name: value + 1 for name, value in layers.state_dict().items()}),
     "evaluate": evaluate,
@@ -171,6 +191,8 @@ while run.steps < STEPS and not (change == "term" and run.steps > change_at and 
     states[run.steps + 1] = contents([*layers.state_dict().values(), *moments])
     run._session.snapshots.land()
     check()
+    if change == "nothing" and how != "zero":  # gloo's thread may still hold what ZeRO has broadcast
+        assert not run._session.framework.steady(run._session.stage.parts).aliased
     go.clear()
     reached.clear()
     filled.clear()
@@ -182,7 +204,7 @@ while run.steps < STEPS and not (change == "term" and run.steps > change_at and 
             go.set()
 keepstep.start()
 check()
-assert "data" not in vars(nn.Parameter)
+assert vars(torch.Tensor).get("data", torch.Tensor.data) is torch.Tensor.data
 print("kept=", *sorted(kept))
 print("threads=", *(step for step, where in copied.items() if where == "thread"))
 print("weights=", hash(tuple(local(weight).flatten().tolist())))

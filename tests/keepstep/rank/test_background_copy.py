@@ -47,7 +47,7 @@ def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: Warm, shm: Pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", ["data", "replaced", "loaded", "evaluate", "free", "replay", "fork"])
+@pytest.mark.parametrize("change", ["data", "moment_data", "numpy", "dlpack", "replaced", "loaded", "evaluate", "free", "replay", "fork"])
 def test_an_announced_change_waits_for_the_copy(warm: Warm, shm: Path, change: str) -> None:
     rank = train(warm, shm, f"plain {change} 4")
     assert (rank["kept="], rank["threads="], warning(shm)) == (ALL, ALL, "")
@@ -58,7 +58,11 @@ def test_an_announced_change_waits_for_the_copy(warm: Warm, shm: Path, change: s
     [
         ("plain counted 4", "model/0.weight"),
         pytest.param("plain moment 4", "optimizer/state/#0/exp_avg", marks=pytest.mark.slow),
-        ("plain numpy 4", "model/0.weight"),
+        ("plain kernel 4", "model/0.weight"),
+        ("plain old_data 4", "model/0.weight"),
+        pytest.param("plain old_numpy 4", "model/0.weight", marks=pytest.mark.slow),
+        pytest.param("plain from_numpy 4", "model/0.weight", marks=pytest.mark.slow),
+        pytest.param("fully_shard old_data 4", "model/0.weight", marks=pytest.mark.slow),
         ("plain there_and_back 4", "model/0.weight"),
         ("plain one_element 4", "model/0.weight"),  # only the sums of a checkpoint's snapshot find it
         pytest.param("fully_shard counted 4", "model/0.weight", marks=pytest.mark.slow),

@@ -72,3 +72,27 @@ def test_a_closure_keeps_its_attributes(run: Run) -> None:
     closure: Any = lambda: None  # noqa: E731
     closure.func = model
     assert optimizer.step(closure) is model
+
+
+class Tabled(torch.Tensor):
+    """Knows only the functions that torch had when the class was made."""
+
+    KNOWN = frozenset({torch.Tensor.data.__get__, torch.Tensor.numpy})  # type: ignore[attr-defined]
+
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), options: Any = None) -> Any:
+        return function in cls.KNOWN
+
+
+class Marked(torch.Tensor):
+    pass
+
+
+def test_subclasses_and_the_compiler_see_the_original_attributes(run: Run) -> None:
+    model = Scaled(8, 8)
+    run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
+    run.step()
+    tabled: Any = BATCH.as_subclass(Tabled)
+    assert (tabled.data, tabled.numpy()) == (True, True)
+    added = torch.compile(lambda one, other: one.data + other.data + torch.from_numpy(one.numpy()), backend="eager", fullgraph=True)
+    assert added(BATCH, BATCH.as_subclass(Marked)).sum() == 3 * BATCH.sum()

@@ -1,0 +1,78 @@
+"""Finds the tensors that only an update should change, and those among them whose memory the script can reach in another way.
+
+torch counts the tensors that use a storage. One that we cannot account for is an alias, such as ``w = p.data`` or an array of NumPy.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import Any
+
+import torch
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
+from torch.nn.parameter import is_lazy
+from torch.optim.optimizer import Optimizer
+
+from keepstep.frameworks.arrays import inner_tensors
+from keepstep.frameworks.pytorch.sharded import is_zero
+from keepstep.frameworks.pytorch.subclasses import PLAIN
+from keepstep.snapshot.steady import Owned
+
+
+class Ownership:
+    """It holds no tensor, because a script may replace any of them to free its memory."""
+
+    def __init__(self) -> None:
+        self._seen: tuple[list[int], list[int]] = ([], [])  # addresses, and the users of their storages
+        self._aliased: frozenset[int] = frozenset()
+
+    def find(self, parameters: Iterable[torch.Tensor], parts: dict[str, Any]) -> Owned | None:
+        """See ``Updates.steady``."""
+        optimizers = [part.optim if is_zero(part) else part for part in parts.values() if isinstance(part, Optimizer)]
+        if not optimizers or not hasattr(torch, "accelerator") or not hasattr(torch._C, "_storage_Use_Count"):  # an old PyTorch
+            return None
+        entries = [entry for optimizer in optimizers for entry in getattr(optimizer, "state", {}).values() if isinstance(entry, dict)]
+        owners, tensors = [], []
+        for owner in chain(parameters, *map(dict.values, entries)):
+            local = owner._local_tensor if type(owner) is DTensor else owner
+            for plain in (local,) if type(local) in PLAIN else _plain_inside(local):
+                if plain.layout is torch.strided and not plain.is_inference():
+                    owners.append(owner)
+                    tensors.append(plain)
+        users = torch._C._storage_Use_Count
+        seen = [tensor.data_ptr() for tensor in tensors], [users(tensor.untyped_storage()._cdata) for tensor in tensors]
+        if seen != self._seen:
+            self._seen, self._aliased = seen, _aliased(tensors, parts)
+        return Owned(owners, tensors, seen[0], self._aliased) if tensors else None
+
+
+def _plain_inside(value: Any) -> list[Any]:
+    if type(value) in PLAIN:
+        return [value]
+    is_wrapper = isinstance(value, torch.Tensor) and not is_lazy(value)
+    return [plain for inner in inner_tensors(value).values() for plain in _plain_inside(inner)] if is_wrapper else []
+
+
+def _aliased(tensors: list[Any], parts: dict[str, Any]) -> frozenset[int]:
+    """Return the addresses of the tensors that have an alias. Memory that torch cannot resize may belong to NumPy, a file or a process."""
+    known = [*tensors, *_padded_shards(parts)]
+    known += [tensor._base for tensor in known if type(tensor._base) in PLAIN]  # a view shares its version counter with its base
+    ours = Counter({tensor._cdata: tensor.untyped_storage()._cdata for tensor in known}.values())
+
+    def has_alias(storage: Any) -> bool:
+        users = torch._C._storage_Use_Count(storage._cdata) - 1  # without ``storage`` itself
+        return bool(users > ours[storage._cdata] or (storage.device.type == "cpu" and not storage.resizable()))
+
+    return frozenset(tensor.data_ptr() for tensor in tensors if has_alias(tensor.untyped_storage()))
+
+
+def _padded_shards(parts: dict[str, Any]) -> Iterator[Any]:
+    """Yield the aliases from which fully_shard gathers parameters. If a version of torch keeps them elsewhere, that costs only time."""
+    modules = (module for part in parts.values() if isinstance(part, torch.nn.Module) for module in part.modules())
+    for state in (module._get_fsdp_state() for module in modules if isinstance(module, FSDPModule)):
+        for group in getattr(state, "_fsdp_param_groups", None) or [getattr(state, "_fsdp_param_group", None)]:
+            for param in getattr(group, "fsdp_params", ()):
+                yield from _plain_inside(getattr(param, "_sharded_param_data", None))
