@@ -18,7 +18,13 @@ class RoundFiles:
 
     def verdict(self) -> Verdict | None:
         """Return None until the first round begins."""
-        return Verdict(*map(int, self._verdict.read_bytes().split())) if os.access(self._verdict_name, os.F_OK) else None
+        if not os.access(self._verdict_name, os.F_OK):
+            return None
+        file = os.open(self._verdict_name, os.O_RDONLY)  # a snapshot asks several times, and ``open`` takes far longer
+        try:
+            return Verdict(*map(int, os.read(file, 256).split()))
+        finally:
+            os.close(file)
 
     def publish(self, verdict: Verdict) -> None:
         """Raises OSError."""

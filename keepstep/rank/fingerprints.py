@@ -13,7 +13,7 @@ from enum import StrEnum
 from functools import cache
 from typing import Any, NamedTuple
 
-from keepstep.snapshot.tree import is_array, is_torch
+from keepstep.snapshot.tree import Packed, is_array, is_torch
 
 MARK = "keepstep-fingerprints "
 LINE_BYTES = 4000  # a pipe takes up to 4096 bytes at once, so no other output gets in between
@@ -68,6 +68,7 @@ def fingerprints(trees: Iterable[tuple[str, Any]], metrics: Mapping[str, float],
 
 def _leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple[str, Any]]:
     """Yield scalars and arrays with their paths, in an order that does not depend on that of the keys."""
+    node = node.unpack() if type(node) is Packed else node
     if isinstance(node, Mapping):
         for key, item in sorted(((_portable(str(key), folders), item) for key, item in node.items()), key=lambda pair: pair[0]):
             yield from _leaves(item, f"{path}/{_VARIABLE.sub('*', key)[:200]}", folders)

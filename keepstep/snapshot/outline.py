@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from keepstep.snapshot.tree import MAPPINGS, SHARDED, are_scalars
+from keepstep.snapshot.tree import MAPPINGS, SHARDED, Packed, are_scalars
 
 _Read = Callable[[Any, list[Any], list[Any]], bool]
 
@@ -94,10 +94,20 @@ def _mapping(kind: Any, items: Sequence[tuple[Any, Any]]) -> _Read:
     types = list(map(type, keys))
     numbered = int in types  # True equals 1, but is not allowed as a key
     below = _below([_reader(node) for _, node in items])
+    known: list[Any] = []  # the form of the last ``Packed`` that fitted
+
+    def read_packed(value: Packed, arrays: list[Any]) -> bool:
+        if known != [value.form]:
+            found: list[Any] = []
+            if not read(value.unpack(), found, []) or list(map(id, found)) != list(map(id, value.arrays)):
+                return False
+            known[:] = [value.form]
+        arrays.extend(value.arrays)
+        return True
 
     def read(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
         if type(value) is not kind:
-            return False
+            return type(value) is Packed and read_packed(value, arrays)
         found: list[Any] = list(value)
         if found != keys or (numbered and list(map(type, found)) != types):
             return False

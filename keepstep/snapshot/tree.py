@@ -11,7 +11,7 @@ import json
 import math
 import sys
 from collections import Counter, OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -49,6 +49,17 @@ class LeafSpec:
     dtype: str
     shape: tuple[int, ...]
     size: int
+
+
+@dataclass(frozen=True, slots=True)
+class Packed:
+    """Stands for a dict of arrays that is slow to build, and that ``unpack`` returns. Dicts of equal ``form`` differ only in their arrays.
+
+    ``arrays`` are in the order of ``flatten``. ``form`` is kept, so it must not hold one."""
+
+    arrays: list[Any]
+    form: Any
+    unpack: Callable[[], dict[Any, Any]]
 
 
 def flatten(tree: Any, root: str = "", scalars: list[Any] | None = None) -> tuple[Any, list[tuple[str, Any]]]:
@@ -148,6 +159,8 @@ def _encode(value: Any, path: str, leaves: list[tuple[str, Any]], depth: int, sc
         return {"a": len(leaves) - 1}
     if depth > MAX_DEPTH:
         raise StateError(f"state at {path[:80]}...: nested deeper than {MAX_DEPTH} levels, or contains itself. Save a flatter structure")
+    if kind is Packed:
+        return _encode(value.unpack(), path, leaves, depth, scalars)
     if kind in _TAGS:
         scalars = None if SHARDED in value else scalars  # where a shard lies is structure
         return {_TAGS[kind]: [[key, _encode(item, _join(path, key), leaves, depth + 1, scalars)] for key, item in value.items()]}

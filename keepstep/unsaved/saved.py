@@ -10,7 +10,7 @@ from typing import Any
 
 from keepstep.frameworks import arrays
 from keepstep.snapshot.elastic import same
-from keepstep.snapshot.tree import is_torch
+from keepstep.snapshot.tree import Packed, is_torch
 
 LONGEST = 10_000  # items of one list or dict that we look at
 COMPARED = 2048  # saved arrays that we read in one check
@@ -70,6 +70,7 @@ class Saved:
 
 def _nodes(key: str, node: Any) -> Iterator[tuple[str, Any]]:
     """Yield each node with the name under which it stands."""
+    node = node.unpack() if type(node) is Packed else node
     yield key, node
     if isinstance(node, dict):
         for name, item in islice(node.items(), LONGEST):

@@ -49,7 +49,7 @@ from keepstep.frameworks.pytorch.settings import TorchSettings
 from keepstep.frameworks.pytorch.sharded import (
     fit_module,
     is_zero,
-    needs_nodes,
+    module_nodes,
     node_of,
     optimizer_nodes,
     parameters,
@@ -138,8 +138,8 @@ class Torch:
             state, places[name] = self._state(name, part)
             if isinstance(part, torch.nn.Module):
                 equal = self._equal.get(name, frozenset())
-                shared[name] = {key: value for key, value in state.items() if key in equal}
-                own[name] = {key: value for key, value in state.items() if key not in equal}
+                shared[name] = module_nodes({key: value for key, value in state.items() if key in equal})
+                own[name] = module_nodes({key: value for key, value in state.items() if key not in equal})
             elif isinstance(part, torch.optim.Optimizer) and not is_zero(part):
                 equal_params = self._alone or {id(p) for p in parameters(part)} <= self._replicated
                 (shared if equal_params else own)[name] = state
@@ -155,9 +155,8 @@ class Torch:
         """Return the state of a part, and where its tensors are. Weights and their optimizer state need no note: they follow the model."""
         if isinstance(part, torch.nn.Module):
             state, weights = module_state(unwrap(part)), self._weights.get(name, frozenset())
-            if needs_nodes(state.values()):
-                state = {key: node_of(value) if key in weights or isinstance(value, DTensor) else value for key, value in state.items()}
-            others, places = noted({key: value for key, value in state.items() if key not in weights}, self.device)
+            rest = {key: node_of(value) if isinstance(value, DTensor) else value for key, value in state.items() if key not in weights}
+            others, places = noted(rest, self.device)
         elif isinstance(part, torch.optim.Optimizer):
             state = zero_state(part) if is_zero(part) else optimizer_nodes(part.state_dict())
             others, places = noted({key: value for key, value in state.items() if key != "state"}, self.device)
@@ -350,7 +349,8 @@ def _collect(module: torch.nn.Module, prefix: str, state: dict[str, Any]) -> boo
     for name, buffer in fields["_buffers"].items():
         if buffer is not None and name not in passing:
             state[prefix + name] = buffer
-    return all(child is None or _collect(child, f"{prefix}{name}.", state) for name, child in fields["_modules"].items())
+    children = fields["_modules"]
+    return not children or all(child is None or _collect(child, f"{prefix}{name}.", state) for name, child in children.items())
 
 
 _RESHARDS = "torch.distributed.fsdp._fully_shard._fsdp_param_group"  # its hook only puts the shards back into their modules

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain
+from operator import attrgetter
 from typing import Any, cast
 
 import torch
@@ -21,9 +22,10 @@ from torch.nn.parameter import is_lazy
 from keepstep.frameworks.pytorch.subclasses import PLAIN, assembled, taken_apart
 from keepstep.snapshot.saved_arrays import Reads, SavedArray, loaded
 from keepstep.snapshot.shards import SCATTERED, SHARDED, Box, is_sharded, is_subclass, read_box, sharded, whole
-from keepstep.snapshot.tree import SCALARS, StateError
+from keepstep.snapshot.tree import Packed, StateError
 
 BLOCKS = "quantized blocks"  # as a placement: a tensor inside a subclass that is not a box of the whole, such as its scales
+_LAYOUT = attrgetter("mesh", "placements", "tensor_meta")  # of a spec
 _DESCRIBED: dict[int, tuple[Any, Any, tuple[Any, Any, Any]]] = {}  # by the id of a spec, which its entry keeps alive
 
 
@@ -38,11 +40,6 @@ def refuse_unsharded(name: str, part: Any) -> None:
 def parameters(optimizer: Any) -> list[torch.Tensor]:
     """Return the parameters in the order of the optimizer's state_dict."""
     return [param for group in optimizer.param_groups for param in group["params"]]
-
-
-def needs_nodes(values: Iterable[Any]) -> bool:
-    """Whether any of the values is a DTensor or another tensor subclass."""
-    return any(issubclass(kind, torch.Tensor) for kind in set(map(type, values)) - PLAIN - SCALARS)
 
 
 def node_of(value: Any) -> Any:
@@ -79,13 +76,32 @@ def _described(tensor: DTensor) -> tuple[Sequence[int], Sequence[str], Sequence[
     return known[2]
 
 
+def module_nodes(state: dict[str, Any]) -> Any:
+    """Convert the tensors in a module's ``state_dict`` with ``node_of``."""
+    return _packed(state, list(state), list(state.values()), lambda: {key: node_of(value) for key, value in state.items()})
+
+
 def optimizer_nodes(state: dict[str, Any]) -> dict[str, Any]:
     """Convert the tensors in an optimizer's ``state_dict`` with ``node_of``."""
     entries = {place: entry for place, entry in state.get("state", {}).items() if isinstance(entry, dict)}
-    if not needs_nodes(chain.from_iterable(map(dict.values, entries.values()))):
+    if not entries:
         return state
-    nodes = {place: {key: node_of(value) for key, value in entry.items()} for place, entry in entries.items()}
-    return state | {"state": state["state"] | nodes}
+
+    def convert() -> Any:
+        return state["state"] | {place: {key: node_of(value) for key, value in entry.items()} for place, entry in entries.items()}
+
+    keys = (list(entries), list(map(list, entries.values()))) if len(entries) == len(state["state"]) else None
+    return state | {"state": _packed(state["state"], keys, list(chain.from_iterable(map(dict.values, entries.values()))), convert)}
+
+
+def _packed(tree: Any, keys: Any, values: list[Any], convert: Callable[[], dict[Any, Any]]) -> Any:
+    """Return ``tree`` if none of its ``values`` needs a node. Else ``convert`` it, but only on demand if ``keys`` tell its structure."""
+    if not any(issubclass(kind, torch.Tensor) for kind in set(map(type, values)) - PLAIN):
+        return tree
+    arrays = [value._local_tensor if type(value) is DTensor else value for value in values]
+    if keys is None or not PLAIN.issuperset(map(type, arrays)):
+        return convert()
+    return Packed(arrays, (keys, [_LAYOUT(value._spec) if type(value) is DTensor else None for value in values]), convert)
 
 
 def fit_module(state: Mapping[str, Any], live: Mapping[str, Any]) -> dict[str, Any]:

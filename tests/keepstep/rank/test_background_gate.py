@@ -94,5 +94,5 @@ def test_subclasses_and_the_compiler_see_the_original_attributes(run: Run) -> No
     run.step()
     tabled: Any = BATCH.as_subclass(Tabled)
     assert (tabled.data, tabled.numpy()) == (True, True)
-    added = torch.compile(lambda one, other: one.data + other.data + torch.from_numpy(one.numpy()), backend="eager", fullgraph=True)
+    added = torch.compile(lambda one, other: one.data + (other * 1).data + torch.from_numpy(one.numpy()), backend="eager", fullgraph=True)
     assert added(BATCH, BATCH.as_subclass(Marked)).sum() == 3 * BATCH.sum()

@@ -16,8 +16,11 @@ import torch
 import xxhash
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from keepstep.frameworks.pytorch.adapter import Torch, module_state
+from keepstep.frameworks.pytorch.sharded import node_of
 from keepstep.snapshot.blocks import BLOCK
 from keepstep.snapshot.copying import Copier
 from keepstep.snapshot.frozen import Frozen
@@ -278,6 +281,51 @@ def test_every_change_of_a_state_is_in_the_next_snapshot(shm: Path) -> None:
         change()
         training.check()
         training.check()
+
+
+def test_every_change_of_a_sharded_state_is_in_the_next_snapshot(shm: Path) -> None:
+    place = RankPosition(0, 1, 0, 1, 0)
+    writer, framework = SnapshotWriter(shm, place, 0), Torch(place, launched=False)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
+    fully_shard(model)
+    optimizer, mesh = torch.optim.AdamW(model.parameters()), model[0].weight.device_mesh
+    entry = optimizer.state[model[0].weight]
+
+    def train() -> None:
+        model(torch.ones(1, 4)).sum().backward()
+        optimizer.step()
+
+    def spread(placement: Any) -> Any:
+        return DTensor.from_local(torch.rand(4, 4), mesh, [placement])
+
+    changes: list[Callable[[], Any]] = [
+        train,
+        lambda: optimizer.param_groups[0].update(lr=0.05),
+        lambda: entry.update(exp_avg=spread(Shard(0))),
+        lambda: entry.update(exp_avg=spread(Shard(1))),
+        lambda: entry.update(exp_avg=torch.rand(4, 4)),
+        lambda: entry.update(exp_avg=spread(Replicate())),
+        lambda: entry.update(renamed=entry.pop("exp_avg_sq")),
+        lambda: entry.update(step=3),
+        lambda: entry.update(step=torch.tensor(4.0)),
+        lambda: optimizer.register_state_dict_post_hook(lambda _, state: state["state"].pop(1) and None),
+        lambda: setattr(model[1], "weight", torch.nn.Parameter(spread(Shard(0)))),
+        lambda: model.register_buffer("late", spread(Replicate())),
+        lambda: model.register_state_dict_post_hook(lambda _, state, *__: state.update(extra=torch.ones(2))),
+    ]
+    for step, change in enumerate(each for one in changes for each in (one, int, int)):  # then twice nothing
+        change()
+        shared, own = framework.capture({"model": model, "optimizer": optimizer})
+        writer.write(step + 1, shared, own.tree(), pin=False)
+        found = read_snapshot(shm, 0, [0], step + 1)
+        saved = found.shared["model"] | found.own["parts"]["model"]
+        assert same(sorted(saved.items()), sorted(with_nodes(model.state_dict()).items()))
+        assert same(found.shared["optimizer"], with_nodes(optimizer.state_dict()))
+    framework.close()
+
+
+def with_nodes(tree: Any) -> Any:
+    return {key: with_nodes(value) for key, value in tree.items()} if isinstance(tree, dict) else node_of(tree)
 
 
 def test_what_can_no_longer_be_saved_is_named_in_a_later_snapshot_too(shm: Path) -> None:
