@@ -21,6 +21,7 @@ from keepstep.snapshot.draft import Draft
 from keepstep.snapshot.steady import Steady
 
 SLOWEST_WRITE = 1e9  # bytes per second
+HEAD_START_S = 0.001  # for ``run.step`` to return, before the thread competes for its core and the GIL
 
 
 class Flight:
@@ -89,6 +90,7 @@ class Flight:
     # -- the thread
 
     def _run(self, steady: Steady, trainer: int) -> None:
+        time.sleep(HEAD_START_S)
         delayed_s = _waited_for_a_core(trainer)
         try:
             with sys.modules["torch"].no_grad():

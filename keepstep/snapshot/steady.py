@@ -32,7 +32,7 @@ class Split:
     def __init__(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: Owned, whole: bool) -> None:
         places = {address: place for place, address in enumerate(owned.addresses)}
         candidates = (i for i, spec in enumerate(specs) if spec.kind == "torch" and spec.size and spec.dtype != "complex128")
-        self.indices = [i for i in candidates if arrays[i].data_ptr() in places]
+        self.indices = [i for i in candidates if arrays[i].data_ptr() in places and not arrays[i].is_inference()]
         self.others = sorted(set(range(len(specs))) - set(self.indices))
         tensors = [arrays[i] for i in self.indices]
         self.paths = [specs[i].path for i in self.indices]

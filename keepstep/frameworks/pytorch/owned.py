@@ -35,13 +35,11 @@ class Ownership:
         if not optimizers or not hasattr(torch, "accelerator") or not hasattr(torch._C, "_storage_Use_Count"):  # an old PyTorch
             return None
         entries = [entry for optimizer in optimizers for entry in getattr(optimizer, "state", {}).values() if isinstance(entry, dict)]
-        owners, tensors = [], []
-        for owner in chain(parameters, *map(dict.values, entries)):
-            local = owner._local_tensor if type(owner) is DTensor else owner
-            for plain in (local,) if type(local) in PLAIN else _plain_inside(local):
-                if plain.layout is torch.strided and not plain.is_inference():
-                    owners.append(owner)
-                    tensors.append(plain)
+        owners = [*parameters, *chain.from_iterable(map(dict.values, entries))]
+        tensors = [owner._local_tensor if type(owner) is DTensor else owner for owner in owners]
+        if not PLAIN.issuperset(map(type, tensors)) or {one.layout for one in tensors} != {torch.strided}:
+            pairs = [(owner, one) for owner in owners for one in _plain_inside(owner) if one.layout is torch.strided]
+            owners, tensors = [owner for owner, _ in pairs], [one for _, one in pairs]
         users = torch._C._storage_Use_Count
         seen = [tensor.data_ptr() for tensor in tensors], [users(tensor.untyped_storage()._cdata) for tensor in tensors]
         if seen != self._seen:
