@@ -37,8 +37,9 @@ def is_behind(verdict: Verdict, step: int, every: int) -> bool:
 
 
 def wants(headers: Sequence[Header], verdict: Verdict, step: int) -> bool:
-    """Whether a snapshot of ``step`` can serve a round."""
-    return step >= verdict.next and pending(headers, verdict) is None
+    """Whether a snapshot of ``step`` can serve a round. Until the rank holds a safe step, its second slot is free to serve a restart."""
+    holds_older = any(header.complete and header.step < verdict.first_pending for header in headers)
+    return step >= verdict.next and (pending(headers, verdict) is None or not holds_older)
 
 
 def choose(headers: Sequence[Header], verdict: Verdict, limit: int, urgent: bool) -> int | None:

@@ -117,6 +117,19 @@ class Parity:
             with self._lock:
                 self._check()
                 target.memory[:HEAD] = head.pack()
+        self._prepare(local, head.end)
+
+    def _prepare(self, local: int, size: int) -> None:
+        """Create the other file too. New pages are slow, and ranks skip snapshots during any long round but the first."""
+        for other in self._files[local]:
+            with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # the next round reports a lack of room
+                with self._lock:
+                    self._check()
+                    if other.path.exists():
+                        continue
+                    stack.callback(os.close, file := other.open())
+                with self._reserving:
+                    other.reserve(file, size)
 
     def _choose(self, step: int, local: int) -> ParityFile | None:
         """Return the file to overwrite: the oldest that is not kept. None if ``step`` has its parity already."""

@@ -55,6 +55,12 @@ def rank(shm: Path) -> Iterator[Rank]:
     made.writer.close()
 
 
+def test_each_step_gets_a_snapshot_during_the_first_round(rank: Rank) -> None:
+    assert [rank.train_to(step, safe=False) for step in range(1, 5)] == [[1], [1, 2], [1, 3], [1, 4]]
+    rank.files.publish(Verdict(1, 1, 5))
+    assert (rank.train_to(7, safe=False), rank.slots()) == ([1, 5], 2)
+
+
 def test_a_third_slot_exists_only_around_a_checkpoint(rank: Rank) -> None:
     counts = []
     for step in range(2, 16):

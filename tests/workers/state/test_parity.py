@@ -119,6 +119,7 @@ def test_two_steps_take_two_stripes_of_memory_and_the_kept_one_is_never_touched(
     nodes = make([[12 * BLOCK - 999]] * 4)
     nodes.protect(1)
     kept = nodes.file(0, 1)[0].read_bytes()
+    assert [path.stat().st_size for path in nodes.shm[0].glob("parity*")] == [len(kept)] * 2  # no later round waits for new pages
     for step in (2, 3, 4):
         nodes.snapshot(step)
         nodes.parity[0].protect(step)
