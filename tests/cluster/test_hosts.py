@@ -197,14 +197,19 @@ def test_random_kills_of_a_large_job_on_a_slow_network(hosts: Hosts, server: Dep
     off: set[int] = set()
 
     def machine(job: Job, rank: int) -> int:
-        return wait_for("a machine that runs", lambda: (number := number_of(server, node_of(job, rank)["id"])) not in off and number, 180)
+        def running() -> set[int]:  # a recovery may be under way
+            return {number_of(server, found["node_id"]) for found in job.items("ranks") if found["rank"] == rank} - off
+
+        return int(min(wait_for("a machine that runs", running, 180)))
 
     def power_off(job: Job, rank: int) -> None:
         off.add(number := machine(job, rank))
         hosts.power_off(number)
 
-    def kill_actors(name: str, number: int) -> None:
-        for process in hosts.processes(number, name):
+    def kill_actors(name: str, *numbers: int) -> None:
+        for process in wait_for(
+            name, lambda: [found for number in numbers if number not in off for found in hosts.processes(number, name)]
+        ):
             with suppress(psutil.NoSuchProcess):
                 process.kill()
 
@@ -220,7 +225,7 @@ def test_random_kills_of_a_large_job_on_a_slow_network(hosts: Hosts, server: Dep
         ),
         "agent": lambda job, rank: kill_actors("ray::Agent", machine(job, rank)),
         "node": power_off,
-        "coordinator": lambda job, rank: kill_actors("ray::Coord", 1),
+        "coordinator": lambda job, rank: kill_actors("ray::Coord", *range(1, 2 + WORKERS)),
     }
     job = sharded(server, 2, 100, checkpoint={"snapshot_every_steps": 1, "every_steps": 8}, resources={"spare_nodes": 1})
     with hosts.slow("1gbit"):
