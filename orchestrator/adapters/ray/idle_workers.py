@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, NamedTuple
 
 _log = logging.getLogger(__name__)
 CHECK_S = 2.0
@@ -22,13 +22,21 @@ KEEP_S = 24 * 3600  # Ray also ends the worker with this driver
 CALL_S = 2.0
 
 
-def refill(due_at: float | None, idle: int, now: float) -> tuple[bool, float | None]:
-    """Return whether to start a worker on a node with ``idle`` unused ones, and the next ``due_at``. PURE."""
+class Refill(NamedTuple):
+    """``due_at``: when a node gets its next worker; None while it has one. ``used``: the pids of its workers that have run something."""
+
+    due_at: float | None = None
+    used: frozenset[int] = frozenset()
+
+
+def refill(before: Refill, idle: int, used: frozenset[int], has_job: bool, now: float) -> tuple[bool, Refill]:
+    """Return whether to start a worker on a node with ``idle`` unused ones, and what to remember. PURE."""
     if idle:
-        return False, None
-    if due_at is None:
-        return False, now + REFILL_DELAY_S
-    return (True, now + WORKER_START_S) if now >= due_at else (False, due_at)
+        return False, Refill(None, used)
+    due_at = before.due_at
+    if due_at is None or used - before.used:  # the worker that we asked for may have come and been taken between two checks
+        due_at = now + (REFILL_DELAY_S if has_job else 0)
+    return now >= due_at, Refill(now + WORKER_START_S if now >= due_at else due_at, used)
 
 
 class IdleWorkers:
@@ -36,7 +44,7 @@ class IdleWorkers:
 
     def __init__(self, leads: Callable[[], bool]) -> None:
         self._leads = leads
-        self._due_at: dict[str, float | None] = {}  # by node id, monotonic
+        self._refills: dict[str, Refill] = {}  # by node id
         threading.Thread(target=self._run, name="idle-workers", daemon=True).start()
 
     def _run(self) -> None:
@@ -46,15 +54,15 @@ class IdleWorkers:
 
         with ThreadPoolExecutor(8, "idle-workers") as pool:
             while True:
-                time.sleep(max(CHECK_S, len(self._due_at) / NODES_PER_S))
+                time.sleep(max(CHECK_S, len(self._refills) / NODES_PER_S))
                 try:
                     nodes = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]} if self._leads() else {}
-                    self._due_at = dict(zip(nodes, pool.map(self._tend, nodes.values()), strict=True))
+                    self._refills = dict(zip(nodes, pool.map(self._tend, nodes.values()), strict=True))
                 except Exception:
                     _log.exception("starting idle workers failed; retrying")
                     time.sleep(WORKER_START_S)
 
-    def _tend(self, node: dict[str, Any]) -> float | None:
+    def _tend(self, node: dict[str, Any]) -> Refill:
         import ray
         from ray._common.network_utils import build_address
         from ray._private.grpc_utils import grpc, init_grpc_channel
@@ -62,17 +70,18 @@ class IdleWorkers:
         from ray.core.generated.node_manager_pb2 import GetNodeStatsRequest, PrestartWorkersRequest
         from ray.core.generated.node_manager_pb2_grpc import NodeManagerServiceStub
 
-        job, due_at = bytes.fromhex(ray.get_runtime_context().get_job_id()), self._due_at.get(node["NodeID"])
+        job, known = bytes.fromhex(ray.get_runtime_context().get_job_id()), self._refills.get(node["NodeID"], Refill())
         address = build_address(node["NodeManagerAddress"], node["NodeManagerPort"])
         try:
             with init_grpc_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
                 raylet = NodeManagerServiceStub(channel)
                 workers = raylet.GetNodeStats(GetNodeStatsRequest(), timeout=CALL_S).core_workers_stats
-                idle = sum(one.worker_type == WORKER and one.job_id == job and not one.num_executed_tasks for one in workers)
-                start, due_at = refill(due_at, idle, time.monotonic())
+                ours = [one for one in workers if one.worker_type == WORKER and one.job_id == job]
+                used, has_job = frozenset(one.pid for one in ours if one.num_executed_tasks), any(one.used_resources for one in ours)
+                start, known = refill(known, len(ours) - len(used), used, has_job, time.monotonic())
                 if start:
                     request = PrestartWorkersRequest(language=PYTHON, job_id=job, keep_alive_duration_secs=KEEP_S, num_workers=1)
                     raylet.PrestartWorkers(request, timeout=CALL_S)
         except grpc.RpcError as error:  # the node is busy or gone
             _log.debug("node %s gets no idle worker: %s", address, error)
-        return due_at
+        return known

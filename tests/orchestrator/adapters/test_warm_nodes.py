@@ -5,16 +5,27 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray.idle_workers import REFILL_DELAY_S, WORKER_START_S, refill
+from orchestrator.adapters.ray.idle_workers import REFILL_DELAY_S, WORKER_START_S, Refill, refill
 from orchestrator.settings import load
 
 
 @pytest.mark.parametrize(
-    ("due_at", "idle", "expected"),
-    [(-1, 1, (False, None)), (None, 0, (False, REFILL_DELAY_S)), (1, 0, (False, 1)), (0, 0, (True, WORKER_START_S))],
+    ("due_at", "idle", "used", "has_job", "starts", "next_due_at"),
+    [
+        pytest.param(-1, 1, {7}, True, False, None, id="it has one"),
+        pytest.param(None, 0, {7, 8}, True, False, REFILL_DELAY_S, id="a job took it"),
+        pytest.param(None, 0, {7, 8}, False, True, WORKER_START_S, id="the monitor took it"),
+        pytest.param(1, 0, {7}, True, False, 1, id="not yet due"),
+        pytest.param(0, 0, {7}, True, True, WORKER_START_S, id="due"),
+        pytest.param(50, 0, set(), False, False, 50, id="still starting"),
+        pytest.param(50, 0, {7, 8}, True, False, REFILL_DELAY_S, id="taken before we saw it"),
+    ],
 )
-def test_a_used_worker_is_replaced_once_after_a_delay(due_at: float | None, idle: int, expected: tuple[bool, float | None]) -> None:
-    assert refill(due_at, idle, now=0) == expected
+def test_a_used_worker_is_replaced_once(
+    due_at: float | None, idle: int, used: set[int], has_job: bool, starts: bool, next_due_at: float | None
+) -> None:
+    pids = frozenset(used)
+    assert refill(Refill(due_at, frozenset({7})), idle, pids, has_job, now=0) == (starts, (next_due_at, pids))
 
 
 def test_the_setting(tmp_path: Path) -> None:
