@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Callable
 from typing import NamedTuple
 
 from systems.system import Job, Step, wait_for
@@ -35,13 +36,13 @@ def settle(job: Job, steps: int = SETTLE_STEPS) -> None:
     wait_for(lambda: len(job.steps()) >= before + steps, COME_BACK_S, f"{steps} more steps")
 
 
-def kill(job: Job, steps: int = SETTLE_STEPS, delay_s: float = 0.0) -> Cost:
-    """Let training settle for ``steps`` and ``delay_s``, kill the last rank and wait for the next new step."""
+def kill(job: Job, steps: int = SETTLE_STEPS, wait: Callable[[], None] = lambda: None) -> Cost:
+    """Let training settle for ``steps``, call ``wait``, kill the last rank and wait for the next new step."""
     if job.repair is not None:
         job.repair()
         time.sleep(NEW_NODE_S)
     settle(job, steps)
-    time.sleep(delay_s)
+    wait()
     at = job.kill_last_rank()
     try:
         wait_for(lambda: cost(job.steps(), at), COME_BACK_S, "a new step")

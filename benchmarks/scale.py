@@ -1,8 +1,8 @@
 """Measure a job with a large state: its stall, its memory, and the loss of a rank and of a node, each beside its limit or a peer.
 
 ``python benchmarks/scale.py [--jobs sharded ddp four] [--kills 3] [--no-peers]``. KeepStep runs with its default settings, except for a
-checkpoint every 25 steps. torchrun and Ray Train save with ``torch.distributed.checkpoint`` every 10 steps. Kills hit at a random moment.
-It needs about 12 GB of memory.
+checkpoint every 25 steps. torchrun and Ray Train save with ``torch.distributed.checkpoint`` every 10 steps. Kills are spread evenly over
+those 10 steps, and hit at a random moment of a step. It needs about 12 GB of memory.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ import json
 import random
 import tempfile
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -32,7 +34,7 @@ SLEEP_S = 1.8  # of a step of about 2 s
 UNDISTURBED_STEPS = 30  # before the first kill
 WARM_UP_STEPS = 5  # whose stalls do not count, because memory is still being reserved
 OUR_CHECKPOINT_STEPS, PEER_CHECKPOINT_STEPS = 25, 10
-BETWEEN_KILLS_STEPS = 4  # at least
+BETWEEN_KILLS_STEPS = 3  # at least
 
 
 @dataclass(frozen=True)
@@ -98,6 +100,13 @@ def sampling_memory(job: Job, samples: list[int]) -> Iterator[None]:
         thread.join()
 
 
+def wait_for_step(job: Job, remainder: int, delay_s: float) -> None:
+    """Return ``delay_s`` after the next step that is ``remainder`` steps past a checkpoint of the peers."""
+    known = len(job.steps())
+    wait_for(lambda: any(each.step % PEER_CHECKPOINT_STEPS == remainder for each in job.steps()[known:]), 600, "the step of the kill")
+    time.sleep(delay_s)
+
+
 def measure(system: System, shape: Shape, kills: int) -> Measured:
     """Run the job undisturbed, then kill ranks, then nodes if the system can replace them."""
     seen, chance = Measured(system.name), random.Random(0)
@@ -111,9 +120,10 @@ def measure(system: System, shape: Shape, kills: int) -> Measured:
                 wait_for(lambda: len(job.steps()) >= UNDISTURBED_STEPS, 600, "the undisturbed steps")
             seen.calm = facts_of(job)
             for fault, target in {"rank": replace(job, repair=None), **({"node": job} if job.repair else {})}.items():
-                for _ in range(kills):
-                    steps = BETWEEN_KILLS_STEPS + chance.randrange(PEER_CHECKPOINT_STEPS)
-                    seen.costs.setdefault(fault, []).append(kill(target, steps, delay_s=chance.uniform(0, SLEEP_S)))
+                for number in range(kills):
+                    remainder = int((number + 0.5) * PEER_CHECKPOINT_STEPS / kills)
+                    moment = partial(wait_for_step, job, remainder, chance.uniform(0, SLEEP_S))
+                    seen.costs.setdefault(fault, []).append(kill(target, BETWEEN_KILLS_STEPS, moment))
                     print(f"{system.name}, {shape}, {fault}: {seen.costs[fault][-1]}", flush=True)
             seen.facts = facts_of(job)
     return seen
