@@ -66,15 +66,15 @@ class Background:
 
     def start(self, draft: Draft, owned: Owned, commit: Callable[[], None]) -> bool:
         """Start a flight. Return False if the snapshot must block after all."""
-        whole = self._probation > 0 or draft.header.pinned  # a checkpoint outlives the job
-        if not (self._split and self._split.fits(draft.arrays, draft.specs, owned, whole)):
-            self._split = Split(draft.arrays, draft.specs, owned, whole)
+        if not (self._split and self._split.fits(draft.arrays, draft.specs, owned)):
+            self._split = Split(draft.arrays, draft.specs, owned)
         if not self._split.is_most:
             return False
         self._follow_updates(draft.devices)
+        whole = self._probation > 0 or draft.header.pinned  # a checkpoint outlives the job
         try:
             with sys.modules["torch"].no_grad():
-                steady = Steady(self._split, draft.arrays, owned)
+                steady = Steady(self._split, draft.arrays, owned, whole)
                 self.flight = Flight(draft, steady, commit)
         except RuntimeError:  # out of memory or threads. A broken device fails in the blocking copy too
             return False

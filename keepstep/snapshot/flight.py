@@ -118,7 +118,7 @@ class Flight:
         draft.open()
         if download:
             arrays = download.queue(draft.parts(arrays), draft.slot.is_locked)
-            steady.reading, after = download.fetch(steady.reading, split.probe.read(aliases))
+            steady.reading, after = download.fetch(steady.reading, steady.probe.read(aliases))
             self._released.set()
             if not download.poll(self._abandoned):
                 return False
@@ -126,12 +126,12 @@ class Flight:
             draft.fill(arrays)
         else:
             draft.fill(arrays)
-            after = split.probe.read(aliases)
+            after = steady.probe.read(aliases)
             self._released.set()
         self._closed.wait(split.largest / SLOWEST_WRITE)  # torch counts a change only when it is done
         self._close()
         targets = draft.targets()
-        copied = split.probe.read([targets[i] for i in split.indices])
+        copied = steady.probe.read([targets[i] for i in split.indices])
         self.changed = self.changed or steady.difference(after) or steady.difference(copied)
         return True
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import ctypes
 import sys
 from collections import defaultdict
@@ -23,6 +24,12 @@ class Probe:
         self._sampled = _groups(tensors, (i for i, one in enumerate(tensors) if one.dim()))  # only an optimizer touches its counters
         self._summed = _groups(tensors, summed)
         self._gathers = [_gather([tensors[i] for i in indices]) for indices in self._sampled]
+
+    def summing_all(self, tensors: Sequence[Any]) -> Probe:
+        """Return a probe that also sums each of the same tensors."""
+        probe = copy.copy(self)
+        probe._summed = _groups(tensors, range(len(tensors)))
+        return probe
 
     def read(self, tensors: Sequence[Any], unmoved: bool = False) -> list[Any]:
         """Return a reading: matrices of integers with one row per tensor. Call it under ``no_grad``.

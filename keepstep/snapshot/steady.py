@@ -25,11 +25,11 @@ class Owned(NamedTuple):
 
 
 class Split:
-    """Which ``arrays`` are steady, and how to read them. ``whole``: sum all of them, not only those with an alias.
+    """Which ``arrays`` are steady, and how to read them. Those with an alias are summed.
 
     It holds no tensor, so it can serve each snapshot that it ``fits``."""
 
-    def __init__(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: Owned, whole: bool) -> None:
+    def __init__(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: Owned) -> None:
         places = {address: place for place, address in enumerate(owned.addresses)}
         candidates = (i for i, spec in enumerate(specs) if spec.kind == "torch" and spec.size and spec.dtype != "complex128")
         self.indices = [i for i in candidates if arrays[i].data_ptr() in places and not arrays[i].is_inference()]
@@ -39,15 +39,15 @@ class Split:
         self.addresses, self._strides = _positions(tensors)
         self.places = [places[address] for address in self.addresses]  # in ``owned``
         self._ascending = sorted(self.addresses)
-        self._source = specs, owned.addresses, owned.aliased, whole
+        self._source = specs, owned.addresses, owned.aliased
         sizes = [specs[i].size for i in self.indices]
         self.largest = max(sizes, default=0)  # bytes
         allowed = min(max(sum(sizes) * CLONED_SHARE, CLONED_BYTES[0]), CLONED_BYTES[1])
         self.is_most = bool(sizes) and sum(spec.size for spec in specs) - sum(sizes) <= allowed
-        self.probe = Probe(tensors, [n for n, address in enumerate(self.addresses) if whole or address in owned.aliased])
+        self.probe = Probe(tensors, [n for n, address in enumerate(self.addresses) if address in owned.aliased])
 
-    def fits(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: Owned, whole: bool) -> bool:
-        if not self.is_most or (specs, owned.addresses, owned.aliased, whole) != self._source:
+    def fits(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: Owned) -> bool:
+        if not self.is_most or (specs, owned.addresses, owned.aliased) != self._source:
             return False
         return _positions([arrays[i] for i in self.indices]) == (self.addresses, self._strides)
 
@@ -63,13 +63,14 @@ def _positions(tensors: Sequence[Any]) -> tuple[list[int], list[Any]]:
 class Steady:
     """The steady ``tensors`` of one snapshot, with their versions and a ``reading`` on the current stream. Create it under ``no_grad``.
 
-    It keeps no storage alive that the script has replaced."""
+    ``whole``: sum all of them. It keeps no storage alive that the script has replaced."""
 
-    def __init__(self, split: Split, arrays: Sequence[Any], owned: Owned) -> None:
+    def __init__(self, split: Split, arrays: Sequence[Any], owned: Owned, whole: bool) -> None:
         self.split, self.tensors = split, [arrays[i] for i in split.indices]
         self._owners = [owned.owners[place] for place in split.places]  # a DTensor counts its changes apart from its shard's
         self._versions = self._count()
-        self.reading = split.probe.read(self.tensors, unmoved=True)
+        self.probe = split.probe.summing_all(self.tensors) if whole else split.probe
+        self.reading = self.probe.read(self.tensors, unmoved=True)
 
     def with_clones(self, arrays: Sequence[Any]) -> list[Any]:
         """Return ``arrays`` with a clone of each one that is not steady."""
@@ -86,7 +87,7 @@ class Steady:
 
     def difference(self, reading: Sequence[Any]) -> str | None:
         """Return the path of a tensor whose values differ in ``reading``. It waits for readings on a device."""
-        index = self.split.probe.first_difference([rows.cpu() for rows in self.reading], [rows.cpu() for rows in reading])
+        index = self.probe.first_difference([rows.cpu() for rows in self.reading], [rows.cpu() for rows in reading])
         return None if index is None else self.split.paths[index]
 
     def change(self, streams: Sequence[Any]) -> str | None:
@@ -103,7 +104,7 @@ class Steady:
             torch.accelerator.set_device_index(stream.device.index)  # a new thread would start GPU 0
             torch.accelerator.set_stream(stream)
         with torch.no_grad():
-            return self.counted_change() or self.difference(self.split.probe.read(self.tensors))
+            return self.counted_change() or self.difference(self.probe.read(self.tensors))
 
     def _count(self) -> list[int]:
         return [tensor._version + owner._version for tensor, owner in zip(self.tensors, self._owners, strict=True)]

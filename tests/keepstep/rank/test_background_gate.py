@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -96,3 +97,24 @@ def test_subclasses_and_the_compiler_see_the_original_attributes(run: Run) -> No
     assert (tabled.data, tabled.numpy()) == (True, True)
     added = torch.compile(lambda one, other: one.data + (other * 1).data + torch.from_numpy(one.numpy()), backend="eager", fullgraph=True)
     assert added(BATCH, BATCH.as_subclass(Marked)).sum() == 3 * BATCH.sum()
+
+
+def test_a_tensor_that_moves_is_read_at_its_new_place_and_its_old_memory_is_freed(run: Run) -> None:
+    model = Scaled(8, 8)
+    optimizer = torch.optim.AdamW(model.parameters())
+    run.restore(model=model, optimizer=optimizer)
+    snapshots, entry = run._session.snapshots, optimizer.state[model.weight]
+    for step in range(1, 8):
+        model(BATCH).sum().backward()
+        optimizer.step()
+        entry.setdefault("wide", torch.rand(8, 16))
+        if step == 4:
+            old = weakref.ref(entry["exp_avg"].untyped_storage())
+            entry["exp_avg"] = entry["exp_avg"] + 1
+            assert old() is None
+        if step == 6:  # the same address with other strides
+            entry["wide"] = entry["wide"].as_strided((8, 16), (1, 8))
+        run.step()
+        assert snapshots.background.flight
+        snapshots.land()
+        assert (snapshots.newest_step, snapshots.background.problem) == (step, None)
