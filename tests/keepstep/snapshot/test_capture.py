@@ -21,6 +21,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from keepstep.frameworks.pytorch.adapter import Torch, module_state
 from keepstep.frameworks.pytorch.sharded import node_of
+from keepstep.rank.fingerprints import fingerprints
 from keepstep.snapshot.blocks import BLOCK
 from keepstep.snapshot.copying import Copier
 from keepstep.snapshot.frozen import Frozen
@@ -29,6 +30,7 @@ from keepstep.snapshot.outline import Outline
 from keepstep.snapshot.slots import holdings
 from keepstep.snapshot.tree import StateError, fill, flatten, materialize, scalars_json, spec_of, unflatten
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.unsaved.saved import Saved
 from tests.keepstep.restored import locate, read_snapshot
 from tests.keepstep.snapshot.random_trees import keys, same, trees
 
@@ -321,6 +323,9 @@ def test_every_change_of_a_sharded_state_is_in_the_next_snapshot(shm: Path) -> N
         saved = found.shared["model"] | found.own["parts"]["model"]
         assert same(sorted(saved.items()), sorted(with_nodes(model.state_dict()).items()))
         assert same(found.shared["optimizer"], with_nodes(optimizer.state_dict()))
+        if step == 0:  # the other readers of a captured state
+            assert Saved([shared]).shares_memory(entry["exp_avg"])
+            assert fingerprints(shared.items(), {}, []) == fingerprints(found.shared.items(), {}, [])
     framework.close()
 
 
