@@ -121,7 +121,8 @@ def _adopt(meter: Meter, sheet: Timesheet, created_at: float) -> Meter:
         watched_s = max(0.0, meter.unreported_s - sheet.age_s)
         meter = replace(meter, lead_in=added({_first_bucket(sheet): min(seconds, watched_s + UNWATCHED_START_S)}))
     elif sheet.opened_at != old.opened_at:  # a new coordinator found no saved state
-        gap = {Bucket.RECOVERY: meter.unreported_s - sheet.age_s}
+        watched_s, between_s = meter.unreported_s - sheet.age_s, sheet.opened_at - old.opened_at - old.age_s
+        gap = {Bucket.RECOVERY: between_s if 0 <= between_s < watched_s else watched_s}  # the report may have been slow
         meter = replace(
             meter, lead_in=added(meter.lead_in, old.settled, {old.pending: old.pending_s}, gap), steps=min(0, meter.steps - old.steps)
         )

@@ -118,6 +118,12 @@ def test_a_timesheet_that_starts_over_is_added(job: Placed) -> None:
     assert (job.totals().seconds, job.totals().steps) == ({"productive": 30, "recovery": 5}, 30)
 
 
+def test_the_delay_of_such_a_timesheet_is_not_booked_twice(job: Placed) -> None:
+    job.report(sheet(productive=10))
+    job.look(18, replace(make.seen(version=2, timesheet=sheet(opened=15, productive=1)), watched_s=18))
+    assert job.totals().seconds == {"productive": 11, "recovery": 5}
+
+
 def test_a_job_without_news_is_saved_rarely_and_keeps_few_periods_open(job: Placed) -> None:
     job.report(sheet(Bucket.UNMEASURED, 1))
     assert not job.report(sheet(Bucket.UNMEASURED, 29), news=False).changed
