@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import socket
@@ -20,7 +21,11 @@ from keepstep.snapshot.slots import HEADER, Header, holdings, read_header, slot_
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from tests.keepstep.peer_nodes import flip
+from tests.workers.make import spec
 from tests.workers.state.ports import listening
+from workers.agent.share_writer import ShareWriter
+from workers.contract.agent_messages import Fetch, Holder, Repair
+from workers.contract.orders import WriteShare
 from workers.state import fetcher as fetching
 from workers.state.fetcher import Cancelled, Fetcher, Wanted
 from workers.state.sources import Address, Fill, MemorySource, PeerSource, Replica, Source
@@ -170,3 +175,19 @@ def test_an_older_step_stays_in_case_the_fetch_fails(tmp_path: Path, peer: PeerS
         writer.write(step, {}, {}, pin=False)
     Fetcher(tmp_path).slot(wanted(peer))
     assert sorted(held.step for held in holdings(tmp_path, [1], verify=True) if held.valid) == [6, 7]
+
+
+def test_a_fetch_for_the_final_checkpoint_counts_as_progress_before_storage_gets_a_byte(tmp_path: Path) -> None:
+    async def write_share(holders: tuple[Holder]) -> int:
+        writer = ShareWriter(spec(storage_url=str(tmp_path / "storage")), 0, tmp_path / "shm")
+        call = asyncio.create_task(writer.write(WriteShare(7, 0, (Repair(1, 0, (Fetch(1, holders, holders),)),))))
+        await asyncio.sleep(0)
+        writing = writer._writing
+        with pytest.raises(StateError, match="rank 0"):  # it has no snapshot, so only the fetch can report progress
+            await call
+        assert writing is not None
+        return writing.progress.total_bytes
+
+    write(tmp_path / "peer")
+    with listening(tmp_path / "peer") as port:
+        assert asyncio.run(write_share((Holder(2, 1, port.address),))) > NOISE.size
