@@ -43,6 +43,10 @@ class CallAll(Protocol):
     def __call__(self, order: AgentOrder[Answer], /, *, without: Collection[int] = ()) -> Awaitable[Mapping[int, Answer]]: ...
 
 
+class _AgentSilent(Exception):
+    """A write has stalled because of an agent, not because of storage."""
+
+
 class _Commit:
     """A commit that may still finish after it was abandoned."""
 
@@ -97,8 +101,9 @@ class Committer:
             return Failed(task, str(error) or self._hung())
         if isinstance(error, UnusableSnapshot):
             return Failed(task, str(error), unusable=True)
-        if isinstance(error, RayActorError):
-            return Failed(task, "KeepStep's agent on a node died during the write", agent_died=True)
+        if isinstance(error, RayActorError | _AgentSilent):
+            what = "stopped responding" if isinstance(error, _AgentSilent) else "died"
+            return Failed(task, f"KeepStep's agent on a node {what} during the write", agent_died=True)
         return Failed(task, _failure_text(error, self.spec.storage_url), unwanted=isinstance(error, Abandoned))
 
     async def _tidy(self, task: SaveCheckpoint, given_up: _Commit) -> None:
@@ -111,27 +116,31 @@ class Committer:
             await self.calls.make(discard, self.spec.storage_url, task.step, self.spec.attempt, task.generation, limit_s=STALL_S)
 
     async def _shares(self, task: SaveCheckpoint) -> list[NodeShare]:
-        """Let all nodes write their shares. After STALL_S without progress, abandon them and raise TimeoutError."""
+        """Let all nodes write their shares. After STALL_S without progress, abandon them and raise TimeoutError or _AgentSilent."""
         work = asyncio.ensure_future(self.call(WriteShare(task.step, task.generation, task.repairs), without=task.absent))
         last, moved_at = None, time.monotonic()
         while not work.done():
             await asyncio.wait({work}, timeout=PROGRESS_CHECK_S)
             progress = self.progress()
             if self.leading != task.generation:
-                await self._abandon(task.step, work)
+                await self._abandon(task, work)
                 raise Abandoned(f"generation {task.generation} ended before the commit")
             if progress != last:
                 last, moved_at = progress, time.monotonic()
             elif not work.done() and time.monotonic() - moved_at > STALL_S:
-                await self._abandon(task.step, work)
+                if not await self._abandon(task, work):
+                    raise _AgentSilent
                 written = f" ({last.bytes} of {last.total_bytes} bytes were written)" if last is not None else ""
                 raise TimeoutError(self._hung() + written)
         return [share for shares in work.result().values() for share in shares]
 
-    async def _abandon(self, step: int, work: asyncio.Future[Any]) -> None:
+    async def _abandon(self, task: SaveCheckpoint, work: asyncio.Future[Any]) -> bool:
+        """Return whether all agents have confirmed it. They do even while storage hangs."""
         work.cancel()
         with contextlib.suppress(Exception):
-            await asyncio.wait_for(self.call(AbandonShare(step)), ABANDON_S)
+            await asyncio.wait_for(self.call(AbandonShare(task.step), without=task.absent), ABANDON_S)
+            return True
+        return False
 
     def _hung(self) -> str:
         return (

@@ -67,7 +67,7 @@ Task = SaveCheckpoint | TryRestore | ReadBack | Prune
 
 @dataclass(frozen=True)
 class Failed:
-    """``unwanted``: the generation ended first, so storage is not to blame; ``agent_died``: its successor finds the same snapshots;
+    """``unwanted``: the generation ended first, so storage is not to blame; ``agent_died``: or froze, so another try may work;
     ``unusable``: a snapshot of this step is damaged or gone, so only another step can be saved."""
 
     task: Task

@@ -87,6 +87,18 @@ def test_a_generation_that_has_failed_commits_nothing(tmp_path: Path, monkeypatc
     asyncio.run(run())
 
 
+def test_an_agent_that_freezes_is_not_mistaken_for_storage_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checkpoint_commit, "ABANDON_S", 0.01)
+    site = Site(tmp_path)
+
+    def freezes() -> Any:
+        monkeypatch.setattr(checkpoint_commit, "STALL_S", 0.4)
+        return asyncio.sleep(20)
+
+    site.answers = dict.fromkeys((WriteShare, AbandonShare), freezes)
+    assert asyncio.run(site.run(SAVE)) == (Failed(SAVE, "KeepStep's agent on a node stopped responding during the write", agent_died=True),)
+
+
 def test_an_abandoned_commit_writes_no_manifest(tmp_path: Path) -> None:
     with pytest.raises(Abandoned, match="generation 3 ended before the commit"):
         commit(str(tmp_path), "job-x", 1, 3, 40, 1, [SHARE], 1.0, 2.0, wanted=lambda: False)
