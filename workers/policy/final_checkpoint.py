@@ -12,7 +12,7 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.policy.actions import Action, Regroup, StopRanks
 from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.checkpointing import busy, next_check
-from workers.policy.group import AGENT_RETURN_S, Group, Observation, gone_agents, holders
+from workers.policy.group import AGENT_RETURN_S, Group, Observation, Stage, gone_agents, holders
 from workers.policy.locating import plan_repairs, without_storage
 
 FINAL_SAVE_S = 900.0  # KeepStep gives up sooner if storage accepts no data
@@ -27,14 +27,20 @@ def save_last(group: Group, seen: Observation, now: float) -> Next:
     """Return the next actions (empty: wait), a message if the newest state cannot be saved, or None when it is stored."""
     absent = _absent(group, seen, now)
     seen = replace(seen, agents=tuple(a for a in seen.agents if a.index not in absent))
-    newest = without_storage(group, seen, group.checkpointing.last_unusable)
+    newest = without_storage(group, seen, group.checkpointing.last_unusable) if seen.agents else None  # leaving nodes do not write
     is_stored = newest is not None and newest.step <= (group.checkpoint_step or 0)
     last: Next = _prepare(group, seen)
     if last is None:
         last = _conclude(group, newest, absent) if newest is None or is_stored else _write(group, seen, newest, absent)
-    if isinstance(last, tuple) and now - group.since > FINAL_SAVE_S:
-        return _shortfall(group) if is_stored else f"not written within {FINAL_SAVE_S:.0f} s"
+    if isinstance(last, tuple) and _is_overdue(group, seen, now):
+        return _shortfall(group, absent) if is_stored else f"not written within {FINAL_SAVE_S:.0f} s"
     return last
+
+
+def _is_overdue(group: Group, seen: Observation, now: float) -> bool:
+    """A write ends by itself if it stalls, so only a request to end the group cuts it short."""
+    is_cut_short = group.end is not None and now - group.end.at > FINAL_SAVE_S
+    return now - group.since > FINAL_SAVE_S and (is_cut_short or not any(isinstance(task, SaveCheckpoint) for task in seen.tasks))
 
 
 def _absent(group: Group, seen: Observation, now: float) -> dict[int, str]:
@@ -75,12 +81,14 @@ def _conclude(group: Group, newest: RestoreOrder | None, absent: dict[int, str])
         if group.roster.untried:
             return "the job was changing its nodes, and the new ones did not have the state yet"
     check = None if absent else next_check(group)  # it would wait for the absent nodes
-    return _shortfall(group) if check is None else (check,)
+    return _shortfall(group, absent) if check is None else (check,)
 
 
-def _shortfall(group: Group) -> str | None:
-    """Return why storage lacks the newest step, if a damaged snapshot is the reason."""
+def _shortfall(group: Group, absent: dict[int, str]) -> str | None:
+    """Return why storage lacks the newest step. A lost node counts only if the job has finished: any other can repeat its steps."""
     unusable, stored = group.checkpointing.last_unusable, group.checkpoint_step
-    if not unusable:
-        return None
-    return f"a snapshot of step {unusable[0]} was damaged" + ("" if stored is None else f", so the newest checkpoint has step {stored}")
+    instead = "" if stored is None else f", so the newest checkpoint has step {stored}"
+    if unusable:
+        return f"a snapshot of step {unusable[0]} was damaged{instead}"
+    is_short = group.stage is Stage.FINISHING and (group.best_step or 0) > (stored or 0)
+    return absent[min(absent)] + instead if absent and is_short else None

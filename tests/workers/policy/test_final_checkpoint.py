@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from tests.workers.make import DIED, GENERATION, LATE, LEFT, NOW, STOP, STUCK, committed, group, held, look, recovery, spec, status
+from tests.workers.make import DIED, END, GENERATION, LATE, LEFT, NOW, STOP, STUCK, committed, group, held, look, recovery, spec, status
 from workers.contract.agent_messages import Copy, HeldParity
-from workers.contract.messages import Outcome, SaveProgress
+from workers.contract.messages import NodePlace, Outcome, SaveProgress
 from workers.policy.actions import Regroup
 from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.checkpoint_schedule import save_progress
-from workers.policy.final_checkpoint import GONE, save_last
-from workers.policy.group import Group, Observation, Stage
+from workers.policy.final_checkpoint import FINAL_SAVE_S, GONE, save_last
+from workers.policy.group import AgentSeen, Group, Observation, Stage
 from workers.policy.restart import decide_group
 
 BARE = status(0, holdings=(held(0, 39), held(0, 40)))
@@ -55,6 +55,25 @@ def test_each_absent_node_has_another_stand_in() -> None:
     survivors = [status(node, holdings=(held(node, 40),), parity=(HeldParity(40, 4, ((node + 2,),)),)) for node in (0, 1)]
     seen = look(*survivors, replace(LEFT, index=2), replace(LEFT, index=3))
     assert summary(save_last(group(Stage.SAVING, given=spec(4)), seen, NOW)) == (40, {2, 3}, [(2, 0, [2]), (3, 1, [3])])
+
+
+def test_a_job_that_succeeds_says_that_its_checkpoint_lacks_the_last_step() -> None:
+    after = decide_group(group(Stage.FINISHING, checkpoints=(committed(39),)), look(MIRRORS, LEFT), NOW).group
+    assert (after.outcome, after.unsaved) == (Outcome.SUCCEEDED, f"{GONE}, so the newest checkpoint has step 39")
+    assert after.unsaved in after.message
+
+
+def test_a_node_that_leaves_cannot_stand_in_for_the_only_one_that_trains() -> None:
+    before = group(Stage.SAVING, given=replace(spec(1), nodes=(NodePlace(1, "n1"),))).with_roster(leaving=(NodePlace(0, "n0"),))
+    seen = look(LEFT, others=(AgentSeen(0, status(0, copies=(Copy(0, 40, True, 1),))),))
+    assert save_last(before, seen, NOW) == GONE
+
+
+@pytest.mark.parametrize(("asked_s", "expected"), [(None, ()), (1.0, ()), (FINAL_SAVE_S + 1, "not written within 900 s")])
+def test_only_a_request_to_end_limits_a_write_that_is_running(asked_s: float | None, expected: Any) -> None:
+    before = group(Stage.FINISHING, NOW - 2 * FINAL_SAVE_S, end=asked_s and replace(END, at=NOW - asked_s, grace_s=0.0))
+    seen = look(BARE, status(1, holdings=(held(1, 40),)), tasks=frozenset({SaveCheckpoint(GENERATION, 40, True)}))
+    assert save_last(before, seen, NOW) == expected
 
 
 @pytest.mark.parametrize(
