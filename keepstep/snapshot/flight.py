@@ -39,7 +39,6 @@ class Flight:
         self.error: Exception | None = None
         self.stall_s = self.backlog_s = 0.0
         self._released, self._closed, self._abandoned = threading.Event(), threading.Event(), threading.Event()
-        self._closing = threading.Lock()
         self._arrived_at = 0.0
         self._thread = threading.Thread(target=self._run, args=(steady, threading.get_native_id()), name="keepstep-snapshot", daemon=True)
         self._thread.start()
@@ -81,11 +80,13 @@ class Flight:
         self._thread.join(None if self._arrived_at else patience_s)
 
     def _close(self) -> None:
-        """Compare the versions for the last time. Whatever changes from now on comes after the copy."""
-        with self._closing:
-            if not self._closed.is_set() and (steady := self._steady):
-                self.changed = self.changed or steady.counted_change()
-            self._closed.set()
+        """Compare the versions for the last time. Whatever changes from now on comes after the copy.
+
+        It takes no lock, because a signal handler may interrupt it and wait for the thread."""
+        found = (steady := self._steady) and not self._closed.is_set() and steady.counted_change()
+        if found and not self._closed.is_set():  # otherwise the other thread has finished first, and the update may have begun
+            self.changed = self.changed or found
+        self._closed.set()
 
     # -- the thread
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -118,3 +120,21 @@ def test_a_tensor_that_moves_is_read_at_its_new_place_and_its_old_memory_is_free
         assert snapshots.background.flight
         snapshots.land()
         assert (snapshots.newest_step, snapshots.background.problem) == (step, None)
+
+
+@pytest.mark.timeout(30)
+def test_a_signal_handler_may_read_weights_while_the_update_waits_for_the_copy(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keepstep.snapshot.flight.SLOWEST_WRITE", 1.0)  # or the thread may compare the versions first
+    model, read = Scaled(8, 8), []
+    optimizer = torch.optim.SGD(model.parameters())
+    run.restore(model=model, optimizer=optimizer)
+    run.step()
+    before = signal.signal(signal.SIGUSR2, lambda *_: read.append(model.weight.detach().numpy()))
+    sys.setprofile(lambda frame, *_: frame.f_code.co_name == "counted_change" and not read and signal.raise_signal(signal.SIGUSR2))
+    try:
+        optimizer.step()
+    finally:
+        sys.setprofile(None)
+        signal.signal(signal.SIGUSR2, before)
+    run._session.snapshots.land()
+    assert (len(read), run._session.snapshots.newest_step) == (1, 1)
