@@ -26,6 +26,7 @@ def announced(gate: Gate) -> Iterator[None]:
         stack.enter_context(_Property("data", before_data).installed())
         for name in ("numpy", "__dlpack__"):
             stack.enter_context(_Method(name, torch.compiler.disable(partial(_before_use, gate))).installed())
+        stack.enter_context(patched(DTensor, "to_local", partial(_unwrapping, gate)))
         for graph in filter(None, (torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", None))):
             stack.enter_context(patched(graph, "replay", partial(preceded, before_change)))  # it may hold an update, and runs no hook
             stack.enter_context(patched(graph, "capture_begin", partial(preceded, gate.before_capture)))
@@ -130,5 +131,17 @@ def _freeing(gate: Gate, method: Any) -> Any:
         if not torch.compiler.is_compiling():
             _before_use(gate, owner)
         return method(owner, *args, **options)
+
+    return call
+
+
+def _unwrapping(gate: Gate, to_local: Any) -> Any:
+    """Wrap ``DTensor.to_local``. The shard of a detached DTensor, as in a ``state_dict``, has a version counter of its own."""
+
+    @wraps(to_local)
+    def call(tensor: Any, *args: Any, **options: Any) -> Any:
+        if not (torch.compiler.is_compiling() or tensor.requires_grad or isinstance(tensor, torch.nn.Parameter)):
+            _before_use(gate, tensor._local_tensor)
+        return to_local(tensor, *args, **options)
 
     return call

@@ -151,6 +151,7 @@ CHANGES = UNANNOUNCED | {
     "nothing": lambda: None,
     "data": lambda: weight.data[3, 5].add_(1),
     "moment_data": lambda: local(optimizer.state[weight]["exp_avg"]).data[3, 5].add_(1),
+    "to_local": lambda: layers.state_dict()["0.weight"].to_local()[3, 5].add_(1),
     "numpy": lambda: weight.detach().numpy()[3, 5:6].fill(1),
     "dlpack": lambda: torch.from_numpy(np.from_dlpack(weight.detach()))[3, 5].add_(1),
     "replaced": lambda: setattr(weight, "data", weight.detach() + 1),

@@ -47,9 +47,11 @@ def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: Warm, shm: Pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", ["data", "moment_data", "numpy", "dlpack", "replaced", "loaded", "evaluate", "free", "replay", "fork"])
+@pytest.mark.parametrize(
+    "change", ["data", "moment_data", "numpy", "dlpack", "replaced", "loaded", "evaluate", "free", "replay", "fork", "to_local"]
+)
 def test_an_announced_change_waits_for_the_copy(warm: Warm, shm: Path, change: str) -> None:
-    rank = train(warm, shm, f"plain {change} 4")
+    rank = train(warm, shm, f"{'fully_shard' if change == 'to_local' else 'plain'} {change} 4")
     assert (rank["kept="], rank["threads="], warning(shm)) == (ALL, ALL, "")
 
 
