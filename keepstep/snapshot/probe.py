@@ -78,7 +78,12 @@ def _gather(group: Sequence[Any]) -> Callable[[], Any] | None:
     places = starts - first + steps * torch.arange(SAMPLES, device="cpu")
     memory = (ctypes.c_char * ((int(places.max()) + 1) * width)).from_address(first * width)  # only ``places`` in it are ours
     span = torch.frombuffer(memory, dtype=_integer(group))
-    return lambda: span.take(places)
+
+    def take() -> Any:
+        with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():  # a script's mode would crash if it read all of ``span``
+            return span.take(places)
+
+    return take
 
 
 @lru_cache(maxsize=4096)

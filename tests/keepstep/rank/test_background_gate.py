@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 from keepstep.run import Run
@@ -138,3 +140,18 @@ def test_a_signal_handler_may_read_weights_while_the_update_waits_for_the_copy(r
         signal.signal(signal.SIGUSR2, before)
     run._session.snapshots.land()
     assert (len(read), run._session.snapshots.newest_step) == (1, 1)
+
+
+@pytest.mark.parametrize("kind", [TorchDispatchMode, TorchFunctionMode])
+def test_a_mode_that_inspects_tensors_gets_none_that_reaches_into_other_memory(run: Run, kind: Any) -> None:
+    model, sizes = Scaled(8, 8), set()
+
+    def inspect(_: Any, function: Any, types: Any, args: Any = (), options: Any = None) -> Any:
+        sizes.update(one.numel() for one in args if isinstance(one, torch.Tensor) and one.dtype == torch.int32)
+        return function(*args, **options or {})
+
+    run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
+    with type("Inspecting", (kind,), {"__torch_dispatch__" if kind is TorchDispatchMode else "__torch_function__": inspect})():
+        run.step()
+    assert run._session.snapshots.background.flight
+    assert max(sizes) <= model.weight.numel()
