@@ -53,7 +53,7 @@ class LargeTraining:
 
     def digest(self) -> str:
         """Return a checksum of the last layer, which depends on its moments in all earlier steps."""
-        return xxhash.xxh3_64_hexdigest(local(list(self.model.parameters())[-1]).detach().numpy())
+        return xxhash.xxh3_64_hexdigest(local(list(self.model.parameters())[-1]).detach().clone().numpy())
 
     def finished(self, step: int, **facts: Any) -> None:
         os.write(self._log, f"{time.time():.4f} {step} {os.getpid()}\n".encode())

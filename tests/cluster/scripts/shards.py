@@ -36,7 +36,7 @@ with open("digests", "a", buffering=1) as notes:
         digest = xxhash.xxh3_64()
         for parameter, state in optimizer.state.items():
             for tensor in (parameter.detach(), state["exp_avg"], state["exp_avg_sq"]):
-                digest.update(tensor.to_local().numpy())
+                digest.update(tensor.to_local().clone().numpy())  # otherwise it would count as an alias
         notes.write(f"{run.steps + 1} {run.rank} {digest.hexdigest()}\n")
         enough = torch.tensor(float(Path("enough").exists() or str(run.steps + 1) == os.environ.get("STEPS")))
         dist.all_reduce(enough)
