@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -15,6 +17,7 @@ from tests.cluster.conftest import Job, Server, agent_of, running, wait_for
 from tests.cluster.disturbing import Fault, inject, kill_everything, kill_nodes_of, send
 from tests.cluster.moving import assert_replaced, node_of
 from tests.cluster.sharding import RECOVERY_S, Kill, assert_exact, kill_at_random, sharded, wait_until_recovered
+from tests.workers.state.ports import flip
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(7200)]
 KILLS, SEED = int(os.environ.get("KILLS", "50")), int(os.environ.get("SEED", "0"))
@@ -53,14 +56,42 @@ def test_random_kills_on_local_nodes(tmp_path: Path) -> None:
         assert_exact(job)
 
 
+def flip_bits(job: Job, rank: int, pattern: str) -> None:
+    """Freeze the job, and flip one bit in each of these files on the rank's node."""
+    for each in range(4):
+        send(job, each, signal.SIGSTOP)
+    time.sleep(5)  # for the last round
+    files = list(Path(psutil.Process(job.pid(rank)).environ()["KEEPSTEP_SHM"]).glob(pattern))
+    assert files
+    for file in files:
+        flip(file, 20 * 10**6)
+
+
+def source_after(job: Job, kill: Callable[[], None]) -> str:
+    """Return where the state came from. The kill comes a few steps after a checkpoint."""
+    newest = job.get()["checkpoint_step"]
+    job.wait_step(wait_for("a checkpoint", lambda: (step := job.get()["checkpoint_step"]) != newest and step, 120) + 3)
+    kill()
+    wait_until_recovered(job)
+    repair(job.server)
+    return str(job.items("incidents")[-1]["restored_from"])
+
+
 @pytest.mark.soak
-def test_two_nodes_of_one_group_die_together(tmp_path: Path) -> None:
+def test_flipped_bits_and_two_nodes_of_one_group(tmp_path: Path) -> None:
+    def damage_a_slot() -> None:
+        flip_bits(job, 1, "snap-*")
+        send(job, 1, signal.SIGKILL)
+
+    def damage_parity() -> None:
+        flip_bits(job, 0, "parity*")
+        kill_everything(job, 1)
+
     with running(tmp_path, nodes=6) as server:
         job = sharded(server, 4, 100, checkpoint={"snapshot_every_steps": 1, "every_steps": 10})
-        job.wait_step(wait_for("a checkpoint", lambda: job.get()["checkpoint_step"], 120) + 3)
-        kill_nodes_of(job, 1, 2)
-        wait_until_recovered(job)
-        assert job.items("incidents")[-1]["restored_from"] == "storage"
+        assert source_after(job, damage_a_slot) == "peer"
+        assert source_after(job, damage_parity) == "storage"
+        assert source_after(job, partial(kill_nodes_of, job, 1, 2)) == "storage"
         assert any("ranks 1 to 2 at" in message for message in job.messages("StateUnusable", "parity"))
         assert_exact(job)
 
