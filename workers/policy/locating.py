@@ -90,9 +90,8 @@ def _shares(group: Group, seen: Observation, step: int, world_size: int) -> dict
         first = position * (world_size // per_node) // len(lineup) * per_node
         present = {rank % per_node for rank, whole in shares[node].items() if whole}
         shares[node] |= {first + local: True for local in range(min(per_node, world_size)) if local not in present}
-    others = set(range(world_size)).difference(*shares.values())
-    for number, rank in enumerate(sorted(others)):
-        shares[lineup[number * len(lineup) // len(others)]][rank] = False
+    for rank in sorted(set(range(world_size)).difference(*shares.values())):
+        shares[lineup[rank % len(lineup)]][rank] = False  # by its number alone, because some nodes may be done when others get their order
     return shares
 
 

@@ -113,6 +113,15 @@ def test_ranks_of_the_same_local_number_stand_in_for_each_other() -> None:
     }
 
 
+def test_a_resize_loses_no_old_rank_if_one_node_is_done_before_the_other_gets_its_order() -> None:
+    before = group(Stage.TRAINING, given=spec(2), restore=replace(peer(40), world_size=8))
+    waiting = [status(index, copies=(Copy(index, 40, True, 8),), fetch=FetchStatus()) for index in (0, 1)]
+    first = [fetch.rank for fetch in plan_fetches(before, look(*waiting))[1]]
+    done = status(1, copies=tuple(Copy(rank, 40, rank == 1, 8) for rank in first), fetch=FetchStatus(done=True))
+    second = [fetch.rank for fetch in plan_fetches(before, look(waiting[0], done))[0]]
+    assert sorted(first + second) == [*range(8)]
+
+
 def test_a_node_asks_a_few_of_those_after_it() -> None:
     fetches = plan(*(status(i, holdings=(held(i, 40, shared=i not in (61, 62)),)) for i in range(64)))
     assert [[h.node for h in fetches[index][0].shared] for index in (61, 62)] == [[63, *range(SOURCES - 1)]] * 2
