@@ -119,7 +119,7 @@ def _adopt(meter: Meter, sheet: Timesheet, created_at: float) -> Meter:
         readings = (sheet.opened_at - created_at, meter.read_at - sheet.age_s - created_at)
         seconds = min((reading for reading in readings if reading >= 0), default=0.0)
         watched_s = max(0.0, meter.unreported_s - sheet.age_s)
-        meter = replace(meter, lead_in=added({_first_bucket(sheet): min(seconds, watched_s + UNWATCHED_START_S)}))
+        meter = replace(meter, lead_in=added({_first_bucket(sheet): min(seconds, max(watched_s, UNWATCHED_START_S))}))
     elif sheet.opened_at != old.opened_at:  # a new coordinator found no saved state
         watched_s, between_s = meter.unreported_s - sheet.age_s, sheet.opened_at - old.opened_at - old.age_s
         gap = {Bucket.RECOVERY: between_s if 0 <= between_s < watched_s else watched_s}  # the report may have been slow
