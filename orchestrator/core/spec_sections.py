@@ -199,8 +199,8 @@ class Timeouts(Section):
     )
     replace_s: float = Field(
         default=900, ge=1, le=604800,
-        description="Seconds that the other nodes wait for a lost node's replacement, 1 to 604800. Then the job frees them, waits in the"
-        " queue, and continues from its newest checkpoint.",
+        description="Seconds that the other nodes wait for a lost node's replacement, 1 to 604800. Then they save the job's state"
+        " if they can. The job frees them, waits in the queue, and continues from its newest checkpoint.",
     )  # fmt: skip
     grace_s: Annotated[AnyNumber, Field(ge=0, le=3600)] | Literal["auto"] = Field(
         default="auto",
