@@ -124,8 +124,9 @@ class Rounds:
                 self._ended.wait(PAUSE_S)
                 continue
             root = decide(root, answer, answered_at := time.monotonic())
-            if root.problem and UNPROTECTED not in warned:
-                warned.add(UNPROTECTED)
+            cause = "paused" if root.pause_s else "damaged"  # one damaged snapshot must not use up the warning for a lasting problem
+            if root.problem and cause not in warned:
+                warned.add(cause)
                 self._warn(UNPROTECTED.format(root.problem))
 
     def answer(self, call: Call) -> Answer:

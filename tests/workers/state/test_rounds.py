@@ -14,8 +14,9 @@ from keepstep.protocol.round_files import RoundFiles
 from keepstep.reasons import EventReason
 from keepstep.snapshot import room
 from keepstep.snapshot.slot_rule import Verdict
-from keepstep.snapshot.slots import holdings
+from keepstep.snapshot.slots import Part, holdings
 from keepstep.snapshot.tree import StateError
+from tests.keepstep.local_runs import flip_in_slot
 from tests.workers.local_agents import Led, led, led_spec
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import SafeSteps
@@ -143,6 +144,31 @@ def test_without_room_for_parity_steps_become_safe_without_it_and_the_user_hears
         assert "losing a node may cost all steps since the last checkpoint" in warning
         assert "a node lacks 4 MiB of memory for it. Enlarge shared memory" in warning
         assert [held_parity(agent.shm) for agent in job.agents] == [(), ()]
+
+    run(tmp_path, [LARGE, LARGE], test)
+
+
+def test_a_damaged_snapshot_does_not_hide_a_later_loss_of_parity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rounds, "RETRY_PARITY_S", 0.01)
+    monkeypatch.setattr(rounds, "HOLD_S", 0.2)
+
+    async def test(job: Job) -> None:
+        for _ in range(3):
+            await job.train_until_safe()
+        verifier = job.agents[1].protection.rounds
+        assert verifier is not None
+        with verifier._protecting:
+            await job.train()
+            await job.shows(job.step, job.step - 1)
+            flip_in_slot(job.agents[0].shm, 0, job.step, Part.OWN, 0)
+        await job.until(job.warnings)
+        await job.train_until_safe()
+
+        monkeypatch.setattr(round_rules, "PATIENCE_S", 0)
+        with verifier._protecting:
+            await job.train_until_safe(protected=False)
+        await job.until(lambda: len(job.warnings()) == 2)
+        assert "Check the network" in job.warnings()[1]
 
     run(tmp_path, [LARGE, LARGE], test)
 
