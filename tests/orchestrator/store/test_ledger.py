@@ -124,6 +124,12 @@ def test_the_delay_of_such_a_timesheet_is_not_booked_twice(job: Placed) -> None:
     assert job.totals().seconds == {"productive": 11, "recovery": 5}
 
 
+@pytest.mark.parametrize(("watched_s", "billed_s"), [(50, 50), (12, 25)])
+def test_a_start_that_clocks_call_long_costs_the_time_that_the_server_watched(job: Placed, watched_s: float, billed_s: float) -> None:
+    job.look(1010, replace(make.seen(version=1, timesheet=sheet(opened=1000, startup=10)), watched_s=watched_s))
+    assert job.totals().seconds == {"startup": billed_s}
+
+
 def test_a_job_without_news_is_saved_rarely_and_keeps_few_periods_open(job: Placed) -> None:
     job.report(sheet(Bucket.UNMEASURED, 1))
     assert not job.report(sheet(Bucket.UNMEASURED, 29), news=False).changed
