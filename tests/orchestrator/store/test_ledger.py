@@ -125,7 +125,8 @@ def test_the_delay_of_such_a_timesheet_is_not_booked_twice(job: Placed) -> None:
 
 
 @pytest.mark.parametrize(("watched_s", "billed_s"), [(50, 50), (12, 25)])
-def test_a_start_that_clocks_call_long_costs_the_time_that_the_server_watched(job: Placed, watched_s: float, billed_s: float) -> None:
+def test_a_wrong_clock_does_not_inflate_the_start(job: Placed, watched_s: float, billed_s: float) -> None:
+    """The job pays the timesheet's 10 s, plus the time that the server watched before it or ``UNWATCHED_START_S``, whichever is more."""
     job.look(1010, replace(make.seen(version=1, timesheet=sheet(opened=1000, startup=10)), watched_s=watched_s))
     assert job.totals().seconds == {"startup": billed_s}
 
