@@ -13,10 +13,11 @@ from pathlib import Path
 import psutil
 import pytest
 
+from keepstep.protocol.node_files import NodeFiles
 from tests.cluster.conftest import Job, Server, agent_of, running, wait_for
 from tests.cluster.disturbing import Fault, inject, kill_everything, kill_nodes_of, send
 from tests.cluster.moving import assert_replaced, node_of
-from tests.cluster.sharding import RECOVERY_S, Kill, assert_exact, kill_at_random, sharded, wait_until_recovered
+from tests.cluster.sharding import RECOVERY_S, Kill, assert_exact, folders, kill_at_random, sharded, wait_until_recovered
 from tests.workers.state.ports import flip
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(7200)]
@@ -61,7 +62,8 @@ def flip_bits(job: Job, rank: int, pattern: str) -> None:
     for each in range(4):
         send(job, each, signal.SIGSTOP)
     time.sleep(5)  # for the last round
-    files = list(Path(psutil.Process(job.pid(rank)).environ()["KEEPSTEP_SHM"]).glob(pattern))
+    (node,) = (folder for folder in folders(job) if NodeFiles(folder).status_page(rank).exists())
+    files = list(node.glob(pattern))
     assert files
     for file in files:
         flip(file, 20 * 10**6)
