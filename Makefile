@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One worker more than cores, because many tests mostly wait.
 PARALLEL := -n 3 --dist worksteal
 
-.PHONY: setup demo test coverage constraints slow gpu test-cuda coverage-gpu test-hosts ci sim check audit docs reference bench bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages release clean
+.PHONY: setup demo test coverage constraints slow gpu test-cuda test-stacks coverage-gpu test-hosts ci sim check audit docs reference bench bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -42,6 +42,10 @@ gpu: $(VENV)/.all  ## `keepstep doctor --gpu`, then the PyTorch, TensorFlow and 
 
 test-cuda: $(CUDA_VENV)/.all  ## the CUDA build of torch, with NCCL's watchdog and flight recorder, on a stand-in for the GPU. Installs 6 GB
 	$(CUDA_VENV)/bin/python -m pytest tests/accelerators/cuda $(ARGS)
+
+STACKS ?= newest oldest
+test-stacks: $(STACKS:%=$(VENV)-%/.stacks)  ## DeepSpeed, TRL, datasets and trackers, in their newest and oldest versions; only one: STACKS=newest
+	set -e; for stack in $(STACKS); do $(VENV)-$$stack/bin/python -m pytest tests/stacks $(ARGS); done
 
 # The files that exist for accelerators.
 GPU_CODE := keepstep/accelerators/*.py keepstep/frameworks/jax/gpus.py keepstep/launcher/started_device.py keepstep/rank/metrics.py \
@@ -152,7 +156,7 @@ release: $(VENV)/.all  ## both wheels, source archive and notes in dist/, after 
 	@ls -l dist
 
 clean:
-	rm -rf $(VENV) $(CUDA_VENV) .coverage dist build .cache .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) $(CUDA_VENV) $(VENV)-newest $(VENV)-oldest .coverage dist build .cache .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
 # Says what is installed and how long it takes, then shows in one line what pip does, if there is a terminal.
 # pip would compile on one core, and the tests of all libraries too. A few files are for other Pythons, so they do not compile.
@@ -177,13 +181,23 @@ $(VENV)/.all: pyproject.toml $(SERVER)/pyproject.toml constraints.txt | $(BIN)/p
 	$(call install,$(FOR_TESTS),KeepStep with all that tests need)
 	@touch $@ $(VENV)/.demo
 
-# Only torch and DeepSpeed are its own. It finds all other packages in $(VENV).
+# Lets the target's environment find the packages that it lacks in $(VENV).
+define inherit
+echo "import site; site.addsitedir('$$($(BIN)/python -c '$(PACKAGES)')')" > "$$($(@D)/bin/python -c '$(PACKAGES)')/rest.pth"
+ln -sf $(abspath $(BIN)/py-spy $(BIN)/uv) $(@D)/bin/
+endef
+
+$(VENV)-%/.stacks: tests/stacks/%.txt | $(VENV)/.all
+	$(PYTHON) -m venv --clear --without-pip $(@D)
+	$(inherit)
+	DS_ACCELERATOR=cpu $(PYTHON) -m pip --python $(@D)/bin/python install -q --no-compile --no-build-isolation -r $<
+	@touch $@
+
 $(CUDA_VENV)/.all: | $(VENV)/.all
 	$(PYTHON) -m venv --without-pip $(CUDA_VENV)
 	$(PYTHON) -m pip --python $(CUDA_VENV)/bin/python install -q --no-compile $(CUDA_TORCH)
-	echo "import site; site.addsitedir('$$($(BIN)/python -c '$(PACKAGES)')')" > "$$($(CUDA_VENV)/bin/python -c '$(PACKAGES)')/rest.pth"
+	$(inherit)
 	$(PYTHON) -m pip --python $(CUDA_VENV)/bin/python install -q --no-compile --no-deps --no-build-isolation $(DEEPSPEED)
-	ln -sf $(abspath $(BIN))/py-spy $(CUDA_VENV)/bin/
 	@touch $@
 PACKAGES = import site; print(site.getsitepackages()[0])
 

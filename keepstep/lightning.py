@@ -13,6 +13,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from keepstep.frameworks.internals import require
 from keepstep.frameworks.model_files import GONE, Move, copy, location
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.trainers.replay import private_worker_seeds
@@ -61,6 +62,7 @@ class _Fit(Training):
     """Follows Lightning's loops, and hands them batches in place of their data fetcher."""
 
     def __init__(self, trainer: Any, module: Any, parts: dict[str, Any]) -> None:
+        require("lightning", Trainer=trainer, _FitLoop=trainer.fit_loop, _TrainingEpochLoop=trainer.fit_loop.epoch_loop)
         kinds = {kind.__name__ for used in (trainer.strategy, *trainer.callbacks) for kind in type(used).__mro__}
         unsupported = {name: name in kinds for name in (*_UNSUPPORTED, "DeepSpeedStrategy", "FSDPStrategy", "ModelParallelStrategy")}
         unsupported["training_step(dataloader_iter)"] = "dataloader_iter" in signature(module.training_step).parameters

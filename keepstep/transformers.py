@@ -14,6 +14,7 @@ from typing import Any
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import ExportableState
 
+from keepstep.frameworks.internals import require
 from keepstep.frameworks.model_files import GONE, copy
 from keepstep.frameworks.pytorch.wrapping import unwrap
 from keepstep.frameworks.trainers.replay import private_worker_seeds
@@ -51,6 +52,7 @@ class _Train(Training):
     """Runs the trainer's epochs from the restored position."""
 
     def __init__(self, trainer: Any, parts: dict[str, Any]) -> None:
+        require("transformers", Trainer=trainer)
         unsupported = {
             "DeepSpeed": trainer.is_deepspeed_enabled,
             "FSDP": trainer.is_fsdp_enabled,

@@ -18,6 +18,7 @@ from orchestrator.adapters.db.schema import upgrade
 from orchestrator.adapters.db.store import SqlStore
 
 pytest.register_assert_rewrite("tests.cluster.inspecting", "tests.keepstep.frameworks.exact_resume")  # so that failures show values
+collect_ignore = ["stacks"]  # `make test-stacks` names that folder
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -19,7 +19,6 @@ import torch
 from keepstep.frameworks.attributes.tracking import Attributes, by_class
 from keepstep.frameworks.pytorch.wrapping import ddp_modules
 from keepstep.frameworks.trainers.replay import DataPosition, warn_lost
-from keepstep.frameworks.versions import TESTED
 from keepstep.protocol.rank_config import read_environment
 from keepstep.run import current_or_start
 from keepstep.snapshot.tree import StateError
@@ -40,9 +39,6 @@ def wrap(owner: Any, **wrappers: Callable[..., Any]) -> None:
 
     The wrappers replace those of an earlier training."""
     for name, wrapper in wrappers.items():
-        if not hasattr(owner, name):
-            tested = " or ".join(f"{library} {TESTED[library]}" for library in ("lightning", "transformers"))
-            raise StateError(f"KeepStep: this version of {type(owner).__module__} has no {name}. Install {tested}")
         method = getattr(owner, name)
         setattr(owner, name, _Wrapped(wrapper, method.args[-1] if isinstance(method, _Wrapped) else method))
 

@@ -1,0 +1,42 @@
+"""The private and undocumented names that KeepStep needs from each training library.
+
+We check them before training, so that a version without one gives a clear error. ``versions`` warns about any untested version.
+"""
+
+from __future__ import annotations
+
+import sys
+from operator import attrgetter
+from typing import Any
+
+from keepstep.frameworks.versions import TESTED
+from keepstep.snapshot.tree import StateError
+
+# By library, then by the class that has them. A name may be a dotted path.
+INTERNALS: dict[str, dict[str, str]] = {
+    "transformers": {
+        "Trainer": """_run_epoch _evaluate _finalize_training _load_rng_state _save_checkpoint get_resumed_dataloader get_batch_samples
+            _tr_loss _total_loss_scalar _globalstep_last_logged _initial_global_step current_flos hp_search_backend
+            callback_handler.on_epoch_begin""",
+    },
+    "lightning": {
+        "Trainer": "_run_sanity_check _signal_connector.register_signal_handlers _logger_connector._callback_metrics",
+        "_FitLoop": """run setup_data on_run_start on_advance_start on_advance_end on_run_end on_iteration_done epoch_progress
+            _load_combined_loader_states _combined_loader _data_fetcher _should_accumulate _restarting _restart_stage""",
+        "_TrainingEpochLoop": "reset on_run_start advance batch_progress val_loop.run _results.valid_items",
+    },
+}
+
+
+def require(library: str, **owners: Any) -> None:
+    """Raise StateError unless each object has the names that ``INTERNALS`` lists under its keyword."""
+    for kind, owner in owners.items():
+        for name in INTERNALS[library][kind].split():
+            try:
+                attrgetter(name)(owner)
+            except AttributeError:
+                version = getattr(sys.modules.get(library), "__version__", "in this version")
+                raise StateError(
+                    f"KeepStep: {library} {version} has no {kind}.{name}, so KeepStep cannot resume it. "
+                    f"Install {library}=={TESTED[library]}.*"
+                ) from None
