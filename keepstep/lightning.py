@@ -16,6 +16,8 @@ from torch.utils.data import DataLoader
 from keepstep.frameworks.internals import require
 from keepstep.frameworks.model_files import GONE, Move, copy, location
 from keepstep.frameworks.patching import patched, preceded
+from keepstep.frameworks.pytorch.engine import has_open_window
+from keepstep.frameworks.pytorch.wrapping import is_engine
 from keepstep.frameworks.trainers.replay import private_worker_seeds
 from keepstep.frameworks.trainers.training import Modes, Training, in_job, wrap
 from keepstep.rank.progress import PROGRESS
@@ -40,7 +42,8 @@ class KeepStep(*_BASES):  # type: ignore[misc]
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
         if self._fit is not None:
-            self._fit.updated = not trainer.fit_loop._should_accumulate()
+            # DeepSpeed's windows go on across the end of an epoch.
+            self._fit.updated = not (has_open_window(trainer.model) if is_engine(trainer.model) else trainer.fit_loop._should_accumulate())
             if outputs and outputs.get("loss") is not None:  # Lightning has divided it
                 self._fit.losses.append(outputs["loss"].detach().mean() * trainer.accumulate_grad_batches)
 
@@ -64,7 +67,7 @@ class _Fit(Training):
     def __init__(self, trainer: Any, module: Any, parts: dict[str, Any]) -> None:
         require("lightning", Trainer=trainer, _FitLoop=trainer.fit_loop, _TrainingEpochLoop=trainer.fit_loop.epoch_loop)
         kinds = {kind.__name__ for used in (trainer.strategy, *trainer.callbacks) for kind in type(used).__mro__}
-        unsupported = {name: name in kinds for name in (*_UNSUPPORTED, "DeepSpeedStrategy", "FSDPStrategy", "ModelParallelStrategy")}
+        unsupported = {name: name in kinds for name in _UNSUPPORTED}
         unsupported["training_step(dataloader_iter)"] = "dataloader_iter" in signature(module.training_step).parameters
         super().__init__(trainer.world_size, "Pass devices=<processes_per_node>, num_nodes=<nodes> and strategy='ddp'", unsupported)
         self.trainer, self.loop, self.epoch_loop = trainer, trainer.fit_loop, trainer.fit_loop.epoch_loop

@@ -71,7 +71,7 @@ class Run:
     def should_stop(self) -> bool:
         """True if the job is being stopped: leave the training loop. All ranks see it after the same step."""
         stop, stage = self._session.stop, self._session.stage
-        return stop.requested and not stage.epoch_ends.delays_stop() and stop.is_due(stage.job_steps)
+        return stop.requested and not stage.window_steps and not stage.epoch_ends.delays_stop() and stop.is_due(stage.job_steps)
 
     @property
     def force_fp32(self) -> bool:
@@ -98,6 +98,7 @@ class Run:
         clash = sorted(set(parts) & set(_RESERVED))
         if clash:
             raise StateError(f"restore: a part cannot be named {clash[0]!r}, because the result uses that name. Choose another name")
+        _warn_about_versions(session.environment)  # DeepSpeed starts after keepstep.start()
         source = session.begin_stage(parts, elastic)
         return SimpleNamespace(step=self.steps, source=str(source), **session.stage.parts)
 

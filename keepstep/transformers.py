@@ -54,8 +54,7 @@ class _Train(Training):
     def __init__(self, trainer: Any, parts: dict[str, Any]) -> None:
         require("transformers", Trainer=trainer)
         unsupported = {
-            "DeepSpeed": trainer.is_deepspeed_enabled,
-            "FSDP": trainer.is_fsdp_enabled,
+            "FSDP of XLA": trainer.is_fsdp_xla_enabled,
             "hyperparameter_search": trainer.hp_search_backend is not None,  # a restart would draw other values
             "a model that transformers shards": getattr(trainer, "is_distributed_loading_by_transformers", False),
             "one process with several GPUs": trainer.args.n_gpu > 1,

@@ -17,7 +17,9 @@ from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.schema import upgrade
 from orchestrator.adapters.db.store import SqlStore
 
-pytest.register_assert_rewrite("tests.cluster.inspecting", "tests.keepstep.frameworks.exact_resume")  # so that failures show values
+pytest.register_assert_rewrite(
+    "tests.cluster.inspecting", "tests.keepstep.frameworks.exact_resume", "tests.keepstep.frameworks.sharded_runs"
+)  # so that failures show values
 collect_ignore = ["stacks"]  # `make test-stacks` names that folder
 
 

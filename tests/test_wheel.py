@@ -114,7 +114,7 @@ def names_below(folder: Path) -> set[str]:
     return {path.name for path in folder.rglob("*") if "__pycache__" not in path.parts}
 
 
-@pytest.mark.parametrize("module", TESTED)
+@pytest.mark.parametrize("module", [module for module in TESTED if module != "deepspeed"])  # it has no extra; tests/stacks checks it
 def test_the_tested_versions_are_those_that_pip_may_install(module: str) -> None:
     name, (major, minor) = module.replace("_", "-"), map(int, TESTED[module].split("."))
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]

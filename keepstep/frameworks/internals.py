@@ -14,6 +14,25 @@ from keepstep.snapshot.tree import StateError
 
 # By library, then by the class that has them. A name may be a dotted path.
 INTERNALS: dict[str, dict[str, str]] = {
+    "torch": {  # only for FullyShardedDataParallel
+        "FullyShardedDataParallel": "_handle",
+        "FlatParamHandle": "flat_param uses_sharded_strategy reshard post_reshard",
+        "FlatParameter": "_param_infos _shapes _contiguities _shard_param_infos _shared_param_infos _fsdp_flattened",
+    },
+    "deepspeed": {  # an optimizer of another class is refused
+        "DeepSpeedEngine": """basic_optimizer global_steps global_samples micro_steps skipped_steps dp_world_size has_moe_layers
+            torch_autocast_z0_gradscaler managed_gradient_accumulation _is_gradient_accumulation_boundary _unmanaged_backward_count
+            _take_model_step""",
+        "DeepSpeedZeroOptimizer": """optimizer round_robin_bit16_groups round_robin_bit16_offsets loss_scaler.cur_scale
+            torch_autocast_gradscaler offloaded_states""",
+        "DeepSpeedZeroOptimizer_Stage3": """optimizer fp16_groups fp32_partitioned_groups_flat loss_scaler.cur_scale
+            torch_autocast_gradscaler offloaded_states swap_optimizer params_in_nvme_and_cpu""",
+        "BF16_Optimizer": "optimizer bf16_groups",
+        "FP16_Optimizer": "optimizer fp16_groups loss_scale_config.cur_scale",
+        "FP16_UnfusedOptimizer": "optimizer fp16_groups loss_scale_config.cur_scale",
+        "DeepSpeedCPUAdam": "opt_id ds_opt_adam.adam_update",
+        "Parameter": "ds_tensor.final_location ds_shape ds_numel ds_process_group partition",
+    },
     "transformers": {
         "Trainer": """_run_epoch _evaluate _finalize_training _load_rng_state _save_checkpoint get_resumed_dataloader get_batch_samples
             _tr_loss _total_loss_scalar _globalstep_last_logged _initial_global_step current_flos hp_search_backend

@@ -303,6 +303,17 @@ class Updates(Protocol):
 
 
 @runtime_checkable
+class Wraps(Protocol):
+    """Optional for an ``Adapter`` whose parts may be wrapped by a library such as DeepSpeed."""
+
+    def hides_gradients(self, parts: dict[str, Any]) -> bool:
+        """Called by each ``step``. Return whether an accumulation window is open that ``capture`` cannot save, on all ranks alike."""
+
+    def fixed_size(self) -> str | None:
+        """Called by ``restore``. Describe a part that cannot resume with another number of ranks, if there is one."""
+
+
+@runtime_checkable
 class WatchesOptimizers(Protocol):
     """Optional for an ``Adapter``."""
 

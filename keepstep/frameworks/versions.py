@@ -1,4 +1,4 @@
-"""The versions of the libraries whose internals KeepStep uses, and the warning for all others. ``pyproject.toml`` has the same ranges."""
+"""The versions of the libraries whose internals KeepStep uses, and the warning for all others. The extras have the same ranges."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ TESTED = {
     "lightning": "2.6",
     "transformers": "5.27",
     "accelerate": "1.16",
+    "deepspeed": "0.20",
     "tensorflow": "2.21",
     "tf_keras": "2.21",
     "keras": "3.15",
@@ -30,6 +31,8 @@ def untested_libraries() -> Iterator[str]:
     for module in (*TESTED, *_ALIASES):
         library = _ALIASES.get(module, module)
         if _CALLBACKS.get(library, module) not in sys.modules:
+            continue
+        if library == "deepspeed" and not getattr(sys.modules.get("deepspeed.comm"), "is_initialized", bool)():  # others import it unasked
             continue
         tested = TESTED[library]
         version = getattr(sys.modules.get(module), "__version__", None)

@@ -16,10 +16,9 @@ from keepstep.snapshot.summary import Sample
 from keepstep.snapshot.tree import StateError, StateUnavailable
 from keepstep.stages.saved import SavedStage, unpack
 
-KEEPS_SIZE = (
-    "Although the script says elastic=True, this job will wait for a lost node instead of shrinking: {problem}. "
-    "To let it shrink, use data = keepstep.data.Batches(len(dataset), batch_size) and data.loader(dataset)"
-)
+_WAITS = "Although the script says elastic=True, this job will wait for a lost node instead of shrinking: {problem}. To let it shrink, use"
+KEEPS_SIZE = f"{_WAITS} data = keepstep.data.Batches(len(dataset), batch_size) and data.loader(dataset)"
+FIXED_SHARDS = f"{_WAITS} fully_shard"
 
 
 def indivisible(parts: Mapping[str, Any]) -> str | None:

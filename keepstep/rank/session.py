@@ -12,21 +12,19 @@ import threading
 import time
 from typing import Any
 
-from keepstep.frameworks.registry import Adapter
+from keepstep.frameworks.registry import Adapter, Wraps
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.rank.agreement import Agreement
 from keepstep.rank.reporter import Reporter
-from keepstep.rank.restoring import KEEPS_SIZE, indivisible
+from keepstep.rank.restoring import FIXED_SHARDS, KEEPS_SIZE, indivisible
 from keepstep.rank.snapshots import Snapshots
 from keepstep.rank.stop import Stop
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import SnapshotWriter
 from keepstep.stages.sequence import Stages
-from keepstep.stages.stage import Stage
-
-LONGEST_WINDOW = 1024  # steps by which an open accumulation window may delay a pause
+from keepstep.stages.stage import LONGEST_WINDOW, Stage
 
 
 class Session:
@@ -64,6 +62,9 @@ class Session:
                     self.snapshots.resume(saved.own)
         if self.reporter.board and stage.elastic and (problem := indivisible(stage.parts)):
             self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
+            stage.elastic = False
+        if self.reporter.board and stage.elastic and isinstance(self.framework, Wraps) and (problem := self.framework.fixed_size()):
+            self.warn(EventReason.RESIZE_REFUSED, "", FIXED_SHARDS.format(problem=problem))
             stage.elastic = False
         if not self.stages.is_replayed:
             self.reporter.restored(stage.elastic)
@@ -113,7 +114,7 @@ class Session:
     def pause(self, requested_step: int) -> None:
         """Take a snapshot and wait until KeepStep ends this process to move the job. Continue only if the job is being stopped."""
         stage, writer = self.stage, self.snapshots.writer
-        if self.stop.requested or stage.epoch_ends.is_now:
+        if self.stop.requested or stage.delays_snapshot:
             return
         if writer is not None:
             self.snapshots.land()
@@ -131,7 +132,7 @@ class Session:
         """Take a snapshot of the last step now, unless the next step has begun. ``is_regular``: no other code has run since that step."""
         stage, writer = self.stage, self.snapshots.writer
         self.snapshots.land()
-        if stage.epoch_ends.is_now and (is_regular or self.stop.requested):
+        if stage.delays_snapshot and (is_regular or self.stop.requested):
             return
         if writer is not None and writer.newest < stage.job_steps and not self.stages.is_replayed and self._between_steps():
             with self.reporter.phase(RankPhase.SAVE):

@@ -96,8 +96,9 @@ class Snapshots:
             self.writer.tend((every is not None and -step % every <= PIN_LEAD) or board.checkpoint_request >= step)
         pin = (every is not None and step % every == 0) or board.checkpoint_request == step
         self.overdue = self.overdue or self.interval.due(step)
-        pin, self._pin_overdue = pin or self._pin_overdue, pin and stage.epoch_ends.is_now
-        if stage.epoch_ends.is_now:
+        pin = pin or self._pin_overdue
+        self._pin_overdue = pin and stage.delays_snapshot
+        if stage.delays_snapshot:
             self.overdue |= self._agreement.stop_at == step
             return
         verdict, stops = self.writer.verdict(), self._agreement.stop_at == step

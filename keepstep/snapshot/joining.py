@@ -1,6 +1,7 @@
 """Joins what the ranks saved of one part into the tree that its ``state_dict`` would return in a single process. PURE.
 
 Shards become whole arrays. Names that only some ranks have are collected. Of a value that differs between ranks, the first is used.
+A DeepSpeed engine gives the tree of its module.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from keepstep.snapshot.elastic import same
-from keepstep.snapshot.shards import ARRAY, SCATTERED, SHARDED, SUBCLASS, Box, is_sharded, is_subclass
+from keepstep.snapshot.shards import ARRAY, ENGINE, FLAT, SCATTERED, SHARDED, SUBCLASS, Box, is_flat, is_sharded, is_subclass
 from keepstep.snapshot.stored import Piece, StoredArray
 from keepstep.snapshot.tree import StateError
 from keepstep.stages.saved import SavedStage
@@ -47,6 +48,9 @@ class Joiner:
             self.differing.append(dotted(path))
         if is_sharded(first):
             return _whole(dotted(path), list(alike.values()))
+        if is_flat(first):
+            array = _whole(dotted(path), [node["data"] for node in alike.values()])
+            return replace(array, spec=replace(array.spec, shape=tuple(first[FLAT])))
         if is_subclass(first):
             self.subclasses.append(f"{dotted(path)} ({first[SUBCLASS][1]})")
             return _unwrapped(first, self._join(path, {rank: node["inner"] for rank, node in alike.items()}))
@@ -62,7 +66,9 @@ class Joiner:
 
     def _entries(self, path: tuple[Any, ...], nodes: dict[int, Any], only: dict[Any, Any] | None) -> dict[Any, Any]:
         keys = dict.fromkeys(key for node in nodes.values() for key in node) if only is None else only
-        return {key: self._join((*path, key), {rank: node[key] for rank, node in nodes.items() if key in node}) for key in keys}
+        return {
+            key: self._join((*path, key), {rank: node[key] for rank, node in nodes.items() if key in node}) for key in keys if key != ENGINE
+        }
 
     def _same(self, a: Any, b: Any) -> bool:
         """Whether two nodes of the same form are equal, apart from their children."""

@@ -18,6 +18,8 @@ from keepstep.snapshot.tree import StateError
 
 SCATTERED = "keepstep:scattered"
 ARRAY = "keepstep:jax"  # a JAX array is ``{ARRAY: description, "data": an array or a shard}``
+FLAT = "keepstep:flat"  # a flattened array is ``{FLAT: its real shape, "data": a shard with one dimension}``
+ENGINE = "keepstep:deepspeed"  # beside the weights of a module: the rest of its engine's state
 SUBCLASS = "keepstep:subclass"  # a tensor subclass is ``{SUBCLASS: its class, "inner": {attribute: an array or a node}, ...}``
 
 
@@ -96,6 +98,10 @@ def _within(part: Box, of: Box) -> tuple[slice, ...]:
 
 def is_sharded(node: Any) -> bool:
     return isinstance(node, dict) and SHARDED in node
+
+
+def is_flat(node: Any) -> bool:
+    return isinstance(node, dict) and FLAT in node
 
 
 def is_subclass(node: Any) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -39,7 +39,7 @@ class Piece:
 
 @dataclass(frozen=True)
 class StoredArray:
-    """An array that has not been read yet. ``spec`` describes all of it, and ``pieces`` fill it."""
+    """An array that has not been read yet. ``spec`` describes all of it, and ``pieces`` fill it, or fill its flattened form."""
 
     spec: LeafSpec
     pieces: Sequence[tuple[Box, Piece]]
@@ -88,6 +88,8 @@ class StoredFiles:
         spec, pieces = array.spec, array.pieces
         if not spec.size:
             return memoryview(bytearray())
+        if len(pieces[0][0].shape) != len(spec.shape):
+            spec = replace(spec, shape=(math.prod(spec.shape),))
         if pieces[0][0] == whole(spec.shape):
             return self._bytes(pieces[0][1])
         width = spec.size // math.prod(spec.shape)

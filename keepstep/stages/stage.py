@@ -10,7 +10,7 @@ from typing import Any
 from keepstep.frameworks.in_place import Originals
 from keepstep.frameworks.model_files import Move, location
 from keepstep.frameworks.plain import refill, replaces
-from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, StepListener, Tunes
+from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, StepListener, Tunes, Wraps
 from keepstep.frameworks.settings import Settings
 from keepstep.position.epoch_ends import EpochEnds
 from keepstep.position.sources import PREFETCHING, Feeds
@@ -23,6 +23,17 @@ from keepstep.stages.sequence import Stages
 from keepstep.stages.weights_watch import WeightsWatch
 from keepstep.unsaved.watch import Watch
 
+LONGEST_WINDOW = 1024  # steps that we expect at most in an accumulation window
+OPEN_WINDOW = "open_window"  # name of the attached state
+NEVER_CLOSES = (
+    f"The last {LONGEST_WINDOW} calls of run.step came inside an accumulation window, whose gradients KeepStep cannot save. "
+    "So none of these steps is saved. Call run.step right after the update"
+)
+WINDOW_LOST = (
+    "The earlier training ended inside an accumulation window, whose gradients KeepStep could not save. The next update lacks them. "
+    "To extend a job exactly, let it end right after an update"
+)
+
 
 class Stage:
     """One training, from before its ``run.restore`` to its end. ``job_steps`` counts the finished steps of all stages.
@@ -32,6 +43,8 @@ class Stage:
     def __init__(self, framework: Adapter, stages: Stages, reporter: Reporter, job_steps: int) -> None:
         self._framework, self._stages, self._warn = framework, stages, reporter.warn
         self._wait = framework.wait_for_step if isinstance(framework, Asynchronous) else None
+        self._hides_gradients = framework.hides_gradients if isinstance(framework, Wraps) else None
+        self.window_steps = 0  # of an open accumulation window that cannot be saved
         self.job_steps = job_steps
         self.steps_elsewhere: int | None = None  # of the other stages; None until this one begins
         self.stepped = False  # in this process
@@ -57,6 +70,11 @@ class Stage:
     def steps(self) -> int:
         """See ``Run.steps``."""
         return self._stages.expected_steps() if self.steps_elsewhere is None else self.job_steps - self.steps_elsewhere
+
+    @property
+    def delays_snapshot(self) -> bool:
+        """Whether a restart from the newest step would not be exact."""
+        return self.epoch_ends.is_now or self.window_steps > 0
 
     @property
     def restored(self) -> bool:
@@ -133,6 +151,8 @@ class Stage:
         return fresh
 
     def first_step(self) -> None:
+        if OPEN_WINDOW in self._restored_attached:
+            self._warn(EventReason.STATE_NOT_SAVED, OPEN_WINDOW, WINDOW_LOST)
         self.stepped, self._restored_attached = True, {}
         self._stages.first_step()
         for reason, text in self.settings.events():
@@ -154,6 +174,9 @@ class Stage:
             part.step_finished()
         self.weights.step_finished()
         self.epoch_ends.step_finished()
+        self.window_steps = self.window_steps + 1 if self._parts and self._hides_gradients and self._hides_gradients(self._parts) else 0
+        if self.window_steps == LONGEST_WINDOW:
+            self._warn(EventReason.STATE_NOT_SAVED, "window", NEVER_CLOSES)
         if self.watch:
             self.watch.step_finished(self.steps)
 
@@ -168,6 +191,7 @@ class Stage:
         assert self._parts is not None
         shared, own = self._framework.capture(self._parts)
         own.elastic, own.attached = self.elastic, {name: state() for name, state in self.attached.items()}
+        own.attached |= {OPEN_WINDOW: True} if self.window_steps else {}
         own.replaced = self._originals.replaced(self._parts)
         return shared, own
 

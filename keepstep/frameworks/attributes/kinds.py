@@ -25,7 +25,7 @@ KERAS = frozenset({"keras", "tf_keras"})
 # Objects of these packages are connections, displays or settings. The script or its hooks create them again.
 _TOOLS = TRAINERS | {
     "keepstep", "logging", "threading", "_thread", "concurrent", "multiprocessing", "queue", "socket", "csv", "_csv", "tempfile", "re",
-    "tqdm", "rich", "loguru", "matplotlib", "psutil", "fsspec", "tokenizers", "datasets", "omegaconf",
+    "tqdm", "rich", "loguru", "matplotlib", "psutil", "fsspec", "tokenizers", "datasets", "omegaconf", "deepspeed",
     "wandb", "mlflow", "tensorboard", "tensorboardX", "comet_ml", "neptune", "clearml", "aim", "dvclive", "trackio", "swanlab",
 }  # fmt: skip
 _TOOL_MODULES = ("torch.utils.", "torch.accelerator", "torch.profiler", "torch.distributed.", "tensorflow.python.ops.summary")

@@ -58,9 +58,8 @@ class Attributes:
         self._owners: dict[str, Fields] = {}
         watcher = Watcher(self._known, self._packages)
         for name, owner in owners.items():
-            for key, each in owner.named_modules(prefix=name) if is_module(owner) else [(name, owner)]:
-                if is_module(each) or package_of(type(each)) not in (*TRAINERS, "keepstep"):
-                    self._owners[key] = Fields(each, watcher, 0, weights=False, skipped=_skipped(each))
+            for key, each, managed in _holders(name, owner):
+                self._owners[key] = Fields(each, watcher, 0, weights=False, skipped=_skipped(each) | managed)
         self._files = {path for name in owners.keys() & self._owners.keys() for path in _constant_files(self._owners[name])}
         stateful = {name: owner for name, owner in owners.items() if has_state_dict(owner)}
         self._with_state = {name for name, owner in stateful.items() if package_of(type(owner).state_dict) not in TRAINERS}
@@ -185,6 +184,16 @@ class Attributes:
         if watch is not None and type(watch.value) in SCALARS:
             watch.dirty = True
         return loader.load(node, path)
+
+
+def _holders(name: str, owner: Any) -> Iterator[tuple[str, Any, frozenset[str]]]:
+    """Yield the owner or its modules with their names, and with the attributes that a library for sharding puts there."""
+    if is_module(owner):
+        from keepstep.frameworks.pytorch.flat import users_modules  # it imports torch
+
+        yield from users_modules(name, owner)
+    elif package_of(type(owner)) not in (*TRAINERS, "keepstep"):
+        yield name, owner, frozenset()
 
 
 def _skipped(owner: Any) -> frozenset[str]:

@@ -4,6 +4,8 @@ A gradient is used up once an optimizer with its parameter has stepped, or once 
 All other gradients belong to an open window and are saved. So a script that steps its optimizer before each ``run.step`` pays nothing.
 Under ``no_sync``, DDP also skips the next copy of rank 0's buffers, so we save that too. Parameters are identified by their index in an
 optimizer.
+
+DeepSpeed, FullyShardedDataParallel and accelerate keep gradients or their count to themselves. Snapshots wait for the end of such a window.
 """
 
 from __future__ import annotations
@@ -11,13 +13,16 @@ from __future__ import annotations
 from typing import Any
 
 from torch.amp.grad_scaler import GradScaler, OptState
-from torch.distributed.fsdp import FSDPModule
+from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
+from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.in_place import write
+from keepstep.frameworks.pytorch.engine import has_open_window
 from keepstep.frameworks.pytorch.sharded import fit, laid_out_like, node_of, parameters
-from keepstep.frameworks.pytorch.wrapping import ddp_modules
+from keepstep.frameworks.pytorch.wrapping import ACCELERATED, ddp_modules, is_engine, scaler_of, uncompiled
 from keepstep.snapshot.tree import StateError
 
 
@@ -31,11 +36,17 @@ class Windows:
         self._skipped: set[int] = set()  # ids of optimizers that a scaler may have skipped
         self._scalers: list[Any] = []
         self._scaled: list[dict[int, Any]] = []  # each scaler's optimizer states after the last run.step
+        self._hiding: list[str] = []  # engines, and optimizers from accelerate
+        self._has_flat_gradients = False
         register_optimizer_step_pre_hook(self._on_step_start)
         register_optimizer_step_post_hook(self._on_step)
 
     def begin(self, parts: dict[str, Any]) -> None:
-        self._scalers = [part for part in parts.values() if isinstance(part, GradScaler) and part.is_enabled()]
+        self._hiding = [name for name, part in parts.items() if is_a(part, ACCELERATED) or is_engine(uncompiled(part))]
+        modules = (module for part in parts.values() if isinstance(part, Module) for module in part.modules())
+        self._has_flat_gradients = any(isinstance(module, FullyShardedDataParallel) for module in modules)
+        found = (scaler_of(part) or part for part in parts.values())
+        self._scalers = [each for each in found if isinstance(each, GradScaler) and each.is_enabled()]
         self._scaled = [scaler._per_optimizer_states for scaler in self._scalers]
 
     @property
@@ -62,8 +73,17 @@ class Windows:
                 self._skipped |= {key for key, state in self._scaled[i].items() if state["stage"] is OptState.STEPPED}
                 self._scaled[i] = scaler._per_optimizer_states
 
+    def is_hidden(self, parts: dict[str, Any]) -> bool:
+        """Whether the last step has left a window open that ``state`` cannot save. All ranks get the same answer."""
+        if self._has_flat_gradients and not (self._stepped or self._skipped):
+            return True
+        hiding = (uncompiled(parts[name]) for name in self._hiding)
+        return any(has_open_window(part) if is_engine(part) else not part.gradient_state.sync_gradients for part in hiding)
+
     def state(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Return ``gradients`` by part and index, and ``unsynced`` DDP modules, or {} if no window is open. Raises StateError."""
+        if self._has_flat_gradients and not self._stepped:
+            return {}
         for name, part in parts.items():
             if isinstance(part, FSDPModule) and not all(group.reduce_grads and group.all_reduce_grads for group in _groups(part)):
                 raise StateError(
@@ -75,7 +95,7 @@ class Windows:
         return {"gradients": gradients, "unsynced": unsynced} if gradients or unsynced else {}
 
     def _unused(self, optimizer: Optimizer) -> dict[int, Any]:
-        if id(optimizer) in self._stepped or id(optimizer) in self._skipped:
+        if id(optimizer) in self._stepped or id(optimizer.optimizer if is_a(optimizer, ACCELERATED) else optimizer) in self._skipped:
             return {}
         used = {id(p) for stepped in self._stepped.values() for p in parameters(stepped)}  # an optimizer may wrap another one
         return {i: node_of(p.grad) for i, p in enumerate(parameters(optimizer)) if p.grad is not None and id(p) not in used}

@@ -1,6 +1,6 @@
 """The adapter for PyTorch: it joins the process group and decides which state all ranks share.
 
-Ranks share the parameters of a DistributedDataParallel module, except for ignored ones, and the state of optimizers that have only such
+Ranks share the parameters that DistributedDataParallel or DeepSpeed replicates, and the state of optimizers that have only such
 parameters. All other state belongs to its rank: buffers (batch norm statistics differ between ranks until the next forward pass), modules
 outside DDP, schedulers, data and random generators. A script that runs alone gets a group of one, so that DDP works there too.
 """
@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from collections.abc import Callable, Collection, Sequence
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +18,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader
 
-from keepstep.frameworks.arrays import span
-from keepstep.frameworks.in_place import is_tree, write
+from keepstep.frameworks.in_place import is_tree
 from keepstep.frameworks.plain import (
     derive_generators,
     derive_random,
@@ -39,38 +37,41 @@ from keepstep.frameworks.pytorch.buckets import BucketOrder, bucket_orders
 from keepstep.frameworks.pytorch.changing import Form, Trainable, form_of_module, form_of_optimizer
 from keepstep.frameworks.pytorch.device import CPU, choose_device, device_random_state, set_device_random_state
 from keepstep.frameworks.pytorch.device_queue import TorchQueue
+from keepstep.frameworks.pytorch.engine import Engine, engine_of, is_replicated, is_saved_by
+from keepstep.frameworks.pytorch.flat import FlatModule, is_flattened
 from keepstep.frameworks.pytorch.group import watch_collectives
 from keepstep.frameworks.pytorch.joining import create_group
+from keepstep.frameworks.pytorch.modules import load_module, module_state, weight_names
 from keepstep.frameworks.pytorch.optimizers import load_optimizer
 from keepstep.frameworks.pytorch.owned import Ownership
 from keepstep.frameworks.pytorch.placing import Places, noted, placed
 from keepstep.frameworks.pytorch.profiling import profiled
 from keepstep.frameworks.pytorch.settings import TorchSettings
 from keepstep.frameworks.pytorch.sharded import (
-    fit_module,
     is_zero,
     module_nodes,
     node_of,
     optimizer_nodes,
     parameters,
-    read_into,
     refuse_unsharded,
     zero_state,
 )
 from keepstep.frameworks.pytorch.timeouts import lift_timeouts
 from keepstep.frameworks.pytorch.timing import Timing
 from keepstep.frameworks.pytorch.updates import announced
-from keepstep.frameworks.pytorch.wrapping import uncompiled, unwrap
+from keepstep.frameworks.pytorch.wrapping import is_engine, scaler_of, uncompiled, unwrap
 from keepstep.frameworks.registry import Gate
 from keepstep.position.sources import begin_restored_epoch
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
 from keepstep.snapshot.own_state import OwnState
-from keepstep.snapshot.saved_arrays import Reads, loaded
-from keepstep.snapshot.shards import is_sharded, is_subclass
+from keepstep.snapshot.saved_arrays import loaded
+from keepstep.snapshot.shards import ENGINE
 from keepstep.snapshot.steady import Owned
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
+
+SCALER = "keepstep:scaler"  # in the state of an optimizer from accelerate
 
 
 class Torch:
@@ -88,6 +89,9 @@ class Torch:
         self._replicated: set[int] = set()
         self._weights: dict[str, frozenset[str]] = {}
         self._lead: list[str] = []
+        self._engines: dict[str, Engine] = {}
+        self._flat: dict[str, FlatModule] = {}
+        self._in_engines: set[str] = set()  # optimizers that an engine saves
         self.queue = None if self.device.type == "cpu" else TorchQueue(self.device)
         self._windows = Windows()
         self._trainable = Trainable({})
@@ -113,6 +117,7 @@ class Torch:
         for name, part in parts.items():
             refuse(name, part)
             refuse_unsharded(name, part)
+        self._find_wrappers(parts)
         self._equal = None
         self._windows.begin(parts)
         self._trainable = Trainable(parts, self._trainable)
@@ -120,20 +125,39 @@ class Torch:
         if self.timing:
             self.timing.watch(parts)
 
+    def _find_wrappers(self, parts: dict[str, Any]) -> None:
+        self._engines, self._flat, self._in_engines = {}, {}, set()
+        try:
+            for name, part in parts.items():
+                if engine := engine_of(part):
+                    self._engines[name] = engine
+            for name, part in parts.items():
+                if is_saved_by(self._engines, part):
+                    self._in_engines.add(name)
+                elif isinstance(part, torch.nn.Module) and any(map(is_flattened, part.parameters())):
+                    self._flat[name] = FlatModule(unwrap(part))
+        except StateError as error:
+            raise StateError(f"restore: {name}: {error}") from error
+
+    def _without_engines_optimizers(self, parts: dict[str, Any]) -> dict[str, Any]:
+        return {name: part for name, part in parts.items() if name not in self._in_engines}
+
     def settings(self, parts: dict[str, Any]) -> TorchSettings:
         return TorchSettings(parts)
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
         """Return (state that is equal on all ranks, state of this rank). Tensors are not copied."""
         if self._equal is None:
-            self._equal = {name: self._equal_names(part) for name, part in parts.items() if isinstance(part, torch.nn.Module)}
+            ordinary = {name: part for name, part in parts.items() if isinstance(part, torch.nn.Module) and name not in self._flat}
+            self._equal = {name: self._equal_names(part) for name, part in ordinary.items()}
             named = [(names, unwrap(parts[part])) for part, names in self._equal.items()]
             self._replicated = {
                 id(p) for names, module in named for name, p in module.named_parameters(remove_duplicate=False) if name in names
             }
-            self._weights = {name: _weight_names(unwrap(parts[name])) for name in self._equal}
+            self._weights = {name: weight_names(unwrap(parts[name])) for name in self._equal}
             self._lead = [] if self._alone else [name for name, part in parts.items() if _copies_buffers(part)]
-        shared, own, places = {}, {}, {}
+        own: dict[str, Any] = {name: {} for name in sorted(self._in_engines)}
+        shared, places, parts = {}, {}, self._without_engines_optimizers(parts)
         for name, part in parts.items():
             state, places[name] = self._state(name, part)
             if isinstance(part, torch.nn.Module):
@@ -154,11 +178,13 @@ class Torch:
     def _state(self, name: str, part: Any) -> tuple[Any, Places]:
         """Return the state of a part, and where its tensors are. Weights and their optimizer state need no note: they follow the model."""
         if isinstance(part, torch.nn.Module):
-            state, weights = module_state(unwrap(part)), self._weights.get(name, frozenset())
+            state = self._flat[name].state() if name in self._flat else module_state(unwrap(part))
+            weights = state if name in self._flat else self._weights.get(name, frozenset())
             rest = {key: node_of(value) if isinstance(value, DTensor) else value for key, value in state.items() if key not in weights}
-            others, places = noted(rest, self.device)
+            others, places = noted(rest | (self._engines[name].state() if name in self._engines else {}), self.device)
         elif isinstance(part, torch.optim.Optimizer):
             state = zero_state(part) if is_zero(part) else optimizer_nodes(part.state_dict())
+            state = state | ({SCALER: scaler.state_dict()} if (scaler := scaler_of(part)) else {})
             others, places = noted({key: value for key, value in state.items() if key != "state"}, self.device)
         else:
             return noted(state_of(part), self.device)
@@ -166,18 +192,22 @@ class Torch:
 
     def structure(self, parts: dict[str, Any]) -> Form:
         """Return what each part must contain before its saved state fits."""
-        modules = {name: form_of_module(module_state(unwrap(part))) for name, part in parts.items() if isinstance(part, torch.nn.Module)}
-        return modules | {name: form_of_optimizer(part) for name, part in parts.items() if isinstance(part, torch.optim.Optimizer)}
+        form = {}
+        for name, part in self._without_engines_optimizers(parts).items():
+            if isinstance(part, torch.nn.Module):
+                form[name] = form_of_module(self._flat[name].contents() if name in self._flat else module_state(unwrap(part)))
+            elif isinstance(part, torch.optim.Optimizer):
+                form[name] = form_of_optimizer(part)
+        return form
 
     def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
         """Restore the state and return the parts. A plain tree is replaced by the saved one. Raises StateError naming the part."""
-        restored = {}
-        for name, part in parts.items():
+        restored = dict(parts)
+        for name, part in self._without_engines_optimizers(parts).items():
             try:
                 places = own.on_device.get(name, {})
                 if isinstance(part, torch.nn.Module):
-                    _load_module(unwrap(part), shared.get(name, {}) | own.parts.get(name, {}), places, self.device)
-                    restored[name] = part
+                    self._load_module(name, part, shared.get(name, {}) | own.parts.get(name, {}), places)
                 else:
                     state = shared[name] if name in shared else own.parts[name]
                     restored[name] = load(part, state, places, self.device, own.replaced.get(name, ()))
@@ -195,13 +225,31 @@ class Torch:
         self._set_random_state(own.random)
         return restored
 
+    def _load_module(self, name: str, part: Any, state: dict[str, Any], places: Places) -> None:
+        if name in self._engines:
+            self._engines[name].load(state.pop(ENGINE, None), places, self.device)
+        if name in self._flat:
+            self._flat[name].load(state)
+        else:
+            load_module(unwrap(part), state, places, self.device)
+
+    def hides_gradients(self, parts: dict[str, Any]) -> bool:
+        return self._windows.is_hidden(parts)
+
+    def fixed_size(self) -> str | None:
+        return next((f"{name} has flat shards that fit only {self._world_size} ranks" for name in (*self._engines, *self._flat)), None)
+
     def step_finished(self) -> None:
         self._windows.step_finished()
         for order in self._orders.values():
             order.step_finished()
 
     def steady(self, parts: dict[str, Any]) -> Owned | None:
-        return self._ownership.find(self._trainable.parameters(), parts)
+        weights = self._trainable.parameters()
+        if self._flat:
+            weights = [*filterfalse(is_flattened, weights), *(shard for flat in self._flat.values() for shard in flat.shards())]
+        of_engines = [tensor for engine in self._engines.values() for tensor in engine.steady()]
+        return self._ownership.find(weights, self._without_engines_optimizers(parts), of_engines)
 
     def announce(self, gate: Gate) -> contextlib.AbstractContextManager[None]:
         return announced(gate)
@@ -238,9 +286,9 @@ class Torch:
 
     def _equal_names(self, module: torch.nn.Module) -> frozenset[str]:
         named = unwrap(module).named_parameters(remove_duplicate=False)
-        if self._alone:
-            return frozenset(name for name, _ in named)
         ddp = uncompiled(module)
+        if self._alone or (is_engine(ddp) and is_replicated(ddp)):
+            return frozenset(name for name, _ in named)
         if not isinstance(ddp, DistributedDataParallel):
             return frozenset()
         ignored = {id(p) for name, p in ddp.module.named_parameters(remove_duplicate=False) if name in ddp.parameters_to_ignore}
@@ -264,101 +312,6 @@ def _clear_store(store: Any, world_size: int) -> None:
                     store.delete_key(key)
 
 
-def module_state(module: torch.nn.Module) -> dict[str, Any]:
-    """Return the same tensors as ``_loadable_state``, in a third of the time."""
-    state: dict[str, Any] = {}
-    return state if _collect(module, "", state) else _loadable_state(module)
-
-
-def _loadable_state(module: torch.nn.Module) -> dict[str, Any]:
-    """Return ``module.state_dict()``, plus entries that it leaves out although ``load_state_dict`` needs them, like a frozen backbone."""
-    state: dict[str, Any] = module.state_dict()
-    kind = type(module)
-    if kind.state_dict is _STATE_DICT or kind.load_state_dict is not torch.nn.Module.load_state_dict:
-        return state
-    whole: dict[str, Any] = _STATE_DICT(module)
-    return whole | state if state.keys() < whole.keys() else state
-
-
-def _weight_names(module: torch.nn.Module) -> frozenset[str]:
-    """Return the keys of the module's state that are parameters or buffers. A wrapper may have renamed them."""
-    weights = _spans(module)
-    tensors = {key: value for key, value in module_state(module).items() if isinstance(value, torch.Tensor)}
-    return frozenset(key for key, tensor in tensors.items() if is_lazy(tensor) or span(tensor) in weights)
-
-
-def _load_module(module: torch.nn.Module, state: dict[str, Any], places: Places, device: torch.device) -> None:
-    live, direct = _loadable_state(module), _spans(module) - _customized(module) - {None}
-    with Reads() as reads:
-        known = (key for key in state if isinstance(live.get(key), torch.Tensor) and not is_lazy(live[key]) and span(live[key]) in direct)
-        done = {key: live[key] for key in known if read_into(reads, key, state[key], live[key])}
-    order, state = list(state), {key: value for key, value in state.items() if key not in done}
-    weights = {key: value for key, value in state.items() if isinstance(live.get(key), torch.Tensor) and _is_node(value)}
-    others = placed({key: value for key, value in state.items() if key not in weights}, places, device)
-    fitted = loaded(fit_module(state | others, live)) | done
-    module.load_state_dict({key: fitted[key] for key in order})  # torch skips the copy of a tensor to itself
-    for key in filter(lambda key: is_subclass(state[key]), weights):
-        write(live[key], fitted[key])  # the subclass's own copy_ may round
-    _move_metrics(module)
-
-
-def _spans(module: torch.nn.Module) -> set[Any]:
-    return {span(tensor) for tensor in (*module.parameters(), *module.buffers()) if not is_lazy(tensor)}
-
-
-def _customized(module: torch.nn.Module) -> set[Any]:
-    """Return the spans of the weights that other code than torch's may load. Such code may change them before it reads its argument."""
-    hooks = (*module._load_state_dict_pre_hooks.values(), *module._load_state_dict_post_hooks.values())
-    homes = [getattr(code, "__module__", None) or "" for code in (module.load_state_dict, module._load_from_state_dict, *hooks)]
-    if all(home.startswith(("torch.nn.", "torch.distributed.")) for home in homes):
-        return {each for child in module.children() for each in _customized(child)}
-    return _spans(module)
-
-
-def _is_node(value: Any) -> bool:
-    return is_sharded(value) or is_subclass(value)
-
-
-def _move_metrics(module: torch.nn.Module) -> None:
-    """Move the state of torchmetrics to its device, if it was saved on a CPU. A metric keeps the tensors that it is given."""
-    kind: Any = getattr(sys.modules.get("torchmetrics"), "Metric", ())
-    for metric in module.modules():
-        if isinstance(metric, kind) and metric.device.type != "cpu":
-            metric.to(metric.device)
-
-
-def _collect(module: torch.nn.Module, prefix: str, state: dict[str, Any]) -> bool:
-    """Collect tensors as torch.nn.Module.state_dict does. Return False if the module customizes its state_dict."""
-    kind, fields = type(module), module.__dict__
-    if (
-        kind.state_dict is not _STATE_DICT
-        or kind._save_to_state_dict is not _SAVE_TO_STATE_DICT
-        or kind.get_extra_state is not _GET_EXTRA_STATE
-        or "state_dict" in fields
-        or "_save_to_state_dict" in fields
-        or fields["_state_dict_hooks"]
-        or not all(getattr(hook, "__module__", None) == _RESHARDS for hook in fields["_state_dict_pre_hooks"].values())
-    ):
-        return False
-    for hook in fields["_state_dict_pre_hooks"].values():
-        hook(module, prefix, False)
-    for name, parameter in fields["_parameters"].items():
-        if parameter is not None:
-            state[prefix + name] = parameter
-    passing = fields["_non_persistent_buffers_set"]
-    for name, buffer in fields["_buffers"].items():
-        if buffer is not None and name not in passing:
-            state[prefix + name] = buffer
-    children = fields["_modules"]
-    return not children or all(child is None or _collect(child, f"{prefix}{name}.", state) for name, child in children.items())
-
-
-_RESHARDS = "torch.distributed.fsdp._fully_shard._fsdp_param_group"  # its hook only puts the shards back into their modules
-_STATE_DICT = torch.nn.Module.state_dict
-_SAVE_TO_STATE_DICT = torch.nn.Module._save_to_state_dict
-_GET_EXTRA_STATE = torch.nn.Module.get_extra_state
-
-
 def _copies_buffers(part: Any) -> bool:
     """Whether all ranks copy rank 0's buffers before each forward pass, and everything else in the module is shared."""
     ddp = uncompiled(part)
@@ -369,7 +322,10 @@ def load(part: Any, state: Any, places: Places | None = None, device: torch.devi
     """Restore ``part`` like plain.load_into, with its tensors at their ``places``. ``replaced``: see ``Originals``."""
     if isinstance(part, torch.optim.Optimizer):
         others = placed({key: value for key, value in state.items() if key != "state"}, places or {}, device)
-        load_optimizer(part, state | others, frozenset(replaced))
+        state = state | others
+        if (scale := state.pop(SCALER, None)) and (scaler := scaler_of(part)):
+            scaler.load_state_dict(scale)
+        load_optimizer(part, state, frozenset(replaced))
         return part
     if is_tree(part):
         return placed(state, places or {}, device, part, frozenset(replaced))

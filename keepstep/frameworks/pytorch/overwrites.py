@@ -86,6 +86,8 @@ class _Group(dict[str, Any]):
         return self.original[key]
 
     def __setitem__(self, key: str, value: Any) -> None:
+        if key == "params":  # DeepSpeed begins an update this way
+            self._owner.stop()
         if self._owner.watching:
             writes = self.writes.setdefault(key, [])
             writes[:] = [*writes[-3:], (plain(value), _stack())]  # a script may run its scheduler through all earlier steps

@@ -6,7 +6,7 @@ torch counts the tensors that use a storage. One that we cannot account for is a
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any
 
@@ -29,13 +29,14 @@ class Ownership:
         self._seen: tuple[list[int], list[int]] = ([], [])  # addresses, and the users of their storages
         self._aliased: frozenset[int] = frozenset()
 
-    def find(self, parameters: Iterable[torch.Tensor], parts: dict[str, Any]) -> Owned | None:
-        """See ``Updates.steady``."""
+    def find(self, parameters: Iterable[torch.Tensor], parts: dict[str, Any], of_engines: Sequence[torch.Tensor] = ()) -> Owned | None:
+        """See ``Updates.steady``. Only DeepSpeed has aliases of the tensors ``of_engines``, and ``updates`` announces its writes."""
         optimizers = [part.optim if is_zero(part) else part for part in parts.values() if isinstance(part, Optimizer)]
-        if not optimizers or not hasattr(torch, "accelerator") or not hasattr(torch._C, "_storage_Use_Count"):  # an old PyTorch
+        is_old = not hasattr(torch, "accelerator") or not hasattr(torch._C, "_storage_Use_Count")
+        if is_old or not (optimizers or of_engines):
             return None
         entries = [entry for optimizer in optimizers for entry in getattr(optimizer, "state", {}).values() if isinstance(entry, dict)]
-        owners = [*parameters, *chain.from_iterable(map(dict.values, entries))]
+        owners = [*parameters, *of_engines, *chain.from_iterable(map(dict.values, entries))]
         tensors = [owner._local_tensor if type(owner) is DTensor else owner for owner in owners]
         if not PLAIN.issuperset(map(type, tensors)) or {one.layout for one in tensors} != {torch.strided}:
             pairs = [(owner, one) for owner in owners for one in _plain_inside(owner) if one.layout is torch.strided]
@@ -43,7 +44,7 @@ class Ownership:
         users = torch._C._storage_Use_Count
         seen = [tensor.data_ptr() for tensor in tensors], [users(tensor.untyped_storage()._cdata) for tensor in tensors]
         if seen != self._seen:
-            self._seen, self._aliased = seen, _aliased(tensors, parts)
+            self._seen, self._aliased = seen, _aliased(tensors, parts) - {tensor.data_ptr() for tensor in of_engines}
         return Owned(owners, tensors, seen[0], self._aliased) if tensors else None
 
 

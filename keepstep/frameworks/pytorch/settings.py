@@ -56,8 +56,8 @@ class TorchSettings(Settings):
         for name, part in parts.items():
             if not isinstance(part, Optimizer) and not _is_scheduler(part):
                 found |= {f"{name}.{key}": value for key, value in getattr(part, "__dict__", {}).items()}
-        first_names = {id(value): name for name, value in reversed(found.items())}
-        unique = {name: value for name, value in found.items() if first_names[id(value)] == name}
+        first_names = {_identity(value): name for name, value in reversed(found.items())}
+        unique = {name: value for name, value in found.items() if first_names[_identity(value)] == name}
         schedulers = {name: value for name, value in unique.items() if _is_scheduler(value)}
         for name, optimizer in unique.items():
             if isinstance(optimizer, Optimizer):
@@ -228,6 +228,11 @@ class Schedule:
         for scheduler in self.schedulers.values():
             if hasattr(scheduler, "_last_lr"):
                 scheduler._last_lr = [copied(group["lr"]) for group in self.optimizer.param_groups]
+
+
+def _identity(value: Any) -> int:
+    """An optimizer and its wrappers count as one."""
+    return id(value.param_groups if isinstance(value, Optimizer) else value)
 
 
 def _is_scheduler(value: Any) -> bool:

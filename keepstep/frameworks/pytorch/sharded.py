@@ -31,8 +31,6 @@ _DESCRIBED: dict[int, tuple[Any, Any, tuple[Any, Any, Any]]] = {}  # by the id o
 
 def refuse_unsharded(name: str, part: Any) -> None:
     """Raise StateError for wrappers whose state only a collective operation can read."""
-    if isinstance(part, torch.nn.Module) and any(type(module).__name__ == "FullyShardedDataParallel" for module in part.modules()):
-        raise StateError(f"restore: {name} is a FullyShardedDataParallel, which is not supported. Use fully_shard(model)")
     if is_zero(part) and part._overlap_with_ddp:
         raise StateError(f"restore: {name} has overlap_with_ddp=True, which is not supported. Leave out this option")
 

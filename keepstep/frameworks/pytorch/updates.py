@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
 from typing import Any
@@ -12,6 +13,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from keepstep.frameworks.patching import patched, preceded
+from keepstep.frameworks.pytorch.flat import is_flattened
 from keepstep.frameworks.registry import Gate
 
 
@@ -22,6 +24,8 @@ def announced(gate: Gate) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         stack.enter_context(register_optimizer_step_pre_hook(_update_hook(before_change)))
         stack.enter_context(patched(torch.nn.Module, "load_state_dict", partial(preceded, before_change)))
+        engine = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)  # it changes some moments before its optimizer's step
+        stack.enter_context(patched(engine, "_take_model_step", partial(preceded, before_change)))
         before_data = torch.compiler.disable(partial(_before_data, gate))  # version counters miss writes through these aliases
         stack.enter_context(_Property("data", before_data).installed())
         for name in ("numpy", "__dlpack__"):
@@ -109,6 +113,8 @@ class _Property(_Method):
 
 
 def _before_data(gate: Gate, tensor: Any) -> None:
+    if is_flattened(tensor):  # each forward pass would wait. Its shard has aliases, so a write shows in its sum
+        return
     if isinstance(tensor, torch.nn.Parameter | DTensor):  # this may be an update, for which only its stream has to wait
         gate.before_change()
     else:

@@ -1,4 +1,4 @@
-"""Finds modules inside torch.compile and DistributedDataParallel."""
+"""Finds modules inside torch.compile, DistributedDataParallel and DeepSpeed's engine."""
 
 from __future__ import annotations
 
@@ -7,16 +7,29 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from keepstep.frameworks.arrays import is_a
+
+ACCELERATED = "accelerate.optimizer.AcceleratedOptimizer"
+
+
+def is_engine(part: Any) -> bool:
+    return is_a(part, "deepspeed.DeepSpeedEngine")
+
+
+def scaler_of(optimizer: Any) -> Any:
+    """Return the gradient scaler that accelerate keeps in an optimizer, or None."""
+    return optimizer.scaler if is_a(optimizer, ACCELERATED) else None
+
 
 def uncompiled(module: Any) -> Any:
     """Return the module inside torch.compile."""
-    return getattr(module, "_orig_mod", module)
+    return module if is_engine(module) else getattr(module, "_orig_mod", module)  # an engine lends out the attributes of its module
 
 
 def unwrap(module: torch.nn.Module) -> torch.nn.Module:
-    """Return the module inside DDP and torch.compile, so that parameter names do not depend on them."""
+    """Return the module inside DDP, an engine and torch.compile, so that parameter names do not depend on them."""
     inner = uncompiled(module)
-    found: torch.nn.Module = uncompiled(inner.module) if isinstance(inner, DistributedDataParallel) else inner
+    found: torch.nn.Module = uncompiled(inner.module) if isinstance(inner, DistributedDataParallel) or is_engine(inner) else inner
     return found
 
 

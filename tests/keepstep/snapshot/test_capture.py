@@ -19,7 +19,8 @@ from hypothesis import strategies as st
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from keepstep.frameworks.pytorch.adapter import Torch, module_state
+from keepstep.frameworks.pytorch.adapter import Torch
+from keepstep.frameworks.pytorch.modules import module_state
 from keepstep.frameworks.pytorch.sharded import node_of
 from keepstep.rank.fingerprints import fingerprints
 from keepstep.snapshot.blocks import BLOCK

@@ -1,0 +1,60 @@
+"""Kills, resumes and exports the programs that build on ``programs/sharded_training.py``."""
+
+from __future__ import annotations
+
+import shutil
+import warnings
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+from safetensors.torch import load_file
+
+import keepstep
+from keepstep.protocol.notes import notes
+from tests.keepstep.frameworks.exact_resume import newest_complete_step, step_lines
+from tests.keepstep.local_runs import store_checkpoint
+from tests.keepstep.warm import Warm
+
+
+@dataclass
+class ShardedRuns:
+    launcher: Warm
+    shm: Path
+    out: Path
+    program: str
+    ranks: int = 2
+
+    def run(self, args: str, after: int = 0, code: int = 0, **variables: str) -> dict[str, str]:
+        """Run from the snapshot of step ``after``, or from scratch. Return the lines of rank 0."""
+        if not after:
+            shutil.rmtree(self.shm)
+            self.shm.mkdir()
+        restore = {"step": after, "source": "memory", "staged": None} if after else None
+        variables |= {"OUT": str(self.out), "TORCHELASTIC_RUN_ID": "test"}
+        return self.launcher.run(self.shm, self.ranks, f"{self.program} {args}", [code] * self.ranks, restore, **variables)[0]
+
+    def warnings(self) -> str:
+        return "\n".join(text for _, _, text in notes(self.shm, ()).values())
+
+    def assert_exact(self, args: str, kills: dict[int, int]) -> dict[str, str]:
+        """``kills``: the step that a kill follows, and the one that must be saved then. Return the lines of the undisturbed run."""
+        straight, after = self.run(args), 0
+        assert not self.warnings()
+        for kill, saved in kills.items():
+            assert step_lines(self.run(f"{args} kill:{kill}", after, -9)).items() <= straight.items()
+            after = newest_complete_step(self.shm, self.ranks)
+            assert after == saved
+        last = self.run(args, after)
+        assert list(step_lines(last).items()) == list(step_lines(straight).items())[after:]
+        assert last["result="] == straight["result="]
+        assert not self.warnings()
+        self._assert_export(len(step_lines(straight)))
+        return straight
+
+    def _assert_export(self, step: int) -> None:
+        url = store_checkpoint(self.shm, self.out / "storage", step, self.ranks)
+        with warnings.catch_warnings(action="error"):
+            warnings.filterwarnings("ignore", "this is a PEFT model")
+            exported = load_file(keepstep.load(url.removeprefix("file://")).export(self.out))
+        torch.testing.assert_close(exported, torch.load(self.out / "whole.pt"), rtol=0, atol=0, check_dtype=False)

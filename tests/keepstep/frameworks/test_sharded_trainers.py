@@ -1,0 +1,26 @@
+"""Sharding under Lightning, and a plain loop with accelerate. ``tests/stacks`` has the cases that need more libraries or a device."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from keepstep.frameworks.internals import require
+from keepstep.snapshot.tree import StateError
+from tests.keepstep.frameworks.sharded_runs import ShardedRuns
+from tests.keepstep.warm import Warm
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "kills"), [("lightning fsdp1", {4: 4}), ("lightning fsdp2", {6: 6}), ("accelerate ddp scaler", {7: 6})]
+)
+def test_exact_resume_and_export(warm_trainers: Warm, shm: Path, tmp_path: Path, options: str, kills: dict[int, int]) -> None:
+    ShardedRuns(warm_trainers, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, kills)
+
+
+def test_a_version_without_a_private_name_is_refused() -> None:
+    with pytest.raises(StateError, match=r"has no BF16_Optimizer.bf16_groups, .* Install deepspeed==0.20.\*"):
+        require("deepspeed", BF16_Optimizer=SimpleNamespace(optimizer=None))

@@ -1,0 +1,112 @@
+"""DeepSpeed resumes bit for bit, in a plain loop and under the trainers. So does TRL."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.accelerators.devices import FOUR_GPUS, SIMULATED, skip_without_compiler
+from tests.keepstep.frameworks.sharded_runs import ShardedRuns
+from tests.keepstep.local_runs import store_checkpoint
+from tests.keepstep.warm import Warm
+from workers.checkpoint.catalog import stage
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture(scope="module")
+def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+    path = f"{sys.prefix}/bin:{os.environ['PATH']}"  # DeepSpeed compiles its Adam for CPUs with ninja
+    variables = {"DS_ACCELERATOR": "cpu", "PATH": path, "TORCH_EXTENSIONS_DIR": f"{sys.prefix}/extensions", "TORCHDYNAMO_DISABLE": "1"}
+    with closing(Warm(tmp_path_factory.mktemp("deepspeed"), "chosen_deepspeed.py", **variables)) as made:
+        made.link.settimeout(500)
+        yield made
+
+
+@pytest.fixture
+def runs(launcher: Warm, shm: Path, tmp_path: Path) -> ShardedRuns:
+    return ShardedRuns(launcher, shm, tmp_path, "train_flat.py")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "zero0",
+        "zero0 fp16",
+        "zero1 all_parts",
+        "zero1 bf16 fp32_gradients",
+        "zero2 bf16 accumulates background",
+        "zero2 fp16 reordered",
+        "zero2 offload bf16",
+        "zero2 muon",
+        "zero3 all_parts evaluates background",
+        "zero3 bf16 accumulates",
+        "zero3 fp16",
+        "zero3 offload background",
+    ],
+)
+def test_an_engine_resumes_exactly_and_can_be_exported(runs: ShardedRuns, options: str) -> None:
+    straight = runs.assert_exact(options, {7: 6 if "accumulates" in options else 7})
+    assert (0 < int(straight["skipped="]) < 10) == ("fp16" in options)
+
+
+def test_another_number_of_ranks_is_refused(runs: ShardedRuns) -> None:
+    runs.run("zero2 elastic")
+    assert "model has flat shards that fit only 2 ranks" in runs.warnings()
+    url = store_checkpoint(runs.shm, runs.out / "storage", 12, 2)
+    assert "written by 2 ranks, but this job has 3" in stage(url, runs.shm, "staged", [0, 1, 2], 3).text
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [("zero2 reordered", "parameters and their order was"), ("zero3", "but is now DeepSpeedZero"), ("zero2 inner", "Pass that engine")],
+)
+def test_a_state_that_would_be_misread_is_refused(runs: ShardedRuns, options: str, error: str) -> None:
+    runs.run("zero2 kill:3", code=-9)
+    runs.run(options, after=3, code=1)
+    assert error in runs.launcher.text(0)
+
+
+@pytest.mark.parametrize("options", ["zero2", "zero3 all_parts"])
+def test_a_changed_rate_wins(runs: ShardedRuns, options: str) -> None:
+    runs.run(f"{options} kill:4", code=-9)
+    assert float(runs.run(f"{options} new_rate", after=4)["rate="]) == pytest.approx(0.002 * 0.7**4)
+
+
+def kills_for(options: str) -> dict[int, int]:
+    return {7: 6} if options.startswith("accelerate") else {4: 4, 6: 6}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "transformers zero2",
+        "transformers zero3",
+        "lightning zero2",
+        "lightning zero3",
+        "lightning fsdp1",
+        "lightning fsdp2",
+        "accelerate zero2",
+        "trl ddp",
+        "trl zero3",
+    ],
+)
+def test_under_a_trainer(launcher: Warm, shm: Path, tmp_path: Path, options: str) -> None:
+    ShardedRuns(launcher, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, kills_for(options))
+
+
+@pytest.fixture(scope="module")
+def simulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+    skip_without_compiler()
+    with closing(Warm(tmp_path_factory.mktemp("simulated"), "chosen_deepspeed.py", DS_ACCELERATOR="cpu", **SIMULATED, **FOUR_GPUS)) as made:
+        yield made
+
+
+@pytest.mark.parametrize("options", ["transformers fsdp1", "transformers fsdp2", "accelerate fsdp2", "trl fsdp2"])
+def test_fsdp_on_the_simulated_device(simulated: Warm, shm: Path, tmp_path: Path, options: str) -> None:
+    ShardedRuns(simulated, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, kills_for(options))
