@@ -9,7 +9,9 @@ from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from inspect import signature
+from pathlib import Path
 from typing import Any
+from zipfile import is_zipfile
 
 from torch.utils.data import DataLoader
 
@@ -17,7 +19,7 @@ from keepstep.frameworks.internals import require
 from keepstep.frameworks.model_files import GONE, Move, copy, location
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.trainers.replay import private_worker_seeds
-from keepstep.frameworks.trainers.training import Modes, Training, in_job, wrap
+from keepstep.frameworks.trainers.training import Modes, Training, in_job, replaces_checkpoint, wrap
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import is_torch
@@ -78,6 +80,7 @@ class _Fit(Training):
         for loop in (self.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop, trainer.predict_loop):
             wrap(loop, run=self.validate if loop is self.epoch_loop.val_loop else partial(self.in_phase, "eval"))
         wrap(trainer, save_checkpoint=partial(self.in_phase, "save"), _run_sanity_check=self.validate_first)
+        wrap(trainer._checkpoint_connector, resume_start=self._read_checkpoint)
         for owner in filter(_loads_elsewhere, (module, *trainer.callbacks)):
             self.warn(f"what {type(owner).__name__}.on_load_checkpoint loads", "Keep it in an attribute or in a callback's state_dict")
         if trainer.reload_dataloaders_every_n_epochs:
@@ -86,6 +89,21 @@ class _Fit(Training):
     def owners(self) -> list[Any]:
         trainer = self.trainer
         return [owner for owner in (trainer.lightning_module, trainer.datamodule, trainer, *trainer.callbacks) if owner is not None]
+
+    def _read_checkpoint(self, read: Any, path: Any = None, **options: Any) -> None:
+        skips = path and self.trainer.state.fn == "fit" and self._can_skip(Path(path).resolve()) and replaces_checkpoint(path)
+        read(None if skips else path, **options)
+
+    def _can_skip(self, path: Path) -> bool:
+        """Whether the job may have written this checkpoint itself, and the script's hooks get nothing from it."""
+        trainer = self.trainer
+        folders = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
+        folders += [logger.root_dir for logger in trainer.loggers]  # it has the versions from before the restart
+        hooks = [owner.on_load_checkpoint for owner in (trainer.lightning_module, *trainer.callbacks)]
+        hooks += [trainer.datamodule.load_state_dict] if trainer.datamodule is not None else []
+        is_read = not all(hook.__module__.startswith(("lightning.", "pytorch_lightning.")) for hook in hooks)
+        is_whole = path.is_dir() or is_zipfile(path)
+        return any(path.is_relative_to(Path(folder).resolve()) for folder in folders if folder) and not (is_read and is_whole)
 
     def _run(self, run: Any) -> None:
         with private_worker_seeds():

@@ -18,7 +18,7 @@ from keepstep.frameworks.internals import require
 from keepstep.frameworks.model_files import GONE, copy
 from keepstep.frameworks.pytorch.wrapping import unwrap
 from keepstep.frameworks.trainers.replay import private_worker_seeds
-from keepstep.frameworks.trainers.training import Training, in_job, wrap
+from keepstep.frameworks.trainers.training import Training, in_job, replaces_checkpoint, wrap
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError
@@ -46,6 +46,12 @@ class KeepStep(TrainerCallback):  # type: ignore[misc]
         PROGRESS.show()
 
     on_substep_end = on_prediction_step
+
+
+def checkpoint_to_load(wanted: Any, output_dir: str) -> Any:
+    """Return ``resume_from_checkpoint``, or None if the job may have written that checkpoint itself and KeepStep has the state."""
+    is_own = wanted is True or (wanted and Path(wanted).resolve().is_relative_to(Path(output_dir).resolve()))
+    return None if is_own and replaces_checkpoint(output_dir) else wanted
 
 
 class _Train(Training):

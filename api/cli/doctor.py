@@ -23,7 +23,7 @@ import httpx
 
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import TOKEN_FILE, record
-from keepstep.frameworks.registry import FRAMEWORKS, one_of
+from keepstep.frameworks.registry import BASES, one_of
 from orchestrator import maintenance, state_folder
 from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.adapters.ray.existing import check_reachable
@@ -41,7 +41,7 @@ MIN_DISK = 5 * GIB
 MIN_OPEN_FILES = 4096
 CONNECT_S = 3.0
 MAX_CLOCK_SKEW_S = 2.0
-PACKAGES = [row.extra for row in FRAMEWORKS.values() if row.extra]
+PACKAGES = [row.extra for row in BASES.values() if row.extra]
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ def _versions(_: Settings) -> str:
             continue
     text = f"Python {sys.version.split()[0]}, {', '.join(found)}"
     if not any(f.split()[0] in PACKAGES for f in found):
-        extras = one_of([f"keepstep[{row.extra}]" for row in FRAMEWORKS.values() if row.extra and row.adapter])
+        extras = one_of([f"keepstep[{row.extra}]" for row in BASES.values() if row.extra and row.adapter])
         raise Problem(f"{text}: no framework", f"install {extras} on every node that trains")
     return text
 

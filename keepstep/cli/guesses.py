@@ -10,14 +10,18 @@ from typing import Any
 
 from keepstep.client.commands import starts_own_ranks
 from keepstep.client.errors import BadInput
-from keepstep.frameworks.registry import FRAMEWORKS, one_of, strategy_of
+from keepstep.frameworks.registry import BASES, FRAMEWORKS, one_of, strategy_of
 from keepstep.rank.program import parse_python
 
-OWN_MODULES = {row.module: name for name, row in FRAMEWORKS.items() if row.module}
+OWN_MODULES = {row.module: name for name, row in BASES.items() if row.module}
 LIBRARIES = {  # they count only if the script imports no framework itself
     **dict.fromkeys(("transformers", "lightning", "pytorch_lightning", "accelerate", "trl", "peft", "diffusers", "timm"), "pytorch"),
     **dict.fromkeys(("keras", "tf_keras"), "tensorflow"),
     **dict.fromkeys(("flax", "optax"), "jax"),
+}
+TRAINERS = {  # patterns for the names that a script uses
+    "transformers": r"(transformers|trl|sentence_transformers)\..*Trainer|trl\.scripts\..*",
+    "lightning": r"(pytorch_)?lightning\.(.*\.)?(Trainer|LightningCLI)",
 }
 _GPUS = re.compile(r"(?:(?P<types>[^:]+):)?(?P<count>[0-9]{1,9})|(?P<only_types>[^:]*[A-Za-z][^:]*)")
 
@@ -39,8 +43,12 @@ def framework_of(command: Sequence[str], folder: Path) -> str:
         imported = _imported([], folder, f"import {program.argv[0]}.__main__")
     else:
         imported = _imported([folder / word for word in command if word.endswith(".py")][:1], folder)
+    modules = {name.partition(".")[0] for name in imported}
+    trainers = [trainer for trainer, pattern in TRAINERS.items() if any(re.fullmatch(pattern, name) for name in imported)]
     for table in (OWN_MODULES, LIBRARIES):
-        found = sorted({table[module] for module in imported & table.keys()})
+        found = sorted({table[module] for module in modules & table.keys()})
+        if found == ["pytorch"] and trainers:
+            found = trainers
         if len(found) > 1:
             raise BadInput(f"--framework: is required, because the script imports several frameworks; use {one_of(found)}")
         if found:
@@ -49,12 +57,12 @@ def framework_of(command: Sequence[str], folder: Path) -> str:
 
 
 def _imported(scripts: list[Path], folder: Path, code: str = "") -> set[str]:
-    """Return the top-level modules that ``scripts`` and ``code`` import, and those that their local modules import."""
+    """Return the dotted names that ``scripts`` and ``code`` import, and those that their local modules import."""
     roots, found = [folder, *(script.parent for script in scripts)], set[str]()
     seen, sources = set(scripts), [(folder, code.encode()), *((file.parent, file.read_bytes()) for file in scripts if file.is_file())]
     for here, source in sources:  # the list grows while we walk it
         for level, parts in _imports(source):
-            found.update(() if level else parts[:1])
+            found.update(() if level else [".".join(parts)])
             for root in [here.joinpath(*[".."] * (level - 1))] if level else roots:
                 stems = [root.joinpath(*parts[: depth + 1]).resolve() for depth in range(len(parts))]
                 for file in {file for stem in stems for file in (Path(f"{stem}.py"), stem / "__init__.py") if file.is_file()} - seen:
@@ -64,13 +72,18 @@ def _imported(scripts: list[Path], folder: Path, code: str = "") -> set[str]:
 
 
 def _imports(source: bytes) -> Iterator[tuple[int, list[str]]]:
-    """Yield the number of leading dots and the parts of each imported name."""
+    """Yield the number of leading dots and the parts of each imported name, and of each trainer that is used as in `pl.Trainer`."""
     try:
         tree = ast.parse(source)
     except (SyntaxError, ValueError):  # the job reports that, or has a newer Python
         return
+    aliases: dict[str | None, str] = {}
     for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
+        if isinstance(node, ast.Attribute) and node.attr.endswith("Trainer"):
+            if module := aliases.get(ast.unparse(node).partition(".")[0]):
+                yield 0, [*module.split("."), node.attr]
+        elif isinstance(node, ast.Import):
+            aliases |= {alias.asname or alias.name.partition(".")[0]: alias.name for alias in node.names}
             yield from ((0, alias.name.split(".")) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield from ((node.level, [*(node.module.split(".") if node.module else ()), alias.name]) for alias in node.names)

@@ -6,7 +6,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
@@ -61,6 +61,10 @@ class FrameworkSpec:
     may_wait: tuple[str, ...] = ()
     shared_gpus: str = ""  # shown for a job with more ranks than GPUs
     runtime: str | None = None  # part of the path of a native library that runs collectives without a Python frame
+    # Only for a trainer, whose callback KeepStep adds: see site/sitecustomize.py.
+    base: str | None = None  # the framework that it runs on. They share a warm launcher
+    packages: tuple[str, ...] = ()  # that a runtime needs besides ``module``
+    libraries: tuple[str, ...] = ()  # modules that training imports if they are installed, even if the script does not
 
 
 KERAS_3_FIT = "Keras 3 cannot run `model.fit` on several workers. Use `import tf_keras as keras`, or write your own training loop"
@@ -78,7 +82,7 @@ def jax_variables(peers: Sequence[str], rank: int, roles: Sequence[str]) -> dict
 
 
 _SITE = os.path.join(os.path.dirname(__file__), "site")
-FRAMEWORKS = {
+BASES = {
     "pytorch": FrameworkSpec(
         strategies=(Strategy("ddp"),),
         adapter="keepstep.frameworks.pytorch.adapter:Torch",
@@ -146,7 +150,19 @@ FRAMEWORKS = {
     ),
     "plain": FrameworkSpec(strategies=(Strategy(None),), adapter="keepstep.frameworks.plain:Plain"),
 }
-WARMABLE = tuple(name for name, row in FRAMEWORKS.items() if row.preload)  # a node can keep a warm launcher for these
+_TRAINER = replace(BASES["pytorch"], base="pytorch")
+FRAMEWORKS = BASES | {
+    "transformers": replace(
+        _TRAINER, extra="transformers", packages=("transformers", "accelerate"), libraries=("keepstep.transformers", "deepspeed")
+    ),
+    "lightning": replace(_TRAINER, extra="lightning", packages=("lightning",), libraries=("keepstep.lightning",)),
+}
+WARMABLE = tuple(name for name, row in BASES.items() if row.preload)  # a node can keep a warm launcher for these
+
+
+def base_of(framework: str) -> str:
+    """Return the framework that a trainer runs on, or else the given one."""
+    return FRAMEWORKS[framework].base or framework
 
 
 def strategy_of(framework: str, name: str | None) -> Strategy:
@@ -177,7 +193,7 @@ def adapter_of(name: str | None, strategy: str | None) -> type[Adapter]:
 
 def framework_of(strategy: str) -> str:
     """Return the framework that has this strategy. Raises ValueError if none does."""
-    owners = {each.name: name for name, row in FRAMEWORKS.items() for each in row.strategies if each.name}
+    owners = {each.name: name for name, row in BASES.items() for each in row.strategies if each.name}
     if strategy not in owners:
         raise ValueError(f"strategy: {strategy!r} is not known; use {one_of(owners)}")
     return owners[strategy]

@@ -15,6 +15,7 @@ import sys
 from pathlib import Path
 
 from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.frameworks.site import sitecustomize
 from keepstep.frameworks.trials import seed_libraries
 from keepstep.launcher.drills import install_drill_handlers
 from keepstep.launcher.libraries import set_library_ranks
@@ -52,7 +53,8 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
         return CANNOT_START
     _allow_tracing()
     program = parse_python(config.command)
-    if (program is None or cold) and (site := FRAMEWORKS[config.framework].site):
+    row = FRAMEWORKS[framework := order.env.get("KEEPSTEP_FRAMEWORK", config.framework)]
+    if (program is None or cold or row.base) and (site := row.site):  # a script may run its trainer in a subprocess
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (site, os.environ.get("PYTHONPATH"))))
     if program is None:
         return _execute(config.command, error_file)
@@ -61,6 +63,8 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
         return _execute(cold_command(program, facts), error_file)
     install_drill_handlers()
     set_library_ranks()
+    if row.base:
+        sitecustomize.install(framework)
     _draw_seeds()
     if "KEEPSTEP_TRIAL" in os.environ and order.generation == 0:  # trials begin alike, but restart like any job
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])

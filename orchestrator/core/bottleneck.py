@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from statistics import median, median_low
 
+from keepstep.frameworks.registry import base_of
 from keepstep.protocol.report import ENOUGH_STEPS, StepTimes
 from orchestrator.core.model import Attempt
 from orchestrator.core.spec import JobSpec
@@ -161,7 +162,7 @@ def _missing(signal: str, advice: str) -> Bottleneck:
 
 
 def _advice(table: dict[str | None, str], spec: JobSpec) -> str:
-    return table.get(spec.framework, table[None])
+    return table.get(base_of(spec.framework), table[None])
 
 
 def _percent(share: float) -> str:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Field, SecretStr, StringConstraints, ValidationInfo, field_validator, model_validator
 
 from keepstep.client.exposed_secrets import exposed
-from keepstep.frameworks.registry import FRAMEWORKS, one_of, sharing_caveat, strategy_of
+from keepstep.frameworks.registry import BASES, FRAMEWORKS, one_of, sharing_caveat, strategy_of
 from orchestrator.core.spec_inputs import InputName, Source
 from orchestrator.core.spec_outputs import OutputName, OutputPath
 from orchestrator.core.spec_runtime import Runtime
@@ -23,7 +23,7 @@ from workers.contract.names import JOB
 JOB_ID = re.compile(JOB)
 MAX_TEXT_BYTES = 128 * 1024  # of a command or an environment: Linux's limit for one argument
 MAX_SECRETS_BYTES = 16 * 1024  # so that they always fit into the message that starts a rank
-STRATEGIES = [strategy for row in FRAMEWORKS.values() for strategy in row.strategies]
+STRATEGIES = [strategy for row in BASES.values() for strategy in row.strategies]
 if TYPE_CHECKING:
     Framework = str
     Strategy = str
@@ -42,7 +42,7 @@ class JobSpec(Section):
         min_length=1, max_length=200,
         description="1 to 200 visible characters; no '/', no space at either end, not in the form of a job id. Jobs can share a name.",
     )  # fmt: skip
-    framework: Framework = Field(description=f"{one_of(FRAMEWORKS)}.")
+    framework: Framework = Field(description=f"{one_of(FRAMEWORKS)}. The last two are pytorch, and KeepStep adds its callback.")
     strategy: Strategy | None = Field(
         default=None, validate_default=True, description=f"How ranks work together; null: the framework's first. {BY_FRAMEWORK}."
     )

@@ -142,5 +142,6 @@ def _torchrun(spec: GroupSpec, position: int, rank: int, order: LaunchOrder) -> 
     if order.agent_store:  # without such a store, this variable makes ranks wait forever
         env["TORCHELASTIC_USE_AGENT_STORE"] = "True"
     if not spec.resources.gpus_per_node:  # else accelerate and the Trainer ignore the other ranks, and each trains alone
-        env["ACCELERATE_USE_CPU"] = spec.env.get("ACCELERATE_USE_CPU", "true")
+        default = "false" if spec.env.get("DS_ACCELERATOR") == "cpu" else "true"  # "true" turns DeepSpeed off
+        env["ACCELERATE_USE_CPU"] = spec.env.get("ACCELERATE_USE_CPU", default)
     return env

@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
+from keepstep.frameworks.registry import FRAMEWORKS, base_of, strategy_of
 from keepstep.launcher.process_tree import adopt_orphans
 from keepstep.rank.strangers import report_strangers_at
 from keepstep.reasons import EventReason
@@ -174,7 +174,7 @@ class Supervisor:
                     self.ranks.runtime = await in_thread(prepare_node, self.preparation, self.index == self.spec.lineup[0])
                     self.ranks.notes += [(0, EventReason.SETTINGS_CHANGED, text) for text in self.preparation.changed_inputs.values()]
                 if self.spec.warm and not self.spec.in_container:  # a container belongs to one job
-                    self.ranks.warm = WarmLauncher(node_folder(), self.spec.framework, self.ranks.runtime)
+                    self.ranks.warm = WarmLauncher(node_folder(), base_of(self.spec.framework), self.ranks.runtime)
                 self._make_folders()
                 self.ranks.start_launcher(work)
                 self._work = work

@@ -9,6 +9,7 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
+from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.protocol.report import RankPhase
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FollowUp, Outcome, RankReport
@@ -18,6 +19,10 @@ from workers.policy.group import AGENT_RETURN_S, REPEAT_S, Decision, Group, Obse
 from workers.policy.incidents import put
 
 ON_REQUEST = "ended on request"
+NO_TRAINER = (
+    "The job has `framework: {0}`, but KeepStep saw no Trainer of {0} train, so it saved no state. If the script has its own loop, "
+    "use `framework: pytorch` and run.restore. If a shell script sets PYTHONPATH, keep the old value in it"
+)
 STOP_LIMIT_S = 120.0  # after this, removing the group must end the ranks
 
 
@@ -29,7 +34,9 @@ def finish(group: Group, seen: Observation, now: float) -> Decision:
         message = f"all ranks exited with code 0, but the final checkpoint could not be written: {last}"
         return close_group(_unsaved(group, now, last), now, Outcome.SUCCEEDED, Reason.COMPLETED, message)
     checked = group.spec.success.steps or group.spec.success.files or group.spec.outputs
-    if group.best_step is None and not group.checkpoints and not checked:
+    if FRAMEWORKS[group.spec.framework].base and not group.reports_steps:
+        group = group.say(now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(group.spec.framework))
+    elif group.best_step is None and not group.checkpoints and not checked:
         text = (
             "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. Set `success` in the spec to check results"
         )

@@ -90,9 +90,10 @@ def _resolve(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, interpreter
     end_search_at(scratch)
     bundle.unpack(spec.bundle_url if runtime.reads_code else None, code)
     wanted = wanted_by(runtime, uv, interpreter, code)
-    module = FRAMEWORKS[spec.framework].module
-    if module is not None and not wanted.names & {module, f"{module}-cpu", f"{module}-rocm"}:
-        wanted.lines.append(module)
+    row = FRAMEWORKS[spec.framework]
+    for package in filter(None, (row.module, *row.packages)):
+        if not wanted.names & {package, f"{package}-cpu", f"{package}-rocm", f"pytorch-{package}"}:
+            wanted.lines.append(package)
     installed = interpreter.packages() if runtime.inherits else {}
     found = _compile(uv, wanted, interpreter, installed, earlier, code)
     if name := lock.keep_allowed_files(found, wanted.hashes):

@@ -1,4 +1,4 @@
-"""Loads KeepStep's hooks right after a new interpreter has imported its job's framework. Python finds this file through PYTHONPATH.
+"""Loads KeepStep's hooks right after a rank has imported its job's framework. A new interpreter finds this file through PYTHONPATH.
 
 It must not import the framework itself, because the script may set variables first.
 """
@@ -10,28 +10,50 @@ from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import find_spec
 from types import ModuleType
 
-# By framework: its module, the module with our hooks, and what goes wrong without them.
+_TRAINERS = "keepstep.frameworks.trainers.automatic"
+_LIGHTNING = ("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
+# By module: our module to import after it, a function there that takes it, and what goes wrong without them.
 _HOOKS = {
-    "jax": ("jax", "keepstep.frameworks.jax.group", "JAX cannot find the other ranks by itself"),
-    "pytorch": ("torch", "keepstep.frameworks.pytorch.group", "Other users could connect to the process groups of this program"),
+    "jax": ("keepstep.frameworks.jax.group", "", "JAX cannot find the other ranks by itself"),
+    "torch": ("keepstep.frameworks.pytorch.group", "", "Other users could connect to the process groups of this program"),
+    "transformers.trainer": (_TRAINERS, "hook_transformers", "The training state will not be saved"),
+    **dict.fromkeys(_LIGHTNING, (_TRAINERS, "hook_lightning", "The training state will not be saved")),
 }
-_MODULE, _HOOK, _CONSEQUENCE = _HOOKS.get(os.environ.get("KEEPSTEP_FRAMEWORK", ""), _HOOKS["jax"])
+_MODULES = {"jax": ("jax",), "pytorch": ("torch",), "transformers": ("torch", "transformers.trainer"), "lightning": ("torch", *_LIGHTNING)}
+
+
+def install(framework: str) -> None:
+    """Hook the framework's modules: loaded ones now, and the others after their import."""
+    names = _MODULES.get(framework, _MODULES["jax"])
+    for name in sys.modules.keys() & names:
+        _hook(name)
+    sys.meta_path.insert(0, _Finder(names))
+
+
+def _hook(name: str) -> None:
+    ours, function, consequence = _HOOKS[name]
+    try:
+        hooks = import_module(ours)
+    except ImportError as error:
+        extra = name.partition(".")[0].removeprefix("pytorch_")
+        print(f"keepstep: {consequence} ({error}). Install keepstep[{extra}] in {sys.prefix}", file=sys.stderr)
+        return
+    if function:
+        getattr(hooks, function)(sys.modules[name])
 
 
 class _Loader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        try:
-            import_module(_HOOK)
-        except ImportError as error:
-            print(f"keepstep: {_CONSEQUENCE} ({error}). Install keepstep[{_MODULE}] in {sys.prefix}", file=sys.stderr)
+        _hook(self.name)
 
 
 class _Finder:
-    searching = False
+    def __init__(self, names: "tuple[str, ...]") -> None:
+        self.names, self.searching = names, False
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> "ModuleSpec | None":
-        if name != _MODULE or self.searching:
+        if name not in self.names or self.searching:
             return None
         self.searching = True
         try:
@@ -44,7 +66,7 @@ class _Finder:
 
 
 if __name__ == "sitecustomize":
-    sys.meta_path.insert(0, _Finder())
+    install(os.environ.get("KEEPSTEP_FRAMEWORK", ""))
     sys.path.remove(os.path.dirname(__file__))
     del sys.modules[__name__]
     import_module(__name__)  # the one that this file hides; Python ignores the error if there is none

@@ -24,10 +24,27 @@ from keepstep.run import current_or_start
 from keepstep.snapshot.tree import StateError
 
 MAX_SCORES, MAX_NAME_BYTES = 20, 64  # so that they fit on the status page
+_WRONGLY_SKIPPED = (
+    "KeepStep: this training skipped its checkpoint in {}, but the saved state belongs to another one. "
+    "Give each training a name with the variable KEEPSTEP_STAGE"
+)
+_skipped: list[object] = []  # the checkpoint that the next restore must replace
 
 
 def in_job() -> bool:
     return read_environment().shm is not None
+
+
+def replaces_checkpoint(checkpoint: object) -> bool:
+    """Return whether KeepStep has a state for the training that is about to begin. If so, the trainer must skip its own checkpoint."""
+    if read_environment().restore is None:
+        return False
+    run = current_or_start("pytorch")
+    run._session.end_stage()
+    _skipped[:] = [checkpoint] if run.steps else []
+    if _skipped and run.rank == 0:
+        print(f"keepstep: Training resumes from KeepStep's state, so the trainer skips its checkpoint in {checkpoint}", flush=True)
+    return bool(_skipped)
 
 
 class _Wrapped(partial[Any]):
@@ -69,7 +86,9 @@ class Training:
         if world_size != run.world_size:
             raise StateError(f"KeepStep: the job has {run.world_size} ranks, but the trainer uses {world_size}. {remedy}")
         if used := [name for name, value in unsupported.items() if value]:
-            raise StateError(f"KeepStep: the callback cannot resume {used[0]}. Train without it, or remove the callback")
+            raise StateError(
+                f"KeepStep: the callback cannot resume {used[0]}. Drop it, or use `framework: pytorch` without the callback"
+            )
         self.data = DataPosition(run)
         self.losses: list[Any] = []
         self._scores: dict[str, float] = {}  # from the validation after this update
@@ -103,6 +122,8 @@ class Training:
             raise StateError("KeepStep: the callback cannot resume with another number of ranks. Remove `elastic`, and keep that number")
         parts = {name: part for name, part in parts.items() if part is not None} | {"plain_attributes": self.attributes}
         self.run.restore(trainer=SimpleNamespace(state_dict=save, load_state_dict=load), data_position=self.data, **parts)
+        if _skipped and (checkpoint := _skipped.pop()) and not self.run.steps:
+            raise StateError(_WRONGLY_SKIPPED.format(checkpoint))
         self.run._session.stage.saves_attributes_of(self.owners())
         self._ddp = ddp_modules(parts).get("model", self._ddp)
         if (saved := self.run._session.stage.attach("syncs_buffers", lambda: self._syncs_buffers)) is not None:

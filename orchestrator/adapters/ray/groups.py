@@ -22,6 +22,7 @@ from typing import Any
 import ray
 from ray._private.state import actors
 
+from keepstep.frameworks.registry import base_of
 from orchestrator.adapters.ray.orphans import Orphans
 from orchestrator.adapters.ray.session import answer
 from orchestrator.adapters.ray.sweeps import Sweeps
@@ -123,7 +124,8 @@ class RayGroups:
         return found | _keys(name for name in names if _keys([name]) - found and _is_ours(name))
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        answer(lambda: self._create(replace(spec, warm=spec.framework in self._warm), secrets, fence), 10.0 + NODE_S * len(spec.nodes))
+        warm = base_of(spec.framework) in self._warm
+        answer(lambda: self._create(replace(spec, warm=warm), secrets, fence), 10.0 + NODE_S * len(spec.nodes))
 
     def _create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         if _coordinator(spec.key) is not None:  # it may have released some of these nodes by now

@@ -88,7 +88,10 @@ def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path
 @pytest.mark.parametrize(
     ("command", "name", "framework"),
     [
-        ("python -u tune.py", "tune", "pytorch"),
+        ("python -u tune.py", "tune", "transformers"),
+        ("python -c 'from transformers import AutoModel'", "python", "pytorch"),
+        ("python -c 'import torch, lightning.pytorch as pl; pl.Trainer()'", "python", "lightning"),
+        ("python -c 'import lightning; lightning.Fabric()'", "python", "pytorch"),
         ("python main.py", "main", "jax"),
         ("python -m lab", "lab", "jax"),
         ("python -c 'import keras'", "python", "tensorflow"),

@@ -28,6 +28,7 @@ class Script:
     shm: Path
     out: Path
     job: str = ""
+    framework: str = "pytorch"
 
     def run(self, args: str, ranks: int = 1, after: int = 0, code: int = 0, in_job: bool = True) -> list[dict[str, str]]:
         """Run from the snapshot of step ``after``, or from scratch."""
@@ -35,7 +36,7 @@ class Script:
             shutil.rmtree(folder)
             folder.mkdir()
         restore = {"step": after, "source": "memory", "staged": None} if after else None
-        variables = {"OUT": str(self.out), "TORCHELASTIC_RUN_ID": self.job or "test"}
+        variables = {"OUT": str(self.out), "TORCHELASTIC_RUN_ID": self.job or "test", "KEEPSTEP_FRAMEWORK": self.framework}
         variables |= {"KEEPSTEP_JOB_ID": self.job, "KEEPSTEP_CHECKPOINT_DIR": str(self.out)} if self.job else {}
         return self.launcher.run(self.shm if in_job else None, ranks, f"train_trainers.py {args}", [code] * ranks, restore, **variables)
 
@@ -102,6 +103,19 @@ def test_a_job_that_starts_from_a_checkpoint_of_the_library(script: Script, libr
     script.run(f"{args} kill:6", code=-9)
     script.run(f"{args} keep_files kill:1", code=-9)
     assert results(script.run(args, after=1)) == results(straight)
+    assert not script.warnings()
+
+
+@both
+def test_a_script_without_the_callback_resumes_though_its_own_checkpoint_is_torn(script: Script, library: str) -> None:
+    script.framework, args = library, f"{library} own_resume max_steps"
+    straight = script.run(args)  # with the script's own callback
+    assert len(step_lines(straight[0])) == 10
+    script.run(f"{args} no_line kill:7", code=-9)
+    (torn,) = [*script.out.glob("last.ckpt"), *script.out.glob("checkpoint-6/model.safetensors")]
+    torn.write_bytes(torn.read_bytes()[:100])
+    assert results(resumed := script.run(f"{args} no_line", after=7)) == results(straight)
+    assert len(step_lines(resumed[0])) == 3
     assert not script.warnings()
 
 

@@ -178,6 +178,8 @@ def with_lightning():
         logger=L.loggers.CSVLogger(os.environ["OUT"]),
         callbacks=[keepstep.lightning.KeepStep(**PARTS), best, early, *[L.callbacks.LearningRateFinder()] * ("finder" in options)],
     )
+    if "no_line" in options:
+        del trainer.callbacks[0]
     trainer.callbacks.append(diary := LightningDiary())
     generator = torch.Generator().manual_seed(5) if "generator" in options else None
     loading = {"batch_size": 4, "num_workers": WORKERS, "persistent_workers": PERSISTENT, "generator": generator}
@@ -244,7 +246,8 @@ def with_transformers():
     )
     early = EarlyStoppingCallback(PATIENCE, 100)
     trainer = Counting(net, arguments, train_dataset=train, eval_dataset=held_out, callbacks=[diary := EachEpoch(), early])
-    trainer.add_callback(keepstep.transformers.KeepStep(**PARTS))
+    if "no_line" not in options:
+        trainer.add_callback(keepstep.transformers.KeepStep(**PARTS))
     if scaler:  # accelerate creates one only on GPUs
         trainer.accelerator.scaler = scaler
     for _ in range(1 + ("twice" in options)):

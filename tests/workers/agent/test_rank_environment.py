@@ -74,8 +74,8 @@ def test_cuda_numbers_gpus_as_nvidia_smi_does_unless_the_operator_has_chosen(nod
 
 
 def test_accelerate_joins_the_ranks_of_a_job_without_gpus() -> None:
-    jobs = (of_rank(), of_rank(gpus_per_node=2), of_rank(env={"ACCELERATE_USE_CPU": "false"}))
-    assert [env.get("ACCELERATE_USE_CPU") for env in jobs] == ["true", None, "false"]
+    jobs = (of_rank(), of_rank(gpus_per_node=2), of_rank(env={"ACCELERATE_USE_CPU": "false"}), of_rank(env={"DS_ACCELERATOR": "cpu"}))
+    assert [env.get("ACCELERATE_USE_CPU") for env in jobs] == ["true", None, "false", "false"]
 
 
 def test_a_store_is_only_announced_where_one_is_served() -> None:

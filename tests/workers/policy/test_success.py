@@ -79,6 +79,12 @@ def test_an_end_without_any_progress_causes_a_warning(best_step: int | None, ask
     assert ("FinishedWithoutProgress" in said(after)) is warned
 
 
+@pytest.mark.parametrize("trained", [True, False])
+def test_a_job_for_a_trainer_says_if_none_has_trained(trained: bool) -> None:
+    before = group(Stage.FINISHING, best_step=40, reports_steps=trained, given=replace(spec(files=("x",)), framework="lightning"))
+    assert ("StateNotSaved" in said(decide_group(before, idle(), NOW))) is not trained
+
+
 NAN = rank(1, nonfinite=(("loss", 38),), nonfinite_since=38)
 
 

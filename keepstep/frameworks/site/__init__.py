@@ -1,0 +1,1 @@
+"""Goes on the PYTHONPATH of ranks, so it holds nothing but ``sitecustomize``."""
