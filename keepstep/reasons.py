@@ -102,7 +102,7 @@ class EventReason(StrEnum):
     CURVE_JUMPED = "CurveJumped"  # a loss or a learning rate did not continue where it was before a restart
     LONG_PAUSE = "LongPause"  # no step for a while. The message says which rank is busy and where, or which GPU is not free
     STAGE_STARTED = "StageStarted"  # the script begins another training
-    COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one
+    COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one, or must import a library itself
     UNTESTED_VERSION = "UntestedVersion"  # KeepStep is not tested with this version of the framework, so the effect is unknown
     FP32_NOT_FORCED = "Fp32NotForced"  # `keepstep study precision` could not switch the script to fp32
     FINISHED_WITHOUT_PROGRESS = "FinishedWithoutProgress"  # every rank exited with 0, but nothing shows that it trained

@@ -67,6 +67,8 @@ class _Train(Training):
             "one process with several GPUs": trainer.args.n_gpu > 1,
         } | {name: getattr(trainer.args, name, False) for name in ("auto_find_batch_size", "ignore_data_skip", "enable_jit_checkpoint")}
         super().__init__(trainer.args.world_size, "Without GPUs, pass use_cpu=True to TrainingArguments", unsupported)
+        if trainer.args.deepspeed and not trainer.is_deepspeed_enabled:
+            raise StateError("KeepStep: accelerate has turned DeepSpeed off. On CPUs, set `env: {DS_ACCELERATOR: cpu}` and remove use_cpu")
         self.trainer, self._parts = trainer, parts
         self._epoch, self._resumed = 0, False
         self._lost_best: str | None = None  # the best checkpoint, if it was missing at the restart

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.commands import starts_own_ranks
 from keepstep.client.errors import BadInput
 from keepstep.frameworks.registry import BASES, FRAMEWORKS, one_of, strategy_of
+from keepstep.launcher.translation import BadCommand, find_tool, parse_launch, rank_command
 from keepstep.rank.program import parse_python
 
 OWN_MODULES = {row.module: name for name, row in BASES.items() if row.module}
@@ -28,7 +29,7 @@ _GPUS = re.compile(r"(?:(?P<types>[^:]+):)?(?P<count>[0-9]{1,9})|(?P<only_types>
 
 def name_of(command: Sequence[str]) -> str:
     """Return the name of the script or module, else of the program."""
-    program = parse_python(list(command))
+    program = parse_python(rank_command("pytorch", command))
     if program is not None and program.kind == "module":
         return program.argv[0]
     return Path(next((word for word in command if word.endswith((".py", ".sh"))), command[0])).stem or "job"
@@ -36,7 +37,7 @@ def name_of(command: Sequence[str]) -> str:
 
 def framework_of(command: Sequence[str], folder: Path) -> str:
     """Return the framework that the script imports, directly or through modules in ``folder``. Raises BadInput if there are several."""
-    program = parse_python(list(command))
+    program = parse_python(rank_command("pytorch", command))
     if program is not None and program.kind == "code":
         imported = _imported([], folder, program.argv[0])
     elif program is not None and program.kind == "module":
@@ -53,7 +54,7 @@ def framework_of(command: Sequence[str], folder: Path) -> str:
             raise BadInput(f"--framework: is required, because the script imports several frameworks; use {one_of(found)}")
         if found:
             return found[0]
-    return "plain"
+    return "pytorch" if find_tool(command) else "plain"
 
 
 def _imported(scripts: list[Path], folder: Path, code: str = "") -> set[str]:
@@ -108,6 +109,11 @@ def layout(spec: dict[str, Any], command: Sequence[str]) -> dict[str, Any]:
     if strategy.one_process and resources.get("nodes", 1) != 1 and "strategy" not in spec:
         strategy = next(other for other in FRAMEWORKS[framework].strategies if not other.one_process)
         chosen["strategy"] = strategy.name
-    if resources.get("gpus_per_node") and "processes_per_node" not in resources:
-        chosen["resources.processes_per_node"] = 1 if strategy.one_process or starts_own_ranks(command) else resources["gpus_per_node"]
+    if "processes_per_node" in resources:
+        return chosen
+    if count := resources.get("gpus_per_node", 0):
+        chosen["resources.processes_per_node"] = 1 if strategy.one_process or find_tool(command) else count
+    with contextlib.suppress(BadCommand, TypeError, ZeroDivisionError):  # the server explains a bad command or bad resources
+        if (launch := parse_launch(framework, command)) and (ranks := launch.per_node(resources.get("nodes", 1), count) or count):
+            chosen["resources.processes_per_node"] = ranks
     return chosen

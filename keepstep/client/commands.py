@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Sequence
 
 SHELL = ("bash", "-eo", "pipefail", "-c")  # otherwise `python train.py | tee log` would succeed after a crash
 _QUOTED = re.compile(r"""'[^']*'|"(?:[^"\\$`]|\\["\\])*+"|\\.""", re.DOTALL)  # without anything that a shell expands
@@ -23,8 +22,3 @@ def words(text: str) -> list[str]:
         return shlex.split(joined)
     except ValueError:
         raise ValueError("has a quote that is not closed; close it, or write the command as a list") from None
-
-
-def starts_own_ranks(command: Sequence[str]) -> bool:
-    """Return whether the command is a launcher such as torchrun."""
-    return command[0] == "torchrun" or list(command[:2]) == ["accelerate", "launch"] or "torch.distributed.run" in command[:4]

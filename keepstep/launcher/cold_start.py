@@ -29,6 +29,8 @@ READ_AT_IMPORT: dict[str, tuple[str, ...]] = {
     "NPY_": ("numpy",),
 }
 READ_LATER = {name for row in _ROWS for name in row.read_later}
+# One that always runs, one under a condition, and one in a function, which may run later than the code that follows it.
+IMPORTS = ("import", "optional import", "late import")
 MAX_FILES = 300  # of the program, which we read
 
 
@@ -39,7 +41,7 @@ def cold_start_reason(program: Program, loaded: Mapping[str, ModuleType], enviro
     if flags:
         return f"the command passes {' '.join(flags)} to Python"
     folders = own_folders(program, environment)
-    return _shadowed_module(folders, loaded) or _sets_too_late(program, folders, loaded, environment)
+    return shadowed_module(folders, loaded) or _sets_too_late(program, folders, loaded, environment)
 
 
 def own_folders(program: Program, environment: Mapping[str, str]) -> list[str]:
@@ -49,7 +51,7 @@ def own_folders(program: Program, environment: Mapping[str, str]) -> list[str]:
     return [os.path.abspath(folder) for folder in ([first] if first is not None else []) + [one for one in given if one]]
 
 
-def _shadowed_module(folders: list[str], loaded: Mapping[str, ModuleType]) -> str | None:
+def shadowed_module(folders: list[str], loaded: Mapping[str, ModuleType]) -> str | None:
     """Find a loaded module for which a new interpreter would import a different file."""
     for name, module in list(loaded.items()):
         spec = getattr(module, "__spec__", None)
@@ -67,8 +69,8 @@ def _sets_too_late(program: Program, folders: list[str], loaded: Mapping[str, Mo
     """Find a variable that the program sets before it imports the library that reads it."""
     imported: set[str] = set()
     for kind, name, value, where in early_acts(program, folders):
-        if kind == "import":
-            imported |= {name, *_BRINGS.get(name, ())}
+        if kind in IMPORTS:
+            imported |= set() if kind == "late import" else {name, *_BRINGS.get(name, ())}
             continue
         readers = next((readers for begin, readers in READ_AT_IMPORT.items() if name.startswith(begin)), ())
         no_change = environment.get(name) == value or (kind == "default" and name in environment)
@@ -78,7 +80,7 @@ def _sets_too_late(program: Program, folders: list[str], loaded: Mapping[str, Mo
     return None
 
 
-# Kind ("import", "set", "default" or "unknown"), name, value (None if unknown; the full name for an import), place in the code.
+# Kind (one of IMPORTS, "set", "default" or "unknown"), name, value (None if unknown; the full name for an import), place in the code.
 Act = tuple[str, str, str | None, str]
 
 
@@ -113,7 +115,7 @@ def _acts(source: str | bytes, name: str, path: Path | None, folders: list[str],
         tree = ast.parse(source)
     except (SyntaxError, ValueError):
         return
-    for node, in_function in _in_order(tree, False):
+    for node, doubt in _in_order(tree, 0):
         for kind, variable, value in _assignments(node):
             yield kind, variable, value, f"{name}:{getattr(node, 'lineno', 0)}"
         if _changes_unknown(node):
@@ -121,15 +123,18 @@ def _acts(source: str | bytes, name: str, path: Path | None, folders: list[str],
         for module, level in _imports(node):
             roots = [str(path.parents[level - 1])] if level and path is not None else folders
             for own in (sources := _sources(module, roots)):
-                yield from _acts_of_file(own, folders, read)
-            if not sources and not in_function:  # a function may run later than the code that follows it
-                yield "import", module.partition(".")[0], module, name
+                for act in _acts_of_file(own, folders, read):
+                    yield ("optional import", *act[1:]) if doubt and act[0] == "import" else act
+            if not sources and not level:
+                yield IMPORTS[doubt], module.partition(".")[0], module, name
 
 
-def _in_order(node: ast.AST, in_function: bool) -> Iterator[tuple[ast.AST, bool]]:
+def _in_order(node: ast.AST, doubt: int) -> Iterator[tuple[ast.AST, int]]:
+    """Yield each node with the index in IMPORTS that an import would have there."""
     for child in ast.iter_child_nodes(node):
-        yield child, in_function
-        yield from _in_order(child, in_function or isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda))
+        yield child, doubt
+        is_function = isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
+        yield from _in_order(child, 2 if is_function else max(doubt, isinstance(child, ast.If | ast.Match | ast.ExceptHandler)))
 
 
 def _imports(node: ast.AST) -> list[tuple[str, int]]:

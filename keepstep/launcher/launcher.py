@@ -24,12 +24,15 @@ from pathlib import Path
 from typing import NoReturn
 
 from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.launcher.libraries import preload_libraries
+from keepstep.launcher.cold_start import cold_start_reason
+from keepstep.launcher.launch_settings import apply_launch
+from keepstep.launcher.libraries import UnsafeImport, missed_secret, preload_libraries
 from keepstep.launcher.process_tree import adopt_orphans, children, os_state, send_signal
 from keepstep.launcher.rank_process import reset_signals, run_rank  # imported here because it would cost each rank 15 ms
 from keepstep.launcher.standby import prefault, wait_for_order
 from keepstep.launcher.started_device import started_device
 from keepstep.launcher.termination import Termination
+from keepstep.launcher.translation import rank_command
 from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
@@ -325,11 +328,11 @@ def unsafe_preload(framework: str) -> str | None:
 
 
 def main() -> None:
-    run_launcher(int(sys.argv[1]), Path(sys.argv[2]), *sys.argv[3:])
+    run_launcher(int(sys.argv[1]), Path(sys.argv[2]), len(sys.argv) > 3)
 
 
-def run_launcher(link_fd: int, config_file: Path, cold: str | None = None) -> None:
-    """Serve an agent, in a new interpreter or in a fork of a warm launcher. ``cold``: why ranks start cold, if that is known already."""
+def run_launcher(link_fd: int, config_file: Path, careful: bool = False) -> None:
+    """Serve an agent, in a new interpreter or in a fork of a warm launcher. ``careful``: see ``preload_libraries``."""
     link = socket.socket(fileno=link_fd)
     link.set_inheritable(False)
     launcher = Launcher(link)
@@ -337,16 +340,16 @@ def run_launcher(link_fd: int, config_file: Path, cold: str | None = None) -> No
     adopt_orphans()
     reset_signals()
     gc.disable()  # garbage collection would add a fifth to the import time
-    problem = preload(config.framework)
-    program, environment = parse_python(config.command), dict(os.environ)
-    cold = cold or unsafe_preload(config.framework)
-    if cold is None and program is not None and (cold := preload_libraries(program, config.secrets)) and started_device():
-        _start_over(link, config_file, environment, cold)
+    environment = dict(os.environ)
+    try:
+        ready = _prepare(config, careful)
+    except UnsafeImport:
+        _start_over(link, config_file, environment)
     sys.stdout.flush()  # keep the imports' output out of the ranks' logs
     gc.collect()
     gc.freeze()  # keep the collector from writing to pages that forks share
     gc.enable()
-    launcher.report(Ready(problem, cold))
+    launcher.report(ready)
     parent = os.getpid()
     child = launcher.serve()
     if child is None:
@@ -354,13 +357,34 @@ def run_launcher(link_fd: int, config_file: Path, cold: str | None = None) -> No
     # Only a forked child gets here. The parent's loop is off its stack.
     link.close()
     die_with_parent(parent)
-    _run_child(child, config, cold)
+    _run_child(child, config, ready.cold)
 
 
-def _start_over(link: socket.socket, config_file: Path, environment: dict[str, str], cold: str) -> NoReturn:
-    """Become a launcher without libraries. That frees the device, whose memory the ranks need."""
+def _prepare(config: LauncherConfig, careful: bool) -> Ready:
+    """Load all that the ranks can share. Raises UnsafeImport, unless ``careful``."""
+    if problem := preload(config.framework):
+        return Ready(problem)
+    if problem := apply_launch(config):
+        return Ready(problem, bad_command=True)
+    program, cold = parse_python(rank_command(config.framework, config.command)), unsafe_preload(config.framework)
+    if program is None or (cold := cold or cold_start_reason(program, sys.modules, os.environ) or missed_secret(config.secrets)):
+        return Ready(None, cold)
+    implied = [*FRAMEWORKS[config.framework].libraries, *["deepspeed"] * ("ACCELERATE_USE_DEEPSPEED" in os.environ)]
+    modules = len(sys.modules)
+    try:
+        left = preload_libraries(program, config.secrets, implied, careful)
+    except UnsafeImport as error:
+        if not careful:
+            raise
+        return Ready(None, str(error))  # it did better in its trial
+    cold = cold_start_reason(program, sys.modules, os.environ) if len(sys.modules) > modules else None
+    return Ready(None, cold, left_to_ranks=left)
+
+
+def _start_over(link: socket.socket, config_file: Path, environment: dict[str, str]) -> NoReturn:
+    """Become a careful launcher. That undoes an import and frees the device, whose memory the ranks need."""
     link.set_inheritable(True)
-    os.execve(sys.executable, [sys.executable, *launcher_arguments(link.fileno(), config_file), cold], environment)
+    os.execve(sys.executable, [sys.executable, *launcher_arguments(link.fileno(), config_file), "careful"], environment)
 
 
 def _read_config(file: Path, launcher: Launcher) -> LauncherConfig:

@@ -1,83 +1,142 @@
-"""Preload the slow libraries that a program imports on top of its framework, so that restarts do not import them again.
+"""Preload the large libraries that a program imports on top of its framework, so that restarts do not import them again.
 
 Libraries read many variables while they are imported, such as HF_HOME. So we preload only those that the program imports before it changes
-its environment or its module path. The rank imports the others itself.
+its environment or its module path. We also watch each import, and leave a library to the ranks if a fork would get it wrong.
 """
 
 from __future__ import annotations
 
 import importlib
-import importlib.util
 import os
+import random
 import sys
 import threading
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from importlib.util import find_spec
+from itertools import groupby, islice
+from pathlib import Path
 
-from keepstep.launcher.cold_start import READ_LATER, cold_start_reason, early_acts, own_folders
+from keepstep.frameworks.registry import BASES
+from keepstep.launcher.cold_start import IMPORTS, READ_LATER, early_acts, own_folders, shadowed_module
+from keepstep.launcher.side_effects import in_fork, process_state, recording_reads
 from keepstep.launcher.started_device import started_device
-from keepstep.rank.program import Program
+from keepstep.rank.program import SERVER_PACKAGES, Program
 
-# A loaded framework -> a name that a program imports -> the module to preload. It must start no thread and open no device.
-LIBRARIES = {
-    "torch": {
-        "accelerate": "accelerate",
-        "keepstep.lightning": "keepstep.lightning",
-        "keepstep.transformers": "keepstep.transformers",
-        "lightning": "lightning",
-        "pytorch_lightning": "pytorch_lightning",
-        "transformers": "transformers",
-        "transformers.Trainer": "transformers.trainer",  # transformers loads its parts on first use
-        "transformers.Seq2SeqTrainer": "transformers.trainer_seq2seq",
-    },
-    "jax": {"flax": "flax", "flax.linen": "flax.linen", "flax.nnx": "flax.nnx", "optax": "optax"},
+# By framework: libraries that do no harm to a program that never reaches their import.
+KNOWN = {
+    "torch": {"accelerate", "datasets", "deepspeed", "evaluate", "lightning", "peft", "pytorch_lightning", "transformers", "trl"}
+    | {"keepstep.lightning", "keepstep.transformers"},
+    "jax": {"datasets", "flax", "optax"},
 }
-# Scripts often set these first, and none of the libraries reads them at import.
+OFTEN_UNSAFE = {"deepspeed"}  # it may start the GPU to see which of its kernels fit
+NEVER = {"keepstep", "numpy", "ray", "tf_keras", *SERVER_PACKAGES, *(name for row in BASES.values() for name in row.read_at_import)}
+PATCH_LATER_IMPORTS = {"unsloth", "comet_ml", "gevent", "eventlet"}
+LARGE_FILES = 50  # a smaller package imports too fast to be worth a risk
+# Scripts often set these first, and libraries hardly read them at import.
 HARMLESS = {*READ_LATER, "TOKENIZERS_PARALLELISM", "WANDB_PROJECT", "CUBLAS_WORKSPACE_CONFIG", "XLA_FLAGS"}
-# Modules whose ``rank_zero_only.rank`` comes from a variable at import, when the launcher does not know the rank yet.
-RANK_READERS = {"lightning_utilities.core.rank_zero": "RANK", "torchmetrics.utilities.prints": "LOCAL_RANK"}
-# Addresses that may hold a password, with modules that read them at import. HF_TOKEN is read later.
-SECRET_READERS = {"HF_ENDPOINT": ("huggingface_hub.constants",), "MLFLOW_TRACKING_URI": ("lightning", "pytorch_lightning")}
+# Prefixes of the variables that only ranks get.
+OF_RANKS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD", "NODE_RANK", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "KEEPSTEP_")
+# Modules whose ``rank_zero_only.rank`` comes from a variable at import. We correct it in each rank.
+RANK_READERS = {
+    **dict.fromkeys(("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero"), "RANK"),
+    "torchmetrics.utilities.prints": "LOCAL_RANK",
+}
+# Reads that we cannot watch, by prefix: the framework's own import may load the first module, and the second scans all variables.
+SECRET_READERS = {"HF_ENDPOINT": "huggingface_hub.constants", "FSSPEC_": "fsspec.config"}
+_SECRET = "{} reads the secret {} at import; if it holds no password, move it from `secrets` to `env`"
 
 
-def libraries_of(program: Program, loaded: Collection[str], environment: Mapping[str, str]) -> list[str]:
-    """Return the modules to preload, in the program's order. ``loaded``: names of the launcher's modules."""
-    known = {name: module for framework, row in LIBRARIES.items() if framework in loaded for name, module in row.items()}
+class UnsafeImport(Exception):
+    """This process has imported a library that its forks must not inherit."""
+
+
+def libraries_of(program: Program, loaded: Collection[str], environment: Mapping[str, str], implied: Sequence[str] = ()) -> list[str]:
+    """Return the dotted names to preload, in the program's order.
+
+    ``loaded``: names of the launcher's modules. ``implied``: modules that the program's libraries import later."""
+    if not (known := {name for framework, names in KNOWN.items() if framework in loaded for name in names}):
+        return []
     found: list[str] = []
+    late: list[str] = []
     for kind, name, value, _ in early_acts(program, own_folders(program, environment)):
-        if kind == "import":
-            found += [module for prefix, module in known.items() if f"{value}.".startswith(f"{prefix}.")]
+        if kind in IMPORTS and name not in PATCH_LATER_IMPORTS:
+            if _library(str(value)) in known or (kind == "import" and _is_large(name)):
+                (late if kind == "late import" else found).append(str(value))
         elif name not in HARMLESS and not (name in environment and (kind == "default" or environment[name] == value)):
-            break
-    return list(dict.fromkeys(found))
+            return list(dict.fromkeys(found))
+    return list(dict.fromkeys([*found, *late, *implied]))
 
 
-def preload_libraries(program: Program, secrets: Collection[str]) -> str | None:
-    """Import the program's libraries. Return why its ranks need a new interpreter, like ``cold_start_reason``; None if they can fork.
+def _library(name: str) -> str:
+    return ".".join(name.split(".")[: 2 if name.startswith("keepstep.") else 1])
 
-    ``secrets``: names of the job's secrets. Only ranks get their values."""
-    reason = cold_start_reason(program, sys.modules, os.environ)
-    if reason or not (modules := libraries_of(program, sys.modules, os.environ)):
-        return reason or _missed_secret(secrets)
-    os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # otherwise torch.cuda.is_available() breaks CUDA in forks
-    threads = threading.active_count()
-    for module in modules:
-        if importlib.util.find_spec(module.partition(".")[0]) is None:  # the program may not need it
+
+def _is_large(name: str) -> bool:
+    """Whether this is a large package from an index. The user's own may do anything at import, such as look for a checkpoint."""
+    if name in NEVER or name in sys.stdlib_module_names or name.startswith("_") or (spec := find_spec(name)) is None:
+        return False
+    for folder in map(Path, spec.submodule_search_locations or ()):
+        local = (file.with_name("RECORD") for file in folder.parent.glob("*.dist-info/direct_url.json"))
+        if any(folder.parent.glob("*.dist-info")) and not any(file.exists() and f"\n{name}/" in f"\n{file.read_text()}" for file in local):
+            return any(islice(folder.rglob("*.py"), LARGE_FILES - 1, None))
+    return False
+
+
+def preload_libraries(program: Program, secrets: Collection[str], implied: Sequence[str], careful: bool) -> dict[str, str]:
+    """Import the program's libraries. Return those that are left to the ranks, each with the reason. Raises UnsafeImport.
+
+    ``secrets``: names of the job's secrets. ``careful``: try even the known libraries in a fork first."""
+    left: dict[str, str] = {}
+    for library, group in groupby(libraries_of(program, sys.modules, os.environ, implied), _library):
+        if library in left or find_spec(library) is None:  # the program may not need it
             continue
-        try:
-            importlib.import_module(module)
-        except Exception as error:  # a fork would inherit the half-imported library
-            return f"importing {module} in advance failed with {type(error).__name__}"
-        # It may do so through an optional package that it found installed.
-        if started := started_device() or (threading.active_count() > threads and "a thread"):
-            return f"importing {module} starts {started}, which a fork cannot inherit"
-    return _missed_secret(secrets) or cold_start_reason(program, sys.modules, os.environ)  # more modules are loaded now
+        os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # otherwise torch.cuda.is_available() breaks CUDA in forks
+        is_known = any(library in names for names in KNOWN.values())
+        load = partial(_load, list(group), own_folders(program, os.environ), secrets, is_known)
+        if (careful or not is_known or library in OFTEN_UNSAFE) and (reason := in_fork(load, "it crashes or hangs in the launcher")):
+            left[library] = reason
+        elif reason := load():
+            raise UnsafeImport(f"{library} cannot be preloaded: {reason}")
+    return left
 
 
-def _missed_secret(names: Collection[str]) -> str | None:
-    for name in names:
-        for module in sys.modules.keys() & SECRET_READERS.get(name, ()):
-            return f"{module} reads the secret {name} at import; if it holds no password, move it from `secrets` to `env`"
-    return None
+def _load(names: list[str], folders: list[str], secrets: Collection[str], is_known: bool) -> str | None:
+    """Import the names. Return what forks would get wrong now, as part of a sentence; None if nothing."""
+    random.random()  # the first draw after a seed changes the whole state
+    threads, before = threading.active_count(), process_state()
+    try:
+        with recording_reads() as read:
+            for name in names:
+                _import(name)
+    except (Exception, SystemExit) as error:  # a fork would inherit the half-imported library
+        return f"it fails with {type(error).__name__} in the launcher"
+    if started := started_device() or (threading.active_count() > threads and "a thread"):
+        return f"it starts {started}, which a fork cannot inherit"
+    for variable, modules in read.items():
+        if variable in secrets:
+            return _SECRET.format(min(modules), variable)
+        if variable.startswith(OF_RANKS) and variable not in os.environ and (readers := modules - RANK_READERS.keys()):
+            return f"{min(readers)} reads {variable} at import, which only ranks have"
+    if not is_known and (changes := [what for what, value in process_state().items() if value != before[what]]):
+        return f"it {changes[0]} at import"
+    return missed_secret(secrets) or shadowed_module(folders, sys.modules)
+
+
+def _import(name: str) -> None:
+    """Import a module or a name in one, if it exists. Many libraries load their parts on first use."""
+    parent, _, last = name.rpartition(".")
+    try:
+        __import__(parent, fromlist=[last]) if parent else importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if not f"{name}.".startswith(f"{error.name}."):  # else the program tries a name from another version
+            raise
+
+
+def missed_secret(names: Collection[str]) -> str | None:
+    """Return which loaded module would have read one of these secrets, as part of a sentence."""
+    loaded = {prefix: module for prefix, module in SECRET_READERS.items() if module in sys.modules}
+    return next((_SECRET.format(module, name) for name in names for prefix, module in loaded.items() if name.startswith(prefix)), None)
 
 
 def set_library_ranks() -> None:

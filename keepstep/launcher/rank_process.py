@@ -19,6 +19,7 @@ from keepstep.frameworks.site import sitecustomize
 from keepstep.frameworks.trials import seed_libraries
 from keepstep.launcher.drills import install_drill_handlers
 from keepstep.launcher.libraries import set_library_ranks
+from keepstep.launcher.translation import rank_command
 from keepstep.protocol.messages import LauncherConfig, StartRank
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.report import ErrorReport
@@ -52,12 +53,13 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
             write_error(error_file, ErrorReport(type(error).__name__, message, message, "before the first line", raised_by_keepstep=True))
         return CANNOT_START
     _allow_tracing()
-    program = parse_python(config.command)
+    command = rank_command(config.framework, config.command, int(order.env.get("LOCAL_RANK", 0)))
+    program = parse_python(command)
     row = FRAMEWORKS[framework := order.env.get("KEEPSTEP_FRAMEWORK", config.framework)]
     if (program is None or cold or row.base) and (site := row.site):  # a script may run its trainer in a subprocess
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (site, os.environ.get("PYTHONPATH"))))
     if program is None:
-        return _execute(config.command, error_file)
+        return _execute(command, error_file)
     facts = json.dumps({"shm": config.shm, "rank": order.rank, "cwd": os.getcwd(), "secret": order.secret, "doubtful": order.doubtful})
     if cold:
         return _execute(cold_command(program, facts), error_file)

@@ -1,4 +1,4 @@
-"""Start the launcher: ``python start.py <socket fd> <config file> [why ranks start cold]``.
+"""Start the launcher: ``python start.py <socket fd> <config file> [careful]``.
 With ``warm <folder>``, start a warm launcher. With ``exec <socket fd>``, start the parent of a user's command.
 
 A job's PYTHONPATH may contain modules named like ours or like standard ones. While we import our own modules, we sort the path so that the

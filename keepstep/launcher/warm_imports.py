@@ -14,12 +14,13 @@ import pkgutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.launcher.launcher import preload
+from keepstep.launcher.side_effects import recording_reads
 from keepstep.launcher.warm_rules import THREADS
 
 # /proc/<pid>/environ shows the memory that held the environment at the last exec. This variable reserves room there for a job's marks.
@@ -41,7 +42,7 @@ class WarmImports:
         self.environment = dict(os.environ)
         self._path, began = list(sys.path), time.time_ns()
         self._packages = _packages(self._path)
-        with _recording_reads() as self.read:
+        with recording_reads() as self.read:
             if (problem := preload(framework)) is not None:
                 raise ImportError(problem)
         self._exported = {name: value for name, value in os.environ.items() if self.environment.get(name) != value}
@@ -80,25 +81,6 @@ class WarmImports:
             sys.modules["multiprocessing"].current_process().authkey = os.urandom(32)
         if (after_fork := FRAMEWORKS[self._framework].after_fork) is not None:
             pkgutil.resolve_name(after_fork)()
-
-
-@contextlib.contextmanager
-def _recording_reads() -> Iterator[set[str]]:
-    """Yield the names that Python code looks up in ``os.environ``."""
-    read: set[str] = set()
-    kind: Any = type(os.environ)
-    original = kind.__getitem__
-
-    def recording(environ: object, name: str | bytes) -> object:
-        if sys._getframe(1).f_code.co_name not in ("copy", "__iter__"):  # these touch all variables, mostly for a subprocess
-            read.add(os.fsdecode(name))
-        return original(environ, name)
-
-    kind.__getitem__ = recording
-    try:
-        yield read
-    finally:
-        kind.__getitem__ = original
 
 
 def _replace_environment(env: Mapping[str, str]) -> None:

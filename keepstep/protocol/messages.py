@@ -28,6 +28,9 @@ class LauncherConfig(Message):
     cwd: str
     shm: str
     secrets: list[str] = field(default_factory=list)
+    nodes: int = 1
+    processes_per_node: int = 1
+    gpus_per_node: int = 0
 
 
 class Order(Message):
@@ -83,6 +86,8 @@ class Ready(Report):
 
     problem: str | None
     cold: str | None = None
+    bad_command: bool = False  # the problem is the job's, on any node
+    left_to_ranks: dict[str, str] = field(default_factory=dict)  # libraries that cannot be preloaded, with the reasons
 
 
 @dataclass(frozen=True)

@@ -49,7 +49,8 @@ def find_caller() -> Caller:
     job = os.environ.get("KEEPSTEP_JOB_ID", "")
     if name := os.environ.get(NAME_VARIABLE, ""):
         return Caller(StageKey(job, _hash(name), program=_hash(name), shell="named"), name, frozenset(loops))
-    argv, (shell, variables) = sys.orig_argv[1:], _shell()
+    argv = [word for word in sys.orig_argv[1:] if not word.startswith("--local_rank=")]  # all ranks need the same key
+    shell, variables = _shell()
     key = StageKey(
         job,
         command=_hash(stable_words([*variables, *argv])),

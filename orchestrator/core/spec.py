@@ -13,6 +13,7 @@ from pydantic import Field, SecretStr, StringConstraints, ValidationInfo, field_
 
 from keepstep.client.exposed_secrets import exposed
 from keepstep.frameworks.registry import BASES, FRAMEWORKS, one_of, sharing_caveat, strategy_of
+from keepstep.launcher.translation import BadCommand, parse_launch
 from orchestrator.core.spec_inputs import InputName, Source
 from orchestrator.core.spec_outputs import OutputName, OutputPath
 from orchestrator.core.spec_runtime import Runtime
@@ -48,7 +49,8 @@ class JobSpec(Section):
     )
     command: Command = Field(
         description="Program and arguments: a list of 1 to 1000 strings or numbers, the first not empty, no NUL, 128 KiB in all; passed on"
-        " unchanged, without a shell. Or one string, which is split into words. If it has shell syntax, bash runs it.",
+        " unchanged, without a shell. Or one string, which is split into words. If it has shell syntax, bash runs it."
+        " With PyTorch, KeepStep takes the place of a leading `torchrun`, `accelerate launch` or `deepspeed`.",
     )  # fmt: skip
     working_dir: None = Field(
         default=None, exclude=True,
@@ -212,6 +214,15 @@ class JobSpec(Section):
         elif r.devices_per_node is not None:
             names = one_of([str(strategy.name) for strategy in STRATEGIES if strategy.one_process])
             raise refuse(f"works only with strategy {names}; use processes_per_node", "resources.devices_per_node")
+        return self
+
+    @model_validator(mode="after")
+    def _the_command_fits_the_resources(self, info: ValidationInfo) -> JobSpec:
+        try:
+            if info.context != STORED and (launch := parse_launch(self.framework, self.command)):
+                launch.check(self.resources.nodes, self.resources.processes_per_node, self.resources.gpus_per_node)
+        except BadCommand as error:
+            raise refuse(str(error)[:500], "command") from None
         return self
 
     @model_validator(mode="after")

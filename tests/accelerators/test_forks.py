@@ -64,7 +64,8 @@ def test_a_launcher_frees_the_device_that_a_library_started(tmp_path: Path, site
         output, events = run_job(tmp_path, f"import accelerate\n{TRAINS}\n{shows_launcher}", warm)
     assert "device= sim:0 of 2" in output
     assert "/held'" not in output
-    assert "importing accelerate starts PyTorch's accelerator" in events
+    assert "import accelerate again: it starts PyTorch's accelerator" in events
+    assert "new interpreter" not in events
 
 
 @pytest.mark.slow

@@ -102,7 +102,7 @@ def test_cancel_ends_ranks_that_wait_in_a_collective(server: Server, library: st
 
 def accelerate(server: Server, script: str, **spec: Any) -> Job:
     """Run one of accelerate's own scripts, unmodified."""
-    command = ["python", "-m", f"accelerate.test_utils.scripts.{script}"]
+    command = ["accelerate", "launch", "--num_processes=2", "-m", f"accelerate.test_utils.scripts.{script}"]
     resources = {"nodes": 1, "processes_per_node": 2}
     return server.submit({"empty": ""}, command=command, resources=resources, checkpoint={}, **spec)
 

@@ -120,7 +120,8 @@ class Launched:
         )
         theirs.close()
         self.next = 0
-        assert self.hear(Ready).problem is None
+        self.ready = self.hear(Ready)
+        assert self.ready.problem is None
 
     def hear(self, kind: type[M]) -> M:
         """The next message of that kind; those before it are passed over."""

@@ -20,6 +20,7 @@ from keepstep.accelerators.nccl_config import configures_interface
 from keepstep.client.exposed_secrets import exposed
 from keepstep.launcher.drills import inject, remove_cgroup
 from keepstep.launcher.process_tree import end_orphans, send_signal
+from keepstep.launcher.translation import rank_command
 from keepstep.protocol import messages
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import notes
@@ -74,7 +75,7 @@ class Ranks:
         self.order: LaunchOrder | None = None  # of that generation
         self.ready = False
         self.problem: str | None = None
-        self.lacks_framework = False  # ``problem`` is that the job's own runtime has never imported it
+        self.job_is_at_fault = False  # for ``problem``: its command is bad, or its own runtime has never imported the framework
         self.notes: list[tuple[int, EventReason, str]] = []
         self._reported_notes: frozenset[str] = frozenset()  # names of the ranks' notes
         self._changed = changed
@@ -113,6 +114,8 @@ class Ranks:
     def start_launcher(self, cwd: Path) -> None:
         """Start the launcher. ``ready`` becomes true once it has imported the framework. Raises OSError."""
         config = messages.LauncherConfig(self.spec.framework, list(self.spec.command), str(cwd), str(self.shm), list(self._secrets.values))
+        asked = self.spec.resources
+        config = replace(config, nodes=asked.nodes, processes_per_node=asked.processes_per_node, gpus_per_node=asked.gpus_per_node)
         nccl_file = configures_interface({**os.environ, **self.spec.env}, cwd, in_container=bool(self.runtime.prefix))
         env = launcher_environment(os.environ, self.spec, self.mark, self._interface, str(self.tmp), self.runtime, nccl_file)
         self._link.start(self.runtime, config, env, None if self._early_exits else self.warm)
@@ -124,8 +127,8 @@ class Ranks:
 
     def _on_report(self, report: messages.Report) -> None:
         match report:
-            case messages.Ready(problem, cold):
-                self._on_ready(problem, cold)
+            case messages.Ready():
+                self._on_ready(report)
             case messages.Forked(rank, generation, pid):
                 self._on_forked(rank, generation, pid)
             case messages.Exited(rank, pid, at, code):
@@ -175,14 +178,21 @@ class Ranks:
         """Return the pid of the newest launcher."""
         return self._link.process.pid if self._link.process is not None else None
 
-    def _on_ready(self, problem: str | None, cold: str | None) -> None:
-        """``cold``: why each start needs a new interpreter."""
+    @property
+    def _runs_python(self) -> bool:
+        return parse_python(rank_command(self.spec.framework, self.spec.command), self.runtime.python) is not None
+
+    def _on_ready(self, report: messages.Ready) -> None:
+        problem, cold = report.problem, report.cold
         self.ready, self.problem = problem is None, problem
-        self.lacks_framework = problem is not None and self.spec.runtime is not None and self.spec.first_generation == 0
+        lacks_framework = problem is not None and self.spec.runtime is not None and self.spec.first_generation == 0
+        self.job_is_at_fault = report.bad_command or lacks_framework
+        for library, reason in report.left_to_ranks.items() if self.index == 0 else ():
+            self.notes.append((0, EventReason.COLD_START, f"each start of the ranks has to import {library} again: {reason}"))
         if self.ready and self._link.not_warm is not None:
             text = f"a node had to import {self.spec.framework} for this job, which takes seconds: {self._link.not_warm}"
             self.notes.append((0, EventReason.COLD_START, text))
-        if self.warm is not None and parse_python(list(self.spec.command), self.runtime.python) is None:
+        if self.warm is not None and not self._runs_python:
             cold = "the command does not run a script with the runtime's own `python`"
         if cold is not None and not self._cold and self.index == 0:
             text = f"each start of the ranks has to repeat the script's imports, because they need a new interpreter: {cold}"
@@ -312,7 +322,7 @@ class Ranks:
             raise ValueError(f"rank {number} serves from other threads than the one that this drill blocks; use the drill stop")
         previous = rank.report
         rank.report = replace(previous, drill=fault)  # set before the rank's end can be reported
-        python = parse_python(list(self.spec.command), self.runtime.python) is not None and not self._cold
+        python = self._runs_python and not self._cold
         try:
             description, cgroup = inject(
                 fault, pid, python, hang_is_detected=previous.reports_steps or self.spec.timeouts.silence_s is not None

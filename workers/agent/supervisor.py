@@ -279,7 +279,7 @@ class Supervisor:
             version=self.version,
             ready=self.ranks.ready,
             problem=self.problem or self.ranks.problem,
-            problem_kind=FailureClass.USER if self.ranks.problem and self.ranks.lacks_framework else self._problem_kind,
+            problem_kind=FailureClass.USER if self.ranks.problem and self.ranks.job_is_at_fault else self._problem_kind,
             generation=self.ranks.generation,
             stopped=stopped,
             ranks=self.protection.reports(),

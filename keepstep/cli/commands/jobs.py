@@ -20,7 +20,8 @@ from keepstep.client.drills import FAULTS
 from keepstep.client.errors import BadInput
 from keepstep.client.exposed_secrets import exposed
 from keepstep.client.speed import speed
-from keepstep.frameworks.registry import sharing_caveat, strategy_of
+from keepstep.frameworks.registry import base_of, sharing_caveat, strategy_of
+from keepstep.launcher.translation import find_tool
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Job, JobState
@@ -117,10 +118,10 @@ def _advise(read: JobFile) -> None:
     resources = spec.get("resources", {})
     if sharing := sharing_caveat(spec["framework"], resources.get("processes_per_node", 1), resources.get("gpus_per_node", 0)):
         show.remark(sharing)
-    if commands.starts_own_ranks(command):
+    if find_tool(command) and base_of(spec["framework"]) != "pytorch":
         show.remark(
             "command: starts its own ranks, so KeepStep sees them as one and cannot connect nodes. "
-            "Run the script with `python`, and set `resources.processes_per_node`"
+            "Use `framework: pytorch`, and set `resources.processes_per_node`"
         )
     scripts = [word for word in command if word.endswith(".py") and not word.startswith(("/", "-"))]
     if scripts and read.upload is None and spec.get("bundle") is None:

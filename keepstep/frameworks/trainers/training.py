@@ -86,9 +86,7 @@ class Training:
         if world_size != run.world_size:
             raise StateError(f"KeepStep: the job has {run.world_size} ranks, but the trainer uses {world_size}. {remedy}")
         if used := [name for name, value in unsupported.items() if value]:
-            raise StateError(
-                f"KeepStep: the callback cannot resume {used[0]}. Drop it, or use `framework: pytorch` without the callback"
-            )
+            raise StateError(f"KeepStep: the callback cannot resume {used[0]}. Drop it, or use `framework: pytorch` without the callback")
         self.data = DataPosition(run)
         self.losses: list[Any] = []
         self._scores: dict[str, float] = {}  # from the validation after this update

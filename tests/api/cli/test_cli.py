@@ -86,7 +86,7 @@ def test_plan_and_submit_name_the_limit_of_keras_3(server: Running, tmp_path: Pa
 
 def test_a_launcher_in_the_command_gets_a_hint(server: Running, tmp_path: Path) -> None:
     for command in ("torchrun a.py", "accelerate launch a.py", "python -m torch.distributed.run a.py", "python torchrun.py"):
-        done = keepstep("plan", "-f", str(job_file(tmp_path, command=command.split())))
+        done = keepstep("plan", "-f", str(job_file(tmp_path, framework="plain", command=command.split())))
         assert ("starts its own ranks" in done.stderr) == command.endswith("a.py")
 
 

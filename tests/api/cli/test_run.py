@@ -79,7 +79,9 @@ def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path
         (["--framework=tensorflow", "--", "python"], "mirrored", 1),
         (["--framework=tensorflow", "--nodes=2", "--", "python"], "multi_worker_mirrored", 4),
         (["--set=resources.processes_per_node=2", "--", "python"], "ddp", 2),
-        (["--", "torchrun"], "ddp", 1),
+        (["--", "torchrun"], "ddp", 4),
+        (["--", "torchrun", "--nproc-per-node=2"], "ddp", 2),
+        (["--framework=plain", "--", "torchrun"], None, 1),
     ):
         spec, _ = submitted(server, "run", "--gpus=4", *options, "train.py")
         assert (spec["strategy"], spec["resources"]["processes_per_node"]) == (strategy, ranks)

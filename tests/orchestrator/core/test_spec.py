@@ -163,6 +163,7 @@ WITH_SECRETS = [
     [
         ({"framework": "mxnet"}, "framework", "not one of"),
         ({"framework": "tensorflow", "strategy": "parameter_server"}, "roles", "is required"),
+        ({"framework": "lightning", "command": "torchrun --nnodes 7 a.py"}, "command", "nnodes of torchrun is 7, but resources.nodes"),
         ({"trial": {"steps": 5}, "success": {"steps": 6}}, "success.steps", "more than trial.steps = 5"),
         ({"roles": {"worker": 2}}, "roles", "only with strategy parameter_server"),
         (WITH_ROLES | {"roles": {"chief": 2, "worker": 1}}, "roles.chief", "exactly 1"),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.libraries import libraries_of
+from keepstep.launcher.libraries import LARGE_FILES, libraries_of
 from keepstep.rank.program import Program
 from tests.workers.launcher_process import Launched
 
@@ -16,12 +16,14 @@ from tests.workers.launcher_process import Launched
     ("code", "modules"),
     [
         ("import json, lightning_like", []),
-        ("import lightning.pytorch as pl, accelerate", ["lightning", "accelerate"]),
-        ("from transformers import AutoTokenizer", ["transformers"]),
-        ("from transformers import Trainer", ["transformers", "transformers.trainer"]),
+        ("import lightning.pytorch as pl, accelerate", ["lightning.pytorch", "accelerate"]),
+        ("from transformers import Trainer", ["transformers", "transformers.Trainer"]),
         ("import model", ["accelerate"]),
-        ("import flax", []),
-        ("def later():\n    import lightning", []),
+        ("import sklearn.svm, xxhash, tensorflow, keepstep", ["sklearn.svm"]),
+        ("if wanted:\n    import sklearn, peft", ["peft"]),
+        ("def later():\n    import sklearn, trl\nimport peft", ["peft", "trl"]),
+        ("def later():\n    import trl\nos.environ['HF_HOME'] = 'x'", []),
+        ("import unsloth, trl", []),
         ("import accelerate; os.environ['HF_HOME'] = 'x'; import transformers", ["accelerate"]),
         ("os.environ['HF_TOKEN_PATH'] = find(); import transformers", []),
         ("os.environ['HF_HOME'] = 'given'; import transformers", ["transformers"]),
@@ -61,6 +63,34 @@ def test_lightning_is_preloaded_and_knows_its_rank(launch: Callable[..., Launche
     code = "import sys; print('lightning' in sys.modules); import lightning as L; print(L.pytorch.utilities.rank_zero_only.rank)"
     launcher = launch(["python", "-c", code], framework="pytorch")
     assert [launcher.run(), launcher.run()] == [(0, "True\n0\n"), (0, "True\n1\n")]
+
+
+UNSAFE = {
+    "reads_rank": ("import os; RANK = os.getenv('RANK')", "reads RANK at import"),
+    "seeds_torch": ("import torch; torch.manual_seed(1)", "seeds or draws"),
+    "seeds_python": ("import random; random.seed(1)", "seeds Python's"),
+    "connects": ("import socket; held = socket.socket()", "connection open"),
+    "crashes": ("import os; 'RANK' in os.environ or os._exit(1)", "crashes"),
+    "threads": ("import threading as t; t.Thread(target=t.Event().wait, daemon=True).start()", "starts a thread"),
+}
+
+
+@pytest.mark.slow
+def test_an_unsafe_library_costs_only_its_own_import(
+    launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site, libraries = tmp_path / "hook/site", {name: code for name, (code, _) in UNSAFE.items()} | {"safe": "", "project": ""}
+    files = {f"{name}/{stem}.py": code for name, code in libraries.items() for stem in ("__init__", *range(LARGE_FILES))}
+    for name, text in (files | {"project-1.dist-info/direct_url.json": "{}", "project-1.dist-info/RECORD": "project/0.py"}).items():
+        (site / name).parent.mkdir(parents=True, exist_ok=True)
+        (site / name).write_text(text)
+    (site.parent / "sitecustomize.py").write_text(f"import sys; sys.path.append({str(site)!r})")
+    monkeypatch.setenv("PYTHONPATH", str(site.parent))
+    code = f"import sys; print(*sys.modules.keys() & {[*libraries]}); import {', '.join(libraries)}; print(reads_rank.RANK)"
+    launcher = launch(["python", "-c", code], framework="pytorch")
+    assert [launcher.run(), launcher.run()] == [(0, "safe\n0\n"), (0, "safe\n1\n")]
+    for name, (_, reason) in UNSAFE.items():
+        assert reason in launcher.ready.left_to_ranks[name]
 
 
 @pytest.mark.slow

@@ -1,0 +1,67 @@
+"""Watches what an import does to a launcher, or keeps it away from the launcher."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pickle
+import random
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+FORK_LIMIT_S = 300
+
+
+def in_fork(function: Callable[[], T], crashed: T) -> T:
+    """Call ``function`` in a fork and return its result, which must fit JSON. Return ``crashed`` if there is none."""
+    with open(os.memfd_create("result"), "w+") as file:  # unlike a pipe, it needs no wait for what the fork leaves running
+        sys.stdout.flush()
+        if (pid := os.fork()) == 0:
+            try:
+                signal.alarm(FORK_LIMIT_S)
+                print(json.dumps(function()), file=file, flush=True)
+            finally:
+                os._exit(0)
+        os.waitpid(pid, 0)
+        file.seek(0)
+        return json.loads(text) if (text := file.read()) else crashed
+
+
+@contextlib.contextmanager
+def recording_reads() -> Iterator[dict[str, set[str]]]:
+    """Yield the names that Python code looks up in ``os.environ``, each with the modules whose import does that."""
+    read: dict[str, set[str]] = {}
+    kind: Any = type(os.environ)
+    original = kind.__getitem__
+
+    def recording(environ: object, name: str | bytes) -> object:
+        frame = sys._getframe(1)
+        if frame.f_code.co_name not in ("copy", "__iter__"):  # these touch all variables, mostly for a subprocess
+            while frame.f_code.co_name != "<module>" and frame.f_back:
+                frame = frame.f_back
+            read.setdefault(os.fsdecode(name), set()).add(frame.f_globals.get("__name__", ""))
+        return original(environ, name)
+
+    kind.__getitem__ = recording
+    try:
+        yield read
+    finally:
+        kind.__getitem__ = original
+
+
+def process_state() -> dict[str, object]:
+    """Return what ranks would share or lose if an import changed it. Each key says what such an import does."""
+    import numpy.random
+
+    torch = sys.modules.get("torch")
+    return {
+        "seeds or draws random numbers": pickle.dumps((numpy.random.get_state(), torch and torch.get_rng_state().tolist())),
+        "seeds Python's random numbers": random.getstate()[1][:-1],  # a few draws, as for ids, move only the position
+        "keeps a file or a connection open": len(os.listdir("/proc/self/fd")),
+        "handles signals": [signal.getsignal(number) for number in sorted(signal.valid_signals())],
+        "changes the current folder": os.getcwd(),
+    }
