@@ -18,7 +18,7 @@ from keepstep.frameworks.internals import require
 from keepstep.frameworks.model_files import GONE, copy
 from keepstep.frameworks.pytorch.wrapping import unwrap
 from keepstep.frameworks.trainers.replay import private_worker_seeds
-from keepstep.frameworks.trainers.training import Training, in_job, wrap
+from keepstep.frameworks.trainers.training import Training, in_job, replaces_checkpoint, wrap
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError
@@ -48,6 +48,12 @@ class KeepStep(TrainerCallback):  # type: ignore[misc]
     on_substep_end = on_prediction_step
 
 
+def checkpoint_to_load(wanted: Any, output_dir: str) -> Any:
+    """Return ``resume_from_checkpoint``, or None if the job may have written that checkpoint itself and KeepStep has the state."""
+    is_own = wanted is True or (wanted and Path(wanted).resolve().is_relative_to(Path(output_dir).resolve()))
+    return None if is_own and replaces_checkpoint(output_dir) else wanted
+
+
 class _Train(Training):
     """Runs the trainer's epochs from the restored position."""
 
@@ -60,6 +66,8 @@ class _Train(Training):
             "one process with several GPUs": trainer.args.n_gpu > 1,
         } | {name: getattr(trainer.args, name, False) for name in ("auto_find_batch_size", "ignore_data_skip", "enable_jit_checkpoint")}
         super().__init__(trainer.args.world_size, "Without GPUs, pass use_cpu=True to TrainingArguments", unsupported)
+        if trainer.args.deepspeed and not trainer.is_deepspeed_enabled:
+            raise StateError("KeepStep: accelerate has turned DeepSpeed off. On CPUs, set `env: {DS_ACCELERATOR: cpu}` and remove use_cpu")
         self.trainer, self._parts = trainer, parts
         self._epoch, self._resumed = 0, False
         self._lost_best: str | None = None  # the best checkpoint, if it was missing at the restart

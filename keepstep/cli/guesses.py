@@ -3,28 +3,33 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.commands import starts_own_ranks
 from keepstep.client.errors import BadInput
-from keepstep.frameworks.registry import FRAMEWORKS, one_of, strategy_of
+from keepstep.frameworks.registry import BASES, FRAMEWORKS, one_of, strategy_of
+from keepstep.launcher.translation import BadCommand, find_tool, parse_launch, rank_command
 from keepstep.rank.program import parse_python
 
-OWN_MODULES = {row.module: name for name, row in FRAMEWORKS.items() if row.module}
+OWN_MODULES = {row.module: name for name, row in BASES.items() if row.module}
 LIBRARIES = {  # they count only if the script imports no framework itself
     **dict.fromkeys(("transformers", "lightning", "pytorch_lightning", "accelerate", "trl", "peft", "diffusers", "timm"), "pytorch"),
     **dict.fromkeys(("keras", "tf_keras"), "tensorflow"),
     **dict.fromkeys(("flax", "optax"), "jax"),
+}
+TRAINERS = {  # patterns for the names that a script uses
+    "transformers": r"(transformers|trl|sentence_transformers)\..*Trainer|trl\.scripts\..*",
+    "lightning": r"(pytorch_)?lightning\.(.*\.)?(Trainer|LightningCLI)",
 }
 _GPUS = re.compile(r"(?:(?P<types>[^:]+):)?(?P<count>[0-9]{1,9})|(?P<only_types>[^:]*[A-Za-z][^:]*)")
 
 
 def name_of(command: Sequence[str]) -> str:
     """Return the name of the script or module, else of the program."""
-    program = parse_python(list(command))
+    program = parse_python(rank_command("pytorch", command))
     if program is not None and program.kind == "module":
         return program.argv[0]
     return Path(next((word for word in command if word.endswith((".py", ".sh"))), command[0])).stem or "job"
@@ -32,29 +37,33 @@ def name_of(command: Sequence[str]) -> str:
 
 def framework_of(command: Sequence[str], folder: Path) -> str:
     """Return the framework that the script imports, directly or through modules in ``folder``. Raises BadInput if there are several."""
-    program = parse_python(list(command))
+    program = parse_python(rank_command("pytorch", command))
     if program is not None and program.kind == "code":
         imported = _imported([], folder, program.argv[0])
     elif program is not None and program.kind == "module":
         imported = _imported([], folder, f"import {program.argv[0]}.__main__")
     else:
         imported = _imported([folder / word for word in command if word.endswith(".py")][:1], folder)
+    modules = {name.partition(".")[0] for name in imported}
+    trainers = [trainer for trainer, pattern in TRAINERS.items() if any(re.fullmatch(pattern, name) for name in imported)]
     for table in (OWN_MODULES, LIBRARIES):
-        found = sorted({table[module] for module in imported & table.keys()})
+        found = sorted({table[module] for module in modules & table.keys()})
+        if found == ["pytorch"] and trainers:
+            found = trainers
         if len(found) > 1:
             raise BadInput(f"--framework: is required, because the script imports several frameworks; use {one_of(found)}")
         if found:
             return found[0]
-    return "plain"
+    return "pytorch" if find_tool(command) else "plain"
 
 
 def _imported(scripts: list[Path], folder: Path, code: str = "") -> set[str]:
-    """Return the top-level modules that ``scripts`` and ``code`` import, and those that their local modules import."""
+    """Return the dotted names that ``scripts`` and ``code`` import, and those that their local modules import."""
     roots, found = [folder, *(script.parent for script in scripts)], set[str]()
     seen, sources = set(scripts), [(folder, code.encode()), *((file.parent, file.read_bytes()) for file in scripts if file.is_file())]
     for here, source in sources:  # the list grows while we walk it
         for level, parts in _imports(source):
-            found.update(() if level else parts[:1])
+            found.update(() if level else [".".join(parts)])
             for root in [here.joinpath(*[".."] * (level - 1))] if level else roots:
                 stems = [root.joinpath(*parts[: depth + 1]).resolve() for depth in range(len(parts))]
                 for file in {file for stem in stems for file in (Path(f"{stem}.py"), stem / "__init__.py") if file.is_file()} - seen:
@@ -64,13 +73,18 @@ def _imported(scripts: list[Path], folder: Path, code: str = "") -> set[str]:
 
 
 def _imports(source: bytes) -> Iterator[tuple[int, list[str]]]:
-    """Yield the number of leading dots and the parts of each imported name."""
+    """Yield the number of leading dots and the parts of each imported name, and of each trainer that is used as in `pl.Trainer`."""
     try:
         tree = ast.parse(source)
     except (SyntaxError, ValueError):  # the job reports that, or has a newer Python
         return
+    aliases: dict[str | None, str] = {}
     for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
+        if isinstance(node, ast.Attribute) and node.attr.endswith("Trainer"):
+            if module := aliases.get(ast.unparse(node).partition(".")[0]):
+                yield 0, [*module.split("."), node.attr]
+        elif isinstance(node, ast.Import):
+            aliases |= {alias.asname or alias.name.partition(".")[0]: alias.name for alias in node.names}
             yield from ((0, alias.name.split(".")) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield from ((node.level, [*(node.module.split(".") if node.module else ()), alias.name]) for alias in node.names)
@@ -95,6 +109,11 @@ def layout(spec: dict[str, Any], command: Sequence[str]) -> dict[str, Any]:
     if strategy.one_process and resources.get("nodes", 1) != 1 and "strategy" not in spec:
         strategy = next(other for other in FRAMEWORKS[framework].strategies if not other.one_process)
         chosen["strategy"] = strategy.name
-    if resources.get("gpus_per_node") and "processes_per_node" not in resources:
-        chosen["resources.processes_per_node"] = 1 if strategy.one_process or starts_own_ranks(command) else resources["gpus_per_node"]
+    if "processes_per_node" in resources:
+        return chosen
+    if count := resources.get("gpus_per_node", 0):
+        chosen["resources.processes_per_node"] = 1 if strategy.one_process or find_tool(command) else count
+    with contextlib.suppress(BadCommand, TypeError, ZeroDivisionError):  # the server explains a bad command or bad resources
+        if (launch := parse_launch(framework, command)) and (ranks := launch.per_node(resources.get("nodes", 1), count) or count):
+            chosen["resources.processes_per_node"] = ranks
     return chosen

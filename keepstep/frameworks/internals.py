@@ -33,13 +33,19 @@ INTERNALS: dict[str, dict[str, str]] = {
         "DeepSpeedCPUAdam": "opt_id ds_opt_adam.adam_update",
         "Parameter": "ds_tensor.final_location ds_shape ds_numel ds_process_group partition",
     },
+    "accelerate": {
+        "launch": """launch_command launch_command_parser default_config_file simple_launcher multi_gpu_launcher deepspeed_launcher
+            tpu_launcher tpu_pod_launcher sagemaker_launcher prepare_simple_launcher_cmd_env prepare_multi_gpu_env
+            prepare_deepspeed_cmd_env""",
+    },
     "transformers": {
         "Trainer": """_run_epoch _evaluate _finalize_training _load_rng_state _save_checkpoint get_resumed_dataloader get_batch_samples
             _tr_loss _total_loss_scalar _globalstep_last_logged _initial_global_step current_flos hp_search_backend
             callback_handler.on_epoch_begin""",
     },
     "lightning": {
-        "Trainer": "_run_sanity_check _signal_connector.register_signal_handlers _logger_connector._callback_metrics",
+        "Trainer": """_run_sanity_check _signal_connector.register_signal_handlers _logger_connector._callback_metrics
+            _checkpoint_connector.resume_start""",
         "_FitLoop": """run setup_data on_run_start on_advance_start on_advance_end on_run_end on_iteration_done epoch_progress
             _load_combined_loader_states _combined_loader _data_fetcher _should_accumulate _restarting _restart_stage""",
         "_TrainingEpochLoop": "reset on_run_start advance batch_progress val_loop.run _results.valid_items",

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Field, SecretStr, StringConstraints, ValidationInfo, field_validator, model_validator
 
 from keepstep.client.exposed_secrets import exposed
-from keepstep.frameworks.registry import FRAMEWORKS, one_of, sharing_caveat, strategy_of
+from keepstep.frameworks.registry import BASES, FRAMEWORKS, one_of, sharing_caveat, strategy_of
+from keepstep.launcher.translation import BadCommand, parse_launch
 from orchestrator.core.spec_inputs import InputName, Source
 from orchestrator.core.spec_outputs import OutputName, OutputPath
 from orchestrator.core.spec_runtime import Runtime
@@ -23,7 +24,7 @@ from workers.contract.names import JOB
 JOB_ID = re.compile(JOB)
 MAX_TEXT_BYTES = 128 * 1024  # of a command or an environment: Linux's limit for one argument
 MAX_SECRETS_BYTES = 16 * 1024  # so that they always fit into the message that starts a rank
-STRATEGIES = [strategy for row in FRAMEWORKS.values() for strategy in row.strategies]
+STRATEGIES = [strategy for row in BASES.values() for strategy in row.strategies]
 if TYPE_CHECKING:
     Framework = str
     Strategy = str
@@ -42,13 +43,14 @@ class JobSpec(Section):
         min_length=1, max_length=200,
         description="1 to 200 visible characters; no '/', no space at either end, not in the form of a job id. Jobs can share a name.",
     )  # fmt: skip
-    framework: Framework = Field(description=f"{one_of(FRAMEWORKS)}.")
+    framework: Framework = Field(description=f"{one_of(FRAMEWORKS)}. The last two are pytorch, and KeepStep adds its callback.")
     strategy: Strategy | None = Field(
         default=None, validate_default=True, description=f"How ranks work together; null: the framework's first. {BY_FRAMEWORK}."
     )
     command: Command = Field(
         description="Program and arguments: a list of 1 to 1000 strings or numbers, the first not empty, no NUL, 128 KiB in all; passed on"
-        " unchanged, without a shell. Or one string, which is split into words. If it has shell syntax, bash runs it.",
+        " unchanged, without a shell. Or one string, which is split into words. If it has shell syntax, bash runs it."
+        " With PyTorch, KeepStep takes the place of a leading `torchrun`, `accelerate launch` or `deepspeed`.",
     )  # fmt: skip
     working_dir: None = Field(
         default=None, exclude=True,
@@ -212,6 +214,15 @@ class JobSpec(Section):
         elif r.devices_per_node is not None:
             names = one_of([str(strategy.name) for strategy in STRATEGIES if strategy.one_process])
             raise refuse(f"works only with strategy {names}; use processes_per_node", "resources.devices_per_node")
+        return self
+
+    @model_validator(mode="after")
+    def _the_command_fits_the_resources(self, info: ValidationInfo) -> JobSpec:
+        try:
+            if info.context != STORED and (launch := parse_launch(self.framework, self.command)):
+                launch.check(self.resources.nodes, self.resources.processes_per_node, self.resources.gpus_per_node)
+        except BadCommand as error:
+            raise refuse(str(error)[:500], "command") from None
         return self
 
     @model_validator(mode="after")
