@@ -120,8 +120,8 @@ bench-runtime: $(VENV)/.bench  ## a new runtime beside uv, and a cached one besi
 bench-inputs: $(VENV)/.all  ## an input's copy from a local S3 server beside a plain parallel copy; a quick look: ARGS="--rounds 1"
 	$(BIN)/python benchmarks/inputs.py $(ARGS)
 
-bench-frameworks: $(VENV)/.all  ## kills of a rank, an agent and a node in each framework, beside its own checkpoints; one row: ARGS="--only jax"
-	$(BIN)/python benchmarks/frameworks.py $(ARGS)
+bench-frameworks: $(VENV)-newest/.stacks  ## kills of a rank, an agent and a node in each framework, beside its own checkpoints; one row: ARGS="--only jax"
+	$(VENV)-newest/bin/python benchmarks/frameworks.py $(ARGS)
 
 bench-goodput: $(VENV)/.bench  ## 5 minutes of one kill a minute for each system; a quick look: ARGS="--seconds 90 --every 20"
 	$(BIN)/python benchmarks/goodput.py $(ARGS)

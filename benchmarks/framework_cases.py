@@ -73,3 +73,24 @@ CASES: dict[str, Case | Relaunch] = {
     "parameter_server_ps": Case("TensorFlow, `parameter_server`, digits, the ps is hit", PS, PS_SPEC, victim=3),
     "orbax": Relaunch("JAX, Orbax every 100 steps and JAX's cache", SCRIPTS / "with_orbax.py"),
 }
+
+# By row: its title, the job's framework, and the script with its sharding.
+STACKS = {
+    "deepspeed": ("DeepSpeed, ZeRO 2", "pytorch", "stack_deepspeed.py", "zero2"),
+    "trainer_fsdp": ("`Trainer`, FSDP", "transformers", "stack_trainer.py", "fsdp"),
+    "trainer_deepspeed": ("`Trainer`, ZeRO 3", "transformers", "stack_trainer.py", "zero3"),
+    "trl": ("TRL, LoRA", "transformers", "stack_trl.py", "ddp"),
+    "lightning_fsdp": ("Lightning, `fully_shard`", "lightning", "stack_lightning.py", "fsdp"),
+    "lightning_deepspeed": ("Lightning, ZeRO 2", "lightning", "stack_lightning.py", "zero2"),
+}
+
+
+def _one_rank_per_node(rank: int, ports: Sequence[int]) -> dict[str, str]:
+    return {"DS_ACCELERATOR": "cpu", "TORCHELASTIC_RUN_ID": "bench", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": str(rank)}
+
+
+for _name, (_title, _framework, _script, _sharding) in STACKS.items():
+    CASES[_name] = Case(_title, SCRIPTS / _script, {"framework": _framework, "env": {"DS_ACCELERATOR": "cpu"}}, [_sharding])
+    CASES[f"{_name}_checkpoints"] = Relaunch(
+        f"{_title}, its checkpoints every 100 steps", SCRIPTS / _script, env=_one_rank_per_node, args=[_sharding, "--own-checkpoints"]
+    )

@@ -16,7 +16,8 @@ from keepstep.rank.fingerprints import Entry, Fingerprint, Kind, State
 
 States = dict[tuple[int, int], State]  # by (step, rank)
 
-_CLOCK_WORDS = "times?|runtime|timestamp|elapsed|duration|latency|throughput|speed|seconds?|secs?|ms|dt|[fit]ps|mfu"
+# "flos" is the Trainer's estimate of its operations. With ZeRO 3, that counts whichever parameters happen to be gathered.
+_CLOCK_WORDS = "times?|runtime|timestamp|elapsed|duration|latency|throughput|speed|seconds?|secs?|ms|dt|[fit]ps|mfu|flos"
 CLOCK = re.compile(rf"(?<![a-z])({_CLOCK_WORDS})(?![a-z])|_s$|^metrics/.*/s$", re.IGNORECASE)
 # These matter only if training reads them, and then something else differs too.
 INDIRECT = re.compile(

@@ -1,6 +1,7 @@
 """Sharded training under a library. The first option names it, and the second how it shards. See ``sharded_training``."""
 
 import os
+import re
 
 import lightning
 import torch
@@ -50,7 +51,7 @@ def train(trainer):
     trainer.add_callback(keepstep.transformers.KeepStep())
     trainer.train()
     assert_sharded(trainer.model_wrapped)
-    logs = [[value for key, value in entry.items() if "time" not in key and "second" not in key] for entry in trainer.state.log_history]
+    logs = [[value for key, value in entry.items() if not re.search("time|second|flos", key)] for entry in trainer.state.log_history]
     report(trainer.model, logs)
 
 
