@@ -29,12 +29,12 @@ def apply_launch(config: LauncherConfig) -> str | None:
             return None
         launch.check(config.nodes, config.processes_per_node, config.gpus_per_node)
     except BadCommand as error:
-        return f"command: {error}"
+        return str(error)
     if launch.tool != ACCELERATE:
         return None
     found = _ask(launch, config) if started_device() else in_fork(lambda: _ask(launch, config), "accelerate crashed")  # it starts GPUs
     if isinstance(found, str):
-        return f"command: {found}"
+        return found
     os.environ.update(found)
     if "PYTHONPATH" in found:  # for DeepSpeed, it adds the working directory
         sys.path.insert(0, os.getcwd())

@@ -16,7 +16,7 @@ ALL_GPUS = ("gpu", "auto", "xpu", "-1")
 
 
 class BadCommand(ValueError):
-    """KeepStep cannot do what the command asks for. The message follows "command: "."""
+    """KeepStep cannot do what the command asks for."""
 
 
 @dataclass(frozen=True)
@@ -117,7 +117,7 @@ def parse_launch(framework: str, command: Sequence[str]) -> Launch | None:
             raise BadCommand(f"KeepStep starts the ranks in place of {name}, and has no {written}; remove it, or write its full name")
         options[option] = value if equals or option in tool.switches.split() or not rest else rest.pop(0)
     if not rest:
-        raise BadCommand(f"names no script after the options of {name}; add one")
+        raise BadCommand(f"{name} names no script after its options; add one")
     return Launch(name, words, options, rest)
 
 

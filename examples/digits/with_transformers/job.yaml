@@ -1,5 +1,5 @@
 name: digits-transformers
-framework: pytorch
+framework: transformers
 command: [python, train.py]
 working_dir: .
 resources: {nodes: 2, processes_per_node: 1, cpus_per_node: 1, memory_gb: 2}
