@@ -36,7 +36,7 @@ LARGE_FILES = 50  # a smaller package imports too fast to be worth a risk
 # Scripts often set these first, and libraries hardly read them at import.
 HARMLESS = {*READ_LATER, "TOKENIZERS_PARALLELISM", "WANDB_PROJECT", "CUBLAS_WORKSPACE_CONFIG", "XLA_FLAGS"}
 # Prefixes of the variables that only ranks get.
-OF_RANKS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD", "NODE_RANK", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "KEEPSTEP_")
+OF_RANKS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD", "NODE_RANK", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "KEEPSTEP_SHM")
 # Modules whose ``rank_zero_only.rank`` comes from a variable at import. We correct it in each rank.
 RANK_READERS = {
     **dict.fromkeys(("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero"), "RANK"),

@@ -16,7 +16,7 @@ T = TypeVar("T")
 FORK_LIMIT_S = 300
 
 
-def in_fork(function: Callable[[], T], crashed: T) -> T:
+def in_fork(function: Callable[[], T], crashed: str) -> T | str:
     """Call ``function`` in a fork and return its result, which must fit JSON. Return ``crashed`` if there is none."""
     with open(os.memfd_create("result"), "w+") as file:  # unlike a pipe, it needs no wait for what the fork leaves running
         sys.stdout.flush()

@@ -10,7 +10,8 @@ from tests.workers.local_ranks import ranked
 SCRIPT = """
 import sys
 print("missing", {"sklearn.svm", "datasets", "peft", "trl.trainer.sft_trainer", "deepspeed"} - sys.modules.keys())
-import sklearn.svm
+import sklearn.svm, torch.distributed as dist
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 
 def main():
     import accelerate, datasets, peft

@@ -79,7 +79,10 @@ UNSAFE = {
 def test_an_unsafe_library_costs_only_its_own_import(
     launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    site, libraries = tmp_path / "hook/site", {name: code for name, (code, _) in UNSAFE.items()} | {"safe": "", "project": ""}
+    site, libraries = (
+        tmp_path / "hook/site",
+        {name: code for name, (code, _) in UNSAFE.items()} | {"safe": "import torch; torch.cuda.is_available()", "project": ""},
+    )
     files = {f"{name}/{stem}.py": code for name, code in libraries.items() for stem in ("__init__", *range(LARGE_FILES))}
     for name, text in (files | {"project-1.dist-info/direct_url.json": "{}", "project-1.dist-info/RECORD": "project/0.py"}).items():
         (site / name).parent.mkdir(parents=True, exist_ok=True)
