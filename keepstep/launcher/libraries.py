@@ -29,7 +29,6 @@ KNOWN = {
     | {"keepstep.lightning", "keepstep.transformers"},
     "jax": {"datasets", "flax", "optax"},
 }
-OFTEN_UNSAFE = {"deepspeed"}  # it may start the GPU to see which of its kernels fit
 NEVER = {"keepstep", "numpy", "ray", "tf_keras", *SERVER_PACKAGES, *(name for row in BASES.values() for name in row.read_at_import)}
 PATCH_LATER_IMPORTS = {"unsloth", "comet_ml", "gevent", "eventlet"}
 LARGE_FILES = 50  # a smaller package imports too fast to be worth a risk
@@ -94,7 +93,7 @@ def preload_libraries(program: Program, secrets: Collection[str], implied: Seque
         os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # otherwise torch.cuda.is_available() breaks CUDA in forks
         is_known = any(library in names for names in KNOWN.values())
         load = partial(_load, list(group), own_folders(program, os.environ), secrets, is_known)
-        if (careful or not is_known or library in OFTEN_UNSAFE) and (reason := in_fork(load, "it crashes or hangs in the launcher")):
+        if (careful or not is_known) and (reason := in_fork(load, "it crashes or hangs in the launcher")):
             left[library] = reason
         elif reason := load():
             raise UnsafeImport(f"{library} cannot be preloaded: {reason}")

@@ -36,11 +36,11 @@ def node(tmp_path: Path, stand_in: dict[str, str], monkeypatch: pytest.MonkeyPat
     monkeypatch.delenv("PYTORCH_NVML_BASED_CUDA_CHECK", raising=False)
 
 
-def test_ranks_fork_after_the_trainers_and_import_deepspeed_themselves(tmp_path: Path) -> None:
+def test_ranks_fork_after_the_trainers_and_deepspeed(tmp_path: Path) -> None:
     with warm_launcher(tmp_path) as warm:
         output, events = run_job(tmp_path, LIBRARIES + TRAINS, warm)
     assert events == ""
-    assert "preloaded= [True, True, True, False]" in output
+    assert "preloaded= [True, True, True, True]" in output
     assert "device= cuda:0 of 2" in output
 
 
