@@ -11,12 +11,10 @@ from importlib.util import find_spec
 from inspect import signature
 from typing import Any
 
-from torch.utils.data import DataLoader
-
 from keepstep.frameworks.internals import require
 from keepstep.frameworks.model_files import GONE, Move, copy, location
 from keepstep.frameworks.patching import patched, preceded
-from keepstep.frameworks.trainers.replay import private_worker_seeds
+from keepstep.frameworks.trainers.replay import idle_loaders, private_worker_seeds
 from keepstep.frameworks.trainers.training import Modes, Training, in_job, wrap
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
@@ -93,7 +91,7 @@ class _Fit(Training):
 
     def _setup_data(self, setup_data: Any) -> None:
         """Keep Lightning from starting the loaders, which it does right after it loads their states. We start them with each epoch."""
-        idle = patched(DataLoader, "__iter__", lambda _: lambda loader: iter(()))
+        idle = idle_loaders()
         stack = ExitStack()
         with stack, patched(self.loop, "_load_combined_loader_states", partial(preceded, lambda: stack.enter_context(idle))):
             setup_data()

@@ -19,8 +19,10 @@ from dataclasses import replace
 from types import FrameType, SimpleNamespace
 from typing import Any, NoReturn
 
+from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.registry import Adapter, Serves, adapter_of, framework_of
 from keepstep.frameworks.versions import untested_libraries
+from keepstep.position.sources import PREPARED, position_of
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig, read_environment
@@ -98,6 +100,11 @@ class Run:
         clash = sorted(set(parts) & set(_RESERVED))
         if clash:
             raise StateError(f"restore: a part cannot be named {clash[0]!r}, because the result uses that name. Choose another name")
+        for part in parts.values():
+            if is_a(part, *PREPARED) and not position_of(part):
+                from keepstep.frameworks.trainers.prepared import PreparedPosition
+
+                PreparedPosition(self, part)
         source = session.begin_stage(parts, elastic)
         return SimpleNamespace(step=self.steps, source=str(source), **session.stage.parts)
 

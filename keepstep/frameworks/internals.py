@@ -14,6 +14,12 @@ from keepstep.snapshot.tree import StateError
 
 # By library, then by the class that has them. A name may be a dotted path.
 INTERNALS: dict[str, dict[str, str]] = {
+    "accelerate": {
+        "DataLoaderAdapter": "base_dataloader iteration end_of_dataloader gradient_state.dataloader_references",
+        "DataLoaderDispatcher": "split_batches submesh_tp state.num_processes state.process_index",
+    },
+    "datasets": {"IterableDataset": "_ex_iterable _starting_state_dict"},
+    "torchdata": {"StatefulDataLoader": "_get_iterator _iterator _initial_iter_for_state_dict next_iter_state"},
     "transformers": {
         "Trainer": """_run_epoch _evaluate _finalize_training _load_rng_state _save_checkpoint get_resumed_dataloader get_batch_samples
             _tr_loss _total_loss_scalar _globalstep_last_logged _initial_global_step current_flos hp_search_backend

@@ -22,6 +22,17 @@ def patched(owner: Any, name: str, wrap: Callable[[Any], Any]) -> Iterator[None]
             setattr(owner, name, function)
 
 
+@contextmanager
+def replaced(owner: Any, **fields: Any) -> Iterator[None]:
+    """Change fields of an object for a while, even if it forbids assignments, as a DataLoader does."""
+    before = {name: vars(owner)[name] for name in fields}
+    vars(owner).update(fields)
+    try:
+        yield
+    finally:
+        vars(owner).update(before)
+
+
 def preceded(first: Callable[[], None], function: Any) -> Any:
     """Return a version of ``function`` that calls ``first`` before it."""
 

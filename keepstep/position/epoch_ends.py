@@ -16,7 +16,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.position.sources import BATCHES, LOADER, progress_of
+from keepstep.position.sources import BATCHES, DISPATCHER, LOADER, position_of, progress_of
 from keepstep.rank.loops import Epochs, find_epochs
 from keepstep.rank.user_code import locals_of, user_frames
 
@@ -94,6 +94,8 @@ def _runs(lines: _Lines) -> bool:
 
 def _has_common_ends(part: Any, world_size: int) -> bool:
     """Whether it is data whose epochs end at the same step on all ranks."""
+    if position_of(part):
+        return world_size == 1 or is_a(part, DISPATCHER) or _length(part) is not None
     if is_a(part, LOADER):
         return _length(part) is not None and (world_size == 1 or is_a(part.sampler, "torch.utils.data.DistributedSampler"))
     return is_a(part, BATCHES)
@@ -108,6 +110,8 @@ def _length(source: Any) -> int | None:
 
 def _position(source: Any) -> tuple[Any, bool]:
     """Return (a value that changes with each batch, whether it is between two epochs)."""
+    if position := position_of(source):
+        return position.feed.used(), position.is_between_epochs()
     if is_a(source, BATCHES):
         state = source.state_dict()
         return (state["epoch"], state["sample"]), not state["sample"]

@@ -1,4 +1,4 @@
-"""Gives each source of data among the parts a ``Feed``: ``Batches``, and torchdata's StatefulDataLoader."""
+"""Gives each source of data among the parts a ``Feed``: ``Batches``, torchdata's StatefulDataLoader, and accelerate's loaders."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from numbers import Integral
 from typing import Any, NamedTuple
 
 from keepstep.frameworks.arrays import is_a
+from keepstep.frameworks.internals import require
+from keepstep.frameworks.patching import replaced
 from keepstep.position.draws import IN_WORKERS, WatchedCollate
 from keepstep.position.feed import EARLY, REMEMBERED_AFTER, Feed
 from keepstep.snapshot.elastic import copied
@@ -23,10 +25,17 @@ NEW_ORDER = (
     "The sampler of {name} cannot save its order, so a restart shuffles the current epoch again: some samples are repeated and others "
     "skipped. Use shuffle=True, a DistributedSampler, or a sampler with state_dict and load_state_dict"
 )
+INEXACT = (
+    "{name} saves the state_dict of a streaming dataset, which leaves out buffered samples, so a restart may skip or repeat some. "
+    "Put the stream directly into a StatefulDataLoader, and pass only that loader to run.restore"
+)
 _FORGETFUL = [f"torch.utils.data.sampler.{kind}Sampler" for kind in ("Random", "WeightedRandom", "SubsetRandom")]
 _EPOCHS = "keepstep_epochs"
 _TORCHDATA = "torchdata.stateful_dataloader.stateful_dataloader"
 BATCHES, LOADER = _SOURCES = "keepstep.data.Batches", f"{_TORCHDATA}.StatefulDataLoader"
+STREAM = "datasets.iterable_dataset.IterableDataset"
+DISPATCHER = "accelerate.data_loader.DataLoaderDispatcher"
+PREPARED = "accelerate.data_loader.DataLoaderShard", DISPATCHER
 _loaders: weakref.WeakKeyDictionary[Any, _LoaderStates] = weakref.WeakKeyDictionary()
 
 
@@ -42,6 +51,11 @@ class Feeds:
         """Follow the sources among the parts and their attributes, from their current position on."""
         self.by_name, self._loaders = {}, {}
         for part_name, part in parts.items():
+            if position := position_of(part):
+                position.feed.warn, self.by_name[part_name] = partial(self.warn, part_name), position.feed
+                continue
+            if is_a(part, STREAM) or holds_inexact_stream(part.dataset if is_a(part, LOADER) else part):
+                self.warn(part_name, INEXACT)
             held = {f"{part_name}.{key}": value for key, value in getattr(part, "__dict__", {}).items() if is_a(value, *_SOURCES)}
             for name, source in ({part_name: part} | held).items():
                 warn = partial(self.warn, name)
@@ -92,6 +106,37 @@ class Feeds:
         return any(feed.may_clear_up for feed in self.by_name.values())
 
 
+def position_of(part: Any) -> Any:
+    """Return the ``PreparedPosition`` of a loader from accelerate, or None."""
+    return vars(part).get("keepstep_position") if is_a(part, *PREPARED) else None
+
+
+def holds_inexact_stream(owner: Any) -> bool:
+    """Whether an object with a ``state_dict`` has a stream of ``datasets`` whose own state is not enough."""
+    streams = [value for value in getattr(owner, "__dict__", {}).values() if is_a(value, STREAM)]
+    if not (streams and hasattr(owner, "state_dict") and hasattr(owner, "__iter__") and "torch" in sys.modules):
+        return False
+    from keepstep.position.streams import can_seek
+
+    return not all(map(can_seek, streams))
+
+
+def _new_iterator(reference: Callable[[], Any]) -> Any:
+    """Create an iterator of a StatefulDataLoader, with an exact stream, and with workers that report their draws."""
+    from keepstep.position.streams import ExactStream
+
+    loader = reference()
+
+    def warn(text: str) -> None:
+        if (states := _loaders.get(reference())) is not None:
+            states.feed.warn(text)
+
+    dataset = ExactStream(loader.dataset, warn) if is_a(loader.dataset, STREAM) else loader.dataset
+    collate = WatchedCollate(loader.collate_fn, partial(warn, IN_WORKERS)) if loader.num_workers else loader.collate_fn
+    with replaced(loader, dataset=dataset, collate_fn=collate):
+        return type(loader)._get_iterator(loader)
+
+
 class _After(NamedTuple):
     """A loader after one of its batches."""
 
@@ -111,6 +156,7 @@ class _LoaderStates:
     """Makes a loader's ``state_dict`` return the state that it had after the last batch that training has used."""
 
     def __init__(self, loader: Any, feed: Feed) -> None:
+        require("torchdata", StatefulDataLoader=loader)
         _patch_iterators()
         self.feed, self._loader = feed, weakref.ref(loader)
         self._states: dict[int, _After] = {}
@@ -118,21 +164,17 @@ class _LoaderStates:
         self._early: Callable[[], Any] = weakref.ref(loader._iterator) if started else lambda: None
         _loaders[loader], loader.state_dict = self, self._state_dict
         self.generator, self._restored_generator = loader.generator, None
-        loader._get_iterator = self._first_iterator
+        is_restored, loader._get_iterator = "_get_iterator" in vars(loader), self._first_iterator
+        if loader._initial_iter_for_state_dict and is_a(loader.dataset, STREAM) and not is_restored:
+            loader.load_state_dict(type(loader).state_dict(loader))  # an early state_dict has made an iterator without our stream
         sampler = _sampler_of(loader)
         if is_a(sampler, *_FORGETFUL) and not hasattr(sampler, "state_dict"):
             feed.warn(NEW_ORDER)
 
     def _first_iterator(self) -> Any:
-        """Create the loader's first iterator, with workers that report their draws."""
         loader: Any = self._loader()
-        del loader._get_iterator
-        collate = loader.collate_fn
-        loader.collate_fn = WatchedCollate(collate, lambda: self.feed.warn(IN_WORKERS)) if loader.num_workers else collate
-        try:
-            iterator = loader._get_iterator()
-        finally:
-            loader.collate_fn = collate
+        loader._get_iterator = partial(_new_iterator, self._loader)
+        iterator = loader._get_iterator()
         if self._restored_generator is not None:
             self.generator.set_state(self._restored_generator)
         return iterator
@@ -209,6 +251,8 @@ def begin_restored_epoch(loader: Any, state: Mapping[str, Any]) -> None:
     for name, epoch in state.get(_EPOCHS, {}).items():  # the script calls set_epoch too late for this iterator
         if name in (holders := _epoch_holders(loader)):
             holders[name].set_epoch(epoch)
+    if is_a(loader, LOADER):
+        vars(loader).setdefault("_get_iterator", partial(_new_iterator, weakref.ref(loader)))
     loader.state_dict()
 
 

@@ -30,7 +30,7 @@ def indivisible(parts: Mapping[str, Any]) -> str | None:
     for name, part in parts.items():
         held = {f"{name}.{key}": value for key, value in getattr(part, "__dict__", {}).items()}
         for path, value in ({name: part} | held).items():
-            if isinstance(value, data.DataLoader | data.DistributedSampler) and hasattr(value, "state_dict"):
+            if isinstance(value, data.DataLoader | data.DistributedSampler | data.IterableDataset) and hasattr(value, "state_dict"):
                 return f"{path} is a {type(value).__name__}, so another number of ranks would skip or repeat samples"
     return None
 

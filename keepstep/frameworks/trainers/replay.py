@@ -2,15 +2,17 @@
 
 A DataLoader has no position that we could save. So we save the random generators as they were when the epoch began. After a restart they
 give the same order again, and we skip the batches that were used, if possible without loading them. We always load the last few, because
-trainers fetch ahead, and because the last one shows whether the data is the same as before.
+trainers fetch ahead, and because the last one shows whether the data is the same as before. For streams, see ``seeking``.
 """
 
 from __future__ import annotations
 
 import random
+import sys
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -18,9 +20,13 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from keepstep.frameworks.patching import patched
+from keepstep.frameworks.arrays import is_a
+from keepstep.frameworks.internals import require
+from keepstep.frameworks.patching import patched, replaced
 from keepstep.frameworks.plain import is_generator, load_into, random_state, set_random_state, state_of
 from keepstep.frameworks.pytorch.device import CPU, device_random_state, set_device_random_state
+from keepstep.frameworks.trainers.seeking import Anchor, Seeker, has_position
+from keepstep.position.sources import DISPATCHER, LOADER, PREPARED
 from keepstep.reasons import EventReason
 
 if TYPE_CHECKING:
@@ -50,6 +56,8 @@ class DataPosition:
         self._marks: list[Any] = []  # random state before the epoch, and before each of its last two batches
         self._sample: list[torch.Tensor] = []  # of the last batch
         self._expected: int | None = None
+        self._seeker = Seeker()
+        self._joined = 1  # batches of the loader in one batch of training
 
     def batches(self, source: Iterable[Any], loaders: Sequence[Any], epoch: int) -> Iterator[Any]:
         """Yield the rest of an epoch from ``source``, which reads ``loaders``. Set ``taken`` to 0 once the epoch has ended."""
@@ -59,7 +67,7 @@ class DataPosition:
         self._set_generators(self._restored)
         self._restored, self.seed = {}, [torch.initial_seed(), self._run.rank, epoch]
         if not (self.taken and self._marks):
-            self._marks, self._expected = [self._mark()] * 3, None
+            self._marks, self._expected, self._seeker = [self._mark()] * 3, None, Seeker()
         iterator = self._read(source, loaders)
         if self.taken:
             with self._run.phase("restore"):
@@ -67,6 +75,7 @@ class DataPosition:
         mark = self._mark()
         for _, batch in iterator:
             self.taken, self._marks[1:], self._sample = self.taken + 1, [self._marks[2], mark], list(_sample(batch))
+            self._anchor()  # drops those that no snapshot needs
             yield batch
             mark = self._mark()
 
@@ -82,27 +91,39 @@ class DataPosition:
             yield first.pop()
             yield from numbered
 
-    @contextmanager
-    def _skipping(self, loaders: Sequence[Any]) -> Iterator[None]:
-        """Make a single loader with sample indices leave out used batches. Other loaders have to read them."""
-        loader = loaders[0].base_dataloader if type(loaders[0]).__name__ == "DataLoaderShard" else loaders[0]  # from accelerate
-        plain = len(loaders) == 1 and getattr(type(loader), "__iter__", None) is DataLoader.__iter__
-        if not plain or loader.batch_sampler is None or isinstance(loader.dataset, IterableDataset):
+    def _skipping(self, loaders: Sequence[Any]) -> AbstractContextManager[None]:
+        """Make a single loader of a known kind leave out used batches, if it starts in this context. Other loaders have to read them."""
+        outer = loaders[0]
+        loader = outer.base_dataloader if _iterates_as(outer, *PREPARED) and not outer.skip_batches else outer
+        known = len(loaders) == 1 and _iterates_as(loader, "torch.utils.data.dataloader.DataLoader", LOADER)
+        self.skipped = max(0, self.taken - RELOADED) if known else 0
+        if known and is_a(loader, LOADER):
+            require("torchdata", StatefulDataLoader=loader)
+            if loader._initial_iter_for_state_dict:  # that iterator began without us
+                loader.load_state_dict({})
+        if not known or is_a(outer, DISPATCHER) or not _has_indices(loader):
             if any(getattr(each, "persistent_workers", False) for each in loaders):
                 warn_lost(self._run, "the random state of persistent loader workers", "Turn off persistent workers if they use it")
-            self.skipped = 0
-            yield
-            return
+            return self._seeking(outer, loader) if known else nullcontext()
         for path in _data_generators(loaders) if loader.num_workers else ():
             warn_lost(
                 self._run, f"each loader worker's copy of {path}", "If batches draw from it, use the global random generators instead"
             )
-        self.skipped, sampler = max(0, self.taken - RELOADED), loader.batch_sampler
-        vars(loader)["batch_sampler"] = _Sampler(sampler, self, loader.num_workers > 0)  # DataLoader forbids an assignment
-        try:
-            yield
-        finally:
-            vars(loader)["batch_sampler"] = sampler
+        return replaced(loader, batch_sampler=_Sampler(loader.batch_sampler, self, loader.num_workers > 0))
+
+    def _seeking(self, outer: Any, loader: Any) -> AbstractContextManager[None]:
+        kept = 0
+        if is_a(outer, DISPATCHER):  # rank 0 reads for all ranks, and fills up the epoch's last batch from the first one
+            require("accelerate", DataLoaderDispatcher=outer)
+            if outer.state.process_index:
+                return nullcontext()
+            kept = self._joined = 1 if outer.split_batches or outer.submesh_tp else outer.state.num_processes
+        seeks = has_position(loader) and not (loader.num_workers and any(_generators(loader.collate_fn, "")))
+        batches = partial(self._seeker.batches, seeks=seeks, skipped=self.skipped * self._joined, kept=kept)
+        return patched(type(loader), "__iter__", lambda start: lambda each: batches(each, start) if each is loader else start(each))
+
+    def _anchor(self) -> Anchor | None:
+        return self._seeker.advance((self.taken - RELOADED) * self._joined)
 
     def _replay(self, iterator: Iterator[tuple[int, Any]], epoch: int) -> None:
         now = self._mark()
@@ -142,10 +163,23 @@ class DataPosition:
 
     def state_dict(self) -> dict[str, Any]:
         own = self._restored or self._generator_states()
-        return {"taken": self.taken, "marks": self._marks, "own": own, "checksum": self._checksum()}
+        return {"taken": self.taken, "marks": list(self._marks), "own": own, "checksum": self._checksum(), "anchor": self._anchor()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.taken, self._marks, self._restored, self._expected = state["taken"], state["marks"], state["own"], state["checksum"]
+        self._seeker = Seeker(state.get("anchor"))
+
+
+def _iterates_as(loader: Any, *names: str) -> bool:
+    """Whether the loader has the ``__iter__`` of one of these classes."""
+    kinds = (kind for kind in type(loader).__mro__ if f"{kind.__module__}.{kind.__name__}" in names)
+    return any(type(loader).__iter__ is vars(kind)["__iter__"] for kind in kinds)
+
+
+def _has_indices(loader: Any) -> bool:
+    """Whether the sampler alone decides what a batch holds."""
+    has_state = is_a(loader, LOADER) and hasattr(loader.dataset, "state_dict")
+    return loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset) and not has_state
 
 
 class _Sampler:
@@ -186,6 +220,25 @@ def _seed_worker(indices: Any, seed: list[int]) -> Any:
     return indices
 
 
+@contextmanager
+def _patched_loaders(name: str, wrap: Any) -> Iterator[None]:
+    """Wrap a method of DataLoader, and torchdata's version too."""
+    stateful = getattr(sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", None)
+    with patched(DataLoader, name, wrap), patched(stateful, name, wrap):
+        yield
+
+
+def idle_loaders() -> AbstractContextManager[None]:
+    """Make loaders yield nothing, and drop a state that they have loaded: our position counts from the start of the epoch."""
+
+    def idle(loader: Any) -> Iterator[Any]:
+        if is_a(loader, LOADER):
+            loader.next_iter_state = None
+        return iter(())
+
+    return _patched_loaders("__iter__", lambda _: idle)
+
+
 def private_worker_seeds() -> AbstractContextManager[None]:
     """Give loaders with persistent workers their own generator. They draw one seed per process, so a restart would draw one too many."""
 
@@ -201,7 +254,7 @@ def private_worker_seeds() -> AbstractContextManager[None]:
 
         return get_iterator
 
-    return patched(DataLoader, "_get_iterator", wrap)
+    return _patched_loaders("_get_iterator", wrap)
 
 
 def warn_lost(run: Run, lost: str, remedy: str) -> None:

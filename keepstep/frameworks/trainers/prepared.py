@@ -1,0 +1,97 @@
+"""Makes a loader from ``accelerator.prepare`` a part for ``run.restore``. It resumes like the loader of a trainer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any
+
+from keepstep.frameworks.internals import require
+from keepstep.frameworks.trainers.replay import DataPosition, private_worker_seeds
+from keepstep.position.feed import EARLY, REMEMBERED_AFTER, Feed
+
+if TYPE_CHECKING:
+    from keepstep.run import Run
+
+MID_WINDOW = (
+    "Training resumed between two updates of accelerator.accumulate, which now counts the batches of {name} from zero. "
+    "For an exact resume, call run.step only if accelerator.sync_gradients is true"
+)
+
+
+class PreparedPosition:
+    """Becomes the loader's ``keepstep_position``, and takes over its passes and its state."""
+
+    def __init__(self, run: Run, loader: Any) -> None:
+        require("accelerate", DataLoaderAdapter=loader)
+        self._loader, self._start, self._data = loader, _patch(type(loader)), DataPosition(run)
+        self.feed = Feed(lambda _: None)  # ``Feeds`` gives it a voice
+        self._states: dict[int, dict[str, Any]] = {}  # after each batch that a prefetcher may hold
+        self._loaded: dict[str, Any] | None = None  # until the next pass has begun
+        self._is_last = False  # the newest batch ends its epoch, and the loader has not counted that yet
+        self._is_native = False  # this pass continues from a state of accelerate's own
+        self._early = any(each is loader for each in loader.gradient_state.dataloader_references)
+        vars(loader).update(keepstep_position=self, state_dict=self.state_dict, load_state_dict=self.load_state_dict)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._start(self._loader)
+
+    def batches(self) -> Iterator[Any]:
+        feed, data = self.feed, self._data
+        self._states[feed.handed_out] = self._state()
+        if self._loaded and self._loaded["mid_window"]:
+            feed.warn(MID_WINDOW)
+        data.taken, self._early = data.taken if self._loaded else 0, False
+        batches = iter(self) if self._is_native else data.batches(self, [self._loader], self._loader.iteration)
+        with private_worker_seeds():
+            first = iter(list(islice(batches, 1)))
+        self._loaded = None
+        for batch in chain(first, batches):
+            self._is_last = self._loader.end_of_dataloader
+            self._states = {number: state for number, state in self._states.items() if number >= feed.trained - REMEMBERED_AFTER}
+            if feed.needs_history():
+                self._states[feed.handed_out + 1] = self._state()
+            feed.hand_out(batch)
+            yield batch
+        data.taken, self._is_last, self._is_native = 0, False, False
+        feed.end()
+
+    def is_between_epochs(self) -> bool:
+        state = self._lagging()
+        return state.get("taken") == 0 if state else self._is_last or not (self._data.taken or self._is_native)
+
+    def _lagging(self) -> dict[str, Any] | None:
+        return self._states.get(self.feed.used()) if self.feed.threaded or self.feed.used() < self.feed.handed_out else None
+
+    def _state(self) -> dict[str, Any]:
+        if self._is_native:
+            return dict(type(self._loader).state_dict(self._loader))
+        place = {"epoch": self._loader.iteration + self._is_last, "taken": 0 if self._is_last else self._data.taken}
+        return self._loaded or self._data.state_dict() | place
+
+    def state_dict(self) -> dict[str, Any]:
+        if self._early:
+            self.feed.warn(EARLY)
+        return (self._lagging() or self._state()) | {"mid_window": not self._loader.gradient_state.sync_gradients}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._is_native, self._is_last = "taken" not in state, False
+        if self._is_native:
+            self._loader.base_dataloader.load_state_dict(state)
+        else:
+            self._loaded, self._loader.iteration = state, state["epoch"]
+            self._data.load_state_dict(state)
+
+
+@cache
+def _patch(kind: Any) -> Any:
+    """Send the passes of this class's loaders through their position, if they have one. Return the original ``__iter__``."""
+    start = getattr(kind.__iter__, "original", kind.__iter__)
+
+    def followed(loader: Any) -> Any:
+        position = vars(loader).get("keepstep_position")
+        return start(loader) if position is None else position.batches()
+
+    vars(followed)["original"], kind.__iter__ = start, followed
+    return start

@@ -1,0 +1,165 @@
+"""Gives a streaming dataset of Hugging Face ``datasets`` an exact position.
+
+Its own ``state_dict`` leaves out the shuffle buffer, and can be ahead by the rest of a table. So the position is a count of samples, and
+that state is only a shortcut. We seek to a slightly earlier sample, and compare what follows with a checksum. If that fails, we read the
+stream from its start.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import marshal
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from itertools import islice
+from typing import Any
+
+import torch
+from torch.utils.data import IterableDataset
+
+from keepstep.frameworks.internals import require
+from keepstep.frameworks.plain import random_state, set_random_state
+from keepstep.rank.progress import PROGRESS
+
+COMPARED = 32  # samples after a seek, at least
+_KEY = "keepstep"
+# The operations whose mistakes show right after a seek. A mix of sources might show them much later.
+_SEEKING = {"ExamplesIterable", "SelectColumnsIterable"} | {
+    f"{kind}ExamplesIterable" for kind in ("Arrow", "RebatchedArrow", "Mapped", "Filtered", "Formatted", "Step", "Skip")
+}
+DIFFERS = (
+    "The stream of {name} gave other samples than before the restart, so some may now be skipped or repeated. Pass a seed to shuffle, "
+    "keep its files unchanged, and move random augmentation from map to the loader's collate_fn"
+)
+
+
+def can_seek(dataset: Any) -> bool:
+    return all(type(operation).__name__ in _SEEKING for operation in _operations(dataset))
+
+
+class ExactStream(IterableDataset):  # type: ignore[misc]
+    """Stands in for ``dataset`` in a loader. Each worker has its own copy. A loaded state applies to the next pass only."""
+
+    def __init__(self, dataset: Any, warn: Callable[[str], None] | None = None) -> None:
+        self._dataset, self._warn, self._seeks = dataset, warn, can_seek(dataset)
+        self._loaded: dict[str, Any] | None = None
+        self._origin: Any = None  # the dataset's state at sample 0, if the pass began midway
+        self._count = self._checksum = 0
+        self._anchors: list[Any] = []  # up to two of [count, checksum, the dataset's state]
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._dataset, name)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_warn": self._warn and _print}  # a spawned worker cannot reach ``warn``
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a state that the dataset can also load by itself, as it does from a trainer's own checkpoint."""
+        return {**self._dataset.state_dict(), _KEY: json.dumps([self._origin, self._count, self._checksum, self._anchors])}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._loaded = state
+
+    def __iter__(self) -> Iterator[Any]:
+        state, self._loaded = self._loaded or {}, None
+        fresh = (state or self._dataset._starting_state_dict, 0, 0, list[Any]())
+        self._origin, self._count, self._checksum, self._anchors = json.loads(state[_KEY]) if _KEY in state else fresh
+        return self._continued()
+
+    def _continued(self) -> Iterator[Any]:
+        goal, memory = (self._count, self._checksum), _memory(self._dataset)
+        for anchor in [*self._anchors[: self._seeks], [0, 0, self._origin]]:
+            if not anchor[0] and goal[0] > 2 * COMPARED:
+                print(f"keepstep: The stream cannot seek exactly, so this restart reads {goal[0]} samples again", flush=True)
+            samples = self._read(anchor, memory)
+            _discard(samples, goal[0] - anchor[0])
+            if (self._count, self._checksum) == goal:
+                break
+        else:
+            if self._warn:
+                self._warn(DIFFERS)
+        yield from samples
+
+    def _read(self, anchor: list[Any], memory: list[Any]) -> Iterator[Any]:
+        self._count, self._checksum, state = anchor
+        self._anchors, before = [anchor], None
+        for sample in _samples_from(self._dataset, state):
+            is_due = self._seeks and self._count + 1 >= self._anchors[-1][0] + COMPARED
+            after = self._dataset.state_dict() if is_due else None
+            # A state that does not move with the next sample is ahead of it.
+            if before and after and after != before:
+                self._seeks = _memory(self._dataset) == memory
+                self._anchors = [self._anchors[-1], [self._count, self._checksum, before]] if self._seeks else []
+                after = None
+            self._count, self._checksum, before = self._count + 1, _checksum(sample, self._checksum), after
+            yield sample
+
+
+def _print(warning: str) -> None:
+    print(f"keepstep: {warning.format(name='a loader')}", flush=True)
+
+
+def _samples_from(dataset: Any, state: Any) -> Iterator[Any]:
+    earlier = dataset._starting_state_dict
+    dataset.load_state_dict(state)
+    try:
+        samples = iter(dataset)
+        first = list(islice(samples, 1))
+    finally:
+        dataset.load_state_dict(earlier)  # or each later pass would begin there too
+    yield from first
+    yield from samples
+
+
+def _discard(samples: Iterator[Any], count: int) -> None:
+    """Read samples without using up the random numbers of training."""
+    if count:
+        generators = random_state()
+        with torch.random.fork_rng(devices=[]):
+            for _ in islice(samples, count):
+                PROGRESS.batch_wanted()
+        set_random_state(generators)
+
+
+def _operations(dataset: Any) -> Iterator[Any]:
+    require("datasets", IterableDataset=dataset)
+    operation = dataset._ex_iterable
+    while operation is not None:
+        yield operation
+        operation = getattr(operation, "ex_iterable", None)
+
+
+def _memory(dataset: Any) -> list[Any]:
+    """Return the counters and the sizes of the containers that the stream's functions use. A seek would lose a change in them."""
+    values: list[Any] = []
+    for operation in _operations(dataset):
+        values += getattr(operation, "fn_kwargs", {}).values()
+        if (function := getattr(operation, "mask_function", None) or getattr(operation, "function", None)) is None:
+            continue
+        values += [*getattr(function, "args", ()), *getattr(function, "keywords", {}).values()] if hasattr(function, "func") else []
+        function = getattr(function, "func", function)  # of a partial
+        values += getattr(getattr(function, "__self__", function), "__dict__", {}).values()
+        if inspect.isfunction(function):
+            values += [function.__globals__.get(name) for name in function.__code__.co_names]
+            values += [cell.cell_contents for cell in function.__closure__ or () if cell != type(cell)()]
+    return [value if isinstance(value, int) else len(value) for value in values if isinstance(value, int | set | dict | list | deque)]
+
+
+def _checksum(value: Any, checksum: int) -> int:
+    """Add the texts, numbers, arrays and images of a sample to ``checksum``."""
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    elif isinstance(value, torch.Tensor):
+        value = value.flatten()[:: value.numel() // 256 | 1].tolist()
+    elif hasattr(value, "tobytes"):
+        value = value.tolist() if getattr(value, "dtype", None) == "O" else value.tobytes()
+    if isinstance(value, list | tuple) and not set(map(type, value)) <= {int, float, str}:
+        for item in value:
+            checksum = _checksum(item, checksum)
+        return checksum
+    is_plain = type(value) in (list, tuple, int, float, str, bytes)
+    return zlib.crc32(marshal.dumps(value, 2), checksum) if is_plain else checksum  # later formats depend on reference counts

@@ -1,0 +1,35 @@
+"""StatefulDataLoader and the loaders of accelerate resume exactly, without reading their epoch again. tests/stacks has more cases."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.keepstep.frameworks.stream_runs import reads_of_exact_restart
+from tests.keepstep.local_runs import note_texts
+from tests.keepstep.warm import Warm
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+@pytest.mark.parametrize(
+    ("args", "ranks", "kills"),
+    [
+        ("lightning stateful stream workers", 1, [45, 48]),
+        ("accelerate noise", 2, [23, 26]),  # the second is the last step of an epoch
+        ("accelerate stateful stream", 2, [22, 24]),
+    ],
+)
+def test_a_restart_seeks(warm_trainers: Warm, shm: Path, tmp_path: Path, args: str, ranks: int, kills: list[int]) -> None:
+    assert reads_of_exact_restart(warm_trainers, shm, tmp_path, ranks, args, kills) < 250
+
+
+def test_a_prepared_loader_refuses_a_resize(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
+    warm_trainers.run(shm, 1, "train_streams.py 2 accelerate elastic", [0], CWD=str(tmp_path))
+    assert "data is a DataLoaderShard" in note_texts(shm, "ResizeRefused")
+
+
+def test_lightning_does_not_use_up_the_first_batch_of_a_stream(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
+    (lines,) = warm_trainers.run(shm, 1, "train_streams.py 1 lightning stateful stream", [0], CWD=str(tmp_path))
+    assert lines["step=1"].startswith("[0, 0, 1, 1,")

@@ -1,0 +1,124 @@
+"""Streams of Hugging Face ``datasets`` continue with the right sample, and read little again if they can seek."""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+from collections.abc import Callable
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import datasets
+import pytest
+from datasets.distributed import split_dataset_by_node
+from torchdata.stateful_dataloader import StatefulDataLoader
+from trl import pack_dataset
+
+from keepstep.position.streams import ExactStream
+from keepstep.rank.restoring import indivisible
+from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
+
+ROWS = 600
+READS = multiprocessing.Value("i", 0)
+
+
+def tokenize(row: dict[str, Any]) -> dict[str, Any]:
+    with READS.get_lock():
+        READS.value += 1
+    return {"input_ids": [row["n"]] * (1 + row["n"] % 3)}
+
+
+def blocks(rows: dict[str, Any]) -> dict[str, Any]:
+    tokens = [token for row in rows["input_ids"] for token in row]
+    return {"input_ids": [tokens[i : i + 3] for i in range(0, len(tokens), 3)]}
+
+
+def without_duplicates(stream: Any) -> Any:
+    seen: set[int] = set()  # the only duplicates are the last rows, which no check right after a seek would notice
+    return stream.filter(lambda row: (key := row["input_ids"][0] % (ROWS - 5)) not in seen and not seen.add(key))
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    folder = tmp_path_factory.mktemp("corpus")
+    for first in range(0, ROWS, 100):
+        (folder / f"{first}.jsonl").write_text("".join(f"{json.dumps({'n': n})}\n" for n in range(first, first + 100)))
+    return datasets.load_dataset(str(folder), split="train", streaming=True, cache_dir=str(tmp_path_factory.mktemp("cache")))
+
+
+@pytest.fixture
+def stream(files: Any) -> Any:
+    return files.map(tokenize, remove_columns="n")
+
+
+@pytest.mark.parametrize(
+    ("build", "seeks"),
+    [
+        pytest.param(lambda rows: rows, True, id="map"),
+        pytest.param(lambda rows: rows.skip(7).filter(lambda row: row["input_ids"][0] % 5).with_format("torch"), True, id="filter"),
+        pytest.param(lambda rows: rows.map(blocks, batched=True, batch_size=17), True, id="batched"),
+        pytest.param(lambda rows: pack_dataset(rows, 4, map_kwargs={"batch_size": 30}), True, id="packed"),
+        pytest.param(lambda rows: pack_dataset(rows, 4, "wrapped", {"batch_size": 30}), True, id="wrapped"),
+        pytest.param(lambda rows: split_dataset_by_node(rows, 1, 4), True, id="split"),
+        pytest.param(lambda rows: rows.shuffle(seed=1, buffer_size=50), False, id="shuffled"),
+        pytest.param(lambda rows: rows.take(550), False, id="take"),
+        pytest.param(without_duplicates, False, id="remembering"),
+    ],
+)
+def test_many_restarts_give_each_sample_once(stream: Any, build: Callable[[Any], Any], seeks: bool) -> None:
+    expected = [*map(repr, build(stream))]
+    found, state, warnings, reads = [], {}, [], []
+    for _ in range(12):
+        READS.value, exact = 0, ExactStream(build(stream), warnings.append)
+        exact.load_state_dict(state)
+        found += map(repr, islice(exact, len(expected) // 11 + 1))
+        state = exact.state_dict()
+        reads.append(READS.value)
+    assert (found, warnings) == (expected, [])
+    assert max(reads) < 330 if seeks else max(reads) >= 550, reads
+
+
+def train(run: Any, data: Any, workers: int, steps: int) -> list[Any]:
+    run.restore(data=(loader := StatefulDataLoader(data, 10, collate_fn=list, num_workers=workers)))
+    found = []
+    while run.steps < steps:
+        for batch in islice(loader, steps - run.steps):
+            found.append(batch)
+            run.step()
+    run._session.finish()
+    return found
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize("shuffled", [False, True])
+def test_a_stateful_loader_continues_its_stream(shm: Path, stream: Any, workers: int, shuffled: bool) -> None:
+    data = stream.shuffle(seed=1, buffer_size=50) if shuffled else stream
+    epoch = list(StatefulDataLoader(data, 10, collate_fn=list, num_workers=workers))
+    found = train(plain_run(shm), data, workers, 51)
+    READS.value = 0
+    found += train(resumed_run(shm, 51), data, workers, 54)
+    assert shuffled or READS.value < 250
+    assert found + train(resumed_run(shm, 54), data, workers, 70) == (epoch * 2)[:70]
+    assert not note_texts(shm, "StateNotSaved")
+
+
+def test_another_order_after_the_restart_is_reported(shm: Path, stream: Any) -> None:
+    train(plain_run(shm), stream.shuffle(seed=1), 0, 5)
+    train(resumed_run(shm, 5), stream.shuffle(seed=2), 0, 6)
+    assert "The stream of data gave other samples" in note_texts(shm, "StateNotSaved")
+
+
+def test_a_state_that_the_dataset_saved_itself_still_loads(stream: Any) -> None:
+    list(islice(stream, 150))
+    state = stream.state_dict()
+    for number in (150, 151):
+        (exact := ExactStream(stream)).load_state_dict(state)
+        assert next(iter(exact))["input_ids"][0] == number
+        state = exact.state_dict()
+
+
+def test_a_bare_stream_gets_a_warning_and_refuses_a_resize(shm: Path, stream: Any) -> None:
+    plain_run(shm).restore(data=stream)
+    assert "leaves out buffered samples" in note_texts(shm, "StateNotSaved")
+    assert "would skip or repeat samples" in str(indivisible({"data": stream}))

@@ -1,0 +1,36 @@
+"""The trainers resume each kind of data exactly. They seek where that is exact, and read the epoch again elsewhere."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.keepstep.frameworks.stream_runs import reads_of_exact_restart
+from tests.keepstep.warm import Warm
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.mark.parametrize(
+    ("args", "ranks", "kills", "seeks"),
+    [
+        ("transformers datasets noise", 2, [22, 24], True),
+        ("transformers datasets workers", 1, [45, 47, 60], True),
+        ("transformers datasets even", 2, [21, 23], True),
+        ("transformers datasets shuffled", 2, [22, 24], False),
+        ("transformers datasets workers noise", 1, [45, 47], False),
+        ("trl datasets", 1, [30, 34], False),  # all rows are packed at once
+        ("lightning datasets stateful workers", 1, [45, 47], True),
+        ("lightning datasets stateful shuffled", 1, [45, 47], False),
+        ("lightning stateful workers noise", 1, [45, 47, 60], True),
+        ("lightning stateful stream noise", 1, [45, 51], True),
+        ("accelerate datasets", 1, [45, 51], True),
+        ("accelerate stateful workers", 2, [22, 24, 30], True),
+    ],
+)
+def test_the_same_batches_follow(
+    warm_trainers: Warm, shm: Path, tmp_path: Path, args: str, ranks: int, kills: list[int], seeks: bool
+) -> None:
+    reads = reads_of_exact_restart(warm_trainers, shm, tmp_path, ranks, args, kills)
+    assert reads < 400 if seeks else reads > 500
