@@ -15,6 +15,9 @@ from keepstep.snapshot.tree import StateError
 # By library, then by the class that has them. A name may be a dotted path.
 INTERNALS: dict[str, dict[str, str]] = {
     "accelerate": {
+        "launch": """launch_command launch_command_parser default_config_file simple_launcher multi_gpu_launcher deepspeed_launcher
+            tpu_launcher tpu_pod_launcher sagemaker_launcher prepare_simple_launcher_cmd_env prepare_multi_gpu_env
+            prepare_deepspeed_cmd_env""",
         "DataLoaderAdapter": "base_dataloader iteration end_of_dataloader gradient_state.dataloader_references",
         "DataLoaderDispatcher": "split_batches submesh_tp state.num_processes state.process_index",
     },
@@ -26,12 +29,15 @@ INTERNALS: dict[str, dict[str, str]] = {
             callback_handler.on_epoch_begin""",
     },
     "lightning": {
-        "Trainer": "_run_sanity_check _signal_connector.register_signal_handlers _logger_connector._callback_metrics",
+        "Trainer": """_run_sanity_check _signal_connector.register_signal_handlers _logger_connector._callback_metrics
+            _checkpoint_connector.resume_start""",
         "_FitLoop": """run setup_data on_run_start on_advance_start on_advance_end on_run_end on_iteration_done epoch_progress
             _load_combined_loader_states _combined_loader _data_fetcher _should_accumulate _restarting _restart_stage""",
         "_TrainingEpochLoop": "reset on_run_start advance batch_progress val_loop.run _results.valid_items",
     },
+    "wandb": {"Config": "_sanitize"},
 }
+_NEWEST = {"datasets": "5.2", "wandb": "0.32"}  # other versions of these get no warning
 
 
 def require(library: str, **owners: Any) -> None:
@@ -44,5 +50,5 @@ def require(library: str, **owners: Any) -> None:
                 version = getattr(sys.modules.get(library), "__version__", "in this version")
                 raise StateError(
                     f"KeepStep: {library} {version} has no {kind}.{name}, so KeepStep cannot resume it. "
-                    f"Install {library}=={TESTED[library]}.*"
+                    f"Install {library}=={(TESTED | _NEWEST)[library]}.*"
                 ) from None

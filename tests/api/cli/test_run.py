@@ -79,7 +79,9 @@ def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path
         (["--framework=tensorflow", "--", "python"], "mirrored", 1),
         (["--framework=tensorflow", "--nodes=2", "--", "python"], "multi_worker_mirrored", 4),
         (["--set=resources.processes_per_node=2", "--", "python"], "ddp", 2),
-        (["--", "torchrun"], "ddp", 1),
+        (["--", "torchrun"], "ddp", 4),
+        (["--", "torchrun", "--nproc-per-node=2"], "ddp", 2),
+        (["--framework=plain", "--", "torchrun"], None, 1),
     ):
         spec, _ = submitted(server, "run", "--gpus=4", *options, "train.py")
         assert (spec["strategy"], spec["resources"]["processes_per_node"]) == (strategy, ranks)
@@ -88,7 +90,10 @@ def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path
 @pytest.mark.parametrize(
     ("command", "name", "framework"),
     [
-        ("python -u tune.py", "tune", "pytorch"),
+        ("python -u tune.py", "tune", "transformers"),
+        ("python -c 'from transformers import AutoModel'", "python", "pytorch"),
+        ("python -c 'import torch, lightning.pytorch as pl; pl.Trainer()'", "python", "lightning"),
+        ("python -c 'import lightning; lightning.Fabric()'", "python", "pytorch"),
         ("python main.py", "main", "jax"),
         ("python -m lab", "lab", "jax"),
         ("python -c 'import keras'", "python", "tensorflow"),
