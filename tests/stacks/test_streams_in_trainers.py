@@ -20,11 +20,10 @@ pytestmark = pytest.mark.timeout(600)
         ("transformers datasets even", 2, [21, 23], True),
         ("transformers datasets shuffled", 2, [22, 24], False),
         ("transformers datasets workers noise", 1, [45, 47], False),
-        ("trl datasets", 1, [30, 34], False),  # all rows are packed at once
         ("lightning datasets stateful workers", 1, [45, 47], True),
         ("lightning datasets stateful shuffled", 1, [45, 47], False),
         ("lightning stateful workers noise", 1, [45, 47, 60], True),
-        ("lightning stateful stream noise", 1, [45, 51], True),
+        ("lightning stateful stream noise", 1, [45, 51, 53], True),
         ("accelerate datasets", 1, [45, 51], True),
         ("accelerate stateful workers", 2, [22, 24, 30], True),
     ],
@@ -34,3 +33,8 @@ def test_the_same_batches_follow(
 ) -> None:
     reads = reads_of_exact_restart(warm_trainers, shm, tmp_path, ranks, args, kills)
     assert reads < 400 if seeks else reads > 500
+
+
+def test_trl_packs_only_the_last_rows_again(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
+    """TRL packs 1,000 rows at once. The kills come in the sixth thousand."""
+    assert reads_of_exact_restart(warm_trainers, shm, tmp_path, 1, "trl datasets", [57, 59]) < 3500

@@ -67,8 +67,7 @@ class PreparedPosition:
     def _state(self) -> dict[str, Any]:
         if self._is_native:
             return dict(type(self._loader).state_dict(self._loader))
-        place = {"epoch": self._loader.iteration + self._is_last, "taken": 0 if self._is_last else self._data.taken}
-        return self._loaded or self._data.state_dict() | place
+        return self._loaded or self._data.state_dict(self._is_last) | {"epoch": self._loader.iteration + self._is_last}
 
     def state_dict(self) -> dict[str, Any]:
         if self._early:

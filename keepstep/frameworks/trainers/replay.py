@@ -12,6 +12,7 @@ import sys
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from copy import deepcopy
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -25,7 +26,7 @@ from keepstep.frameworks.internals import require
 from keepstep.frameworks.patching import patched, replaced
 from keepstep.frameworks.plain import is_generator, load_into, random_state, set_random_state, state_of
 from keepstep.frameworks.pytorch.device import CPU, device_random_state, set_device_random_state
-from keepstep.frameworks.trainers.seeking import Anchor, Seeker, has_position
+from keepstep.frameworks.trainers.seeking import Anchor, Seeker, dataset_state, has_position, lasting_dataset
 from keepstep.position.sources import DISPATCHER, LOADER, PREPARED
 from keepstep.reasons import EventReason
 
@@ -57,6 +58,8 @@ class DataPosition:
         self._sample: list[torch.Tensor] = []  # of the last batch
         self._expected: int | None = None
         self._seeker = Seeker()
+        self._dataset: Any = None  # see ``lasting_dataset``
+        self._began_with: Any = None  # its state before this epoch
         self._joined = 1  # batches of the loader in one batch of training
 
     def batches(self, source: Iterable[Any], loaders: Sequence[Any], epoch: int) -> Iterator[Any]:
@@ -68,6 +71,7 @@ class DataPosition:
         self._restored, self.seed = {}, [torch.initial_seed(), self._run.rank, epoch]
         if not (self.taken and self._marks):
             self._marks, self._expected, self._seeker = [self._mark()] * 3, None, Seeker()
+        self._follow_dataset(lasting_dataset(loaders[0]))
         iterator = self._read(source, loaders)
         if self.taken:
             with self._run.phase("restore"):
@@ -78,6 +82,13 @@ class DataPosition:
             self._anchor()  # drops those that no snapshot needs
             yield batch
             mark = self._mark()
+
+    def _follow_dataset(self, dataset: Any) -> None:
+        if dataset is not None and self._dataset is None and self._began_with is not None:  # after a restart
+            dataset.load_state_dict(deepcopy(self._began_with))
+        else:
+            self._began_with = None if dataset is None else dataset_state(dataset)
+        self._dataset = dataset
 
     def _read(self, source: Iterable[Any], loaders: Sequence[Any]) -> Iterator[tuple[int, Any]]:
         """Yield batches with their numbers, counted from 1."""
@@ -120,7 +131,8 @@ class DataPosition:
             kept = self._joined = 1 if outer.split_batches or outer.submesh_tp else outer.state.num_processes
         seeks = has_position(loader) and not (loader.num_workers and any(_generators(loader.collate_fn, "")))
         batches = partial(self._seeker.batches, seeks=seeks, skipped=self.skipped * self._joined, kept=kept)
-        return patched(type(loader), "__iter__", lambda start: lambda each: batches(each, start) if each is loader else start(each))
+        kind = next(kind for kind in type(loader).__mro__ if "__iter__" in vars(kind))
+        return patched(kind, "__iter__", lambda start: lambda each: batches(each, start) if each is loader else start(each))
 
     def _anchor(self) -> Anchor | None:
         return self._seeker.advance((self.taken - RELOADED) * self._joined)
@@ -161,13 +173,16 @@ class DataPosition:
     def _checksum(self) -> int:
         return zlib.crc32(repr([values.tolist() for values in self._sample]).encode())
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, has_ended: bool = False) -> dict[str, Any]:
+        """``has_ended``: the epoch is over, although ``taken`` is not 0 yet."""
+        taken = 0 if has_ended else self.taken
+        stream = {"anchor": self._anchor(), "dataset": self._began_with if taken or self._dataset is None else dataset_state(self._dataset)}
         own = self._restored or self._generator_states()
-        return {"taken": self.taken, "marks": list(self._marks), "own": own, "checksum": self._checksum(), "anchor": self._anchor()}
+        return {"taken": taken, "marks": list(self._marks), "own": own, "checksum": self._checksum()} | stream
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.taken, self._marks, self._restored, self._expected = state["taken"], state["marks"], state["own"], state["checksum"]
-        self._seeker = Seeker(state.get("anchor"))
+        self._seeker, self._dataset, self._began_with = Seeker(state.get("anchor")), None, state.get("dataset")
 
 
 def _iterates_as(loader: Any, *names: str) -> bool:

@@ -19,7 +19,7 @@ from torch.utils.data import IterableDataset, get_worker_info
 from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.patching import replaced
 from keepstep.position.draws import global_generators, has_drawn
-from keepstep.position.sources import LOADER, STREAM, holds_inexact_stream
+from keepstep.position.sources import LOADER, PREPARED, STREAM, holds_inexact_stream
 from keepstep.position.streams import ExactStream, can_seek
 from keepstep.rank.progress import PROGRESS
 from keepstep.snapshot.tree import StateError, flatten
@@ -36,6 +36,16 @@ def has_position(loader: Any) -> bool:
         return can_seek(dataset)
     # In another loader, these methods may mean something else.
     return is_a(loader, LOADER) and hasattr(dataset, "state_dict") and not holds_inexact_stream(dataset)
+
+
+def lasting_dataset(loader: Any) -> Any:
+    """Return the dataset of a StatefulDataLoader if its state may carry over to the next epoch. Else return None."""
+    loader = loader.base_dataloader if is_a(loader, *PREPARED) else loader
+    has_state = is_a(loader, LOADER) and not loader.num_workers and hasattr(loader.dataset, "state_dict")
+    # A stream of ``datasets`` would begin each later pass at a loaded state.
+    if has_state and not any(is_a(each, STREAM) for each in (loader.dataset, *getattr(loader.dataset, "__dict__", {}).values())):
+        return loader.dataset
+    return None
 
 
 class Seeker:
@@ -115,11 +125,13 @@ class _Reporting:
         has_ended = self._batch_size is not None and len(samples) < self._batch_size  # the dataset may have reset its position
         batch = self._collate(samples)
         drew = self._generators is not None and has_drawn(self._generators, global_generators())
-        return batch, _Report(self._worker, None if has_ended or drew else self._state())
+        return batch, _Report(self._worker, None if has_ended or drew else dataset_state(self._dataset))
 
-    def _state(self) -> Any:
-        try:
-            flatten(state := self._dataset.state_dict())
-        except StateError:  # no snapshot could hold it
-            return None
-        return deepcopy(state)
+
+def dataset_state(dataset: Any) -> Any:
+    """Return a copy of the dataset's state, or None if no snapshot could hold it."""
+    try:
+        flatten(state := dataset.state_dict())
+    except StateError:
+        return None
+    return deepcopy(state)

@@ -14,7 +14,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import keepstep
 
 STEPS, LIBRARY, *OPTIONS = int(sys.argv[1]), *sys.argv[2:]
-ROWS, BATCH, WORKERS = 601, 12, 2 if "workers" in OPTIONS else 0
+ROWS, BATCH, WORKERS = 6001 if LIBRARY == "trl" else 601, 12, 2 if "workers" in OPTIONS else 0
 run = keepstep.start()
 torch.manual_seed(1)
 
@@ -38,19 +38,19 @@ class Table:
 
 
 class Stream(IterableDataset):
-    done = 0
+    done = passes = 0
 
     def __iter__(self):
         for n in range(get_worker_info().id if WORKERS else 0, ROWS, WORKERS or 1)[self.done :]:
             self.done += 1
-            yield read(n)
-        self.done = 0
+            yield read(n + self.passes)
+        self.done, self.passes = 0, self.passes + 1
 
     def state_dict(self):
-        return {"done": self.done}
+        return {"done": self.done, "passes": self.passes}
 
     def load_state_dict(self, state):
-        self.done = state["done"]
+        vars(self).update(state)
 
 
 def dataset():
@@ -116,7 +116,7 @@ def with_transformers(net):
         sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
         net = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=ROWS, **sizes))
         net.get_input_embeddings().register_forward_pre_hook(lambda _, inputs: show(inputs[0]))
-        config = trl.SFTConfig("out", bf16=False, packing=True, max_length=4, gradient_checkpointing=False, **options)
+        config = trl.SFTConfig("out", bf16=False, packing=True, max_length=24, gradient_checkpointing=False, **options)
         tokenizer = transformers.BertTokenizer(eos_token="[SEP]")
         trl.SFTTrainer(net, config, train_dataset=dataset(), processing_class=tokenizer, callbacks=[KeepStep()]).train()
     else:
