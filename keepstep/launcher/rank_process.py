@@ -65,8 +65,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
         return _execute(cold_command(program, facts), error_file)
     install_drill_handlers()
     set_library_ranks()
-    if row.base:
-        sitecustomize.install(framework)
+    sitecustomize.install(framework if row.base else None)
     _draw_seeds()
     if "KEEPSTEP_TRIAL" in os.environ and order.generation == 0:  # trials begin alike, but restart like any job
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])

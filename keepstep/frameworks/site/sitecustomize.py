@@ -1,4 +1,4 @@
-"""Loads KeepStep's hooks right after a rank has imported its job's framework. A new interpreter finds this file through PYTHONPATH.
+"""Loads KeepStep's hooks right after a rank has imported its framework or a tracker. A new interpreter finds this file on PYTHONPATH.
 
 It must not import the framework itself, because the script may set variables first.
 """
@@ -20,17 +20,36 @@ _HOOKS = {
     **dict.fromkeys(_LIGHTNING, (_TRAINERS, "hook_lightning", "The training state will not be saved")),
 }
 _MODULES = {"jax": ("jax",), "pytorch": ("torch",), "transformers": ("torch", "transformers.trainer"), "lightning": ("torch", *_LIGHTNING)}
+# By module: our module in ``trackers``, and the function there that takes it.
+_TRACKERS = {
+    "wandb": ("wandb", "hook"),
+    "mlflow.tracking.client": ("mlflow", "hook"),
+    "transformers.integrations.integration_utils": ("tensorboard", "hook_transformers"),
+    **dict.fromkeys(("torch.utils.tensorboard.writer", "tensorboardX.writer"), ("tensorboard", "hook_writer")),
+    **dict.fromkeys(("lightning.fabric.loggers.tensorboard", "lightning_fabric.loggers.tensorboard"), ("tensorboard", "hook_lightning")),
+}
 
 
-def install(framework: str) -> None:
-    """Hook the framework's modules: loaded ones now, and the others after their import."""
-    names = _MODULES.get(framework, _MODULES["jax"])
+def install(framework: "str | None") -> None:
+    """Hook the modules of the trackers, and of the framework unless it is None: loaded ones now, and the others after their import."""
+    names = (*_TRACKERS, *(() if framework is None else _MODULES.get(framework, _MODULES["jax"])))
     for name in sys.modules.keys() & names:
         _hook(name)
     sys.meta_path.insert(0, _Finder(names))
 
 
+def _hook_tracker(name: str) -> None:
+    ours, function = _TRACKERS[name]
+    try:
+        getattr(import_module(f"keepstep.frameworks.trackers.{ours}"), function)(sys.modules[name])
+    except (ImportError, AttributeError) as error:
+        print(f"keepstep: A restart will begin a new run in {ours} ({error}). Give the run a fixed id or folder", file=sys.stderr)
+
+
 def _hook(name: str) -> None:
+    if name in _TRACKERS:
+        _hook_tracker(name)
+        return
     ours, function, consequence = _HOOKS[name]
     try:
         hooks = import_module(ours)

@@ -1,0 +1,52 @@
+"""A job is one run in the real clients of W&B (offline), MLflow (with a folder as its store) and TensorBoard."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from mlflow import MlflowClient
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+from tests.keepstep.warm import Warm
+
+pytestmark = pytest.mark.timeout(400)
+
+
+@pytest.fixture
+def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    store = {"MLFLOW_TRACKING_URI": f"file:{tmp_path}/store", "MLFLOW_ALLOW_FILE_STORE": "true", "MLFLOW_DISABLE_TELEMETRY": "true"}
+    for name, value in store.items():
+        monkeypatch.setenv(name, value)
+    MlflowClient().search_experiments()  # creates the store
+    offline = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "HOME": str(tmp_path)}
+    return store | offline | {"CWD": str(tmp_path), "KEEPSTEP_JOB_ID": "job-1", "TORCHELASTIC_RUN_ID": "job-1"}
+
+
+@pytest.mark.parametrize(("library", "changed"), [("plain", "process"), ("transformers", "run_name"), ("lightning", "process")])
+def test_a_restart_continues_the_run(
+    warm_trainers: Warm, shm: Path, tmp_path: Path, job: dict[str, str], library: str, changed: str
+) -> None:
+    warm_trainers.run(shm, 1, f"train_tracked.py {library} kill:3", [-9], **job)
+    warm_trainers.run(shm, 1, f"train_tracked.py {library}", [0], {"step": 3, "source": "memory", "staged": None}, **job)
+
+    first, second = (path.name for path in tmp_path.glob("wandb/offline-run-*/*.wandb"))
+    assert first == second
+
+    (run,) = MlflowClient().search_runs(["0"])
+    assert run.info.status == "FINISHED"
+    assert run.data.tags[f"keepstep.changed.{changed}"] != run.data.params[changed]
+    assert len({value.step for value in MlflowClient().get_metric_history(run.info.run_id, "loss")}) == 6
+
+    (folder,) = {path.parent for path in tmp_path.rglob("events.out.tfevents.*")}
+    events = EventAccumulator(str(folder)).Reload()
+    assert len({value.step for value in events.Scalars("train/loss" if library == "transformers" else "loss")}) == 6
+
+
+def test_runs_stay_apart_even_if_a_restart_skips_some(warm_trainers: Warm, shm: Path, job: dict[str, str]) -> None:
+    before = warm_trainers.run(shm, 2, "train_tracked.py folds a b", [0, 0], **job)
+    after = warm_trainers.run(shm, 2, "train_tracked.py folds b c own", [0, 0], **job)
+    assert [lines["b="] for lines in after] == [lines["b="] for lines in before]
+    assert after[0]["own="].split()[::2] == ["mine", "allow"]
+    ids = [(old | new)[f"{name}="].split()[:2] for old, new in zip(before, after, strict=True) for name in "abc"]
+    assert len({each for pair in ids for each in pair}) == 12
