@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from functools import cache
+from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
@@ -83,10 +82,9 @@ class PreparedPosition:
             self._data.load_state_dict(state)
 
 
-@cache
-def _patch(kind: Any) -> Any:
+def _patch(kind: Any) -> Callable[[Any], Iterator[Any]]:
     """Send the passes of this class's loaders through their position, if they have one. Return the original ``__iter__``."""
-    start = getattr(kind.__iter__, "original", kind.__iter__)
+    start: Callable[[Any], Iterator[Any]] = getattr(kind.__iter__, "original", kind.__iter__)
 
     def followed(loader: Any) -> Any:
         position = vars(loader).get("keepstep_position")
