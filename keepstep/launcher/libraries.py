@@ -29,14 +29,13 @@ KNOWN = {
     | {"keepstep.lightning", "keepstep.transformers"},
     "jax": {"datasets", "flax", "optax"},
 }
-OFTEN_UNSAFE = {"deepspeed"}  # it may start the GPU to see which of its kernels fit
 NEVER = {"keepstep", "numpy", "ray", "tf_keras", *SERVER_PACKAGES, *(name for row in BASES.values() for name in row.read_at_import)}
 PATCH_LATER_IMPORTS = {"unsloth", "comet_ml", "gevent", "eventlet"}
 LARGE_FILES = 50  # a smaller package imports too fast to be worth a risk
 # Scripts often set these first, and libraries hardly read them at import.
 HARMLESS = {*READ_LATER, "TOKENIZERS_PARALLELISM", "WANDB_PROJECT", "CUBLAS_WORKSPACE_CONFIG", "XLA_FLAGS"}
 # Prefixes of the variables that only ranks get.
-OF_RANKS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD", "NODE_RANK", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "KEEPSTEP_")
+OF_RANKS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD", "NODE_RANK", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "KEEPSTEP_SHM")
 # Modules whose ``rank_zero_only.rank`` comes from a variable at import. We correct it in each rank.
 RANK_READERS = {
     **dict.fromkeys(("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero"), "RANK"),
@@ -94,7 +93,7 @@ def preload_libraries(program: Program, secrets: Collection[str], implied: Seque
         os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # otherwise torch.cuda.is_available() breaks CUDA in forks
         is_known = any(library in names for names in KNOWN.values())
         load = partial(_load, list(group), own_folders(program, os.environ), secrets, is_known)
-        if (careful or not is_known or library in OFTEN_UNSAFE) and (reason := in_fork(load, "it crashes or hangs in the launcher")):
+        if (careful or not is_known) and (reason := in_fork(load, "it crashes or hangs in the launcher")):
             left[library] = reason
         elif reason := load():
             raise UnsafeImport(f"{library} cannot be preloaded: {reason}")
