@@ -37,7 +37,11 @@ INTERNALS: dict[str, dict[str, str]] = {
         "launch": """launch_command launch_command_parser default_config_file simple_launcher multi_gpu_launcher deepspeed_launcher
             tpu_launcher tpu_pod_launcher sagemaker_launcher prepare_simple_launcher_cmd_env prepare_multi_gpu_env
             prepare_deepspeed_cmd_env""",
+        "DataLoaderAdapter": "base_dataloader iteration end_of_dataloader gradient_state.dataloader_references",
+        "DataLoaderDispatcher": "split_batches submesh_tp state.num_processes state.process_index",
     },
+    "datasets": {"IterableDataset": "_ex_iterable _starting_state_dict"},
+    "torchdata": {"StatefulDataLoader": "_get_iterator _iterator _initial_iter_for_state_dict next_iter_state"},
     "transformers": {
         "Trainer": """_run_epoch _evaluate _finalize_training _load_rng_state _save_checkpoint get_resumed_dataloader get_batch_samples
             _tr_loss _total_loss_scalar _globalstep_last_logged _initial_global_step current_flos hp_search_backend
@@ -50,7 +54,9 @@ INTERNALS: dict[str, dict[str, str]] = {
             _load_combined_loader_states _combined_loader _data_fetcher _should_accumulate _restarting _restart_stage""",
         "_TrainingEpochLoop": "reset on_run_start advance batch_progress val_loop.run _results.valid_items",
     },
+    "wandb": {"Config": "_sanitize"},
 }
+_NEWEST = {"datasets": "5.2", "wandb": "0.32"}  # other versions of these get no warning
 
 
 def require(library: str, **owners: Any) -> None:
@@ -63,5 +69,5 @@ def require(library: str, **owners: Any) -> None:
                 version = getattr(sys.modules.get(library), "__version__", "in this version")
                 raise StateError(
                     f"KeepStep: {library} {version} has no {kind}.{name}, so KeepStep cannot resume it. "
-                    f"Install {library}=={TESTED[library]}.*"
+                    f"Install {library}=={(TESTED | _NEWEST)[library]}.*"
                 ) from None
