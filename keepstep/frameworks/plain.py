@@ -119,7 +119,7 @@ def _refill_items(part: Any, state: Any) -> None:
 def replaces(value: Any, part: Any) -> bool:
     """Return whether a value that ``run.step`` gets under a part's name is its new state. A number for an object is a metric instead."""
     is_number = isinstance(value, Real) or (_is_array(value) and math.prod(value.shape) == 1)
-    return not is_number or _is_array(part) or isinstance(part, Real | str | list | tuple | dict | None)
+    return not is_number or _is_array(part) or isinstance(part, Real | str | bytes | list | tuple | dict | None)
 
 
 def _is_array(value: Any) -> bool:

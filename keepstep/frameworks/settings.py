@@ -46,7 +46,7 @@ def shown(value: Any) -> str:
 
 def plain(value: Any) -> Any:
     """Return a tree of Python values that stands for ``value`` in a comparison."""
-    if type(value) in SCALARS:
+    if type(value) in SCALARS and type(value) is not bytes:  # pickles of equal values may differ
         return value
     if isinstance(value, dict):
         items = {key if type(key) in (str, int) else str(key): plain(item) for key, item in value.items()}

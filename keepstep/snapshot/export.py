@@ -20,7 +20,7 @@ from typing import Any
 from keepstep.snapshot.joining import dotted
 from keepstep.snapshot.layout import lay_out
 from keepstep.snapshot.stored import CheckpointWarning, StoredArray
-from keepstep.snapshot.tree import SAFETENSORS_TYPES, StateError, safetensors_type
+from keepstep.snapshot.tree import SAFETENSORS_TYPES, StateError, bytes_node, safetensors_type
 
 Read = Callable[[StoredArray], memoryview]
 VALUES = "keepstep:values"  # in the metadata of a safetensors file: JSON with all that is not an array
@@ -109,7 +109,7 @@ def _write_safetensors(tree: Any, read: Read, path: Path) -> None:
         raise StateError("this part has no arrays, and safetensors holds nothing else. Read it with keepstep.load")
     metadata = {"format": "pt" if arrays[0][1].spec.kind == "torch" else "np"}  # transformers looks for it
     if values:
-        metadata[VALUES] = json.dumps(values)
+        metadata[VALUES] = json.dumps(values, default=bytes_node)
         warnings.warn(
             f"{len(values)} values are not arrays, such as {min(values)}. They are in the file's metadata", CheckpointWarning, stacklevel=1
         )

@@ -1,8 +1,8 @@
 """Converts training state to a JSON skeleton and a flat list of arrays, and back, exactly.
 
-State is a tree of dict, OrderedDict, Counter (with str or int keys, in order), list, tuple, None, bool, int, float, str, NumPy scalars,
-NumPy arrays and dense torch tensors. ``unflatten(*flatten(x))`` equals ``x`` in every bit and type, except that tensors come back detached,
-contiguous and on the CPU. Nothing is pickled. Equal trees give equal paths in the same order on all ranks.
+State is a tree of dict, OrderedDict, Counter (with str or int keys, in order), list, tuple, None, bool, int, float, str, bytes, NumPy
+scalars, NumPy arrays and dense torch tensors. ``unflatten(*flatten(x))`` equals ``x`` in every bit and type, except that tensors come back
+detached, contiguous and on the CPU. Nothing is pickled. Equal trees give equal paths in the same order on all ranks.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import math
 import sys
+from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -17,12 +18,11 @@ from typing import Any
 
 MAX_DEPTH = 64
 SHARDED = "keepstep:sharded"  # see ``shards``
-SCALARS = frozenset({type(None), bool, int, float, str})
+SCALARS = frozenset({type(None), bool, int, float, str, bytes})  # as an array, bytes would need a new layout for each length
 MAPPINGS: dict[str, type] = {"d": dict, "o": OrderedDict, "c": Counter}  # by their tag in a skeleton
 _TAGS = {kind: tag for tag, kind in MAPPINGS.items()}
 _SCALARS_AND_LISTS = SCALARS | {list}
 _NO_FLATTEN = "Convert it to a plain dense tensor first, or give its class __tensor_flatten__ and use `framework: pytorch`"
-_FINITE = json.JSONEncoder(allow_nan=False)
 
 # Element types of the safetensors format. Other types are stored as bytes (U8), with their name in our own table.
 SAFETENSORS_TYPES = {
@@ -77,6 +77,14 @@ def are_scalars(values: Sequence[Any]) -> bool:
     return types <= SCALARS or (types <= _SCALARS_AND_LISTS and all(SCALARS.issuperset(map(type, v)) for v in values if type(v) is list))
 
 
+def bytes_node(value: bytes) -> dict[str, str]:
+    """Return the JSON value that stands for ``value``."""
+    return {"b": b64encode(value).decode()}
+
+
+_FINITE = json.JSONEncoder(allow_nan=False, default=bytes_node)
+
+
 def scalars_json(scalars: Sequence[Any]) -> str:
     try:
         return _FINITE.encode(scalars)
@@ -96,7 +104,7 @@ def fill(skeleton: Any, scalars: Sequence[Any]) -> Any:
     ((tag, body),) = skeleton.items()
     if tag == "v":
         return scalars[body]
-    if tag in ("a", "f"):
+    if tag in ("a", "b", "f"):
         return skeleton
     return {tag: fill(body, scalars) if tag == "t" else [[key, fill(node, scalars)] for key, node in body]}
 
@@ -152,6 +160,8 @@ def _encode(value: Any, path: str, leaves: list[tuple[str, Any]], depth: int, sc
     if scalars is not None and (kind in SCALARS or (kind is list and SCALARS.issuperset(map(type, value)))):
         scalars.append(value)
         return {"v": len(scalars) - 1}
+    if kind is bytes:
+        return bytes_node(value)
     if kind in SCALARS:
         return value if kind is not float or math.isfinite(value) else {"f": repr(value)}
     if is_array(value, kind):
@@ -170,7 +180,7 @@ def _encode(value: Any, path: str, leaves: list[tuple[str, Any]], depth: int, sc
         return {"t": [_encode(item, f"{path}/{i}", leaves, depth + 1, scalars) for i, item in enumerate(value)]}
     raise StateError(
         f"state at {path or '/'}: a {kind.__module__}.{kind.__qualname__} cannot be saved. "
-        "Use only arrays, numbers, strings, None, dict, list and tuple"
+        "Use only arrays, numbers, strings, bytes, None, dict, list and tuple"
     )
 
 
@@ -182,6 +192,8 @@ def _decode(node: Any, leaves: Sequence[Any]) -> Any:
     ((tag, body),) = node.items()
     if tag == "a":
         return leaves[body]
+    if tag == "b":
+        return b64decode(body, validate=True)
     if tag == "f":
         return float(body)
     if tag == "t":

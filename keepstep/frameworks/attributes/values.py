@@ -33,13 +33,12 @@ _GENERATORS = ("random.", "numpy.random.", "torch._C.")  # modules
 # Type -> (how to save it, how to rebuild it).
 _SIMPLE: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     PosixPath: (str, PosixPath),
-    bytes: (bytes.hex, bytes.fromhex),
     complex: (repr, complex),
     datetime: (datetime.isoformat, datetime.fromisoformat),
     timedelta: (lambda value: [value.days, value.seconds, value.microseconds], lambda saved: timedelta(*saved)),
     range: (lambda value: [value.start, value.stop, value.step], lambda saved: range(*saved)),
 }
-_REBUILD = {kind.__name__: rebuild for kind, (_, rebuild) in _SIMPLE.items()}
+_REBUILD = {kind.__name__: rebuild for kind, (_, rebuild) in _SIMPLE.items()} | {"bytes": bytes.fromhex}  # in older checkpoints
 
 
 class Unsaved(Exception):

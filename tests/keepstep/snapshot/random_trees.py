@@ -48,6 +48,7 @@ def arrays(draw: st.DrawFn) -> np.ndarray:
 
 tensors = st.builds(lambda dtype, shape: torch.arange(int(np.prod(shape))).reshape(shape).to(dtype), st.sampled_from(TORCH_TYPES), shapes)
 scalars = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5) | st.builds(np.float32, st.floats(width=32))
+scalars |= st.binary(max_size=5)
 keys = st.text(max_size=4) | st.integers()
 trees = st.recursive(
     scalars | arrays() | tensors,

@@ -71,7 +71,7 @@ class Odd:
         ({"optimizer": {"hook": lambda: 1}}, "/optimizer/hook", "function"),
         ({"a": [1, {2: Odd()}]}, "/a/1/#2", "Odd"),
         ({"a": {1, 2}}, "/a", "set"),
-        ({"a": b"bytes"}, "/a", "bytes"),
+        ({"a": bytearray(2)}, "/a", "bytearray"),
         ({"a": np.array(["x"])}, "/a", "<U1"),
         ({"a": np.array([object()])}, "/a", "object"),
         ({"a": torch.eye(2).to_sparse()}, "/a", "sparse"),
