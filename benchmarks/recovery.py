@@ -25,7 +25,7 @@ from systems import LOSING_NODES, SYSTEMS
 from systems.system import Service, System, end_in_order
 
 FAULTS = {"rank": SYSTEMS, "node": LOSING_NODES}
-PHASES = ("detect", "stop", "launch", "restore", "first_step")
+PHASES = ("detect", "stop", "launch", "load", "restore", "first_step")
 
 
 @dataclass

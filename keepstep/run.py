@@ -188,6 +188,8 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
     else:
         _started = Run(environment, adapter.join(environment))
     _started._session.install_handlers()
+    if counting := sys.modules.get("keepstep.frameworks.pytorch.counting"):
+        counting.stop_counting()
     os.register_at_fork(after_in_child=_forget_in_child)
     return _started
 

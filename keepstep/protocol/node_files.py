@@ -73,6 +73,10 @@ class NodeFiles:
     def status_page(self, rank: int) -> Path:
         return self.shm / f"board-{rank}"
 
+    def counted_steps(self, rank: int) -> Path:
+        """A second status page, for a script that reports no steps itself."""
+        return self.shm / f"counted-{rank}"
+
     def snapshot(self, rank: int | str, slot: int | str) -> Path:
         return self.shm / f"snap-{rank}-{slot}"
 

@@ -35,7 +35,7 @@ _STEP = struct.Struct("<Qdd")  # step, time of its end, seconds in announced pha
 _TIMES = struct.Struct("<QQ6d")  # step, then the fields of StepTimes with NaN for None
 # Offsets
 _AT_MAGIC, _AT_GENERATION, _AT_PID, _AT_PHASE, _AT_PHASE_AT = 0, 8, 16, 24, 32
-_AT_STEP, _AT_RESTORED, _AT_RESTORED_AT, _AT_STARTED_AT, _AT_ATTACHED = 40, 56, 64, 72, 80
+_AT_STEP, _AT_LOADED_AT, _AT_RESTORED, _AT_RESTORED_AT, _AT_STARTED_AT, _AT_ATTACHED = 40, 48, 56, 64, 72, 80
 _AT_REQUEST, _AT_FIRST_STEP_AT, _AT_FAILED_AT, _AT_NONFINITE, _AT_LONGEST = 88, 96, 104, 112, 120
 _AT_PAUSE, _AT_ELASTIC, _AT_TRACE, _AT_PROGRESS = 128, 136, 144, 152
 _AT_RING = 160
@@ -70,6 +70,7 @@ class StatusView:
     times: StepTimes | None = None  # up to ``step``
     thread: int = 0  # the kernel's id of the thread that trains; 0 until the script calls keepstep.start()
     progress: int = 0  # grows with each batch
+    loaded_at: float | None = None  # when the script asked for its state
 
 
 def metrics_fit(values: dict[str, float], nonfinite: dict[str, int]) -> bool:
@@ -126,11 +127,17 @@ class StatusPage:
     def phase(self, phase: RankPhase) -> None:
         self._put_time(_AT_PHASE_AT, unix_time())
         self._put(_AT_PHASE, _PHASES.index(phase))
+        if phase is RankPhase.RESTORE and not self._get(_AT_RESTORED_AT):
+            self._put_time(_AT_LOADED_AT, unix_time())
 
     def restored(self, step: int) -> None:
         """Record that the state of ``step`` was restored; 0 if training starts from scratch."""
         self._put(_AT_RESTORED, step)
         self._put_time(_AT_RESTORED_AT, unix_time())
+
+    def forget_restored(self) -> None:
+        """Record that counted steps do not follow the optimizer's own count."""
+        self._put_time(_AT_RESTORED_AT, 0.0)
 
     def allow_resize(self, elastic: bool) -> None:
         self._put(_AT_ELASTIC, elastic)
@@ -230,6 +237,7 @@ class StatusPage:
             times=times,
             thread=self._get(_AT_ATTACHED),
             progress=self._get(_AT_PROGRESS),
+            loaded_at=self._get_time(_AT_LOADED_AT) or None,
         )
 
     def _phase(self) -> RankPhase:

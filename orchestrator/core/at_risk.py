@@ -20,7 +20,7 @@ class Loss:
 
 def at_risk(job: Job) -> tuple[Loss, Loss] | None:
     """Return the loss for (a rank, a node). None unless the job trains and reports steps."""
-    if not trains(job) or not job.step or (behind := job.pace.behind) is None:
+    if not trains(job) or not job.step or job.pace.counted_step is not None or (behind := job.pace.behind) is None:
         return None
     speed, unsaved = job.pace.steps_per_second, max(0, job.step - (job.stored_step or 0))
 

@@ -43,7 +43,8 @@ def give_up(job: Job, attempt: Attempt, now: float) -> tuple[Reason, str] | None
         text = f"{len(spent)} infrastructure failures within {restart.window_hours:g} h, more than {allowed}"
         return Reason.BUDGET_SPENT, f"{text}; the last: {attempt.message}"
     if job.stalled >= STALLED_LOSSES and attempt.number > MIN_RELAUNCHES and attempt.reason not in ON_PURPOSE:
-        best = "no step was ever finished" if job.best_step is None else f"the best step is {job.best_step}"
+        step = job.pace.counted_step or job.best_step
+        best = "no step was ever finished" if step is None else f"the best step is {step}"
         return Reason.NO_PROGRESS, f"{attempt.message}; {job.stalled} attempts in a row were lost without a new step, {best}"
     return None
 
@@ -76,5 +77,5 @@ def _incident(d: JobDecision, reason: Reason, message: str, at: float) -> Incide
         kind=FailureClass.INFRASTRUCTURE,
         evidence=message,
         action=FollowUp.RELAUNCH,
-        last_step=d.job.best_step,
+        last_step=d.job.pace.counted_step or d.job.best_step,
     )

@@ -15,7 +15,7 @@ from orchestrator.core.model import Event
 from orchestrator.core.pace import Behind
 from orchestrator.core.states import AttemptState, JobState
 from workers.contract.messages import TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, Outcome
-from workers.policy.incidents import recovered, resumed
+from workers.policy.incidents import recovered, resumed, resumed_by_script
 
 T = TypeVar("T")
 
@@ -37,7 +37,9 @@ def learn(d: JobDecision, report: GroupReport) -> None:
         started_at=d.attempt.started_at or report.started_at,
     )
     d.learn(
-        step=next((step for step in (report.step, report.resumed_step) if step is not None), d.job.step),
+        step=next(
+            (step for step in (report.step, report.resumed_step) if step is not None), None if report.counted_step == 0 else d.job.step
+        ),
         best_step=newest(d.job.best_step, report.best_step),
         longest_pause=max(d.job.longest_pause, report.longest_pause),
         checkpoint_step=d.job.checkpoint_step if report.checkpoint_step is None else report.checkpoint_step,
@@ -50,7 +52,7 @@ def learn(d: JobDecision, report: GroupReport) -> None:
     )
     if report.timesheet is not None:
         d.learn(pace=d.job.pace.after(report.attempt, len(d.attempt.ranks), report.timesheet))
-    d.learn(pace=replace(d.job.pace, behind=Behind.of(d.attempt.ranks)))
+    d.learn(pace=replace(d.job.pace, behind=Behind.of(d.attempt.ranks), counted_step=report.counted_step))
     d.learn(open_incidents=known_open(d.job.open_incidents, report.incidents))
     if report.started_at is not None:
         _close(d, report, report.started_at)
@@ -125,5 +127,6 @@ def known_open(old: tuple[Incident, ...], new: tuple[Incident, ...]) -> tuple[In
 def _close(d: JobDecision, report: GroupReport, recovered_at: float) -> None:
     """Close the incidents that earlier attempts left open, since this attempt has trained."""
     earlier = [i for i in d.job.open_incidents if i.attempt < report.attempt]
-    d.record(incidents=tuple(recovered(resumed(i, report.resumed_step, report.restored_from), recovered_at) for i in earlier))
+    closed = (recovered(resumed(i, report.resumed_step, report.restored_from), recovered_at) for i in earlier)
+    d.record(incidents=tuple(i if report.counted_step is None else resumed_by_script(i, report.resumed_step) for i in closed))
     d.learn(open_incidents=tuple(i for i in d.job.open_incidents if i not in earlier))

@@ -114,3 +114,31 @@ def test_a_silent_script_without_steps_is_not_restarted_forever(server: Server) 
     assert "no log output and no CPU time for " in incidents[0]["message"]
     assert "; the limit is 1 s, set by timeouts.silence_s; " in incidents[0]["message"]
     assert "<module> (train.py:3)" in incidents[0]["excerpt"]
+
+
+NEVER_CALLS = """
+import os, threading, time, torch
+
+model = torch.nn.Linear(4, 4)
+optimizer = torch.optim.AdamW(model.parameters())
+if resumes := os.path.exists("step-10.pt"):
+    optimizer.load_state_dict(torch.load("step-10.pt"))
+for step in range(11 if resumes else 1, 31):
+    time.sleep(0.02)
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+    if step == 10:
+        torch.save(optimizer.state_dict(), "step-10.pt")
+    if step == 17 and not resumes:
+        threading.Event().wait()
+"""
+
+
+def test_a_deadlock_in_a_script_that_never_calls_keepstep(server: Server) -> None:
+    job = server.submit({"train.py": NEVER_CALLS}, timeouts={"deadlock_s": 1}, resources={"nodes": 1}, checkpoint={})
+    ended = job.wait()
+    assert (ended["state"], ended["step"], ended["best_step"]) == ("SUCCEEDED", 30, None)
+    (incident,) = job.items("incidents")
+    assert (incident["cause"], incident["last_step"], incident["resumed_step"], incident["lost_steps"]) == ("hang", 17, 10, 7)
+    assert incident["phases_ms"]["first_step"] >= 7 * 20
+    assert not {"Restoring", "FinishedWithoutProgress", "CheckpointFailed"} & set(job.reasons())

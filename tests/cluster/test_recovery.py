@@ -24,7 +24,7 @@ def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server
     assert incident["restored_from"] == "memory"
     assert incident["lost_steps"] in (0, 1)
     assert incident["resumed_step"] == incident["last_step"] - incident["lost_steps"]
-    assert set(incident["phases_ms"]) == {"detect", "stop", "launch", "restore", "first_step"}
+    assert set(incident["phases_ms"]) == {"detect", "stop", "launch", "load", "restore", "first_step"}
     assert sum(incident["phases_ms"].values()) == pytest.approx(incident["recovery_seconds"] * 1000, abs=5)
     assert incident["blamed_node"] in {n["id"] for n in server.get("/nodes")["items"]}
     assert killed_at - 0.01 <= os.path.getmtime(job.home / "logs/a1/g1")

@@ -54,6 +54,7 @@ def from_board(report: RankReport, board: StatusView, await_step: int) -> RankRe
         started_at=board.started_at,
         restored=board.restored if board.restored_at else None,
         restored_at=board.restored_at,
+        loaded_at=board.loaded_at,
         first_step_at=board.first_step_at,
         new_step_at=report.new_step_at or (min(new) if new else None),
         failed_at=board.failed_at,
@@ -61,6 +62,26 @@ def from_board(report: RankReport, board: StatusView, await_step: int) -> RankRe
         elastic=board.elastic,
         nonfinite=tuple(board.nonfinite.items()),
         nonfinite_since=board.nonfinite_since or None,
+    )
+
+
+def with_counted(report: RankReport, counted: StatusView, await_step: int) -> RankReport:
+    """Return the report with the steps from the page for counted ones. If the script loaded no step, we wait only for its first."""
+    loaded = counted.restored if counted.restored_at else None
+    new = (at for step, at in counted.steps if step >= await_step)
+    return replace(
+        report,
+        state=RankState.RUNNING if report.state == RankState.LAUNCHED else report.state,
+        phase=RankPhase.STEP,
+        phase_at=counted.first_step_at,
+        counted=True,
+        loaded_step=loaded,
+        step=counted.step,
+        step_at=counted.step_at,
+        times=counted.times,
+        step_seconds=statistics.median(counted.gaps) if counted.gaps else None,
+        first_step_at=counted.first_step_at,
+        new_step_at=report.new_step_at or (min(new, default=None) if loaded else counted.first_step_at),
     )
 
 

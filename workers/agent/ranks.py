@@ -315,7 +315,7 @@ class Ranks:
         python = parse_python(list(self.spec.command), self.runtime.python) is not None and not self._cold
         try:
             description, cgroup = inject(
-                fault, pid, python, hang_is_detected=previous.reports_steps or self.spec.timeouts.silence_s is not None
+                fault, pid, python, hang_is_detected=previous.reports_steps or previous.counted or self.spec.timeouts.silence_s is not None
             )
         except (ValueError, OSError):
             rank.report = previous
@@ -403,9 +403,9 @@ class Ranks:
         return bool(new_notes)
 
     def training_board(self, number: int) -> StatusPage | None:
-        """Return the status page of a rank that is running and has finished a step."""
+        """Return the status page of a rank that is running and has reported a step."""
         rank = self._ranks.get(number)
-        return rank.board if rank and rank.report.step and rank.report.ended_at is None else None
+        return rank.board if rank and rank.report.step and not rank.report.counted and rank.report.ended_at is None else None
 
     def request_checkpoint(self, step: int) -> None:
         for rank in self._ranks.values():

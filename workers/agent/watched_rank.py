@@ -9,9 +9,9 @@ from pathlib import Path
 from keepstep.launcher.process_tree import os_state
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.report import RankPhase
-from keepstep.protocol.status_page import StatusPage
+from keepstep.protocol.status_page import StatusPage, StatusView
 from keepstep.rank.errors import read_error
-from workers.agent.rank_reports import Window, from_board
+from workers.agent.rank_reports import Window, from_board, with_counted
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.messages import RankReport, RankState
 from workers.evidence.signs_of_life import Signs
@@ -31,6 +31,7 @@ class WatchedRank:
     last_words: LastWords = field(default_factory=LastWords)
     board: StatusPage | None = None
     signs: Signs = field(default_factory=Signs)
+    counted_page: StatusPage | None = None
 
     def read_board(self) -> None:
         """Update the report from the status page."""
@@ -47,15 +48,20 @@ class WatchedRank:
         if board.generation != report.generation:
             self.board = None
             return
+        counted = None if board.reports_steps else self._read_counted()
+        if report.counted and counted is None:
+            report, self.window = report.uncounted(), Window()
+        shown = from_board(report, board, self.order.await_step)
+        shown = with_counted(shown, counted, self.order.await_step) if counted else shown
         read = board.progress if board.phase is RankPhase.RESTORE else None  # a large resize takes minutes
         self.signs.show(
-            (board.generation, board.step, board.phase, board.phase_at, board.restored_at, board.reports_steps, board.failed_at, read)
+            (board.generation, shown.step, board.phase, board.phase_at, board.restored_at, board.reports_steps, board.failed_at, read)
         )
         self.signs.count(board.progress, board.thread)
-        self.window = self.window.moved(board.times)
+        self.window = self.window.moved(shown.times)
         failed_now = board.failed_at is not None and report.failed_at is None
         self.report = replace(
-            from_board(report, board, self.order.await_step),
+            shown,
             recent_times=self.window.recent,
             error=read_error(NodeFiles(self.shm).error(report.rank)) if board.failed_at else report.error,
             disk_full=describe_full_disks(self.folders) if failed_now else report.disk_full,
@@ -63,6 +69,15 @@ class WatchedRank:
         )
         if board.failed_at is not None:  # after a GPU error, the process may never exit
             self.report = replace(self.report, last_words=self.last_words.explaining(board.failed_at, self.report.step_at))
+
+    def _read_counted(self) -> StatusView | None:
+        """Return the steps that were counted in this generation, if any."""
+        with contextlib.suppress(OSError, ValueError):
+            page = self.counted_page or StatusPage.open(NodeFiles(self.shm).counted_steps(self.report.rank))
+            if (view := page.read()).generation == self.report.generation and view.step:
+                self.counted_page = page
+                return view
+        return None
 
     def record_exit(self, at: float, code: int, tail: str, evidence: Evidence) -> None:
         """Complete the report. ``code`` is negative for a signal; ``tail`` is the rank's last output."""

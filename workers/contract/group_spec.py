@@ -125,6 +125,7 @@ class GroupSpec:
     first_generation: int = 0  # generations are numbered across all attempts of a job
     prior_failures: tuple[Failure, ...] = ()  # failures of earlier attempts, which count towards budgets
     prior_best_step: int | None = None
+    prior_counted_step: int | None = None
     prior_longest_pause: float = 0.0  # longest harmless time between two steps in earlier attempts, seconds
     committed_step: int = 0  # newest committed checkpoint of earlier attempts, else that of ``origin``; 0: none
     origin: Origin | None = None  # used until the job has its own checkpoint

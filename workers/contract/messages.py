@@ -5,7 +5,7 @@ Increase ``SCHEMA`` when a field changes its meaning, or when a reader must not 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from keepstep.protocol.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
@@ -202,6 +202,9 @@ class RankReport:
     restarts: int = 0  # how often it has restarted alone in this generation
     last_words: str = ""  # of a rank that failed: recent lines with which a library ends a process
     safe: SafeSteps | None = None  # only for the first rank of a node, while ranks run
+    loaded_at: float | None = None  # when the script asked for its state
+    counted: bool = False  # the script reports no steps, so ``step`` counts its optimizer's updates
+    loaded_step: int | None = None  # if ``counted``: the optimizer's own count before them; None: ``step`` does not follow such a count
 
     @property
     def serves(self) -> bool:
@@ -210,6 +213,12 @@ class RankReport:
     @property
     def place(self) -> NodePlace:
         return NodePlace(self.node_index, self.node_id, self.node_name)
+
+    def uncounted(self) -> RankReport:
+        """Return the report without counted steps."""
+        if not self.counted:
+            return self
+        return replace(self, counted=False, loaded_step=None, step=None, step_at=None, first_step_at=None, new_step_at=None, times=None)
 
 
 @dataclass(frozen=True)
@@ -247,7 +256,7 @@ class Incident:
     resumed_step: int | None = None
     lost_steps: int | None = None
     restored_from: Source = Source.NONE
-    phases_ms: dict[str, float] = field(default_factory=dict)  # detect, stop, launch, restore, first_step
+    phases_ms: dict[str, float] = field(default_factory=dict)  # detect, stop, launch, load, restore, first_step
     recovery_seconds: float | None = None  # until the first new step; without reported steps, until the launch
     recovered_at: float | None = None
     number: int = 0  # counts the attempt's restarts of single ranks, from 1; 0: the failure ended the generation
@@ -335,6 +344,7 @@ class GroupReport:
     ranks: tuple[RankReport, ...] = ()  # empty: keep the last ones; a large job sends them seldom
     step: int | None = None  # newest step finished by every rank
     best_step: int | None = None
+    counted_step: int | None = None  # see ``Group``
     longest_pause: float = 0.0  # longest harmless time between two steps, seconds
     metrics: dict[str, float] = field(default_factory=dict)  # newest metrics of rank 0
     failures: tuple[Failure, ...] = ()

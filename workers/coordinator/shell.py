@@ -16,12 +16,14 @@ from workers.contract.messages import TERM_NUMBERS, Grant, GroupPhase, GroupRepo
 from workers.policy.accounting import timesheet
 from workers.policy.actions import Action, AllowRestore, Launch, Regroup, RestartRank, StopRanks
 from workers.policy.checkpoint_schedule import save_progress
+from workers.policy.counted_steps import job_step, loaded_step
 from workers.policy.group import AgentSeen, Decision, EndRequest, Found, Group, Observation, SavedGroup, new_group, ranks_of
 from workers.policy.lineup import node_report
 from workers.policy.restart import decide_group
 
 KEEPERS = 8
 RANKS_PER_SECOND = 256  # in reports to the server, on average
+_PROGRESS = ("books", "best_step", "counted_step", "longest_pause")  # these change too often to save each change
 BOOKS_S = 60.0  # between saves, if only steps and books change
 TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
 FIND_S = 60.0  # the same for a new group, or while an agent may know a newer state
@@ -89,7 +91,7 @@ class Shell:
             saved is not None
             and keepers == self.keepers
             and group.books.until // BOOKS_S == saved.books.until // BOOKS_S
-            and replace(_to_keep(group), books=saved.books, best_step=saved.best_step, longest_pause=saved.longest_pause) == saved
+            and replace(_to_keep(group), **{name: getattr(saved, name) for name in _PROGRESS}) == saved
         ):
             return decision, False
         self._saved, self.keepers = _to_keep(group), keepers
@@ -152,7 +154,8 @@ class Shell:
         group = self.group
         phase, message = group.shown
         ranks = ranks_of(group, seen)
-        steps = [r.step for r in ranks]
+        steps = [job_step(r) for r in ranks]
+        restore = group.restore
         listed = (*(ranks or group.ranks), *group.serving) if not stored or self._reports_ranks(phase, now) else ()
         if group.spec.processes > RANKS_PER_SECOND:  # the server does not use these megabytes
             listed = tuple(replace(r, tail="") if r.tail else r for r in listed)
@@ -168,6 +171,7 @@ class Shell:
             ranks=listed,
             step=min((s for s in steps if s), default=None) if steps and all(steps) else None,
             best_step=group.best_step,
+            counted_step=group.counted_step,
             longest_pause=group.longest_pause,
             metrics=first.metrics if first else {},
             failures=group.failures,
@@ -178,8 +182,8 @@ class Shell:
             checks=group.checks,
             saving=save_progress(seen.agents),
             started_at=group.started_at,
-            resumed_step=group.restore.step if group.restore and (group.reports_steps or group.restore.source != Source.NONE) else None,
-            restored_from=group.restore.source if group.restore else Source.NONE,
+            resumed_step=restore.step if restore and (group.reports_steps or restore.source != Source.NONE) else loaded_step(ranks),
+            restored_from=restore.source if restore else Source.NONE,
             outcome=group.outcome if phase == GroupPhase.ENDED else None,
             checkpoint_step=group.checkpoint_step,
             unsaved=group.unsaved,

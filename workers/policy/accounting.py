@@ -14,6 +14,7 @@ from keepstep.protocol.report import RankPhase, StepTimes
 from workers.contract.messages import Incident, Outcome, RankReport
 from workers.contract.timesheet import Bucket, Timesheet
 from workers.policy.causes import Cause
+from workers.policy.counted_steps import loaded_step
 from workers.policy.group import Books, Group, Stage
 
 RANKS_RUN = frozenset({Stage.LAUNCHING, Stage.TRAINING, Stage.ENDING})
@@ -96,7 +97,7 @@ def _book_start(group: Group, books: Books, now: float) -> Books:
     if first is None:
         return _book_unmeasured(group, books, now)
     books = _settle(books, first.first_step_at or now, now, {Bucket.FIRST_STEP if gap is Bucket.STARTUP else gap: 1.0})
-    restored = first.restored or 0
+    restored = first.restored or first.loaded_step or 0
     return _reach(replace(books, generation=generation, best_step=max(books.best_step, restored), times={}), restored + 1)
 
 
@@ -121,9 +122,14 @@ def _book_steps(group: Group, books: Books, now: float) -> Books:
     repeated = (min(step, books.best_step) - books.step) / (step - books.step)
     shares = {bucket: share * (1 - repeated) for bucket, share in _step_shares(group.ranks, books.times).items()}
     # Without run.restore, steps count from 1 again even if the script has loaded its own checkpoint.
-    again = Bucket.REPEATED_STEPS if any(r.restored is not None for r in group.ranks) else Bucket.UNMEASURED
+    again = Bucket.REPEATED_STEPS if _follows_count(group, books) or any(r.restored is not None for r in group.ranks) else Bucket.UNMEASURED
     books = _settle(books, at, now, shares | {again: repeated})
     return _reach(replace(books, times=books.times | {r.rank: r.times for r in group.ranks if r.times}), step)
+
+
+def _follows_count(group: Group, books: Books) -> bool:
+    """Return whether counted steps continue the numbers of earlier generations."""
+    return loaded_step(group.ranks) is not None and (group.counted_step or 0) >= books.best_step
 
 
 def _reach(books: Books, step: int) -> Books:
@@ -163,10 +169,11 @@ def _pending(group: Group, books: Books) -> Bucket:
     ranks = [r for r in group.ranks if r.generation == group.generation]
     if not ranks or books.generation < group.generation:
         gap = _gap(group, books, group.generation)
-        if ranks and not group.reports_steps:
+        if ranks and not group.reports_steps and group.counted_step is None:
             return Bucket.UNMEASURED
         return Bucket.FIRST_STEP if gap is Bucket.STARTUP and any(r.restored_at for r in ranks) else gap
     if group.stage is not Stage.TRAINING:
         return Bucket.ENDING if group.stage in LAST_STAGES else Bucket.MOVING
-    stepping = Bucket.REPEATED_STEPS if books.step < books.best_step else Bucket.PRODUCTIVE
+    again = Bucket.REPEATED_STEPS if group.reports_steps or _follows_count(group, books) else Bucket.UNMEASURED
+    stepping = again if books.step < books.best_step else Bucket.PRODUCTIVE
     return next((PHASES[r.phase] for r in ranks if r.phase in PHASES), stepping)

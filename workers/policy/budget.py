@@ -67,7 +67,7 @@ TABLE: dict[FailureClass, Budget] = {
 def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, tuple[Reason, str] | None]:
     """Record the failure and delay the next start if failures repeat. Return also (reason, explanation) if the job must not restart."""
     price, spec = TABLE[verdict.kind], group.spec
-    step = group.best_step if group.reports_steps else None
+    step = group.best_step if group.reports_steps else group.counted_step or None
     failure = Failure(now, verdict.kind, verdict.cause.value, verdict.signature, step)
     failures = (*(f for f in group.failures if now - f.at <= spec.restart.window_s), failure)
     same = _count_same(failures)

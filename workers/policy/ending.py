@@ -29,7 +29,7 @@ def finish(group: Group, seen: Observation, now: float) -> Decision:
         message = f"all ranks exited with code 0, but the final checkpoint could not be written: {last}"
         return close_group(_unsaved(group, now, last), now, Outcome.SUCCEEDED, Reason.COMPLETED, message)
     checked = group.spec.success.steps or group.spec.success.files or group.spec.outputs
-    if group.best_step is None and not group.checkpoints and not checked:
+    if group.best_step is None and group.counted_step is None and not group.checkpoints and not checked:
         text = (
             "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. Set `success` in the spec to check results"
         )

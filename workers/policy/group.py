@@ -178,6 +178,7 @@ class Group:
     training: bool = False  # this generation has made progress
     reports_steps: bool = False  # in any generation of the job, so later ones are expected to
     best_step: int | None = None
+    counted_step: int | None = None  # the highest one of a script that reports none; 0: its numbers mean nothing after a restart
     longest_pause: float = 0.0  # longest time between two steps that did not end in a hang, over all attempts, seconds
     failures: tuple[Failure, ...] = ()
     incidents: tuple[Incident, ...] = ()
@@ -285,8 +286,8 @@ class Group:
 
     @property
     def stepping(self) -> bool:
-        """Whether every rank of this generation has finished a step, new or repeated."""
-        stepped = [r for r in self.ranks if r.generation == self.generation and r.step]
+        """Whether every rank of this generation has reported a step, new or repeated."""
+        stepped = [r for r in self.ranks if r.generation == self.generation and r.step and not r.counted]
         return len(stepped) == self.spec.world_size
 
     @property
@@ -307,6 +308,8 @@ class Group:
                 return phase, "verifying the state, and copying missing parts from other nodes' memory"
             if self.stepping and self.restore is not None and self.best_step is not None:
                 return phase, f"repeating steps {self.restore.step + 1} to {self.best_step}"
+            if self.counted_step and any(r.loaded_step and r.generation == self.generation for r in self.ranks):
+                return phase, f"repeating the steps from the script's own checkpoint to step {self.counted_step}"
             return phase, "waiting for the first new step"
         if self.stage == Stage.WARMING and self.preparing:
             return (GroupPhase.PREPARING if first else GroupPhase.RECOVERING), self.preparing
@@ -355,9 +358,10 @@ def new_group(spec: GroupSpec, now: float) -> Group:
         now,
         spec.first_generation - 1,
         Roster(next_index=len(spec.nodes)),
-        Books(now, now, spec.first_generation - 1, spec.prior_best_step or 0),
+        Books(now, now, spec.first_generation - 1, spec.prior_best_step or spec.prior_counted_step or 0),
         failures=spec.prior_failures,
         best_step=spec.prior_best_step,
+        counted_step=spec.prior_counted_step,
         reports_steps=spec.prior_best_step is not None,
         longest_pause=spec.prior_longest_pause,
     )
@@ -454,4 +458,6 @@ def copying(seen: Observation) -> bool:
 def ranks_of(group: Group, seen: Observation, serving: bool = False) -> tuple[RankReport, ...]:
     """Return the reports of the current generation's training ranks, or of its ``serving`` ones, sorted by rank."""
     found = [r for a in seen.agents if a.status for r in a.status.ranks if r.generation == group.generation and r.serves == serving]
+    if group.reports_steps:  # updates before keepstep.start() are not steps
+        found = [r.uncounted() for r in found]
     return tuple(sorted(found, key=lambda r: r.rank))

@@ -7,6 +7,7 @@ PyTorch's flight recorder proves a wait, because waiting ranks look busy and com
 
 from __future__ import annotations
 
+import math
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -119,8 +120,8 @@ def _package(frame: str) -> str | None:
 
 
 def is_certain(spec: GroupSpec, ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks], again: bool = False) -> bool:
-    """Return whether no further step can come. Always False once a rank has ended or made its last step. ``again``: a restart did not help,
-    so a rank that waits for a file gets more time."""
+    """Return whether no further step can come. Always False once a rank has ended or made its last step. ``again``: a restart did not help
+    or may cut a save short, so a rank that waits for a file gets more time."""
     steps = spec.success.steps
     if len(ranks) < spec.world_size or any(r.ended_at or r.phase is RankPhase.DONE or (steps and (r.step or 0) >= steps) for r in ranks):
         return False
@@ -166,6 +167,8 @@ def describe_pause(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]
     also = f" (and {len(busy) - 1} more)" if len(busy) > 1 else "; other ranks wait for it" if len(ranks) > 1 else ""
     counted = " without a sign of progress" if silence.progressed else ""
     limit = f"KeepStep restarts the job only after {duration(silence.limit)}{counted}, set by {silence.name}"
+    if math.isinf(silence.limit):
+        limit = f"KeepStep restarts the job only with proof of a hang, or if it exceeds {silence.name}"
     return first.rank, place, f"rank {first.rank} has been {where} for {silence.age:.0f} s{also}. {limit}"
 
 

@@ -10,6 +10,7 @@ from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.contract.messages import FollowUp, Incident, RankReport
 from workers.policy.causes import Cause
+from workers.policy.counted_steps import loaded_step
 from workers.policy.group import KEPT_INCIDENTS, Group, Recovery
 from workers.policy.verdict import Verdict
 
@@ -61,7 +62,7 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
         excerpt=verdict.excerpt[-8192:],
         stacks=verdict.stacks,
         drill=verdict.drill,
-        last_step=max([*steps, restored]) if group.reports_steps else None,
+        last_step=max([*steps, restored]) if group.reports_steps or (group.counted_step and any(steps)) else None,
         phases_ms={"detect": round(max(0.0, now - at) * 1000, 3)},
     )
 
@@ -91,6 +92,13 @@ def recovered(incident: Incident, at: float) -> Incident:
     return replace(incident, recovered_at=at, recovery_seconds=round(max(0.0, at - incident.at), 6))
 
 
+def resumed_by_script(incident: Incident, step: int | None) -> Incident:
+    """Complete a closed incident of a script with counted steps. ``step``: that of its own checkpoint; None if unknown."""
+    if step is None or incident.last_step is None or step > incident.last_step:  # then the count has missed steps
+        return replace(incident, resumed_step=step, lost_steps=None, recovery_seconds=None)
+    return resumed(incident, step, Source.NONE)
+
+
 def with_phases(recovery: Recovery, ranks: tuple[RankReport, ...], now: float) -> Incident:
     """Return the incident, closed and with its phases. They add up to the recovery time."""
     incident = recovery.incident
@@ -99,9 +107,14 @@ def with_phases(recovery: Recovery, ranks: tuple[RankReport, ...], now: float) -
     marks = [("detect", incident.at, recovery.decided_at), ("stop", recovery.decided_at, stopped), ("launch", stopped, launched)]
     end = launched
     if all(r.new_step_at is not None for r in ranks):
-        restored = max(r.restored_at or launched for r in ranks)
+        loaded = restored = max(launched, *((r.first_step_at if r.counted else r.loaded_at) or 0.0 for r in ranks))
+        if loaded > launched:
+            marks.append(("load", launched, loaded))
+        if not any(r.counted for r in ranks):
+            restored = max(r.restored_at or loaded for r in ranks)
+            marks.append(("restore", loaded, restored))
         end = max(r.new_step_at or now for r in ranks)
-        marks += [("restore", launched, restored), ("first_step", restored, end)]
+        marks.append(("first_step", restored, end))
     phases = {name: round(max(0.0, to - since) * 1000, 3) for name, since, to in marks}
     return recovered(replace(incident, phases_ms=phases), end)
 
@@ -115,16 +128,23 @@ def now_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gro
     if incident is not None:
         lost = incident.lost_steps
         steps = "" if lost is None else f", {lost_text(group, lost)}"
-        how = f"recovered in {incident.recovery_seconds:.3f} s from {incident.restored_from}"
-        if "first_step" not in incident.phases_ms:
-            silent = "the script has made no new step" if group.reports_steps else "the script reports no steps"
-            how = f"relaunched in {incident.recovery_seconds:.3f} s; {silent}, so KeepStep cannot tell when training continued"
-        message = f"{incident.cause}: {how}{steps}"
+        message = f"{incident.cause}: {_how_recovered(group, incident)}{steps}"
         group = group.say(now, EventReason.RECOVERED, message, incident.blamed_rank)
     full = len(group.spec.nodes) == group.spec.resources.nodes  # then all sizes get another chance
     elastic = group.roster.elastic or all(r.elastic for r in ranks)
     group = group.with_roster(elastic=elastic, last_trained_size=None, failed_sizes=frozenset() if full else group.roster.failed_sizes)
     return replace(group, training=True)
+
+
+def _how_recovered(group: Group, incident: Incident) -> str:
+    is_counted = group.counted_step is not None
+    if incident.recovery_seconds is None:
+        return "the script runs again, but KeepStep cannot tell which steps it repeats"
+    if "first_step" in incident.phases_ms:
+        source = "the script's own checkpoint" if is_counted else incident.restored_from
+        return f"recovered in {incident.recovery_seconds:.3f} s from {source}"
+    silent = "the script has made no new step" if group.reports_steps or is_counted else "the script reports no steps"
+    return f"relaunched in {incident.recovery_seconds:.3f} s; {silent}, so KeepStep cannot tell when training continued"
 
 
 def _close_all(group: Group, ranks: tuple[RankReport, ...], now: float) -> tuple[Group, Incident | None]:
@@ -133,7 +153,12 @@ def _close_all(group: Group, ranks: tuple[RankReport, ...], now: float) -> tuple
         return group, None
     newest = with_phases(group.recovery, ranks, now)
     assert newest.recovered_at is not None
+
+    def completed(incident: Incident) -> Incident:
+        return incident if group.counted_step is None else resumed_by_script(incident, loaded_step(ranks))
+
     for incident in group.incidents:
         if incident.recovered_at is None and incident.key != newest.key:
-            group = put(group, recovered(resumed(incident, newest.resumed_step, newest.restored_from), newest.recovered_at))
+            group = put(group, completed(recovered(resumed(incident, newest.resumed_step, newest.restored_from), newest.recovered_at)))
+    newest = completed(newest)
     return replace(put(group, newest), recovery=None), newest

@@ -156,7 +156,7 @@ def _stays_broken(group: Group, place: NodePlace, now: float) -> bool:
     newest = [(i.cause, i.blamed_node) for i in group.incidents[-1:]]
     if place.index in group.roster.draining or newest != [(Cause.HARDWARE, place.node_id)]:
         return False
-    step = group.best_step if group.reports_steps else None
+    step = group.best_step if group.reports_steps else group.counted_step or None
     before = list(takewhile(lambda failure: (failure.cause, failure.step) == (Cause.HARDWARE, step), reversed(group.failures)))
     return bool(before) and (now - before[-1].at >= MONITOR_S or len(before) + 1 >= TABLE[FailureClass.INFRASTRUCTURE].same)
 

@@ -14,6 +14,7 @@ from workers.contract.messages import FailureClass, RankReport
 from workers.policy.accounting import keep_books, set_preparing
 from workers.policy.actions import Action, Launch, Release, TerminateRanks, Unstage
 from workers.policy.checkpointing import take_results, tend
+from workers.policy.counted_steps import begin_reporting, remember_counted
 from workers.policy.ending import closing, end, end_idle, ended, finish, lose_group, saving
 from workers.policy.failing import (
     LAUNCH_S,
@@ -106,11 +107,13 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
     ranks = ranks_of(group, seen)
     if not ranks:
         return group
-    steps = [r.step for r in ranks if r.step]
+    if not group.reports_steps and any(r.reports_steps for r in ranks):
+        group = begin_reporting(group)
+        ranks = ranks_of(group, seen)
+    steps = [r.step for r in ranks if r.step and not r.counted]
     best = max([*steps, group.best_step or 0]) or None
-    reports_steps = group.reports_steps or any(r.reports_steps for r in ranks)
     longest = max([group.longest_pause, *(r.longest_pause for r in ranks if r.longest_pause is not None)])
-    return replace(group, ranks=ranks, best_step=best, reports_steps=reports_steps, longest_pause=longest)
+    return replace(remember_counted(group, ranks), ranks=ranks, best_step=best, longest_pause=longest)
 
 
 def _preparing(group: Group, seen: Observation) -> str:
@@ -163,7 +166,7 @@ def _launch(group: Group, seen: Observation, now: float) -> Turn:
         return fail(group, now, problem)
     if now - group.since > LAUNCH_S + group.spec.timeouts.prepare_s * copying(seen):
         return fail(group, now, launch_timeout(now))
-    await_step = max(group.best_step or 0, group.restore.step) + 1
+    await_step = max(group.best_step or group.counted_step or 0, group.restore.step) + 1
     return Decision(group, (Launch(group.generation, group.restore, await_step),), "Launching", now + REPEAT_S)
 
 

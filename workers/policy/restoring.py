@@ -170,7 +170,7 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
     group = _report_skipped(report_gone(group, seen, now, restore), now, restore)
     recovery = group.recovery
     if recovery is not None:
-        if recovery.incident.last_step is not None:  # else the script reports no steps, and restores nothing
+        if recovery.incident.last_step is not None and group.counted_step is None:  # else the script reports no steps, and restores nothing
             recovery = replace(recovery, incident=resumed(recovery.incident, restore.step, restore.source))
         group = put(group, recovery.incident)
     if (group.move is not None or group.unfetched) and (recovery is None or recovery.incident.cause == Cause.SICK_NODE):

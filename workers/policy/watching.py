@@ -5,6 +5,7 @@ Times are those of the events themselves, converted to the coordinator's clock, 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -37,7 +38,7 @@ def training_since(group: Group, ranks: tuple[RankReport, ...], now: float) -> f
     new_steps = [r.new_step_at for r in ranks]
     if all(t is not None for t in new_steps):
         return max(t for t in new_steps if t is not None)
-    if group.reports_steps or any(r.reports_steps for r in ranks):
+    if group.reports_steps or group.counted_step is not None or any(r.reports_steps for r in ranks):
         return None
     launched = max(r.started_at or now for r in ranks)
     return launched if group.recovery is not None else launched + QUIET_S
@@ -56,19 +57,30 @@ def report_nonfinite(group: Group, ranks: tuple[RankReport, ...], now: float) ->
 def silence(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Silence | None:
     """Return how long the current generation has shown no sign of life, and the limit. None if there is nothing to watch.
 
-    Agents measure ages, so clocks of different nodes are never compared. Scripts that report no steps are only watched if the job sets
-    ``silence_s``: they are silent without log output and CPU time. With ``hang_s: auto``, the limit counts from the last sign of progress.
+    Agents measure ages, so clocks of different nodes are never compared. With ``hang_s: auto``, the limit counts from the last sign of
+    progress.
     """
     alive = {r.rank: r for r in ranks if r.ended_at is None}
-    reports_steps = group.reports_steps or any(r.reports_steps for r in ranks)
-    if not alive or not (reports_steps or group.spec.timeouts.silence_s):
+    if not alive:
         return None
-    age = _age(group, seen, alive, now, lambda status: status.silent if reports_steps else status.quiet)
-    if not reports_steps:
-        return Silence(age, now - age, group.spec.timeouts.silence_s or 0.0, "timeouts.silence_s", steps=False)
+    if not (group.reports_steps or any(r.reports_steps for r in ranks)):
+        return _unreported_silence(group, seen, alive, now)
+    age = _age(group, seen, alive, now, lambda status: status.silent)
     idle = _age(group, seen, alive, now, lambda status: status.silent | status.idle) if group.spec.timeouts.hang_s == "auto" else age
     limit, name = max(_limit(group, r) for r in alive.values())
     return Silence(age, now - age, limit, name, progress_s=max(0.0, age - idle))
+
+
+def _unreported_silence(group: Group, seen: Observation, alive: dict[int, RankReport], now: float) -> Silence | None:
+    """Watch a script that reports no steps. It cannot announce an evaluation, so the time between counted steps has no limit."""
+    quiet = None
+    if limit := group.spec.timeouts.silence_s:
+        age = _age(group, seen, alive, now, lambda status: status.quiet)
+        quiet = Silence(age, now - age, limit, "timeouts.silence_s", steps=False)
+    if group.counted_step is None or (quiet and quiet.over):
+        return quiet
+    age = _age(group, seen, alive, now, lambda status: status.silent)
+    return Silence(age, now - age, math.inf, "timeouts.silence_s")
 
 
 def _age(group: Group, seen: Observation, alive: dict[int, RankReport], now: float, of: Callable[[AgentStatus], dict[int, float]]) -> float:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from keepstep.protocol.report import Source
 from orchestrator.core.model import Event
+from orchestrator.core.recovery_advice import recovery_advice
 from workers.contract.messages import FailureClass, FollowUp, Incident
 
 TITLES = {
@@ -64,7 +65,8 @@ PHASES = {
     "detect": ("Notice", "detect", "KeepStep notices the failure."),
     "stop": ("Stop all ranks", "work", "All ranks have stopped."),
     "launch": ("Start new ranks", "work", "New ranks have started."),
-    "restore": ("Set up and restore", "work", "The ranks are ready to train."),
+    "load": ("Script loads", "work", "The script has done its own loading."),
+    "restore": ("Restore", "work", "The ranks are ready to train."),
     "first_step": ("Reach a new step", "step", "The first new step is done. Training continues."),
 }
 
@@ -115,10 +117,14 @@ class IncidentView:
         return "" if self.record.drill else CLASSES[self.record.kind][1]
 
     @property
+    def advice(self) -> str:
+        return recovery_advice(self.record)
+
+    @property
     def phases(self) -> list[Phase]:
         phases: list[Phase] = []
         for name, words in PHASES.items():
-            if name in self.record.phases_ms:
+            if name in self.record.phases_ms and (name != "first_step" or self.record.recovery_seconds is not None):
                 phases.append(Phase(*words, sum(phase.ms for phase in phases), self.record.phases_ms[name]))
         return phases
 

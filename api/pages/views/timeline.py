@@ -82,4 +82,4 @@ def _visible(axis: Scale, start: float, end: float) -> bool:
 def _mark(incident: Incident, now: float) -> Mark:
     view, seconds = IncidentView(incident), incident.recovery_seconds
     text = f"{formats.when(incident.at, now)}: {view.title}." + ("" if seconds is None else f" Back after {formats.duration(seconds)}.")
-    return Mark(incident.at, view.shape, view.href, text, float("inf") if seconds is None else seconds)
+    return Mark(incident.at, view.shape, view.href, text, float("inf") if incident.recovered_at is None else seconds or 0.0)

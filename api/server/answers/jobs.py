@@ -15,6 +15,7 @@ from orchestrator.core.bottleneck import mean_step
 from orchestrator.core.estimates import estimated_end, estimated_start, steps_per_second
 from orchestrator.core.lost_attempts import budgets
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
+from orchestrator.core.recovery_advice import recovery_advice
 from orchestrator.core.scheduling import Placement, Waiting
 from orchestrator.core.spec import shown
 from orchestrator.core.states import JobState
@@ -88,6 +89,7 @@ def incident_answer(incident: Incident, warnings: Sequence[Event]) -> answers.In
         "stacks": {str(rank): stack for rank, stack in incident.stacks.items()}, "last_step": incident.last_step,
         "resumed_step": incident.resumed_step, "lost_steps": incident.lost_steps, "restored_from": incident.restored_from.value,
         "phases_ms": incident.phases_ms, "recovery_seconds": incident.recovery_seconds, "recovered_at": utc_or_none(incident.recovered_at),
+        "advice": recovery_advice(incident),
     }  # fmt: skip
 
 

@@ -65,7 +65,7 @@ def _times(job: Job) -> Facts:
         yield name, at and f"{show.when(at)} ({show.age(at)} ago)"
     for name, at in (("will start", job["estimated_start_at"]), ("will end", job["estimated_end_at"])):
         yield name, at and f"in about {show.until(at)} ({show.when(at)})"
-    if job["state"] == "RUNNING" and job["step"] is not None and not job["spec"]["success"]["steps"]:
+    if job["state"] == "RUNNING" and job["best_step"] is not None and not job["spec"]["success"]["steps"]:
         yield "will end", "unknown; set `success.steps` in the job spec to get an estimate"
 
 

@@ -115,6 +115,8 @@ def incidents(job: JobRef, stacks: Stacks = False, as_json: AsJson = False, stat
         show.line(f"Newest: {items[-1]['message']}")
         if len(items) > 1:
             show.line("`keepstep events JOB` describes the earlier ones.")
+    for incident in [i for i in items if i.get("advice")][-1:]:  # an older server gives none
+        show.line(f"After the failure in generation {incident['generation']}: {incident['advice']}")
     for text in dict.fromkeys(f"{warning['reason']}: {warning['message']}" for i in items for warning in i["warnings"]):
         show.line(text)
     for incident in items if stacks else []:

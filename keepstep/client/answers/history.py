@@ -51,11 +51,13 @@ class Incident(_Blame):
     restored_from: Source
     """Where the training state was restored from."""
     phases_ms: dict[str, float]
-    """Duration of each phase in milliseconds: detect, stop, launch, restore, first_step."""
+    """Duration of each phase in milliseconds: detect, stop, launch, load (the script's own loading), restore, first_step."""
     recovery_seconds: float | None
-    """Time from the failure until all ranks finished a new step. For scripts that report no steps, time until all ranks were launched. null
-    until then."""
+    """Time from the failure until all ranks finished a new step. For scripts without steps, time until all ranks were launched. null
+    until then, or if KeepStep cannot tell which steps are new."""
     recovered_at: Time | None
+    advice: str
+    """How much of a slow recovery the script itself took, and what would shorten it. Otherwise empty."""
 
 
 class IncidentCost(Incident):

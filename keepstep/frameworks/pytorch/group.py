@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from keepstep.accelerators.vendors import VENDORS
 from keepstep.frameworks.pytorch.collectives import answer_questions
+from keepstep.frameworks.pytorch.counting import count_steps
 from keepstep.frameworks.pytorch.gpus import check_at_first_use
 from keepstep.frameworks.pytorch.timeouts import note_timeout
 from keepstep.rank.strangers import cutting_strangers
@@ -45,5 +46,6 @@ def _hooked(create: Any) -> Any:
 
 
 check_at_first_use()
+count_steps()
 if dist.is_available():
     dist.distributed_c10d._new_process_group_helper = _hooked(dist.distributed_c10d._new_process_group_helper)

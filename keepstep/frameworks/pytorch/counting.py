@@ -1,0 +1,159 @@
+"""Counts the optimizer steps of a script that never calls KeepStep, on a status page of their own.
+
+One step of a script may be many updates: of several optimizers, or of one group after the other, as in DeepSpeed. So only the update that
+came first counts: the lead. Its optimizer's state tells from which step the script has resumed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import math
+import os
+import statistics
+import sys
+import time
+import weakref
+from collections import Counter, deque
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.status_page import StatusPage, unix_time
+
+TAKEOVER = 3  # another update becomes the lead if it runs this often without the lead
+PAUSE_S, PAUSE_FACTOR = 1.0, 3.0  # a step that exceeds both, the second as a multiple of the usual time, included other work
+_hooks = contextlib.ExitStack()
+
+
+def count_steps() -> None:
+    """Install the hooks. They do nothing outside of a job."""
+    counter = _StepCounter()
+    uncompiled = cache(torch.compiler.disable)  # not before it is needed, because importing the compiler takes seconds
+
+    def before(optimizer: Optimizer, args: Any, options: Any) -> None:
+        if not torch.compiler.is_compiling():  # counting must not break the script's graph
+            uncompiled(counter.enter)()
+
+    def after(optimizer: Optimizer, args: Any, options: Any) -> None:
+        if not torch.compiler.is_compiling():
+            uncompiled(counter.leave)(optimizer)
+
+    _hooks.enter_context(register_optimizer_step_pre_hook(before))
+    _hooks.enter_context(register_optimizer_step_post_hook(after))
+
+
+def stop_counting() -> None:
+    _hooks.close()
+
+
+class _StepCounter:
+    def __init__(self) -> None:
+        self._is_off = self._has_entered = False
+        self._page: _Page | None = None
+        self._lead: tuple[weakref.ref[Optimizer], int] | None = None  # with the id of its first parameter
+        self._uncounted: Counter[tuple[weakref.ref[Optimizer], int]] = Counter()  # updates since the last step
+        self._checked_state = 0  # id of the lead's state; ``load_state_dict`` replaces that
+
+    def enter(self) -> None:
+        self._has_entered = True
+
+    def leave(self, optimizer: Optimizer) -> None:
+        is_innermost, self._has_entered = self._has_entered, False  # a wrapper's ``step`` calls another one
+        if self._is_off or not is_innermost:
+            return
+        try:
+            self._updated(optimizer)
+        except Exception as error:  # an unusual optimizer must not end the script
+            self._is_off = True
+            print(f"keepstep: The job will show no more steps, because counting them failed: {error!r}", file=sys.stderr, flush=True)
+
+    def _updated(self, optimizer: Optimizer) -> None:
+        first = next((parameter for group in optimizer.param_groups for parameter in group["params"]), None)
+        update, page = (weakref.ref(optimizer), id(first)), self._page
+        self._uncounted[update] += 1
+        if page is None or self._lead is None:
+            if all(group.get("lr") == 0 for group in optimizer.param_groups):
+                return  # torch.distributed.checkpoint creates the state this way, before it loads
+            self._begin(optimizer, self._uncounted[update])
+        elif page.pid != os.getpid():
+            self._is_off = True
+        elif update == self._lead:
+            if id(optimizer.state) != self._checked_state and _step_in(optimizer) != page.board.step + 1:
+                page.board.forget_restored()
+            self._checked_state = id(optimizer.state)
+            page.finish_step(page.board.step + 1)
+        elif self._lead[0]() is None or self._uncounted[update] >= TAKEOVER:
+            page.board.forget_restored()
+            page.finish_step(page.board.step + self._uncounted[update])
+        else:
+            return
+        self._lead = update
+        self._uncounted.clear()
+
+    def _begin(self, optimizer: Optimizer, updates: int) -> None:
+        """Publish the first step. ``updates``: those of the optimizer in this process."""
+        may_replay = any(group.get("capturable") for group in optimizer.param_groups)  # a CUDA graph runs no hook
+        if may_replay or (board := _claim_page()) is None:
+            self._is_off = True
+            return
+        self._page = _Page(board)
+        if board.step or not (step := _step_in(optimizer)):  # an earlier program of the job's shell script may have trained
+            board.forget_restored()
+            step = board.step + 1
+        else:
+            board.restored(step - 1 if step > updates else 0)
+        self._page.finish_step(step)
+
+
+def _step_in(optimizer: Optimizer) -> int | None:
+    """Return the optimizer's own count of its steps, if it has one. This may wait for the GPU."""
+    if hasattr(optimizer, "found_inf"):  # a fused optimizer under a GradScaler skips steps, and only the GPU knows which
+        return None
+    for group in optimizer.param_groups:
+        for holder in (group, *(optimizer.state.get(parameter, {}) for parameter in group["params"])):
+            if "step" in holder:
+                return int(holder["step"])
+    return None
+
+
+def _claim_page() -> StatusPage | None:
+    """Return the rank's page for counted steps. None outside of a job, in a study, or while another process of the rank counts."""
+    if not (shm := os.environ.get("KEEPSTEP_SHM")) or "KEEPSTEP_TRIAL" in os.environ:
+        return None
+    files, rank = NodeFiles(Path(shm)), int(os.environ["KEEPSTEP_RANK"])
+    try:
+        fcntl.flock(os.open(files.status_page(rank), os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)  # until this process ends
+    except BlockingIOError:
+        return None
+    generation = int(os.environ["KEEPSTEP_GENERATION"])
+    with contextlib.suppress(FileNotFoundError):
+        if (board := StatusPage.open(files.counted_steps(rank))).read().generation == generation:
+            return board
+    return StatusPage.create(files.counted_steps(rank), generation, os.getpid())
+
+
+class _Page:
+    """Publishes steps with their times. The excess of an unusually long one counts as work between steps, such as an evaluation."""
+
+    def __init__(self, board: StatusPage) -> None:
+        self.board, self.pid = board, os.getpid()
+        earlier = board.read().times
+        self._steps, self._seconds, self._between_s = (earlier.steps, earlier.seconds, earlier.between_steps) if earlier else (0, 0.0, 0.0)
+        self._recent: deque[float] = deque(maxlen=15)
+        self._last_at: float | None = None
+
+    def finish_step(self, step: int) -> None:
+        now = time.perf_counter()
+        if self._last_at is not None:
+            self._recent.append(seconds := now - self._last_at)
+            if seconds > PAUSE_S and seconds > PAUSE_FACTOR * (usual := statistics.median_low(self._recent)):
+                self._between_s += seconds - usual
+            self._steps, self._seconds = self._steps + step - self.board.step, self._seconds + seconds
+        self._last_at = now
+        self.board.times(step, (self._steps, self._seconds, math.nan, math.nan, 0.0, self._between_s, 0.0))
+        self.board.finish_step(step, unix_time())

@@ -1,0 +1,30 @@
+"""PURE: says which part of a slow recovery the script can shorten, and how."""
+
+from __future__ import annotations
+
+from keepstep.protocol.report import Source
+from workers.contract.messages import Incident
+
+NOTABLE_S, NOTABLE_SHARE = 3.0, 0.25  # a phase must reach both
+LOAD_LESS = "To shorten that, keep downloads and prepared data in files that the next start reuses"
+
+
+def recovery_advice(incident: Incident) -> str:
+    """Return whole sentences, or an empty string if there is nothing to gain."""
+    seconds = {name: ms / 1000 for name, ms in incident.phases_ms.items()}
+    total = sum(seconds.values())
+    slow = {name: f"{part:.1f} of {total:.1f} s" for name, part in seconds.items() if part >= max(NOTABLE_S, NOTABLE_SHARE * total)}
+    resumes_itself = "load" in seconds and "restore" not in seconds
+    found = []
+    if "load" in slow:
+        until = "up to the end of its first step" if resumes_itself else "before KeepStep could restore its state"
+        weights = "" if incident.restored_from is Source.NONE else ", and skip loading weights that the restore replaces"
+        found.append(f"The script's own loading took {slow['load']}, {until}. {LOAD_LESS}{weights}.")
+    if resumes_itself and incident.lost_steps and "first_step" in slow:
+        found.append(f"Repeating lost steps took {slow['first_step']}. Let the script save more often, or call run.restore and run.step.")
+    if incident.recovered_at is not None and incident.recovery_seconds is None:
+        found.append(
+            "The optimizer's state does not show where the script resumed, so lost steps and recovery time are unknown. "
+            "To get them, call run.restore and run.step."
+        )
+    return " ".join(found)

@@ -1,0 +1,51 @@
+"""The agent sees the optimizer steps of a script that never calls KeepStep."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.keepstep.warm import Warm
+from tests.workers.make import order, silent
+from workers.agent.rank_reports import Window
+from workers.agent.watched_rank import WatchedRank
+
+
+def watched(warm: Warm, shm: Path, style: str, await_step: int = 1) -> WatchedRank:
+    warm.run(shm, 1, f"never_calls.py {style}", [0])
+    assert "counting them failed" not in warm.text(0)
+    rank = WatchedRank(silent(0, generation=warm.generation, pid=None), order(await_step=await_step), Window(), shm, [])
+    rank.read_board()
+    return rank
+
+
+@pytest.mark.parametrize(
+    ("style", "step", "loaded"),
+    [
+        *((style, 5, 0) for style in ("two", "groups", "subclass", "warmup")),
+        *((style, 5, None) for style in ("sgd", "switches", "loads-late")),
+        *((style, None, None) for style in ("calls", "compiled")),
+        ("loads", 105, 100),
+    ],
+)
+def test_each_step_counts_once(warm: Warm, shm: Path, style: str, step: int | None, loaded: int | None) -> None:
+    report = watched(warm, shm, style).report
+    assert (report.step, report.loaded_step, report.restored_at) == (step, loaded, None)
+
+
+def test_a_repeated_step_is_not_new(warm: Warm, shm: Path) -> None:
+    report = watched(warm, shm, "loads", await_step=105).report
+    assert report.first_step_at < report.new_step_at == report.step_at
+
+
+def test_an_evaluation_is_work_between_steps(warm: Warm, shm: Path) -> None:
+    times = watched(warm, shm, "evaluates").report.times
+    assert (times.steps, times.data_wait, times.between_steps > 1) == (4, None, True)
+
+
+def test_counted_steps_vanish_when_the_script_calls_start(warm: Warm, shm: Path) -> None:
+    rank = watched(warm, shm, "two")
+    rank.board.attach()
+    rank.read_board()
+    assert (rank.report.counted, rank.report.step, rank.report.new_step_at) == (False, None, None)

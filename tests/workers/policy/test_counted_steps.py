@@ -1,0 +1,62 @@
+"""Counted steps give figures and prove hangs, but never pass for saved state."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from orchestrator.core.recovery_advice import recovery_advice
+from tests.workers.make import NOW, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
+from workers.contract.agent_messages import WaitsFor
+from workers.contract.messages import RankReport
+from workers.policy.group import Stage
+from workers.policy.restart import decide_group
+
+COUNTS = group(Stage.TRAINING, reports_steps=False, best_step=None, counted_step=40, given=spec(hang_s=5.0, every_seconds=1.0))
+RECOVERS = replace(COUNTS, recovery=recovery(NOW - 21, NOW - 21, NOW - 21))
+
+
+def counted(**changes: Any) -> list[RankReport]:
+    usual = {"counted": True, "loaded_step": 30, "step": 41, "step_at": NOW - 1, "first_step_at": NOW - 10, "new_step_at": NOW - 1}
+    return [silent(n, **usual | changes) for n in range(2)]
+
+
+@pytest.mark.parametrize("ranks", [[silent(0), silent(1)], counted(step=40, new_step_at=None)])
+def test_a_recovery_lasts_until_a_new_step(ranks: list[RankReport]) -> None:
+    assert decide_group(RECOVERS, ranks_seen(*ranks), NOW).reason == "WaitingForFirstStep"
+
+
+@pytest.mark.parametrize(("loaded", "lost", "seconds"), [(30, 10, 20), (0, None, None), (None, None, None), (90, None, None)])
+def test_an_incident_has_only_known_figures(loaded: int | None, lost: int | None, seconds: float | None) -> None:
+    decision = decide_group(RECOVERS, ranks_seen(*counted(loaded_step=loaded)), NOW)
+    (incident,) = decision.group.incidents
+    assert (incident.lost_steps, incident.recovery_seconds, incident.recovered_at) == (lost, seconds, NOW - 1)
+    assert (decision.actions, decision.group.best_step, decision.group.stepping) == ((), None, False)
+    assert "own loading took 10.0 of 20.0 s" in recovery_advice(incident)
+    assert ("Repeating lost steps took 9.0 of 20.0 s" if lost else "are unknown") in recovery_advice(incident)
+
+
+@pytest.mark.parametrize(("load_s", "is_named"), [(15, True), (1, False)])
+def test_a_slow_restore_is_not_called_loading(load_s: float, is_named: bool) -> None:
+    ranks = [rank(n, loaded_at=NOW - 20 + load_s, restored_at=NOW - 2, new_step_at=NOW - 1) for n in range(2)]
+    (incident,) = decide_group(group(Stage.TRAINING, recovery=RECOVERS.recovery), ranks_seen(*ranks), NOW).group.incidents
+    assert (incident.phases_ms["load"], incident.phases_ms["restore"]) == (load_s * 1000, (18 - load_s) * 1000)
+    assert bool(recovery_advice(incident)) == is_named
+
+
+@pytest.mark.parametrize(("waits_for", "stage"), [(None, Stage.TRAINING), (WaitsFor.FILE, Stage.TRAINING), (WaitsFor.LOCK, Stage.STOPPING)])
+def test_only_proof_ends_a_day_of_silence(waits_for: WaitsFor | None, stage: Stage) -> None:
+    agents = []
+    for report in counted():
+        stack = stacks(report.rank, "save (train.py:9)")
+        stack = replace(stack, own=replace(stack.own, works=False, waits_for=waits_for))
+        agents.append(status(report.rank, report, silent={report.rank: 86_400.0}, stacks=(stack,), stacks_of=NOW - 1))
+    assert decide_group(replace(COUNTS, training=True, stacks_asked_at=NOW - 1), look(*agents), NOW).group.stage is stage
+
+
+def test_updates_before_the_script_calls_start_are_forgotten() -> None:
+    before = decide_group(COUNTS, ranks_seen(*counted()), NOW).group
+    after = decide_group(before, ranks_seen(silent(0, reports_steps=True), counted()[1]), NOW).group
+    assert (before.books.best_step, after.books.best_step, after.best_step, after.counted_step) == (41, 0, None, None)
