@@ -1,0 +1,68 @@
+"""Runs torchtitan's smallest Llama on CPUs, with the recipe if RECIPE names it. The ranks die in step DIE_IN."""
+
+import hashlib
+import json
+import os
+import runpy
+import signal
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import torch
+import torch.distributed as dist
+from tokenizers import Tokenizer, models, pre_tokenizers
+from torch.distributed.fsdp import FSDPModule
+
+
+def allow_cpus():
+    """torchtitan expects an accelerator."""
+    torch._utils._get_available_device_type = lambda: "cpu"
+    torch.cpu.get_device_name = lambda *_: "cpu"
+    torch.cpu.get_device_properties = lambda *_: SimpleNamespace(total_memory=2**34)
+    torch.cpu.reset_peak_memory_stats = torch.cpu.empty_cache = torch.cpu.memory_stats = lambda *_: {}
+    barrier, divide = dist.barrier, FSDPModule.set_gradient_divide_factor
+    dist.barrier = lambda *args, device_ids=None, **options: barrier(*args, **options)
+    FSDPModule.set_gradient_divide_factor = lambda self, factor: (divide(self, factor), self.set_force_sum_reduction_for_comms(True))
+    for name in ("torchtitan.models.moe.kernels", "tensorboard.compat.notf"):  # to do without Triton and TensorFlow
+        sys.modules[name] = type(sys)(name)
+    sys.modules["torchtitan.models.moe.kernels"].generate_permute_indices = None
+
+
+def write_inputs(folder):
+    (folder / "data").mkdir(parents=True, exist_ok=True)
+    texts = (" ".join(str(i * j % 97) for j in range(5 + i % 40)) for i in range(300))
+    (folder / "data/data.json").write_text("\n".join(json.dumps({"text": text}) for text in texts))
+    tokenizer = Tokenizer(models.WordLevel({str(i): i for i in range(97)}, "0"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer.save(str(folder / "tokenizer.json"))
+
+
+def watch(trainer_class):
+    train_step = trainer_class.train_step
+
+    def watched(self, batches):
+        train_step(self, batches)
+        if os.environ.get("DIE_IN") == str(self.step):
+            dist.barrier()  # all ranks have finished their copy of the last step
+            os.kill(os.getpid(), signal.SIGKILL)
+        weights = b"".join(each.detach().to_local().numpy().tobytes() for each in self.model_parts[0].parameters())
+        print(f"step={self.step}", hashlib.sha256(weights).hexdigest(), flush=True)
+
+    trainer_class.train_step = watched
+
+
+allow_cpus()
+write_inputs(inputs := Path(f"inputs-{os.environ['RANK']}"))
+os.environ |= {"HF_HOME": str(inputs / "cache"), "HF_HUB_OFFLINE": "1"}
+sys.argv[1:1] = f"""--model.name llama3 --model.flavor debugmodel --model.hf_assets_path {inputs} --training.dataset c4_test
+    --training.dataset_path {inputs}/data --training.seq_len 32 --training.local_batch_size 2 --training.steps 8 --debug.seed 1
+    --training.mixed_precision_param float32 --activation_checkpoint.mode none --checkpoint.enable --checkpoint.interval 3""".split()
+
+from torchtitan.train import Trainer, main  # noqa: E402
+
+watch(Trainer)
+if recipe := os.environ.get("RECIPE"):
+    runpy.run_path(recipe, run_name="__main__")
+else:
+    main(Trainer)
