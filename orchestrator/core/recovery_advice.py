@@ -6,7 +6,7 @@ from keepstep.protocol.report import Source
 from workers.contract.messages import Incident
 
 NOTABLE_S, NOTABLE_SHARE = 3.0, 0.25  # a phase must reach both
-LOAD_LESS = "To shorten that, keep downloads and prepared data in files that the next start reuses"
+LOAD_LESS = "To shorten that, import only what training needs, and keep downloads and prepared data in files that the next start reuses"
 
 
 def recovery_advice(incident: Incident) -> str:
@@ -18,7 +18,7 @@ def recovery_advice(incident: Incident) -> str:
     found = []
     if "load" in slow:
         until = "up to the end of its first step" if resumes_itself else "before KeepStep could restore its state"
-        weights = "" if incident.restored_from is Source.NONE else ", and skip loading weights that the restore replaces"
+        weights = "" if incident.restored_from is Source.NONE else ". After a restart, skip loading weights that the restore replaces"
         found.append(f"The script's own loading took {slow['load']}, {until}. {LOAD_LESS}{weights}.")
     if resumes_itself and incident.lost_steps and "first_step" in slow:
         found.append(f"Repeating lost steps took {slow['first_step']}. Let the script save more often, or call run.restore and run.step.")

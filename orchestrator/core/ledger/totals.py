@@ -15,7 +15,11 @@ NOTABLE = 0.05  # smaller shares get no advice
 # Kind of waste -> its buckets, what people call it, and the remedy.
 WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
     "recovery": ((Bucket.RECOVERY,), "Recovering from failures", "Fix the most frequent cause in `keepstep incidents JOB`."),
-    "repeated_steps": ((Bucket.REPEATED_STEPS,), "Repeating lost steps", "Save more often: lower checkpoint.every_seconds."),
+    "repeated_steps": (
+        (Bucket.REPEATED_STEPS,),
+        "Repeating lost steps",
+        "Save more often: lower checkpoint.every_seconds, or your script's own interval.",
+    ),
     "preparing": ((Bucket.PREPARING,), "Preparing the nodes", "Keep the runtime the same between jobs, or set runtime.inherit."),
     "startup": (
         (Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.ENDING),

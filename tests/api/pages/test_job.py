@@ -75,6 +75,16 @@ def test_a_failed_job_leads_to_its_last_incident(server: Running) -> None:
     assert "This failure ended the job" in page_text(server, f"{job.id}/incidents/1/0")
 
 
+def test_an_incident_names_slow_loading_and_invents_no_recovery_time(server: Running) -> None:
+    job, phases = trained(server), {"launch": 1000, "load": 75_000, "first_step": 0}
+    last = incident(server.control.clock.now(), job_id=job.id, recovery_seconds=None, lost_steps=None, phases_ms=phases)
+    server.control.store.save_step(JobStep(job, None, incidents=(last,)), server.control.leadership.require())
+    text = page_text(server, f"{job.id}/incidents/1/0")
+    assert not missing(text, "own loading took 75.0 of 76.0 s", "recovery time are unknown", "Script loads")
+    assert "back after" not in text
+    assert "not yet" not in page_text(server, f"{job.id}/incidents")
+
+
 def test_a_job_that_fits_nowhere_gets_a_next_step(server: Running) -> None:
     job = trained(server, 1, 1, state=JobState.PENDING, reason="WaitingForNodes", message="resources.nodes is 4")
     assert not missing(page_text(server, job.id), "too few suitable nodes", "resources.nodes is 4.", "Add or repair nodes")

@@ -47,7 +47,7 @@ def watch(trainer_class):
             dist.barrier()  # all ranks have finished their copy of the last step
             os.kill(os.getpid(), signal.SIGKILL)
         weights = b"".join(each.detach().to_local().numpy().tobytes() for each in self.model_parts[0].parameters())
-        print(f"step={self.step}", hashlib.sha256(weights).hexdigest(), flush=True)
+        print(f"step={self.step}", hashlib.sha256(weights + repr(self.dataloader.state_dict()).encode()).hexdigest(), flush=True)
 
     trainer_class.train_step = watched
 
