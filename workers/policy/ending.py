@@ -36,7 +36,7 @@ def finish(group: Group, seen: Observation, now: float) -> Decision:
     checked = group.spec.success.steps or group.spec.success.files or group.spec.outputs
     if FRAMEWORKS[group.spec.framework].base and not group.reports_steps:
         group = group.say(now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(group.spec.framework))
-    elif group.best_step is None and not group.checkpoints and not checked:
+    elif group.best_step is None and group.counted_step is None and not group.checkpoints and not checked:
         text = (
             "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. Set `success` in the spec to check results"
         )
