@@ -23,6 +23,7 @@ from keepstep.frameworks.in_place import write
 from keepstep.frameworks.pytorch.engine import has_open_window
 from keepstep.frameworks.pytorch.sharded import fit, laid_out_like, node_of, parameters
 from keepstep.frameworks.pytorch.wrapping import ACCELERATED, ddp_modules, is_engine, scaler_of, uncompiled
+from keepstep.position.sources import PREPARED
 from keepstep.snapshot.tree import StateError
 
 
@@ -36,13 +37,13 @@ class Windows:
         self._skipped: set[int] = set()  # ids of optimizers that a scaler may have skipped
         self._scalers: list[Any] = []
         self._scaled: list[dict[int, Any]] = []  # each scaler's optimizer states after the last run.step
-        self._hiding: list[str] = []  # engines, and optimizers from accelerate
+        self._hiding: list[str] = []  # engines, and optimizers and loaders from accelerate
         self._has_flat_gradients = False
         register_optimizer_step_pre_hook(self._on_step_start)
         register_optimizer_step_post_hook(self._on_step)
 
     def begin(self, parts: dict[str, Any]) -> None:
-        self._hiding = [name for name, part in parts.items() if is_a(part, ACCELERATED) or is_engine(uncompiled(part))]
+        self._hiding = [name for name, part in parts.items() if is_a(part, ACCELERATED, *PREPARED) or is_engine(uncompiled(part))]
         modules = (module for part in parts.values() if isinstance(part, Module) for module in part.modules())
         self._has_flat_gradients = any(isinstance(module, FullyShardedDataParallel) for module in modules)
         found = (scaler_of(part) or part for part in parts.values())

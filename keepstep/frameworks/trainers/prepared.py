@@ -13,11 +13,6 @@ from keepstep.position.feed import EARLY, REMEMBERED_AFTER, Feed
 if TYPE_CHECKING:
     from keepstep.run import Run
 
-MID_WINDOW = (
-    "Training resumed between two updates of accelerator.accumulate, which now counts the batches of {name} from zero. "
-    "For an exact resume, call run.step only if accelerator.sync_gradients is true"
-)
-
 
 class PreparedPosition:
     """Becomes the loader's ``keepstep_position``, and takes over its passes and its state."""
@@ -39,8 +34,6 @@ class PreparedPosition:
     def batches(self) -> Iterator[Any]:
         feed, data = self.feed, self._data
         self._states[feed.handed_out] = self._state()
-        if self._loaded and self._loaded["mid_window"]:
-            feed.warn(MID_WINDOW)
         data.taken, self._early = data.taken if self._loaded else 0, False
         batches = iter(self) if self._is_native else data.batches(self, [self._loader], self._loader.iteration)
         with private_worker_seeds():
@@ -71,7 +64,7 @@ class PreparedPosition:
     def state_dict(self) -> dict[str, Any]:
         if self._early:
             self.feed.warn(EARLY)
-        return (self._lagging() or self._state()) | {"mid_window": not self._loader.gradient_state.sync_gradients}
+        return dict(self._lagging() or self._state())
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._is_native, self._is_last = "taken" not in state, False
