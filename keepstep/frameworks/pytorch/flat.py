@@ -63,7 +63,7 @@ class FlatModule:
             shards.setdefault(id(wrapper.module), {})["_flat_param"] = None
             for owner, key, shard in _fsdp_shards(wrapper):
                 shards.setdefault(id(owner), {})[key] = shard
-        found = {}
+        found: dict[str, Any] = {}
         for prefix, module in _named(self._module):
             params = {key: _zero_shard(param) if hasattr(param, "ds_tensor") else param for key, param in module._parameters.items()}
             buffers = {key: buffer for key, buffer in module._buffers.items() if key not in module._non_persistent_buffers_set}
