@@ -69,5 +69,5 @@ def require(library: str, **owners: Any) -> None:
                 version = getattr(sys.modules.get(library), "__version__", "in this version")
                 raise StateError(
                     f"KeepStep: {library} {version} has no {kind}.{name}, so KeepStep cannot resume it. "
-                    f"Install {library}=={(TESTED | _NEWEST)[library]}.*"
+                    f"Install {library}=={(TESTED | _NEWEST)[library]}.*, or use `framework: pytorch` without KeepStep's calls"
                 ) from None

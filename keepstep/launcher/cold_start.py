@@ -166,7 +166,7 @@ def _assignments(node: ast.AST) -> Iterator[tuple[str, str, str | None]]:
 
 
 def _changes_unknown(node: ast.AST) -> bool:
-    """Whether the node may change the module path, or variables that ``_assignments`` cannot name."""
+    """Whether the node may change the module path, what an import builds, or variables that ``_assignments`` cannot name."""
     match node:
         case ast.Subscript(value=owner, ctx=ast.Del()) | ast.AugAssign(target=owner):
             return _is_environ(owner)
@@ -175,6 +175,8 @@ def _changes_unknown(node: ast.AST) -> bool:
         case ast.Call(func=ast.Attribute(value=owner, attr="update" | "setdefault" | "pop")):
             return _is_environ(owner) and not any(_assignments(node))
         case ast.Name(id="load_dotenv") | ast.Attribute(attr="load_dotenv") | ast.Attribute(value=ast.Name(id="sys"), attr="path"):
+            return True
+        case ast.Attribute(attr="set_default_dtype" | "set_default_device" | "chdir"):
             return True
     return False
 

@@ -64,7 +64,7 @@ def libraries_of(program: Program, loaded: Collection[str], environment: Mapping
                 (late if kind == "late import" else found).append(str(value))
         elif name not in HARMLESS and not (name in environment and (kind == "default" or environment[name] == value)):
             return list(dict.fromkeys(found))
-    return list(dict.fromkeys([*found, *late, *implied]))
+    return list(dict.fromkeys([*found, *late, *(implied if found or late else ())]))  # else we have not read the code that trains
 
 
 def _library(name: str) -> str:

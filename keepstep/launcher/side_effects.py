@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import os
 import pickle
@@ -61,7 +62,15 @@ def process_state() -> dict[str, object]:
     return {
         "seeds or draws random numbers": pickle.dumps((numpy.random.get_state(), torch and torch.get_rng_state().tolist())),
         "seeds Python's random numbers": random.getstate()[1][:-1],  # a few draws, as for ids, move only the position
+        "creates a random generator": _count_generators(random.Random, numpy.random.RandomState, numpy.random.Generator),
         "keeps a file or a connection open": len(os.listdir("/proc/self/fd")),
         "handles signals": [signal.getsignal(number) for number in sorted(signal.valid_signals())],
         "changes the current folder": os.getcwd(),
     }
+
+
+def _count_generators(*kinds: type) -> int:
+    """Leave out those of ``tempfile``, which seeds them again in a fork."""
+    objects = gc.get_objects()
+    of_tempfile = {id(vars(each).get("_rng")) for each in objects if type(each).__name__ == "_RandomNameSequence"}
+    return sum(type(each) in kinds and id(each) not in of_tempfile for each in objects)

@@ -153,7 +153,7 @@ def _checksum(value: Any, checksum: int) -> int:
     """Add the texts, numbers, arrays and images of a sample to ``checksum``."""
     if isinstance(value, Mapping):
         value = list(value.values())
-    elif isinstance(value, torch.Tensor):
+    elif isinstance(value, torch.Tensor) and value.layout is torch.strided and not value.is_nested:
         value = value.flatten()[:: value.numel() // 256 | 1].tolist()
     elif hasattr(value, "tobytes"):
         value = value.tolist() if getattr(value, "dtype", None) == "O" else value.tobytes()

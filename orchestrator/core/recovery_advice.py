@@ -24,7 +24,7 @@ def recovery_advice(incident: Incident) -> str:
         found.append(f"Repeating lost steps took {slow['first_step']}. Let the script save more often, or call run.restore and run.step.")
     if incident.recovered_at is not None and incident.recovery_seconds is None:
         found.append(
-            "The optimizer's state does not show where the script resumed, so lost steps and recovery time are unknown. "
+            "KeepStep could not see where the script resumed and when it caught up, so lost steps and recovery time are unknown. "
             "To get them, call run.restore and run.step."
         )
     return " ".join(found)

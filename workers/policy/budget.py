@@ -78,7 +78,7 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, tuple[Rea
     if spent > budget:
         hours = spec.restart.window_s / 3600
         return group, (Reason.BUDGET_SPENT, f"{spent} failures within {hours:g} h exceed the budget of {budget}{price.remedy(spec)}")
-    knows_progress = group.reports_steps or price.without_steps or verdict.cause == Cause.HANG
+    knows_progress = group.reports_steps or price.without_steps or (verdict.cause == Cause.HANG and group.counted_step != 0)
     if same >= price.same and knows_progress:
         return group, (Reason.NO_PROGRESS, f"the same failure occurred {same} times in a row without a new step{price.remedy(spec)}")
     return group, None

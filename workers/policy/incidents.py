@@ -155,7 +155,8 @@ def _close_all(group: Group, ranks: tuple[RankReport, ...], now: float) -> tuple
     assert newest.recovered_at is not None
 
     def completed(incident: Incident) -> Incident:
-        return incident if group.counted_step is None else resumed_by_script(incident, loaded_step(ranks))
+        step = loaded_step(ranks) if "first_step" in newest.phases_ms else None
+        return incident if group.counted_step is None else resumed_by_script(incident, step)
 
     for incident in group.incidents:
         if incident.recovered_at is None and incident.key != newest.key:

@@ -38,9 +38,11 @@ def training_since(group: Group, ranks: tuple[RankReport, ...], now: float) -> f
     new_steps = [r.new_step_at for r in ranks]
     if all(t is not None for t in new_steps):
         return max(t for t in new_steps if t is not None)
-    if group.reports_steps or group.counted_step is not None or any(r.reports_steps for r in ranks):
+    if group.reports_steps or any(r.reports_steps for r in ranks):
         return None
     launched = max(r.started_at or now for r in ranks)
+    if group.counted_step is not None and not any(node.index in group.roster.draining for node in group.spec.nodes):
+        return None if all(r.counted for r in ranks) else launched + group.spec.timeouts.start_s  # the script may have no steps left
     return launched if group.recovery is not None else launched + QUIET_S
 
 

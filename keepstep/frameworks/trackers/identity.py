@@ -16,8 +16,13 @@ from collections import Counter
 from keepstep.stages.keys import stable_words
 
 _MONTHS = "Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec"
+_CLOCK = r"(?:[-_T ]+\d\d(?:[-_:]?\d\d){1,2})?"
 _TIME_OR_ID = re.compile(
-    rf"[0-9a-f]{{8}}-[0-9a-f-]{{27}}|(?<![^\W_])[0-9a-f]{{6,}}(?![^\W_])|\d{{10}}|(?:{_MONTHS})[-_ ]?\d[-_:\d]*|\d\d+(?:[-_:/T ]\d\d+)+"
+    rf"""[0-9a-f]{{8}}-[0-9a-f-]{{27}}
+    | (?<![\d.])(?: 20\d\d[-_/]?[01]\d[-_/]?[0-3]\d{_CLOCK} | [12]\d{{9}} | \d\d(?:[-_:]\d\d){{2,}} | \d\d:\d\d )(?!\d)
+    | (?:{_MONTHS})[-_ ]?\d[-_:\d]*
+    | (?<![^\W_])(?<!\d\.)(?: [0-9a-f]{{8,}} | (?=\d*[a-f])[0-9a-f]{{6,7}} )(?![^\W_])""",
+    re.VERBOSE,
 )
 _opened: Counter[str] = Counter()
 
@@ -33,9 +38,9 @@ def next_key(*names: object) -> str | None:
     job, processes = os.environ.get("KEEPSTEP_JOB_ID"), sys.modules.get("multiprocessing")
     if not job or (processes and processes.parent_process()):
         return None
-    words = [stable_name(str(word), socket.gethostname()) for word in (*stable_words(sys.orig_argv[1:]), *names)]
-    # The job's folders may be elsewhere on another node.
-    text = repr([os.environ.get("KEEPSTEP_RANK"), *(os.path.basename(word) if re.match(r"(\S+=)?/", word) else word for word in words)])
+    folders = "|".join([rf"/\S*{re.escape(job)}[^/]*", *map(re.escape, filter(None, [os.environ.get("TMPDIR")]))])  # they move with the job
+    words = [stable_name(re.sub(folders, "", str(word)), socket.gethostname()) for word in (*stable_words(sys.orig_argv[1:]), *names)]
+    text = repr([os.environ.get("KEEPSTEP_RANK"), *words])
     _opened[text] += 1
     return f"{job}-{hashlib.sha256(f'{text}{_opened[text]}'.encode()).hexdigest()[:8]}"
 

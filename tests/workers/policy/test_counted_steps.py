@@ -13,6 +13,7 @@ from workers.contract.agent_messages import WaitsFor
 from workers.contract.messages import RankReport
 from workers.policy.group import Stage
 from workers.policy.restart import decide_group
+from workers.policy.watching import training_since
 
 COUNTS = group(Stage.TRAINING, reports_steps=False, best_step=None, counted_step=40, given=spec(hang_s=5.0, every_seconds=1.0))
 RECOVERS = replace(COUNTS, recovery=recovery(NOW - 21, NOW - 21, NOW - 21))
@@ -26,6 +27,12 @@ def counted(**changes: Any) -> list[RankReport]:
 @pytest.mark.parametrize("ranks", [[silent(0), silent(1)], counted(step=40, new_step_at=None)])
 def test_a_recovery_lasts_until_a_new_step(ranks: list[RankReport]) -> None:
     assert decide_group(RECOVERS, ranks_seen(*ranks), NOW).reason == "WaitingForFirstStep"
+
+
+def test_neither_a_drain_nor_a_script_without_further_steps_waits_forever() -> None:
+    drained = replace(RECOVERS, roster=replace(RECOVERS.roster, draining=frozenset({0})))
+    assert training_since(drained, tuple(counted(new_step_at=None)), NOW) == NOW - 20
+    assert training_since(RECOVERS, (silent(0), silent(1)), NOW) == NOW - 20 + RECOVERS.spec.timeouts.start_s
 
 
 @pytest.mark.parametrize(("loaded", "lost", "seconds"), [(30, 10, 20), (0, None, None), (None, None, None), (90, None, None)])
