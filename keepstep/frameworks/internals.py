@@ -31,7 +31,7 @@ INTERNALS: dict[str, dict[str, str]] = {
         "FP16_Optimizer": "optimizer fp16_groups loss_scale_config.cur_scale",
         "FP16_UnfusedOptimizer": "optimizer fp16_groups loss_scale_config.cur_scale",
         "DeepSpeedCPUAdam": "opt_id ds_opt_adam.adam_update",
-        "Parameter": "ds_tensor.final_location ds_shape ds_numel ds_process_group partition",
+        "Parameter": "ds_tensor.final_location ds_shape ds_numel ds_process_group ds_secondary_tensor partition",
     },
     "accelerate": {
         "launch": """launch_command launch_command_parser default_config_file simple_launcher multi_gpu_launcher deepspeed_launcher

@@ -82,6 +82,9 @@ class Walk:
         for owner in owners:
             self._seen.discard(id(owner))
             self._walk(Place("", ""), owner, PER_PART)
+            for held in fields_of(owner).values():  # the walk does not enter a library's trainer, which may hold a reference model
+                if is_a(held, "torch.nn.Module"):
+                    self._walk(Place("", ""), held, PER_PART)
         self._left_out, self.found = {id(found.value) for found in self.found if found.kind is not Kind.NUMBER}, []
         for name, part in parts.items():
             self._seen -= {id(part)} - {id(owner) for owner in owners}

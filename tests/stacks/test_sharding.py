@@ -47,6 +47,7 @@ def runs(launcher: Warm, shm: Path, tmp_path: Path) -> ShardedRuns:
         "zero3 all_parts evaluates background",
         "zero3 bf16 accumulates",
         "zero3 fp16",
+        "zero3 secondary evaluates",
         "zero3 offload background",
     ],
 )
@@ -94,6 +95,7 @@ def kills_for(options: str) -> dict[int, int]:
         "accelerate zero2",
         "trl ddp",
         "trl zero3",
+        "trl zero3 dpo syncs",
     ],
 )
 def test_under_a_trainer(launcher: Warm, shm: Path, tmp_path: Path, options: str) -> None:
@@ -107,6 +109,6 @@ def simulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
         yield made
 
 
-@pytest.mark.parametrize("options", ["transformers fsdp1", "transformers fsdp2", "accelerate fsdp2", "trl fsdp2"])
+@pytest.mark.parametrize("options", ["transformers fsdp1", "transformers fsdp2", "accelerate fsdp2", "trl fsdp2", "trl fsdp1 dpo"])
 def test_fsdp_on_the_simulated_device(simulated: Warm, shm: Path, tmp_path: Path, options: str) -> None:
     ShardedRuns(simulated, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, kills_for(options))

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import xxhash
 
+from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.attributes.kinds import CONTAINERS, fields_of, has_state_dict, is_helper, is_module, is_tool
 from keepstep.frameworks.attributes.values import MAX_DEPTH, Known, Loader, Node, Saver, Unsaved, fill
 from keepstep.frameworks.in_place import write
@@ -27,6 +28,7 @@ SAMPLED_VALUES, SAMPLED_IN_TENSOR = 4096, 256
 WHOLE_BYTES = 1 << 20  # NumPy does not count writes as torch does, so we read more of its arrays
 COMPARED_ITEMS = 4096  # of a container, by identity
 WATCHED_ITEMS, WATCHED_ARRAYS, SAMPLED_ITEMS = 256, 2048, 32  # we look inside all items up to these numbers, and else inside a sample
+SHARDED = ("deepspeed.DeepSpeedEngine", "torch.distributed.fsdp.FullyShardedDataParallel", "torch.distributed.fsdp.FSDPModule")
 
 
 class Watch:
@@ -47,8 +49,8 @@ class Watch:
         """Change the value in place."""
 
 
-class _Iterator(Watch):
-    """We can neither see nor set its position."""
+class Opaque(Watch):
+    """We can neither see nor set its state, such as the position of an iterator."""
 
     def changed(self) -> bool:
         return True
@@ -57,7 +59,7 @@ class _Iterator(Watch):
         raise Unsaved(self.value)
 
 
-def _sample_of(shape: Sequence[int], count: int) -> tuple[Any, ...]:
+def sample_of(shape: Sequence[int], count: int) -> tuple[Any, ...]:
     """Return an index that picks about ``count`` values from all over an array."""
     per_axis = count ** (1 / max(1, sum(size > 1 for size in shape)))
     return (*(slice(None, None, math.ceil(size / per_axis) or 1) for size in shape), ...)
@@ -66,7 +68,7 @@ def _sample_of(shape: Sequence[int], count: int) -> tuple[Any, ...]:
 class _Array(Watch):
     def __init__(self, value: Any) -> None:
         super().__init__(value)
-        self._sample = ... if value.nbytes <= WHOLE_BYTES else _sample_of(value.shape, SAMPLED_VALUES)
+        self._sample = ... if value.nbytes <= WHOLE_BYTES else sample_of(value.shape, SAMPLED_VALUES)
         self._initial = self._checksum()
 
     def _checksum(self) -> int:
@@ -90,7 +92,7 @@ class _Tensor(Watch):
         torch = sys.modules["torch"]
         dense = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout is torch.strided and not value.is_meta
         self._writes = None if value.is_inference() else value._version
-        self._shape, self._sample = value.shape, _sample_of(value.shape, SAMPLED_IN_TENSOR)
+        self._shape, self._sample = value.shape, sample_of(value.shape, SAMPLED_IN_TENSOR)
         self._initial = value.detach()[self._sample].clone() if dense else None
 
     def changed(self) -> bool:
@@ -209,26 +211,30 @@ class Watcher:
     """Creates watches. An object that several attributes hold is watched at the first of them."""
 
     def __init__(self, known: Known, packages: Collection[str]) -> None:
-        self._known, self._packages = known, packages
-        self._watched: set[int] = set()
+        self.known, self._packages = known, packages
+        self.watched: set[int] = set()
 
     def watch(self, value: Any, depth: int = 0) -> Watch:
-        if type(value) in SCALARS or depth > MAX_DEPTH or id(value) in self._watched or self._known.reference(value) or is_tool(value):
+        if type(value) in SCALARS or depth > MAX_DEPTH or id(value) in self.watched or self.known.reference(value) or is_tool(value):
             return Watch(value)
-        self._watched.add(id(value))
+        self.watched.add(id(value))
         if isinstance(value, np.ndarray):
             return _Array(value)
         if is_torch(value):
             return Watch(value) if type(value).__name__.startswith("Uninitialized") else _Tensor(value)
         if isinstance(value, CONTAINERS):
             return self._container(value, depth)
+        if is_a(value, *SHARDED) or (is_module(value) and "ds_id" in vars(value)):
+            from keepstep.frameworks.attributes.sharded import watch_sharded  # it imports torch
+
+            return watch_sharded(value, self, depth)
         if variables_of(value) is not None:
             return _Variables(value)
         if has_state_dict(value) or (not is_module(value) and is_generator(value)):
             return _Stateful(value)
         if is_helper(value, self._packages):
             return Fields(value, self, depth)
-        return _Iterator(value) if isinstance(value, Iterator) else Watch(value)
+        return Opaque(value) if isinstance(value, Iterator) else Watch(value)
 
     def _container(self, value: Any, depth: int) -> Watch:
         items = value.values() if isinstance(value, dict) else value

@@ -63,7 +63,7 @@ class FlatModule:
             shards.setdefault(id(wrapper.module), {})["_flat_param"] = None
             for owner, key, shard in _fsdp_shards(wrapper):
                 shards.setdefault(id(owner), {})[key] = shard
-        found = {}
+        found: dict[str, Any] = {}
         for prefix, module in _named(self._module):
             params = {key: _zero_shard(param) if hasattr(param, "ds_tensor") else param for key, param in module._parameters.items()}
             buffers = {key: buffer for key, buffer in module._buffers.items() if key not in module._non_persistent_buffers_set}
@@ -83,7 +83,7 @@ class FlatModule:
 
     def load(self, state: dict[str, Any]) -> None:
         """Raises StateError naming the tensor."""
-        self._drop_gathered()
+        self.drop_gathered()
         live, modules = self.contents(), dict(_named(self._module))
         if different := live.keys() ^ state.keys():
             raise StateError(f"only one of them has {min(different)}")
@@ -96,7 +96,7 @@ class FlatModule:
                 else:
                     _load_whole(key, fit(key, state[key], target), target)
 
-    def _drop_gathered(self) -> None:
+    def drop_gathered(self) -> None:
         """Free the whole parameters that an earlier forward pass has left. The next one would use them instead of the restored shards."""
         for handle in (wrapper._handle for wrapper in self._wrappers):
             if handle.uses_sharded_strategy and hasattr(handle.flat_param, "_local_shard"):
@@ -104,6 +104,7 @@ class FlatModule:
                 handle.post_reshard()
         for param in self._partitioned:
             param.partition()
+            param.ds_secondary_tensor = None  # the copy of zero_hpz_partition_size
 
 
 def users_modules(name: str, root: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Module, frozenset[str]]]:

@@ -62,6 +62,7 @@ def deepspeed_config():
     zero = {"stage": stage, "reduce_bucket_size": 1000, "allgather_bucket_size": 1000}
     zero |= {"sub_group_size": 50, "stage3_param_persistence_threshold": 10} if stage == 3 else {}
     zero |= {"offload_optimizer": {"device": "cpu", "pin_memory": False}} if "offload" in options else {}
+    zero |= {"zero_hpz_partition_size": 2} if "secondary" in options else {}
     return {"zero_optimization": zero | {"round_robin_gradients": "reordered" in options}, "train_micro_batch_size_per_gpu": 4}
 
 

@@ -2,6 +2,7 @@
 
 import os
 import re
+from functools import partial
 
 import lightning
 import torch
@@ -66,16 +67,24 @@ def with_trl():
     from peft import LoraConfig
     from tokenizers import Tokenizer, models
     from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
-    from trl import SFTConfig, SFTTrainer
+    from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 
-    settings = SFTConfig(OUT, bf16=False, **arguments("LlamaDecoderLayer"))
-    tokenizer = PreTrainedTokenizerFast(tokenizer_object=Tokenizer(models.WordLevel({"end": 0}, "end")), eos_token="end")
+    kind = partial(DPOConfig, sync_ref_model="syncs" in options, ref_model_sync_steps=3) if "dpo" in options else SFTConfig
+    settings = kind(OUT, bf16=False, **arguments("LlamaDecoderLayer"))
+    tokenizer = PreTrainedTokenizerFast(
+        tokenizer_object=Tokenizer(models.BPE({word: i for i, word in enumerate(["end", *"0123456789"])}, [])), eos_token="end"
+    )
     data = Dataset.from_dict({"input_ids": torch.randint(1, 30, (56, 9), generator=torch.Generator().manual_seed(2)).tolist()})
     seed()
     sizes = {"vocab_size": 30, "hidden_size": 8, "intermediate_size": 12, "num_hidden_layers": 1, "num_attention_heads": 2}
     model = LlamaForCausalLM(LlamaConfig(**sizes, tie_word_embeddings=True, attn_implementation="eager"))
+    if "dpo" in options:
+        pairs = Dataset.from_list([{"prompt": str(i), "chosen": str(i * i), "rejected": str(7 * i + 1)} for i in range(56)])
+        torch.manual_seed(3)
+        reference = LlamaForCausalLM(model.config).to(DEVICE)
+        return train(DPOTrainer(model.to(DEVICE), reference, settings, train_dataset=pairs, processing_class=tokenizer))
     lora = LoraConfig(r=2, lora_dropout=0.1, task_type="CAUSAL_LM")
-    train(SFTTrainer(model.to(DEVICE), settings, train_dataset=data, processing_class=tokenizer, peft_config=lora))
+    return train(SFTTrainer(model.to(DEVICE), settings, train_dataset=data, processing_class=tokenizer, peft_config=lora))
 
 
 def with_accelerate():
