@@ -11,6 +11,7 @@ import random
 import signal
 import sys
 from collections.abc import Callable, Iterator
+from types import MethodType
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -70,7 +71,8 @@ def process_state() -> dict[str, object]:
 
 
 def _count_generators(*kinds: type) -> int:
-    """Leave out those of ``tempfile``, which seeds them again in a fork."""
+    """Leave out those that a fork seeds again: of ``tempfile``, or with a bound ``seed``, as ``os.register_at_fork`` holds it."""
     objects = gc.get_objects()
-    of_tempfile = {id(vars(each).get("_rng")) for each in objects if type(each).__name__ == "_RandomNameSequence"}
-    return sum(type(each) in kinds and id(each) not in of_tempfile for each in objects)
+    renewed = {id(vars(each).get("_rng")) for each in objects if type(each).__name__ == "_RandomNameSequence"}
+    renewed |= {id(each.__self__) for each in objects if type(each) is MethodType and each.__func__ is random.Random.seed}
+    return sum(type(each) in kinds and id(each) not in renewed for each in objects)

@@ -109,6 +109,6 @@ def simulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
         yield made
 
 
-@pytest.mark.parametrize("options", ["transformers fsdp1", "transformers fsdp2", "accelerate fsdp2", "trl fsdp2", "trl fsdp1 dpo"])
+@pytest.mark.parametrize("options", ["transformers fsdp1", "transformers fsdp2", "accelerate fsdp2", "trl fsdp2", "trl fsdp1 dpo syncs"])
 def test_fsdp_on_the_simulated_device(simulated: Warm, shm: Path, tmp_path: Path, options: str) -> None:
     ShardedRuns(simulated, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, kills_for(options))

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
+from torch.distributed.fsdp import FullyShardedDataParallel
 
 from keepstep.frameworks.attributes.values import Loader, Saver
 from keepstep.frameworks.attributes.watches import SAMPLED_IN_TENSOR, Fields, Opaque, Watch, Watcher, sample_of
@@ -52,6 +53,13 @@ class _Shards(Watch):
         super().__init__(value)
         self._flat = FlatModule(value) if any(map(is_flattened, value.parameters())) else None
         self._initial = [sample.clone() for sample in self._samples()]
+        if isinstance(value, FullyShardedDataParallel):
+            value.register_forward_pre_hook(self._renew)
+
+    def _renew(self, *_: Any) -> None:
+        """FSDP would keep using its gathered copy of the outermost weights after they have changed, but only until a restart."""
+        if self._flat and not torch.is_grad_enabled():
+            self._flat.drop_gathered()
 
     def _pieces(self) -> dict[str, torch.Tensor]:
         state = self._flat.contents() if self._flat else module_state(self.value)

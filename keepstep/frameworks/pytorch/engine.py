@@ -52,13 +52,12 @@ def engine_of(part: Any) -> Engine | None:
 
 
 def is_saved_by(engines: Mapping[str, Engine], part: Any) -> bool:
-    """Whether the part is an optimizer of these engines. Raises StateError if it belongs to another engine."""
+    """Whether the part is an optimizer of these engines. Raises StateError if its engine is missing."""
     inner = part.optimizer if is_a(part, ACCELERATED) else part
     if any(inner is each for engine in engines.values() for each in engine.optimizers):
         return True
-    params = part.parameters() if isinstance(part, torch.nn.Module) else ()
-    trained = {id(param) for param in params if "_hp_mapping" in vars(param) or vars(param).get("_z3_optimizer")}
-    if is_a(inner, WRAPPER) or trained - {id(param) for engine in engines.values() for param in engine.module.parameters()}:
+    params = part.parameters() if isinstance(part, torch.nn.Module) and not engines else ()  # else it may be an earlier stage's model
+    if is_a(inner, WRAPPER) or any("_hp_mapping" in vars(param) or vars(param).get("_z3_optimizer") for param in params):
         raise StateError("DeepSpeed trains it, and keeps the real weights in its engine. Pass that engine: run.restore(model=engine)")
     return False
 
