@@ -80,7 +80,7 @@ class Look:
             if id(value) in self._listed or (id(value) in self._part_ids and not advice.is_tree(value)):
                 continue
             if found.kind in (Kind.WEIGHT, Kind.ARRAY):
-                if _is_lazy(value) or not self._may_be_state(found) or self._all.shares_memory(value):
+                if _is_lazy(value) or _is_padding(value) or not self._may_be_state(found) or self._all.shares_memory(value):
                     continue
                 if arrays.is_jax(value) and (id(value) in self._walk.in_parts or place.variable in self._parts):
                     continue  # the adapter for JAX reports a part that is never passed to run.step
@@ -218,6 +218,13 @@ def _moments_of(optimizer: Any) -> list[Any]:
 
 def _is_lazy(array: Any) -> bool:
     return is_a(array, "torch.nn.parameter.UninitializedTensorMixin")
+
+
+def _is_padding(array: Any) -> bool:
+    """Whether DeepSpeed has given this rank no element of a small parameter. Its padding may still change."""
+    if not is_a(array, "torch.Tensor") or (group := vars(array).get("ds_process_group")) is None:
+        return False
+    return bool(group.rank() * arrays.size(array) >= array.ds_numel)
 
 
 def _is_global(generator: Any) -> bool:
