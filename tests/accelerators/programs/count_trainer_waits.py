@@ -9,6 +9,7 @@ import transformers
 
 import keepstep.lightning
 import keepstep.transformers
+from keepstep.frameworks.pytorch.counting import stop_counting
 from tests.accelerators.counters import count
 
 STEPS, SAMPLES = 10, [{"x": torch.ones(4)}] * 12  # three steps per epoch
@@ -43,6 +44,7 @@ def train(callbacks):
     transformers.Trainer(Model(), arguments, train_dataset=SAMPLES, callbacks=callbacks).train()
 
 
+stop_counting()  # without the callback, KeepStep would read the optimizer's count in the first two steps
 for name, callbacks in (("without", []), ("with", [getattr(keepstep, sys.argv[1]).KeepStep()])):
     counts.clear()
     {"lightning": fit, "transformers": train}[sys.argv[1]](callbacks)
