@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from mlflow import MlflowClient
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from keepstep.frameworks.registry import FRAMEWORKS
 from tests.keepstep.warm import Warm
 
 pytestmark = pytest.mark.timeout(400)
@@ -50,3 +54,17 @@ def test_runs_stay_apart_even_if_a_restart_skips_some(warm_trainers: Warm, shm: 
     assert after[0]["own="].split()[::2] == ["mine", "allow"]
     ids = [(old | new)[f"{name}="].split()[:2] for old, new in zip(before, after, strict=True) for name in "abc"]
     assert len({each for pair in ids for each in pair}) == 12
+
+
+def test_a_new_interpreter_reopens_the_folders_of_its_job(tmp_path: Path) -> None:
+    code = "import sys; sys.modules['torch'] = None; "
+    code += "from tensorboardX import SummaryWriter as W; print(W().logdir, W().logdir, W('own').logdir)"
+
+    def folders(job: str) -> list[str]:
+        env = os.environ | {"PYTHONPATH": str(FRAMEWORKS["pytorch"].site), "KEEPSTEP_JOB_ID": job}
+        return subprocess.check_output([sys.executable, "-c", code], env=env, cwd=tmp_path, text=True).split()
+
+    first = folders("job")
+    assert len(set(first)) == 3
+    assert folders("job") == first
+    assert set(folders("retry")) & set(first) == {"own"}

@@ -1,15 +1,9 @@
-"""A run of a tracker is recognized after a restart. tests/stacks has the tests with W&B and MLflow."""
+"""A run of a tracker is recognized after a restart. tests/stacks has the tests with the clients."""
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
-from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.frameworks.trackers.identity import stable_name
 
 
@@ -30,18 +24,3 @@ from keepstep.frameworks.trackers.identity import stable_name
 )
 def test_names_count_without_times_and_hosts(before: str, after: str, same: bool) -> None:
     assert (stable_name(before, "gpu-1") == stable_name(after, "gpu-2")) == same
-
-
-@pytest.mark.slow
-def test_a_new_interpreter_reopens_the_folders_of_its_job(tmp_path: Path) -> None:
-    code = "import sys; sys.modules['torch'] = None; "
-    code += "from tensorboardX import SummaryWriter as W; print(W().logdir, W().logdir, W('own').logdir)"
-
-    def folders(job: str) -> list[str]:
-        env = os.environ | {"PYTHONPATH": str(FRAMEWORKS["pytorch"].site), "KEEPSTEP_JOB_ID": job}
-        return subprocess.check_output([sys.executable, "-c", code], env=env, cwd=tmp_path, text=True).split()
-
-    first = folders("job")
-    assert len(set(first)) == 3
-    assert folders("job") == first
-    assert set(folders("retry")) & set(first) == {"own"}
