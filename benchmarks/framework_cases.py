@@ -82,15 +82,18 @@ STACKS = {
     "trl": ("TRL, LoRA", "transformers", "stack_trl.py", "ddp"),
     "lightning_fsdp": ("Lightning, `fully_shard`", "lightning", "stack_lightning.py", "fsdp"),
     "lightning_deepspeed": ("Lightning, ZeRO 2", "lightning", "stack_lightning.py", "zero2"),
+    "accelerate": ("accelerate, FSDP", "pytorch", "stack_accelerate.py", "fsdp"),
+    "torchtitan": ("torchtitan, FSDP", "pytorch", "stack_torchtitan.py", "fsdp"),
 }
+STACK_ENV = {"DS_ACCELERATOR": "cpu", "HF_HOME": "cache", "HF_HUB_OFFLINE": "1"}
 
 
 def _one_rank_per_node(rank: int, ports: Sequence[int]) -> dict[str, str]:
-    return {"DS_ACCELERATOR": "cpu", "TORCHELASTIC_RUN_ID": "bench", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": str(rank)}
+    return STACK_ENV | {"TORCHELASTIC_RUN_ID": "bench", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": str(rank)}
 
 
 for _name, (_title, _framework, _script, _sharding) in STACKS.items():
-    CASES[_name] = Case(_title, SCRIPTS / _script, {"framework": _framework, "env": {"DS_ACCELERATOR": "cpu"}}, [_sharding])
+    CASES[_name] = Case(_title, SCRIPTS / _script, {"framework": _framework, "env": STACK_ENV}, [_sharding])
     CASES[f"{_name}_checkpoints"] = Relaunch(
         f"{_title}, its checkpoints every 100 steps", SCRIPTS / _script, env=_one_rank_per_node, args=[_sharding, "--own-checkpoints"]
     )

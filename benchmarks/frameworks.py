@@ -29,6 +29,7 @@ from keepstep import Client
 
 FAULTS = ("rank", "agent", "node")
 LIMIT_S = 600.0
+EVERY = 100  # steps between checkpoints, here and in the scripts
 STEP = re.compile(r"^step=(\d+)\b", re.M)
 WEIGHTS = re.compile(r"^weights=(\w+)", re.M)
 HEADER = "| | kill of | steps lost | kill to next new step, s | of that the first step, s | weights |\n|---|---|---|---|---|---|"
@@ -50,6 +51,11 @@ def random_kills(faults: Sequence[str], steps: int) -> Kills:
     return [(fault, int(steps * (i + random.uniform(0.5, 1)) / (len(faults) + 1))) for i, fault in enumerate(faults)]
 
 
+def midway_kills(count: int, steps: int) -> Kills:
+    """Return kills halfway between two checkpoints. They cost what a random kill costs on average."""
+    return [("rank", step) for step in range(EVERY + EVERY // 2, steps, EVERY)[:count]]
+
+
 def processes_of(fault: str, rank: Any) -> list[psutil.Process]:
     """Return the processes that a fault kills. ``rank`` is an answer of the API."""
     own = psutil.Process(rank["pid"])
@@ -69,7 +75,7 @@ class RunningJob:
             "framework": "pytorch",
             "command": ["python", str(case.script), "--steps", str(steps), *case.args],
             "resources": {"nodes": 2, "processes_per_node": 1, "cpus_per_node": 1, "memory_gb": 2},
-            "checkpoint": {"every_steps": 100, "snapshot_every_steps": 1},
+            "checkpoint": {"every_steps": EVERY, "snapshot_every_steps": 1},
         }
         self.client, self.victim, self.id = client, case.victim, client.submit(spec | dict(case.spec))["id"]
         self.logs = state_dir / "storage" / "jobs" / self.id / "logs"
@@ -158,7 +164,8 @@ def measure(state_dir: Path, case: Case | Relaunch, steps: int, faults: Sequence
             raise RuntimeError(f"{case.script} printed no weights. Its last output: {output[-1000:]}")
         return found, weights[1]
 
-    (recoveries, weights), (_, undisturbed) = train(random_kills(faults, steps)), train([])
+    kills = midway_kills(len(faults), steps) if isinstance(case, Relaunch) else ()
+    (recoveries, weights), (_, undisturbed) = train(kills or random_kills(faults, steps)), train([])
     verdict = "equal" if weights == undisturbed else "differ" if train([])[1] == undisturbed else "differ, even without kills"
     for i, (fault, lost, seconds, first_step_s) in enumerate(recoveries):
         first = "-" if math.isnan(first_step_s) else f"{first_step_s:.2f}"

@@ -11,20 +11,19 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.warm import Warm
 
-PROGRAM = str(Path(__file__).parent / "programs/titan_on_cpus.py")
-RECIPE = str(Path(__file__).parents[2] / "examples/with_torchtitan/train.py")
+PROGRAM = f"{Path(__file__).parents[2]}/benchmarks/scripts/stack_torchtitan.py fsdp --steps 8 --every 3"
 
 
 @pytest.mark.timeout(600)
 def test_steps_are_counted_and_the_recipe_resumes_exactly(shm: Path, tmp_path: Path) -> None:
-    with closing(Warm(tmp_path)) as warm:
-        undisturbed = warm.run(shm, 2, f"{PROGRAM} --job.dump_folder unchanged", [0, 0])
-        warm.run(shm, 2, f"{PROGRAM} --job.dump_folder unchanged --checkpoint.load_step 6", [0, 0])
+    with closing(Warm(tmp_path, HF_HOME="cache", HF_HUB_OFFLINE="1")) as warm:
+        undisturbed = warm.run(shm, 2, f"{PROGRAM} --job.dump_folder unchanged --own-checkpoints", [0, 0])
+        warm.run(shm, 2, f"{PROGRAM} --job.dump_folder unchanged --own-checkpoints --checkpoint.load_step 6", [0, 0])
         counted = StatusPage.open(NodeFiles(shm).counted_steps(1)).read()
         assert (counted.restored, [step for step, _ in counted.steps]) == (6, [7, 8])
 
-        warm.run(shm, 2, PROGRAM, [-9, -9], RECIPE=RECIPE, DIE_IN="6")
-        resumed = warm.run(shm, 2, PROGRAM, [0, 0], {"source": "memory", "step": 5}, RECIPE=RECIPE)
+        warm.run(shm, 2, f"{PROGRAM} --die-in 6", [-9, -9])
+        resumed = warm.run(shm, 2, PROGRAM, [0, 0], {"source": "memory", "step": 5})
         assert "keepstep:" not in warm.text(0)
     for found, expected in zip(resumed, undisturbed, strict=True):
         steps = {name: weights for name, weights in found.items() if name.startswith("step=")}

@@ -1,5 +1,6 @@
-"""Runs torchtitan's smallest Llama on CPUs, with the recipe if RECIPE names it. The ranks die in step DIE_IN."""
+"""Runs torchtitan's smallest Llama on CPUs, with our recipe or unchanged. Other options than ours go to torchtitan."""
 
+import argparse
 import hashlib
 import json
 import os
@@ -43,26 +44,37 @@ def watch(trainer_class):
 
     def watched(self, batches):
         train_step(self, batches)
-        if os.environ.get("DIE_IN") == str(self.step):
+        if args.die_in == self.step:
             dist.barrier()  # all ranks have finished their copy of the last step
             os.kill(os.getpid(), signal.SIGKILL)
         weights = b"".join(each.detach().to_local().numpy().tobytes() for each in self.model_parts[0].parameters())
-        print(f"step={self.step}", hashlib.sha256(weights + repr(self.dataloader.state_dict()).encode()).hexdigest(), flush=True)
+        digest = hashlib.sha256(weights + repr(self.dataloader.state_dict()).encode()).hexdigest()
+        print(f"step={self.step}", digest, flush=True)
+        if self.step == args.steps:
+            print(f"weights={digest}", flush=True)
 
     trainer_class.train_step = watched
 
 
+parser = argparse.ArgumentParser()
+parser.add_argument("sharding", choices=["fsdp"])
+parser.add_argument("--steps", type=int, required=True)
+parser.add_argument("--own-checkpoints", action="store_true", help="without the recipe")
+parser.add_argument("--every", type=int, default=100, help="steps between torchtitan's checkpoints")
+parser.add_argument("--die-in", type=int, help="the step in which all ranks die")
+args, sys.argv[1:] = parser.parse_known_args()
+
 allow_cpus()
 write_inputs(inputs := Path(f"inputs-{os.environ['RANK']}"))
-os.environ |= {"HF_HOME": str(inputs / "cache"), "HF_HUB_OFFLINE": "1"}
 sys.argv[1:1] = f"""--model.name llama3 --model.flavor debugmodel --model.hf_assets_path {inputs} --training.dataset c4_test
-    --training.dataset_path {inputs}/data --training.seq_len 32 --training.local_batch_size 2 --training.steps 8 --debug.seed 1
-    --training.mixed_precision_param float32 --activation_checkpoint.mode none --checkpoint.enable --checkpoint.interval 3""".split()
+    --training.dataset_path {inputs}/data --training.seq_len 32 --training.local_batch_size 2 --training.steps {args.steps} --debug.seed 1
+    --training.mixed_precision_param float32 --activation_checkpoint.mode none
+    --checkpoint.enable --checkpoint.interval {args.every}""".split()
 
 from torchtitan.train import Trainer, main  # noqa: E402
 
 watch(Trainer)
-if recipe := os.environ.get("RECIPE"):
-    runpy.run_path(recipe, run_name="__main__")
-else:
+if args.own_checkpoints:
     main(Trainer)
+else:
+    runpy.run_path(str(Path(__file__).parents[2] / "examples/with_torchtitan/train.py"), run_name="__main__")
