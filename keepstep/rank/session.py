@@ -13,6 +13,7 @@ import time
 from typing import Any
 
 from keepstep.frameworks.registry import Adapter, Wraps
+from keepstep.frameworks.trackers.flushing import FLUSHERS, flush_trackers
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.rank.agreement import Agreement
@@ -125,6 +126,9 @@ class Session:
                 self.snapshots.take(pin=True)
             else:
                 writer.pin_newest()
+        if FLUSHERS:
+            with self.reporter.phase(RankPhase.SAVE):
+                flush_trackers()
         with self.reporter.phase(RankPhase.PAUSED):
             self.stop.wait_for_request()
 

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import wandb
 from mlflow import MlflowClient
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -45,6 +46,17 @@ def test_a_restart_continues_the_run(
     (folder,) = {path.parent for path in tmp_path.rglob("events.out.tfevents.*")}
     events = EventAccumulator(str(folder)).Reload()
     assert len({value.step for value in events.Scalars("train/loss" if library == "transformers" else "loss")}) == 6
+
+
+def test_a_move_loses_no_value(warm_trainers: Warm, shm: Path, tmp_path: Path, job: dict[str, str]) -> None:
+    warm_trainers.run(shm, 1, "train_tracked.py moved", [-9], MLFLOW_ASYNC_LOGGING_BUFFERING_SECONDS="4", **job)
+    (run,), (events,), (file,) = MlflowClient().search_runs(["0"]), tmp_path.glob("runs/*"), tmp_path.glob("wandb/offline-run-*/*.wandb")
+    assert len(MlflowClient().get_metric_history(run.info.run_id, "loss")) == 3
+    assert len(EventAccumulator(str(events)).Reload().Scalars("loss")) == 3
+    if hasattr(wandb.Settings(), "x_transaction_log_flush_interval"):
+        assert b"after_2" in file.read_bytes()
+    else:
+        assert "may lack the last values" in warm_trainers.text(0)
 
 
 def test_runs_stay_apart_even_if_a_restart_skips_some(warm_trainers: Warm, shm: Path, job: dict[str, str]) -> None:

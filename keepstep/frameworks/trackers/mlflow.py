@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from functools import wraps
 from typing import Any
 
+from keepstep.frameworks.trackers.flushing import FLUSHERS
 from keepstep.frameworks.trackers.identity import is_restart, next_key
 
 TAG, CHANGED = "keepstep.run", "keepstep.changed."
@@ -42,6 +44,8 @@ def _log_param(log: Any, client: Any, run_id: str, key: str, value: Any, *args: 
 
 
 def _log_batch(log: Any, client: Any, run_id: str, metrics: Any = (), params: Sequence[Any] = (), *args: Any, **options: Any) -> Any:
+    if options.get("synchronous") is False:
+        FLUSHERS["MLflow"] = sys.modules["mlflow"].flush_async_logging
     params = [type(param)(param.key, _first_value(client, run_id, param.key, param.value)) for param in params]
     return log(client, run_id, metrics, params, *args, **options)
 

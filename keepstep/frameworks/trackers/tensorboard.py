@@ -5,12 +5,16 @@ from __future__ import annotations
 import contextlib
 import inspect
 import os
+import time
 from functools import wraps
 from typing import Any
+from weakref import WeakSet
 
+from keepstep.frameworks.trackers.flushing import FLUSHERS
 from keepstep.frameworks.trackers.identity import next_key
 
 FLUSH_SECONDS = 1  # a killed rank loses what it has not written, and the default is two minutes
+_writers: WeakSet[Any] = WeakSet()
 
 
 def hook_writer(module: Any) -> None:
@@ -27,8 +31,16 @@ def hook_writer(module: Any) -> None:
         if "://" not in str(folder):
             given.setdefault("flush_secs", FLUSH_SECONDS)
         create(*call.args, **call.kwargs)
+        _writers.add(args[0])
+        FLUSHERS["TensorBoard"] = _flush
 
     module.SummaryWriter.__init__ = continued
+
+
+def _flush() -> None:
+    time.sleep(0.5)  # tensorboardX does not wait for the events in its queue
+    for writer in list(_writers):
+        writer.flush()
 
 
 def hook_transformers(module: Any) -> None:

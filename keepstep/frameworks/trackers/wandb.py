@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import os
+import time
 from functools import partial, wraps
 from typing import Any
 
 from keepstep.frameworks.internals import require
+from keepstep.frameworks.trackers.flushing import FLUSHERS
 from keepstep.frameworks.trackers.identity import is_restart, next_key
+
+# Seconds between W&B's writes to its file, and between its uploads. Both are 15 by default, and a killed rank loses that much.
+WRITES, UPLOADS = "x_transaction_log_flush_interval", "x_file_stream_transmit_interval"
+INTERVALS = {WRITES: 1, UPLOADS: 5}
 
 
 def hook(wandb: Any) -> None:
     init = wandb.init
+    for name, seconds in INTERVALS.items():
+        if not any(variable.endswith(name[1:].upper()) for variable in os.environ):
+            os.environ[f"WANDB_{name.upper()}"] = str(seconds)
 
     @wraps(init)
     def continued(*args: Any, **options: Any) -> Any:
@@ -21,9 +30,21 @@ def hook(wandb: Any) -> None:
             require("wandb", Config=wandb.Config)
         if added and is_restart():
             vars(run.config)["_sanitize"] = partial(_allow_change, run.config)
+        if not run.disabled:
+            FLUSHERS["W&B"] = partial(_wait_for_flush, getattr(run.settings, WRITES if run.offline else UPLOADS, None))
+            if is_restart():
+                print("keepstep: If a rank was killed, W&B may lack its last values. See `keepstep metrics`", flush=True)
         return run
 
     wandb.init = continued
+
+
+def _wait_for_flush(interval_s: float | None) -> None:
+    """W&B flushes on request only in ``finish``, which would announce the end of the run."""
+    if interval_s:
+        time.sleep(interval_s + 1)
+    else:
+        print("keepstep: This W&B does not flush at intervals, so it may lack the last values. Install wandb>=0.32", flush=True)
 
 
 def _added(options: dict[str, Any]) -> dict[str, str]:

@@ -1,8 +1,9 @@
-"""Logs steps 1 to 6 to all three trackers, with no code for restarts. Arguments: plain, transformers, lightning or folds, then options."""
+"""Logs steps 1 to 6 to all three trackers, with no code for restarts. Arguments: the name of a function below, then options."""
 
 import os
 import signal
 import sys
+import threading
 import time
 
 import mlflow
@@ -38,6 +39,27 @@ def plain(net):
         writer.add_scalar("loss", loss, run.steps)
         run.step()
     writer.close()
+
+
+def moved(net):
+    """It is asked to pause after step 3, and killed as soon as it does."""
+    import tensorboardX
+
+    def kill():
+        while board.read().phase != "paused":
+            time.sleep(0.001)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    wandb.init()
+    writer, board = tensorboardX.SummaryWriter(flush_secs=120), run._session.reporter.board
+    run.restore(model=net)
+    board.pause_request = 3
+    threading.Thread(target=kill).start()
+    while True:
+        wandb.log({f"after_{run.steps}": 1})
+        mlflow.log_metrics({"loss": 1}, run.steps, synchronous=False)
+        writer.add_scalar("loss", 1, run.steps)
+        run.step()
 
 
 def folds(_):
