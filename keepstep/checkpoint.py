@@ -14,6 +14,7 @@ import numpy as np
 
 from keepstep.snapshot.export import as_tensor, export, flat, target_of, with_arrays
 from keepstep.snapshot.joining import Joiner
+from keepstep.snapshot.lora import lora_adapter
 from keepstep.snapshot.stored import CheckpointWarning, StoredArray, StoredFiles
 from keepstep.snapshot.tree import StateError, numpy_type
 from keepstep.stages.saved import unpack
@@ -65,9 +66,9 @@ class Checkpoint:
         """Write a part, and return the new file or folder.
 
         "safetensors" writes the file ``path``, or PART.safetensors in it if it is a folder. "dcp" writes a folder for
-        ``torch.distributed.checkpoint``, and needs PyTorch."""
-        target = target_of(Path(path), part, format)
-        export(self._named(part), self._files.read, target, format)
+        ``torch.distributed.checkpoint``, and needs PyTorch. "peft" writes a folder with the LoRA adapter, for ``from_pretrained``."""
+        target, tree = target_of(Path(path), part, format), self._named(part)
+        export(lora_adapter(tree, self._saved[0].own.lora.get(part)) if format == "peft" else tree, self._files.read, target, format)
         return target
 
     def _named(self, part: str) -> dict[Any, Any]:

@@ -369,7 +369,7 @@ class Client(NodeClient, UploadClient):
         stage: int | None = None,
         rank: int | None = None,
     ) -> Export:
-        """Write one part of a checkpoint under its own names, as "safetensors" or "dcp". Return the path, the step and any warnings.
+        """Write one part of a checkpoint as "safetensors", "dcp" or "peft". Return the path, the step and any warnings.
 
         ``step``: None means the newest that is neither damaged nor ruined by NaN. ``stage``, ``rank``: as in ``keepstep.load``. For a
         while, the folder of ``target`` needs room for the whole checkpoint. Raises BadInput.

@@ -19,6 +19,7 @@ from typing import Any
 
 from keepstep.snapshot.joining import dotted
 from keepstep.snapshot.layout import lay_out
+from keepstep.snapshot.lora import BASE, LoraAdapter
 from keepstep.snapshot.stored import CheckpointWarning, StoredArray
 from keepstep.snapshot.tree import SAFETENSORS_TYPES, StateError, bytes_node, safetensors_type
 
@@ -33,10 +34,10 @@ def target_of(path: Path, part: str, format: str) -> Path:
         raise StateError(f"format: must be {' or '.join(WRITERS)}, not {format!r}")
     if format == "safetensors":
         return path / f"{part}.safetensors" if path.is_dir() else path
-    if find_spec("torch") is None:
+    if format == "dcp" and find_spec("torch") is None:
         raise StateError("format: dcp needs PyTorch on this machine. Install keepstep[torch], or use the format safetensors")
     if path.exists() and (not path.is_dir() or any(path.iterdir())):
-        raise StateError(f"{path} exists already, and dcp needs a new or empty folder. Choose another path")
+        raise StateError(f"{path} exists already, and {format} needs a new or empty folder. Choose another path")
     return path.resolve()
 
 
@@ -52,12 +53,12 @@ def scratch_beside(target: Path) -> Iterator[Path]:
 
 
 def export(tree: Any, read: Read, target: Path, format: str) -> None:
-    """Raises StateError, OSError."""
+    """``tree`` is a LoraAdapter for the format peft. Raises StateError, OSError."""
     with scratch_beside(target) as scratch:
         WRITERS[format](tree, read, scratch / "result")
         os.replace(scratch / "result", target)
-    if adapter := next((name for name, _ in flat(tree) if name.startswith("base_model.model.")), None):
-        text = f"this is a PEFT model, with names such as {adapter}. from_pretrained cannot read it; use load_state_dict of a PeftModel"
+    if adapter := next((name for name, _ in flat(tree) if name.startswith(BASE)), None):
+        text = f"this is a PEFT model, with names such as {adapter}. from_pretrained cannot read it. For LoRA, use the format peft"
         warnings.warn(text, CheckpointWarning, stacklevel=1)
 
 
@@ -149,4 +150,13 @@ def _write_dcp(tree: Any, read: Read, path: Path) -> None:
         raise error.failures[0][0] from None
 
 
-WRITERS = {"safetensors": _write_safetensors, "dcp": _write_dcp}
+def _write_peft(adapter: LoraAdapter, read: Read, path: Path) -> None:
+    path.mkdir()
+    _write_safetensors(adapter.weights, read, path / "adapter_model.safetensors")
+    (path / "adapter_config.json").write_text(json.dumps(adapter.config, indent=2))
+    if names := adapter.left_out:
+        text = f"{len(names)} values are outside the PEFT model, such as {names[0]}. To get them, use the format safetensors"
+        warnings.warn(text, CheckpointWarning, stacklevel=1)
+
+
+WRITERS: dict[str, Callable[[Any, Read, Path], None]] = {"safetensors": _write_safetensors, "dcp": _write_dcp, "peft": _write_peft}

@@ -26,6 +26,7 @@ class OwnState:
     elastic: bool = field(default=False, metadata=DROPPED)  # the script passed elastic=True
     attached: dict[str, Any] = field(default_factory=dict, metadata=COPIED)  # see ``Stage.attach``
     nonfinite_since: int = field(default=0, metadata=DROPPED)  # see ``Metrics``
+    lora: dict[str, str] = field(default_factory=dict, metadata=DROPPED)  # by part, what an export needs to know about its adapter
     unknown: dict[str, Any] = field(default_factory=dict, metadata=REFUSED)  # the keys that a later version has added
 
     @classmethod

@@ -34,7 +34,9 @@ def checkpoints(
         ),
     ] = None,
     part: Annotated[str, typer.Option(help="The part to export, by its name in `run.restore`.")] = "model",
-    format: Annotated[str, typer.Option(metavar="safetensors|dcp", help="Format of the export. dcp needs PyTorch.")] = "safetensors",
+    format: Annotated[
+        str, typer.Option(metavar="safetensors|dcp|peft", help="Format of the export. dcp needs PyTorch. peft is a LoRA adapter.")
+    ] = "safetensors",
     stage: Annotated[int | None, typer.Option(help="The stage to export, from 1. Default: the one that saved the checkpoint.")] = None,
     rank: Annotated[int | None, typer.Option(help="Export the values that are not sharded only from this rank.")] = None,
     as_json: AsJson = False,

@@ -41,6 +41,7 @@ from keepstep.frameworks.pytorch.engine import Engine, engine_of, is_replicated,
 from keepstep.frameworks.pytorch.flat import FlatModule, is_flattened
 from keepstep.frameworks.pytorch.group import watch_collectives
 from keepstep.frameworks.pytorch.joining import create_group
+from keepstep.frameworks.pytorch.lora import lora_notes
 from keepstep.frameworks.pytorch.modules import load_module, module_state, weight_names
 from keepstep.frameworks.pytorch.optimizers import load_optimizer
 from keepstep.frameworks.pytorch.owned import Ownership
@@ -89,6 +90,7 @@ class Torch:
         self._replicated: set[int] = set()
         self._weights: dict[str, frozenset[str]] = {}
         self._lead: list[str] = []
+        self._lora: dict[str, str] = {}
         self._engines: dict[str, Engine] = {}
         self._flat: dict[str, FlatModule] = {}
         self._in_engines: set[str] = set()  # optimizers that an engine saves
@@ -156,6 +158,7 @@ class Torch:
             }
             self._weights = {name: weight_names(unwrap(parts[name])) for name in self._equal}
             self._lead = [] if self._alone else [name for name, part in parts.items() if _copies_buffers(part)]
+            self._lora = lora_notes(parts)
         own: dict[str, Any] = {name: {} for name in sorted(self._in_engines)}
         shared, places, parts = {}, {}, self._without_engines_optimizers(parts)
         for name, part in parts.items():
@@ -171,7 +174,7 @@ class Torch:
                 own[name] = state
         orders = {name: order.known for name, order in self._orders.items() if order.known is not None}
         random, window = self._random_state(), self._windows.state(parts)
-        mine = OwnState(own, random, window=window, buckets=orders, lead=self._lead, requires_grad=self._trainable.state())
+        mine = OwnState(own, random, window=window, buckets=orders, lead=self._lead, requires_grad=self._trainable.state(), lora=self._lora)
         mine.on_device = {} if self.device.type == "cpu" else places
         return shared, mine
 

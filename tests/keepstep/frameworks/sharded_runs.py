@@ -58,3 +58,6 @@ class ShardedRuns:
             warnings.filterwarnings("ignore", "this is a PEFT model")
             exported = load_file(keepstep.load(url.removeprefix("file://")).export(self.out))
         torch.testing.assert_close(exported, torch.load(self.out / "whole.pt"), rtol=0, atol=0, check_dtype=False)
+        if lora := {name.replace(".default.", "."): value for name, value in exported.items() if ".lora_" in name}:
+            folder = keepstep.load(url.removeprefix("file://")).export(self.out / "adapter", format="peft")
+            torch.testing.assert_close(load_file(folder / "adapter_model.safetensors"), lora, rtol=0, atol=0)

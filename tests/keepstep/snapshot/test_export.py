@@ -143,6 +143,11 @@ def test_a_failed_export_leaves_the_old_file(shm: Path, tmp_path: Path, model: A
     assert (target.read_text(), sorted(path.name for path in tmp_path.iterdir())) == ("old", ["old.safetensors", "storage"])
 
 
+def test_the_format_peft_needs_an_adapter(shm: Path, tmp_path: Path) -> None:
+    with pytest.raises(StateError, match="one active LoRA adapter"):
+        keepstep.load(saved(shm, tmp_path, {"weight": np.ones(2)})).export(tmp_path / "adapter", format="peft")
+
+
 def test_an_export_that_from_pretrained_would_ignore_has_a_warning(shm: Path, tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match="this is a PEFT model"):
         keepstep.load(saved(shm, tmp_path, {"base_model.model.fc.lora_A.default.weight": np.ones(2)})).export(
