@@ -2,16 +2,14 @@
 
 Its own ``state_dict`` leaves out the shuffle buffer, and can be ahead by the rest of a table. So the position is a count of samples, and
 that state is only a shortcut. We seek to a slightly earlier sample, and compare what follows with a checksum. If that fails, we read the
-stream from its start.
+stream from its start. We do the same unless all that its functions can reach is as it was when the pass began.
 """
 
 from __future__ import annotations
 
-import inspect
 import json
 import marshal
 import zlib
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import Any
@@ -19,11 +17,14 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
+from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.internals import require
 from keepstep.frameworks.plain import random_state, set_random_state
+from keepstep.position.memory import memory_of
 from keepstep.rank.progress import PROGRESS
 
 COMPARED = 32  # samples after a seek, at least
+_BYTES_PER_SAMPLE = 256  # a larger memory takes longer to check, so its anchors are further apart
 _KEY = "keepstep"
 # The operations whose mistakes show right after a seek. A mix of sources might show them much later.
 _SEEKING = {"ExamplesIterable", "SelectColumnsIterable"} | {
@@ -37,6 +38,11 @@ DIFFERS = (
 
 def can_seek(dataset: Any) -> bool:
     return all(type(operation).__name__ in _SEEKING for operation in _operations(dataset))
+
+
+def starts_over(state: Any) -> bool:
+    """Whether this is a state of an ``ExactStream`` that it can only reach from its first sample."""
+    return isinstance(state, dict) and _KEY in state and not any(anchor[0] for anchor in json.loads(state[_KEY])[-1][:1])
 
 
 class ExactStream(IterableDataset):  # type: ignore[misc]
@@ -71,7 +77,8 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
         return self._continued()
 
     def _continued(self) -> Iterator[Any]:
-        goal, memory = (self._count, self._checksum), _memory(self._dataset)
+        goal, memory = (self._count, self._checksum), _memory(self._dataset) if self._seeks else None
+        self._seeks = memory is not None
         for anchor in [*self._anchors[: self._seeks], [0, 0, self._origin]]:
             if not anchor[0] and goal[0] > 2 * COMPARED:
                 print(f"keepstep: The stream cannot seek exactly, so this restart reads {goal[0]} samples again", flush=True)
@@ -84,11 +91,12 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
                 self._warn(DIFFERS)
         yield from samples
 
-    def _read(self, anchor: list[Any], memory: list[Any]) -> Iterator[Any]:
+    def _read(self, anchor: list[Any], memory: tuple[int, int] | None) -> Iterator[Any]:
         self._count, self._checksum, state = anchor
         self._anchors, before = [anchor], None
+        distance = max(COMPARED, memory[1] // _BYTES_PER_SAMPLE if memory else 0)
         for sample in _samples_from(self._dataset, state):
-            is_due = self._seeks and self._count + 1 >= self._anchors[-1][0] + COMPARED
+            is_due = self._seeks and self._count + 1 >= self._anchors[-1][0] + distance
             after = self._dataset.state_dict() if is_due else None
             # A state that does not move with the next sample is ahead of it.
             if before and after and after != before:
@@ -133,20 +141,18 @@ def _operations(dataset: Any) -> Iterator[Any]:
         operation = getattr(operation, "ex_iterable", None)
 
 
-def _memory(dataset: Any) -> list[Any]:
-    """Return the counters and the sizes of the containers that the stream's functions use. A seek would lose a change in them."""
-    values: list[Any] = []
-    for operation in _operations(dataset):
-        values += getattr(operation, "fn_kwargs", {}).values()
-        if (function := getattr(operation, "mask_function", None) or getattr(operation, "function", None)) is None:
-            continue
-        values += [*getattr(function, "args", ()), *getattr(function, "keywords", {}).values()] if hasattr(function, "func") else []
-        function = getattr(function, "func", function)  # of a partial
-        values += getattr(getattr(function, "__self__", function), "__dict__", {}).values()
-        if inspect.isfunction(function):
-            values += [function.__globals__.get(name) for name in function.__code__.co_names]
-            values += [cell.cell_contents for cell in function.__closure__ or () if cell != type(cell)()]
-    return [value if isinstance(value, int) else len(value) for value in values if isinstance(value, int | set | dict | list | deque)]
+def _memory(dataset: Any) -> tuple[int, int] | None:
+    """Return ``memory_of`` the stream's functions and of its generator. A seek would lose a change in it."""
+    *operations, source = _operations(dataset)
+    try:
+        functions = [(each.function, each.fn_kwargs) for each in operations if type(each).__name__.startswith(("Mapped", "Filtered"))]
+        reader = getattr(source, "generate_tables_fn", None) or source.generate_examples_fn
+        builder: Any = getattr(reader, "__self__", None)
+        if is_a(builder, "datasets.builder.DatasetBuilder"):
+            reader = (builder.config.generator, source.kwargs) if type(builder).__name__ == "Generator" else type(builder)
+    except AttributeError:  # another version of datasets
+        return None
+    return memory_of([functions, reader])
 
 
 def _checksum(value: Any, checksum: int) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import multiprocessing
+import os
 from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
@@ -13,6 +13,7 @@ import datasets
 import pytest
 from datasets.distributed import split_dataset_by_node
 from torchdata.stateful_dataloader import StatefulDataLoader
+from transformers import BertTokenizer
 from trl import pack_dataset
 
 from keepstep.position.streams import ExactStream
@@ -20,12 +21,17 @@ from keepstep.rank.restoring import indivisible
 from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
 
 ROWS = 600
-READS = multiprocessing.Value("i", 0)
+READS = os.memfd_create("reads")  # a counter in memory would keep the stream from seeking
+
+
+def new_reads() -> int:
+    count = os.fstat(READS).st_size
+    os.ftruncate(READS, os.lseek(READS, 0, os.SEEK_SET))
+    return count
 
 
 def tokenize(row: dict[str, Any]) -> dict[str, Any]:
-    with READS.get_lock():
-        READS.value += 1
+    os.write(READS, b".")
     return {"input_ids": [row["n"]] * (1 + row["n"] % 3)}
 
 
@@ -35,8 +41,27 @@ def blocks(rows: dict[str, Any]) -> dict[str, Any]:
 
 
 def without_duplicates(stream: Any) -> Any:
-    seen: set[int] = set()  # the only duplicates are the last rows, which no check right after a seek would notice
-    return stream.filter(lambda row: (key := row["input_ids"][0] % (ROWS - 5)) not in seen and not seen.add(key))
+    is_new = remembering()
+    return stream.filter(lambda row: is_new(row["input_ids"][0]))
+
+
+def remembering() -> Callable[[int], bool]:
+    state: Any = {"seen": set()}  # the only duplicates are the last rows, which no check right after a seek would notice
+    return lambda n: (key := n % (ROWS - 5)) not in state["seen"] and not state["seen"].add(key)
+
+
+def generated_without_duplicates(_: Any) -> Any:
+    is_new = remembering()
+
+    def rows(firsts: list[int]) -> Any:
+        return ({"n": n} for first in firsts for n in range(first, first + 100) if is_new(n))
+
+    return datasets.IterableDataset.from_generator(rows, gen_kwargs={"firsts": [*range(0, ROWS, 100)]}).map(tokenize)
+
+
+def with_tokenizer(stream: Any) -> Any:
+    tokenizer = BertTokenizer()  # its first call changes its settings
+    return stream.map(lambda row: {"more": tokenizer(str(row), truncation=True, max_length=4)["input_ids"]})
 
 
 @pytest.fixture(scope="module")
@@ -64,17 +89,20 @@ def stream(files: Any) -> Any:
         pytest.param(lambda rows: rows.shuffle(seed=1, buffer_size=50), False, id="shuffled"),
         pytest.param(lambda rows: rows.take(550), False, id="take"),
         pytest.param(without_duplicates, False, id="remembering"),
+        pytest.param(generated_without_duplicates, False, id="generator"),
+        pytest.param(with_tokenizer, True, id="tokenizer"),
     ],
 )
 def test_many_restarts_give_each_sample_once(stream: Any, build: Callable[[Any], Any], seeks: bool) -> None:
     expected = [*map(repr, build(stream))]
     found, state, warnings, reads = [], {}, [], []
     for _ in range(12):
-        READS.value, exact = 0, ExactStream(build(stream), warnings.append)
+        new_reads()
+        exact = ExactStream(build(stream), warnings.append)
         exact.load_state_dict(state)
         found += map(repr, islice(exact, len(expected) // 11 + 1))
         state = exact.state_dict()
-        reads.append(READS.value)
+        reads.append(new_reads())
     assert (found, warnings) == (expected, [])
     assert max(reads) < 330 if seeks else max(reads) >= 550, reads
 
@@ -96,9 +124,9 @@ def test_a_stateful_loader_continues_its_stream(shm: Path, stream: Any, workers:
     data = stream.shuffle(seed=1, buffer_size=50) if shuffled else stream
     epoch = list(StatefulDataLoader(data, 10, collate_fn=list, num_workers=workers))
     found = train(plain_run(shm), data, workers, 51)
-    READS.value = 0
+    new_reads()
     found += train(resumed_run(shm, 51), data, workers, 54)
-    assert shuffled or READS.value < 250
+    assert shuffled or new_reads() < 250
     assert found + train(resumed_run(shm, 54), data, workers, 70) == (epoch * 2)[:70]
     assert not note_texts(shm, "StateNotSaved")
 

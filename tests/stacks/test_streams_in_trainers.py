@@ -19,6 +19,7 @@ pytestmark = pytest.mark.timeout(600)
         ("transformers datasets workers", 1, [45, 47, 60], True),
         ("transformers datasets even", 2, [21, 23], True),
         ("transformers datasets shuffled", 2, [22, 24], False),
+        ("transformers datasets unique", 1, [41, 43], False),
         ("transformers datasets workers noise", 1, [45, 47], False),
         ("lightning datasets stateful workers", 1, [45, 47], True),
         ("lightning datasets stateful shuffled", 1, [45, 47], False),

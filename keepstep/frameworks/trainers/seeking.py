@@ -20,7 +20,7 @@ from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.patching import replaced
 from keepstep.position.draws import global_generators, has_drawn
 from keepstep.position.sources import LOADER, PREPARED, STREAM, holds_inexact_stream
-from keepstep.position.streams import ExactStream, can_seek
+from keepstep.position.streams import ExactStream, can_seek, starts_over
 from keepstep.rank.progress import PROGRESS
 from keepstep.snapshot.tree import StateError, flatten
 
@@ -63,6 +63,8 @@ class Seeker:
     def batches(self, loader: Any, start: Start, seeks: bool, skipped: int, kept: int) -> Iterator[Any]:
         """Return the batches of an epoch, without the ``skipped`` ones that follow the first ``kept``."""
         anchor = self.advance(skipped)
+        if anchor and kept and not loader.num_workers and starts_over(anchor[1][0]):
+            anchor = None  # a function that remembers samples must not see the first ones twice
         if seeks and anchor and len(anchor[1]) == max(1, loader.num_workers):
             with torch.random.fork_rng(devices=[]):  # both iterators draw the same seed for their workers
                 head = list(islice(start(loader), kept)) if kept else []

@@ -60,6 +60,8 @@ def dataset():
 
     stream = datasets.IterableDataset.from_generator(rows, gen_kwargs={"shards": [0, 1, 2, 3]})
     stream = stream.shuffle(seed=1, buffer_size=40) if "shuffled" in OPTIONS else stream
+    seen = set()
+    stream = stream.filter(lambda row: row["n"] not in seen and not seen.add(row["n"])) if "unique" in OPTIONS else stream
     return stream.map(read, input_columns="n", remove_columns="n")
 
 
