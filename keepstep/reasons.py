@@ -103,6 +103,7 @@ class EventReason(StrEnum):
     LONG_PAUSE = "LongPause"  # no step for a while. The message says which rank is busy and where, or which GPU is not free
     STAGE_STARTED = "StageStarted"  # the script begins another training
     COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one, or must import a library itself
+    VARIABLE_IGNORED = "VariableIgnored"  # KeepStep preloaded a library before the script set a variable for it. Set that in `env`
     UNTESTED_VERSION = "UntestedVersion"  # KeepStep is not tested with this version of the framework, so the effect is unknown
     FP32_NOT_FORCED = "Fp32NotForced"  # `keepstep study precision` could not switch the script to fp32
     FINISHED_WITHOUT_PROGRESS = "FinishedWithoutProgress"  # every rank exited with 0, but nothing shows that it trained
@@ -137,5 +138,6 @@ WARNINGS: dict[str, Affects] = {
     EventReason.SNAPSHOTS_DEGRADED: Affects.NO_RESUME,
     EventReason.RESIZE_REFUSED: Affects.NO_RESUME,
     EventReason.STRANGER_CONNECTED: Affects.NO_RESUME,
+    EventReason.VARIABLE_IGNORED: Affects.NO_RESUME,
     EventReason.UNTESTED_VERSION: Affects.NO_RESUME,
 }

@@ -43,6 +43,7 @@ RANK_READERS = {
 }
 # Reads that we cannot watch, by prefix: the framework's own import may load the first module, and the second scans all variables.
 SECRET_READERS = {"HF_ENDPOINT": "huggingface_hub.constants", "FSSPEC_": "fsspec.config"}
+READS: dict[str, set[str]] = {}  # by preloaded name: the variables that its import has read in this process
 _SECRET = "{} reads the secret {} at import; if it holds no password, move it from `secrets` to `env`"
 
 
@@ -104,15 +105,18 @@ def _load(names: list[str], folders: list[str], secrets: Collection[str], is_kno
     """Import the names. Return what forks would get wrong now, as part of a sentence; None if nothing."""
     random.random()  # the first draw after a seed changes the whole state
     threads, before = threading.active_count(), process_state()
+    read: list[tuple[str, set[str]]] = []
     try:
-        with recording_reads() as read:
-            for name in names:
+        for name in (_library(names[0]), *names):
+            with recording_reads() as found:
                 _import(name)
+            read += found.items()
+            READS.setdefault(name, set()).update(found.keys() - HARMLESS)
     except (Exception, SystemExit) as error:  # a fork would inherit the half-imported library
         return f"it fails with {type(error).__name__} in the launcher"
     if started := started_device() or (threading.active_count() > threads and "a thread"):
         return f"it starts {started}, which a fork cannot inherit"
-    for variable, modules in read.items():
+    for variable, modules in read:
         if variable in secrets:
             return _SECRET.format(min(modules), variable)
         if variable.startswith(OF_RANKS) and variable not in os.environ and (readers := modules - RANK_READERS.keys()):

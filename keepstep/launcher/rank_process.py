@@ -18,14 +18,19 @@ from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.frameworks.site import sitecustomize
 from keepstep.frameworks.trials import seed_libraries
 from keepstep.launcher.drills import install_drill_handlers
-from keepstep.launcher.libraries import set_library_ranks
+from keepstep.launcher.import_order import ImportWatch
+from keepstep.launcher.libraries import READS, set_library_ranks
+from keepstep.launcher.process_tree import children
 from keepstep.launcher.translation import rank_command
 from keepstep.protocol.messages import LauncherConfig, StartRank
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.notes import leave_note
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
+from keepstep.rank.claim import has_joined
 from keepstep.rank.errors import report_error, write_error
 from keepstep.rank.program import cold_command, parse_python, run
+from keepstep.reasons import EventReason
 
 CANNOT_START = 125  # exit code of a rank whose own setup failed
 _PR_SET_PTRACER = 0x59616D61
@@ -56,8 +61,9 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     command = rank_command(config.framework, config.command, int(order.env.get("LOCAL_RANK", 0)))
     program = parse_python(command)
     row = FRAMEWORKS[framework := order.env.get("KEEPSTEP_FRAMEWORK", config.framework)]
-    if (program is None or cold or row.base) and (site := row.site):  # a script may run its trainer in a subprocess
-        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (site, os.environ.get("PYTHONPATH"))))
+    hooks = {"PYTHONPATH": os.pathsep.join(filter(None, (row.site, os.environ.get("PYTHONPATH"))))} if row.site else {}
+    if program is None or cold or row.base:  # a script may run its trainer in a subprocess
+        os.environ.update(hooks)
     if program is None:
         return _execute(command, error_file)
     facts = json.dumps({"shm": config.shm, "rank": order.rank, "cwd": os.getcwd(), "secret": order.secret, "doubtful": order.doubtful})
@@ -70,7 +76,25 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     if "KEEPSTEP_TRIAL" in os.environ and order.generation == 0:  # trials begin alike, but restart like any job
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
     environment = dict(os.environ)
+    _watch_imports(config, order.rank, cold_command(program, facts), environment | hooks)
     return run(program, lambda error: report_error(error, facts, environment))
+
+
+def _watch_imports(config: LauncherConfig, rank: int, command: list[str], environment: dict[str, str]) -> None:
+    """If a preload has missed a variable, start over with ``command``. Only report it once other processes depend on this one."""
+    pid = os.getpid()
+
+    def missed(variable: str, library: str) -> None:
+        is_late = os.getpid() != pid or has_joined() or bool(children())
+        effect = "the preloaded library ignores it" if is_late else "each rank starts over in a new interpreter"
+        text = f"{variable} changes before the script imports {library}, so {effect}; set it in `env` of the job"
+        leave_note(Path(config.shm), rank, EventReason.VARIABLE_IGNORED if is_late else EventReason.COLD_START, variable, text)
+        print(f"keepstep: {text}", flush=True)
+        if not is_late:
+            os.chdir(config.cwd)
+            os.execve(command[0], command, environment)
+
+    ImportWatch(READS, missed).install()
 
 
 def reset_signals() -> None:

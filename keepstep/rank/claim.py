@@ -51,6 +51,12 @@ def claim(environment: RankConfig, env: Mapping[str, str] = os.environ) -> None:
     raise NestedLauncher(message)
 
 
+def has_joined() -> bool:
+    """Whether this process has called ``keepstep.start`` or joined a process group."""
+    jax_has = getattr(sys.modules.get("jax.distributed"), "is_initialized", bool)()
+    return _held is not None or _process_group() is not None or bool(jax_has)
+
+
 def rank_mismatch(place: RankPosition, env: Mapping[str, str], group: tuple[int, int] | None) -> str | None:
     """Return an error message if this process believes to have another rank than KeepStep gave it, else None.
 

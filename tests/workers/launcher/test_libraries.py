@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.launcher.libraries import LARGE_FILES, libraries_of
+from keepstep.protocol.notes import notes
 from keepstep.rank.program import Program
 from tests.workers.launcher_process import Launched
 
@@ -57,6 +58,56 @@ def test_a_package_runs_before_its_modules(
     for name, code in {"__init__": first, "__main__": "from . import train", "train": "import transformers"}.items():
         (tmp_path / "project" / f"{name}.py").write_text(code)
     assert libraries_of(Program("python", [], kind, [start]), {"torch"}, {}) == modules
+
+
+@pytest.mark.parametrize(
+    ("code", "modules"),
+    [
+        ("import peft", ["peft", "deepspeed"]),
+        ("def later():\n    import trl", ["trl", "deepspeed"]),
+        ("import deepspeed, peft", ["deepspeed", "peft"]),
+        ("import json", []),
+        ("import peft; os.environ['DS_ACCELERATOR'] = 'cpu'", ["peft"]),
+    ],
+)
+def test_implied_libraries_come_last_and_only_after_code_that_we_have_read(code: str, modules: list[str]) -> None:
+    assert libraries_of(Program("python", [], "code", [code]), {"torch"}, {}, ["deepspeed"]) == modules
+
+
+CONFIGURED = """
+import importlib, os, sys, settings
+preloaded = "deepspeed" in sys.modules
+def load():
+    import peft
+exec(os.environ["CASE"])
+print(preloaded, sys.modules["peft"].HOME)
+"""
+JOIN = "import torch.distributed as d; d.init_process_group('gloo', store=d.HashStore(), rank=0, world_size=1)"
+
+
+def test_a_variable_that_an_installed_package_sets_takes_effect(
+    launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (site := tmp_path / "hook/site").mkdir(parents=True)
+    (site / "peft.py").write_text("import os; HOME = os.getenv('PEFT_HOME')")
+    (site / "deepspeed.py").touch()
+    (site / "settings.py").write_text("import os\ndef put(name): os.environ[name] = os.getenv(name, '') + 'x'; os.chdir('/')")
+    (site.parent / "sitecustomize.py").write_text(f"import sys; sys.path.insert(1, {str(site)!r})")
+    monkeypatch.setenv("PYTHONPATH", str(site.parent))
+    monkeypatch.setenv("ACCELERATE_USE_DEEPSPEED", "true")  # implies its preload
+    launcher = launch(["python", "train.py"], files={"train.py": CONFIGURED}, framework="pytorch")
+    for case, last_line, events in [
+        ("settings.put('OTHER'); load(); settings.put('PEFT_HOME'); load(); import deepspeed", "True None", []),
+        ("settings.put('PEFT_HOME'); load()", "False x", ["ColdStart"]),
+        ("settings.put('PEFT_HOME'); importlib.import_module('peft')", "False x", []),
+        ("settings.put('TORCH_SETTING'); load()", "False None", ["ColdStart"]),
+        (f"{JOIN}; settings.put('PEFT_HOME'); load()", "True None", ["VariableIgnored"]),
+    ]:
+        known = notes(launcher.shm, ())
+        code, output = launcher.run(case)
+        assert (code, output.splitlines()[-1]) == (0, last_line), output
+        assert [reason for _, reason, _ in notes(launcher.shm, known).values()] == events
+    assert "KeepStep" not in launcher.run("import missing")[1]  # in the traceback
 
 
 @pytest.mark.slow
