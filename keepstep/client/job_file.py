@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import sys
 from collections.abc import Mapping
 from contextlib import nullcontext
@@ -21,6 +22,7 @@ from keepstep.client.errors import BadInput
 from keepstep.client.packing import within_limits
 from keepstep.client.upload_survey import Survey, survey
 from keepstep.client.yaml_text import Loader, explain
+from keepstep.launcher.translation import DEFAULT_CONFIG, parse_launch
 
 LARGEST = 1024 * 1024  # characters of a job file; the server accepts as many bytes
 AS_WRITTEN = ("command", "env")  # their numbers become text, so that 0.10 and 007 stay what they are
@@ -67,7 +69,7 @@ def read(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | No
     folder = spec.pop("working_dir", None)
     if folder is not None and spec.get("bundle") is not None:
         raise BadInput("working_dir: give either working_dir or bundle, not both")
-    if wrong := [*_fill(spec, "env"), *_fill(spec, "secrets")]:
+    if wrong := [*_fill(spec, "env"), *_fill(spec, "secrets"), *_local_settings(spec)]:
         raise BadInput(*wrong)
     return JobFile(spec, None if folder is None else look(folder, base))
 
@@ -106,6 +108,19 @@ def _fill(spec: dict[str, Any], section: str) -> list[str]:
     spec[section] = values | {name: os.environ[name] for name in wanted if name in os.environ}
     missing = "has no value, and the environment variable {0} is not set; export {0}, or write a value"
     return [f"{section}.{name}: {missing.format(name)}" for name in wanted if name not in os.environ]
+
+
+def _local_settings(spec: dict[str, Any]) -> list[str]:
+    """Return a line if the command would train with other settings on this machine than in the job."""
+    home = os.environ.get("HF_HOME", os.path.join(os.environ.get("XDG_CACHE_HOME", "~/.cache"), "huggingface"))
+    if not os.path.isfile(file := os.path.expanduser(f"{home}/accelerate/default_config.yaml")):
+        return []
+    try:
+        words = shlex.split(command) if isinstance(command := spec["command"], str) else [*map(str, command)]
+        launch = parse_launch(spec["framework"], words)
+    except (ValueError, LookupError, TypeError):  # the server explains a bad spec
+        return []
+    return [f"command: {DEFAULT_CONFIG.format(file)}"] if launch and launch.reads_default_config() else []
 
 
 def _is_name(name: object) -> bool:

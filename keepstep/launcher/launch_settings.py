@@ -16,7 +16,7 @@ from typing import Any
 from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.launcher.side_effects import in_fork
 from keepstep.launcher.started_device import started_device
-from keepstep.launcher.translation import ACCELERATE, BadCommand, Launch, parse_launch
+from keepstep.launcher.translation import ACCELERATE, DEFAULT_CONFIG, BadCommand, Launch, parse_launch
 from keepstep.protocol.messages import LauncherConfig
 
 _OURS = ("MASTER_", "KMP_", "OMP_NUM_THREADS", *NO_GPUS)  # KeepStep places the ranks
@@ -30,6 +30,8 @@ def apply_launch(config: LauncherConfig) -> str | None:
         launch.check(config.nodes, config.processes_per_node, config.gpus_per_node)
     except BadCommand as error:
         return str(error)
+    if launch.tool == "deepspeed" and config.nodes > 1 and os.path.isfile(file := os.environ.get("DS_ENV_FILE", ".deepspeed_env")):
+        return f"KeepStep starts the ranks in place of deepspeed, and does not read {file}; move its variables to `env`, and remove it"
     if launch.tool != ACCELERATE:
         return None
     found = _ask(launch, config) if started_device() else in_fork(lambda: _ask(launch, config), "accelerate crashed")  # it starts GPUs
@@ -64,8 +66,9 @@ def _variables(launch: Launch, config: LauncherConfig) -> dict[str, str]:
     args, found, before = tool.launch_command_parser().parse_args(launch.words), {}, dict(os.environ)
     if args.training_script != launch.script[0]:
         raise BadCommand(f"KeepStep cannot tell the options of {ACCELERATE} from the script; move them into a config file")
-    has_file = args.config_file or (os.path.isfile(tool.default_config_file) and not args.cpu)
-    if not has_file:
+    if launch.reads_default_config() and os.path.isfile(tool.default_config_file):  # another node may have other settings
+        raise BadCommand(DEFAULT_CONFIG.format(f"the node's {tool.default_config_file}"))
+    if not args.config_file:
         args.num_machines = config.nodes
         args.num_processes = args.num_processes or config.nodes * (config.gpus_per_node or config.processes_per_node)
     args.main_process_ip, args.main_process_port, args.machine_rank = "127.0.0.1", 0, 0  # it would test the port

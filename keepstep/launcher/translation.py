@@ -12,6 +12,7 @@ from keepstep.frameworks.registry import base_of
 from keepstep.rank.program import parse_python
 
 ACCELERATE = "accelerate launch"
+DEFAULT_CONFIG = ACCELERATE + " would read {}, which is not part of the job; copy it into working_dir, and pass it with --config_file"
 ALL_GPUS = ("gpu", "auto", "xpu", "-1")
 
 
@@ -69,6 +70,10 @@ class Launch:
         python = [] if "no_python" in self.options else ["python", "-m"] if self.options.keys() & {"m", "module"} else ["python"]
         added = [f"--local_rank={local_rank}"] if self.tool == "deepspeed" and "no_local_rank" not in self.options else []
         return [*python, self.script[0], *added, *self.script[1:]]
+
+    def reads_default_config(self) -> bool:
+        """Whether the tool would take settings from the file that `accelerate config` has left on a machine."""
+        return self.tool == ACCELERATE and not self.options.keys() & {"config_file", "cpu"}
 
     def per_node(self, nodes: int, gpus: int) -> int | None:
         """Return the ranks per node that the options ask for; None if they leave it open. Raises BadCommand."""

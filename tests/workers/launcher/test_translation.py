@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.client import job_file
+from keepstep.client.errors import BadInput
 from keepstep.launcher.launch_settings import apply_launch
 from keepstep.launcher.translation import ACCELERATE, TOOLS, rank_command
 from keepstep.protocol.messages import LauncherConfig
@@ -25,6 +27,7 @@ CONFIGS = {
 @pytest.fixture
 def accelerate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("accelerate.commands.launch")  # once, instead of in each fork
+    monkeypatch.setattr("accelerate.commands.launch.default_config_file", "accelerate/default_config.yaml")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "environ", {"PATH": os.environ["PATH"], "OMP_NUM_THREADS": "1"})
     monkeypatch.setattr(sys, "path", sys.path.copy())
@@ -93,6 +96,22 @@ def test_settings_become_variables(command: str, variables: str) -> None:
     assert applied(f"{command} a.py") is None
     assert set(variables.split()) <= {f"{name}={value}" for name, value in os.environ.items()}
     assert "MASTER_PORT" not in os.environ
+
+
+@pytest.mark.usefixtures("accelerate")
+def test_settings_that_would_not_reach_all_ranks_are_refused() -> None:
+    os.environ["HF_HOME"] = "."
+    os.renames("fsdp.yaml", "accelerate/default_config.yaml")
+    command = "accelerate launch a.py"
+    assert "pass it with --config_file" in str(applied(command))
+    for form in (command, command.split()):
+        with pytest.raises(BadInput, match="pass it with --config_file"):
+            job_file.read({"framework": "transformers", "command": form})
+    for other in ("accelerate launch --config-file c.yaml a.py", "torchrun a.py", "", None):
+        job_file.read({"framework": "transformers", "command": other})
+    assert applied("deepspeed a.py") is None
+    Path(".deepspeed_env").write_text("NCCL_IB_DISABLE=1")
+    assert "move its variables to `env`" in str(applied("deepspeed a.py"))
 
 
 def test_we_know_which_options_of_accelerate_take_no_value() -> None:
