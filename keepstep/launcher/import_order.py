@@ -34,7 +34,6 @@ class ImportWatch:
     def _wrap(self, owner: Any, attribute: str) -> None:
         original = getattr(owner, attribute)
 
-        @wraps(original)
         def watched(name: str, *args: Any, **keywords: Any) -> Any:
             members, level = args[2:] if len(args) == 4 else ((), 0)
             if not level:
@@ -49,7 +48,7 @@ class ImportWatch:
 
         # Warnings, logging and torch.compile skip frames with such a name.
         watched.__code__ = watched.__code__.replace(co_filename="<frozen importlib._bootstrap, watched by KeepStep>")
-        setattr(owner, attribute, watched)
+        setattr(owner, attribute, wraps(original)(watched))
 
     def _reach(self, names: set[str]) -> None:
         if not (reached := (libraries := names & self._awaited.keys()) or names & self._frameworks):
