@@ -11,13 +11,13 @@ from importlib.util import find_spec
 from inspect import signature
 from pathlib import Path
 from typing import Any
-from zipfile import is_zipfile
 
 from keepstep.frameworks.internals import require
 from keepstep.frameworks.model_files import GONE, Move, copy, location
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.pytorch.engine import has_open_window
 from keepstep.frameworks.pytorch.wrapping import is_engine
+from keepstep.frameworks.trainers.lightning_files import is_intact
 from keepstep.frameworks.trainers.replay import idle_loaders, private_worker_seeds
 from keepstep.frameworks.trainers.training import Modes, Training, in_job, replaces_checkpoint, wrap
 from keepstep.rank.progress import PROGRESS
@@ -103,8 +103,8 @@ class _Fit(Training):
         hooks = [owner.on_load_checkpoint for owner in (trainer.lightning_module, *trainer.callbacks)]
         hooks += [trainer.datamodule.load_state_dict] if trainer.datamodule is not None else []
         is_read = not all(hook.__module__.startswith(("lightning.", "pytorch_lightning.")) for hook in hooks)
-        is_whole = path.is_dir() or is_zipfile(path)
-        return any(path.is_relative_to(Path(folder).resolve()) for folder in folders if folder) and not (is_read and is_whole)
+        is_own = any(path.is_relative_to(Path(folder).resolve()) for folder in folders if folder)
+        return is_own and not (is_read and is_intact(path, trainer.world_size))
 
     def _run(self, run: Any) -> None:
         with private_worker_seeds():

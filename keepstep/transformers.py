@@ -25,6 +25,10 @@ from keepstep.snapshot.tree import StateError
 
 _STATE = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step", "best_model_checkpoint")
 _TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")  # of the Trainer, for its logs
+_DEEPSPEED_ON_CPUS = (
+    "Set resources.gpus_per_node, or drop DeepSpeed. To try it on CPUs, set `env: {DS_ACCELERATOR: cpu}` and remove use_cpu. "
+    "Several ranks on CPUs also need a patch of accelerate: see docs/how-to/deepspeed-and-fsdp.md"
+)
 _NO_BEST_MODEL = (
     "KeepStep: training has ended, but its best checkpoint {path} is gone, so load_best_model_at_end would leave you with the last model. "
     "Put that folder back and retry, or retry without load_best_model_at_end. With several trainings, give each its own output_dir"
@@ -65,9 +69,11 @@ class _Train(Training):
             "a model that transformers shards": getattr(trainer, "is_distributed_loading_by_transformers", False),
             "one process with several GPUs": trainer.args.n_gpu > 1,
         } | {name: getattr(trainer.args, name, False) for name in ("auto_find_batch_size", "ignore_data_skip", "enable_jit_checkpoint")}
-        super().__init__(trainer.args.world_size, "Without GPUs, pass use_cpu=True to TrainingArguments", unsupported)
-        if trainer.args.deepspeed and not trainer.is_deepspeed_enabled:
-            raise StateError("KeepStep: accelerate has turned DeepSpeed off. On CPUs, set `env: {DS_ACCELERATOR: cpu}` and remove use_cpu")
+        wants_deepspeed = trainer.args.deepspeed or trainer.is_deepspeed_enabled
+        remedy = _DEEPSPEED_ON_CPUS if wants_deepspeed else "Without GPUs, pass use_cpu=True to TrainingArguments"
+        super().__init__(trainer.args.world_size, remedy, unsupported)
+        if wants_deepspeed and not trainer.is_deepspeed_enabled:
+            raise StateError(f"KeepStep: accelerate has turned DeepSpeed off. {remedy}")
         self.trainer, self._parts = trainer, parts
         self._epoch, self._resumed = 0, False
         self._lost_best: str | None = None  # the best checkpoint, if it was missing at the restart

@@ -14,15 +14,17 @@ from keepstep.snapshot.tree import StateError
 
 # By library, then by the class that has them. A name may be a dotted path.
 INTERNALS: dict[str, dict[str, str]] = {
-    "torch": {  # only for FullyShardedDataParallel
+    "torch": {  # only for FSDP
         "FullyShardedDataParallel": "_handle",
         "FlatParamHandle": "flat_param uses_sharded_strategy reshard post_reshard",
-        "FlatParameter": "_param_infos _shapes _contiguities _shard_param_infos _shared_param_infos _fsdp_flattened",
+        "FlatParameter": "_param_infos _shapes _contiguities _shard_param_infos _shared_param_infos _fsdp_flattened _params",
+        "FSDPParamGroup": "fsdp_params _partial_reduce_output",
+        "FSDPParam": "sharded_param unsharded_accumulated_grad",
     },
     "deepspeed": {  # an optimizer of another class is refused
         "DeepSpeedEngine": """basic_optimizer global_steps global_samples micro_steps skipped_steps dp_world_size has_moe_layers
             torch_autocast_z0_gradscaler managed_gradient_accumulation _is_gradient_accumulation_boundary _unmanaged_backward_count
-            _take_model_step""",
+            _take_model_step torch_autocast_enabled zero_quantized_weights""",
         "DeepSpeedZeroOptimizer": """optimizer round_robin_bit16_groups round_robin_bit16_offsets loss_scaler.cur_scale
             torch_autocast_gradscaler offloaded_states""",
         "DeepSpeedZeroOptimizer_Stage3": """optimizer fp16_groups fp32_partitioned_groups_flat loss_scaler.cur_scale
@@ -31,7 +33,7 @@ INTERNALS: dict[str, dict[str, str]] = {
         "FP16_Optimizer": "optimizer fp16_groups loss_scale_config.cur_scale",
         "FP16_UnfusedOptimizer": "optimizer fp16_groups loss_scale_config.cur_scale",
         "DeepSpeedCPUAdam": "opt_id ds_opt_adam.adam_update",
-        "Parameter": "ds_tensor.final_location ds_shape ds_numel ds_process_group ds_secondary_tensor partition",
+        "Parameter": "ds_tensor.final_location ds_shape ds_numel ds_process_group ds_secondary_tensor ds_status.name ds_persist partition",
     },
     "accelerate": {
         "launch": """launch_command launch_command_parser default_config_file simple_launcher multi_gpu_launcher deepspeed_launcher

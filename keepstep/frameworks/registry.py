@@ -325,6 +325,9 @@ class Wraps(Protocol):
     def hides_gradients(self, parts: dict[str, Any]) -> bool:
         """Called by each ``step``. Return whether an accumulation window is open that ``capture`` cannot save, on all ranks alike."""
 
+    def lost_changes(self) -> list[str]:
+        """Called by each ``step``. Return warnings about changes to weights that ``capture`` cannot save."""
+
     def fixed_size(self) -> str | None:
         """Called by ``restore``. Describe a part that cannot resume with another number of ranks, if there is one."""
 

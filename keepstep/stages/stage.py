@@ -43,7 +43,7 @@ class Stage:
     def __init__(self, framework: Adapter, stages: Stages, reporter: Reporter, job_steps: int) -> None:
         self._framework, self._stages, self._warn = framework, stages, reporter.warn
         self._wait = framework.wait_for_step if isinstance(framework, Asynchronous) else None
-        self._hides_gradients = framework.hides_gradients if isinstance(framework, Wraps) else None
+        self._wraps = framework if isinstance(framework, Wraps) else None
         self.window_steps = 0  # of an open accumulation window that cannot be saved
         self.job_steps = job_steps
         self.steps_elsewhere: int | None = None  # of the other stages; None until this one begins
@@ -174,9 +174,11 @@ class Stage:
             part.step_finished()
         self.weights.step_finished()
         self.epoch_ends.step_finished()
-        self.window_steps = self.window_steps + 1 if self._parts and self._hides_gradients and self._hides_gradients(self._parts) else 0
+        self.window_steps = self.window_steps + 1 if self._parts and self._wraps and self._wraps.hides_gradients(self._parts) else 0
         if self.window_steps == LONGEST_WINDOW:
             self._warn(EventReason.STATE_NOT_SAVED, "window", NEVER_CLOSES)
+        for text in self._wraps.lost_changes() if self._wraps else ():
+            self._warn(EventReason.STATE_NOT_SAVED, text, text)
         if self.watch:
             self.watch.step_finished(self.steps)
 

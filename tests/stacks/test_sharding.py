@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.accelerators.devices import FOUR_GPUS, SIMULATED, skip_without_compiler
+from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.frameworks.sharded_runs import ShardedRuns
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
@@ -47,6 +48,7 @@ def runs(launcher: Warm, shm: Path, tmp_path: Path) -> ShardedRuns:
         "zero3 all_parts evaluates background",
         "zero3 bf16 accumulates",
         "zero3 fp16",
+        "zero3 clamps gathers",
         "zero3 secondary evaluates",
         "zero3 offload background",
     ],
@@ -54,6 +56,29 @@ def runs(launcher: Warm, shm: Path, tmp_path: Path) -> ShardedRuns:
 def test_an_engine_resumes_exactly_and_can_be_exported(runs: ShardedRuns, options: str) -> None:
     straight = runs.assert_exact(options, {7: 6 if "accumulates" in options else 7})
     assert (0 < int(straight["skipped="]) < 10) == ("fp16" in options)
+
+
+@pytest.mark.parametrize("options", ["critic", "critic orig", "critic synced", "critic orig synced"])
+def test_fsdp_with_optimizers_whose_windows_differ(runs: ShardedRuns, options: str) -> None:
+    runs.assert_exact(options, {5: 5 if "synced" in options else 3})
+
+
+def test_a_window_that_the_engine_does_not_count(runs: ShardedRuns) -> None:
+    runs.assert_exact("zero2 by_hand", {7: 6})
+
+
+def test_a_change_to_a_gathered_copy_warns(runs: ShardedRuns) -> None:
+    runs.run("zero3 clamps")
+    assert "changed gain outside GatheredParameters" in runs.warnings()
+
+
+@pytest.mark.parametrize("options", ["zero2 bf16 stages", "zero3 stages"])
+def test_the_model_of_an_earlier_stage_is_a_part(runs: ShardedRuns, options: str) -> None:
+    straight = runs.run(options)
+    runs.run(f"{options} kill:17", code=-9)
+    resumed = runs.run(options, after=17)
+    assert (resumed["result="], len(step_lines(resumed))) == (straight["result="], 7)
+    assert all(line.startswith("Stage 2") for line in runs.warnings().splitlines())
 
 
 def test_another_number_of_ranks_is_refused(runs: ShardedRuns) -> None:
@@ -100,6 +125,24 @@ def kills_for(options: str) -> dict[int, int]:
 )
 def test_under_a_trainer(launcher: Warm, shm: Path, tmp_path: Path, options: str) -> None:
     ShardedRuns(launcher, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, kills_for(options))
+
+
+@pytest.mark.parametrize(("sharding", "shards"), [("fsdp2", "*.distcp"), ("zero2", "*_optim_states.pt")])
+def test_lightning_reads_only_intact_shards(launcher: Warm, shm: Path, tmp_path: Path, sharding: str, shards: str) -> None:
+    runs = ShardedRuns(launcher, shm, tmp_path, f"train_sharded_trainers.py lightning {sharding} checkpoints")
+    straight = runs.run("")
+    runs.run("kill:6", code=-9)
+    assert "read=" in runs.run("reads kill:9", 6, -9)
+    os.truncate(max(tmp_path.rglob(shards)), 100)
+    resumed = runs.run("reads", 9)
+    assert ("read=" in resumed, resumed["result="]) == (False, straight["result="])
+
+
+@pytest.mark.parametrize("use_cpu", ["true", "false"])
+def test_the_trainer_on_cpus_names_the_patch(launcher: Warm, shm: Path, tmp_path: Path, use_cpu: str) -> None:
+    runs = ShardedRuns(launcher, shm, tmp_path, "train_sharded_trainers.py")
+    runs.run("transformers zero2 unpatched", code=1, ACCELERATE_USE_CPU=use_cpu)
+    assert "need a patch of accelerate" in launcher.text(0)
 
 
 @pytest.fixture(scope="module")

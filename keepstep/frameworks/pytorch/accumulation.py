@@ -5,12 +5,14 @@ All other gradients belong to an open window and are saved. So a script that ste
 Under ``no_sync``, DDP also skips the next copy of rank 0's buffers, so we save that too. Parameters are identified by their index in an
 optimizer.
 
-DeepSpeed, FullyShardedDataParallel and accelerate keep gradients or their count to themselves. Snapshots wait for the end of such a window.
+DeepSpeed, FSDP and accelerate may keep gradients or their count to themselves. Snapshots wait for the end of such a window.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
+from weakref import WeakSet
 
 from torch.amp.grad_scaler import GradScaler, OptState
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
@@ -22,6 +24,7 @@ from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.in_place import write
 from keepstep.frameworks.pytorch.engine import has_open_window
 from keepstep.frameworks.pytorch.sharded import fit, laid_out_like, node_of, parameters
+from keepstep.frameworks.pytorch.unreduced import unreduced
 from keepstep.frameworks.pytorch.wrapping import ACCELERATED, ddp_modules, is_engine, scaler_of, uncompiled
 from keepstep.position.sources import PREPARED
 from keepstep.snapshot.tree import StateError
@@ -38,6 +41,7 @@ class Windows:
         self._scalers: list[Any] = []
         self._scaled: list[dict[int, Any]] = []  # each scaler's optimizer states after the last run.step
         self._hiding: list[str] = []  # engines, and optimizers and loaders from accelerate
+        self._sharded: WeakSet[Any] = WeakSet()  # modules of either FSDP
         self._has_flat_gradients = False
         register_optimizer_step_pre_hook(self._on_step_start)
         register_optimizer_step_post_hook(self._on_step)
@@ -45,7 +49,8 @@ class Windows:
     def begin(self, parts: dict[str, Any]) -> None:
         self._hiding = [name for name, part in parts.items() if is_a(part, ACCELERATED, *PREPARED) or is_engine(uncompiled(part))]
         modules = (module for part in parts.values() if isinstance(part, Module) for module in part.modules())
-        self._has_flat_gradients = any(isinstance(module, FullyShardedDataParallel) for module in modules)
+        self._sharded = WeakSet(module for module in modules if isinstance(module, FSDPModule | FullyShardedDataParallel))
+        self._has_flat_gradients = any(isinstance(module, FullyShardedDataParallel) for module in self._sharded)
         found = (scaler_of(part) or part for part in parts.values())
         self._scalers = [each for each in found if isinstance(each, GradScaler) and each.is_enabled()]
         self._scaled = [scaler._per_optimizer_states for scaler in self._scalers]
@@ -76,30 +81,35 @@ class Windows:
 
     def is_hidden(self, parts: dict[str, Any]) -> bool:
         """Whether the last step has left a window open that ``state`` cannot save. All ranks get the same answer."""
-        if self._has_flat_gradients and not (self._stepped or self._skipped):
+        if self._is_hidden_by_fsdp(parts):
             return True
         hiding = (uncompiled(parts[name]) for name in self._hiding)
         return any(has_open_window(part) if is_engine(part) else not part.gradient_state.sync_gradients for part in hiding)
 
+    def _is_hidden_by_fsdp(self, parts: dict[str, Any]) -> bool:
+        if not self._sharded:
+            return False
+        if self._has_flat_gradients and not (self._stepped or self._skipped):
+            return True
+        waiting = {id(p) for part in parts.values() if isinstance(part, Optimizer) for _, p in self._not_updated(part)}
+        return bool(waiting) and not waiting.isdisjoint(map(id, unreduced(list(self._sharded))))
+
     def state(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Return ``gradients`` by part and index, and ``unsynced`` DDP modules, or {} if no window is open. Raises StateError."""
-        if self._has_flat_gradients and not self._stepped:
+        if self._is_hidden_by_fsdp(parts):
             return {}
-        for name, part in parts.items():
-            if isinstance(part, FSDPModule) and not all(group.reduce_grads and group.all_reduce_grads for group in _groups(part)):
-                raise StateError(
-                    f"run.step: {name} has set_requires_gradient_sync(False), so gradients of an open accumulation window cannot be saved. "
-                    "Call run.step once per window, after set_requires_gradient_sync(True)"
-                )
         unsynced = [name for name, ddp in ddp_modules(parts).items() if _unsynced(ddp)]
         gradients = {name: found for name, part in parts.items() if isinstance(part, Optimizer) and (found := self._unused(part))}
         return {"gradients": gradients, "unsynced": unsynced} if gradients or unsynced else {}
 
     def _unused(self, optimizer: Optimizer) -> dict[int, Any]:
+        return {i: node_of(p.grad) for i, p in self._not_updated(optimizer) if p.grad is not None}
+
+    def _not_updated(self, optimizer: Optimizer) -> Iterator[tuple[int, Any]]:
         if id(optimizer) in self._stepped or id(optimizer.optimizer if is_a(optimizer, ACCELERATED) else optimizer) in self._skipped:
-            return {}
+            return
         used = {id(p) for stepped in self._stepped.values() for p in parameters(stepped)}  # an optimizer may wrap another one
-        return {i: node_of(p.grad) for i, p in enumerate(parameters(optimizer)) if p.grad is not None and id(p) not in used}
+        yield from ((i, p) for i, p in enumerate(parameters(optimizer)) if id(p) not in used)
 
 
 def ranks_may_drift(parts: dict[str, Any]) -> bool:
@@ -120,10 +130,6 @@ def reopen(parts: dict[str, Any], saved: dict[str, Any]) -> None:
             param = places[place]
             if not write(param.grad, fitted):  # a CUDA graph or DDP's bucket may refer to the one that exists
                 param.grad = laid_out_like(param, fitted).to(param.device)
-
-
-def _groups(module: Any) -> Any:
-    return module._get_fsdp_state()._fsdp_param_groups
 
 
 def _unsynced(ddp: DistributedDataParallel) -> bool:

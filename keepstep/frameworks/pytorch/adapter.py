@@ -234,7 +234,11 @@ class Torch:
             load_module(unwrap(part), state, places, self.device)
 
     def hides_gradients(self, parts: dict[str, Any]) -> bool:
-        return self._windows.is_hidden(parts)
+        by_hand = any(engine.awaits_step() for engine in self._engines.values()) and not self._windows.stepped
+        return by_hand or self._windows.is_hidden(parts)
+
+    def lost_changes(self) -> list[str]:
+        return [engine.passes.warning for engine in self._engines.values() if engine.passes.warning]
 
     def fixed_size(self) -> str | None:
         return next((f"{name} has flat shards that fit only {self._world_size} ranks" for name in (*self._engines, *self._flat)), None)

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.in_place import write
 from keepstep.frameworks.internals import INTERNALS, require
+from keepstep.frameworks.pytorch.flat import changed_copy
 from keepstep.frameworks.pytorch.placing import Places, placed
 from keepstep.frameworks.pytorch.sharded import laid_out_like, parameters
 from keepstep.frameworks.pytorch.wrapping import ACCELERATED, is_engine, uncompiled
@@ -27,6 +28,11 @@ COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
 SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")  # a fixed scale has only some
 # By wrapper: where it lists the parameters in the order of its master weights.
 ORDERS = {"DeepSpeedZeroOptimizer": "round_robin_bit16_groups", "BF16_Optimizer": "bf16_groups"}
+CHECK_FIRST, CHECK_EVERY = 3, 100  # updates after which we look for weights that were changed by hand
+CHANGED_COPY = (
+    "Your script changed {} outside GatheredParameters. ZeRO 3 keeps that change only in a temporary copy, so a restart loses it. "
+    "Change it inside `with deepspeed.zero.GatheredParameters(param, modifier_rank=0)`"
+)
 
 
 def has_open_window(engine: Any) -> bool:
@@ -62,6 +68,29 @@ def is_saved_by(engines: Mapping[str, Engine], part: Any) -> bool:
     return False
 
 
+class Passes:
+    """Watches the forward passes of an engine that record gradients. ``warning`` describes a change that a restart would lose."""
+
+    def __init__(self, engine: Any) -> None:
+        self.warning: str | None = None
+        self.micro_step: int | None = None  # of the newest pass
+        self._update, self._updates_seen = None, 0
+        is_lossy = engine.torch_autocast_enabled() or engine.zero_quantized_weights()  # gathering rounds the weights
+        self._compares = engine.zero_optimization_partition_weights() and not is_lossy
+        engine.keepstep_passes = self
+        engine.register_forward_pre_hook(torch.compiler.disable(self._before))
+
+    def _before(self, engine: Any, _: Any) -> None:
+        if not torch.is_grad_enabled():
+            return
+        self.micro_step = engine.micro_steps
+        if self._compares and not self.warning and self._update != engine.global_steps:
+            is_due = self._updates_seen <= CHECK_FIRST or engine.global_steps % CHECK_EVERY == 0
+            self._update, self._updates_seen = engine.global_steps, self._updates_seen + 1
+            if is_due and (name := changed_copy(engine.module)):
+                self.warning = CHANGED_COPY.format(name)
+
+
 class Engine:
     """``optimizers`` has all objects that a script may know as the engine's optimizer. Raises StateError."""
 
@@ -77,6 +106,11 @@ class Engine:
         if is_a(self._bases[0], "deepspeed.ops.adam.DeepSpeedCPUAdam"):
             require("deepspeed", DeepSpeedCPUAdam=self._bases[0])
             self._bases[0].register_step_pre_hook(_forget_powers)
+        self.passes: Passes = vars(engine).get("keepstep_passes") or Passes(engine)
+
+    def awaits_step(self) -> bool:
+        """Whether no ``engine.step`` has followed the newest pass. A script may accumulate in this way, which the engine does not count."""
+        return bool(self.passes.micro_step == self._engine.micro_steps)
 
     def _describe(self) -> dict[str, Any]:
         """Return what must stay the same for the flat partitions to keep their meaning."""

@@ -158,6 +158,17 @@ def _zero_shard(param: Any) -> FlatShard:
     return FlatShard(param.ds_shape, start if spans_job else None, padded[: param.ds_numel - start])
 
 
+def changed_copy(module: Any) -> str | None:
+    """Name a parameter that ZeRO 3 keeps gathered between steps, and that differs from its shard. Waits for the device."""
+    for name, param in module.named_parameters():
+        if getattr(param, "ds_persist", False) and param.ds_status.name == "AVAILABLE":
+            _, start, local = _zero_shard(param)
+            gathered = param.detach().flatten()[start:][: local.numel()]
+            if start is not None and not torch.allclose(gathered, local.to(gathered), rtol=0, atol=0, equal_nan=True):
+                return str(name)
+    return None
+
+
 def _matching_piece(key: str, saved: Any, live: Any) -> Any:
     if is_flat(saved) and type(live) is FlatShard:
         offset, piece = saved["data"]["pieces"][0]

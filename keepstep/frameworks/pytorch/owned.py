@@ -11,7 +11,6 @@ from itertools import chain
 from typing import Any
 
 import torch
-from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer
@@ -19,6 +18,7 @@ from torch.optim.optimizer import Optimizer
 from keepstep.frameworks.arrays import inner_tensors
 from keepstep.frameworks.pytorch.sharded import is_zero
 from keepstep.frameworks.pytorch.subclasses import PLAIN
+from keepstep.frameworks.pytorch.unreduced import fsdp_groups
 from keepstep.snapshot.steady import Owned
 
 
@@ -71,7 +71,6 @@ def _aliased(tensors: list[Any], parts: dict[str, Any]) -> frozenset[int]:
 def _padded_shards(parts: dict[str, Any]) -> Iterator[Any]:
     """Yield the aliases from which fully_shard gathers parameters. If a version of torch keeps them elsewhere, that costs only time."""
     modules = (module for part in parts.values() if isinstance(part, torch.nn.Module) for module in part.modules())
-    for state in (module._get_fsdp_state() for module in modules if isinstance(module, FSDPModule)):
-        for group in getattr(state, "_fsdp_param_groups", None) or [getattr(state, "_fsdp_param_group", None)]:
-            for param in getattr(group, "fsdp_params", ()):
-                yield from _plain_inside(getattr(param, "_sharded_param_data", None))
+    for group in fsdp_groups(modules):
+        for param in getattr(group, "fsdp_params", ()):
+            yield from _plain_inside(getattr(param, "_sharded_param_data", None))

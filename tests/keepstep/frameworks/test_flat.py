@@ -26,6 +26,7 @@ def runs(warm: Warm, shm: Path, tmp_path: Path) -> ShardedRuns:
         ("orig evaluates bf16 background", 3, {5: 5}),
         ("orig gradients_only accumulates", 2, {5: 3}),
         ("orig", 1, {5: 5}),
+        ("critic version2", 2, {5: 3}),
     ],
 )
 def test_exact_resume_and_export(runs: ShardedRuns, options: str, ranks: int, kills: dict[int, int]) -> None:

@@ -34,7 +34,8 @@ def pose_as_gpus():
         os.environ["ACCELERATE_TORCH_DEVICE"] = device = f"sim:{os.environ['LOCAL_RANK']}"
         torch.accelerator.set_device_index(device)
         return device
-    PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_CPU)
+    if "unpatched" not in options:
+        PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_CPU)
     return "cpu"
 
 
@@ -136,6 +137,11 @@ class Module(lightning.LightningModule):
         return [optimizer], [{"scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.7), "interval": "step"}]
 
 
+class Reading(Module):
+    def on_load_checkpoint(self, checkpoint):
+        print("\nread=", checkpoint["epoch"], self.batches, flush=True)
+
+
 class DeepSpeedOnCpus(strategies.DeepSpeedStrategy):
     setup_environment = strategies.DDPStrategy.setup_environment  # its own insists on CUDA
 
@@ -152,9 +158,13 @@ def with_lightning():
         strategy = FsdpOnCpus(auto_wrap_policy={Block}) if sharding == "fsdp1" else strategies.ModelParallelStrategy(RANKS, 1)
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
     settings = {"max_epochs": 4, "accumulate_grad_batches": 2, "callbacks": [keepstep.lightning.KeepStep()]}
+    if "checkpoints" in options:
+        quiet["enable_checkpointing"] = True
+        settings["callbacks"].append(lightning.pytorch.callbacks.ModelCheckpoint(OUT, "own", enable_version_counter=False))
     trainer = lightning.Trainer(accelerator="cpu", devices=RANKS, strategy=strategy, **settings, **quiet)
     seed()
-    trainer.fit(Module(), DataLoader(samples(), 4, shuffle=True), DataLoader(samples(1), 4))
+    module, path = Reading() if "checkpoints" in options else Module(), f"{OUT}/own.ckpt" if "reads" in options else None
+    trainer.fit(module, DataLoader(samples(), 4, shuffle=True), DataLoader(samples(1), 4), ckpt_path=path)
 
 
 DEVICE = pose_as_gpus()  # FSDP cannot move a model to the simulated device itself

@@ -108,11 +108,6 @@ def test_gradients_of_shards_in_an_open_window(warm: Warm, shm: Path, tmp_path: 
     assert "step 3 of 2 ranks with 1: it was saved in the middle of an accumulation window, whose gradients" in warm.text(0)
 
 
-def test_gradients_that_cannot_be_had_are_refused_at_the_first_step(warm: Warm, shm: Path) -> None:
-    warm.run(shm, 1, "train_sharded.py 2 fsdp window unsynced", [1])
-    assert "step: model has set_requires_gradient_sync(False)" in warm.text(0)
-
-
 def test_an_infinite_metric_does_not_block_another_number_of_ranks(warm: Warm, shm: Path, tmp_path: Path) -> None:
     warm.run(shm, 2, "resized.py infinite", [0, 0])
     folder, restore = staged(shm, store_checkpoint(shm, tmp_path, 3, 2), 1)

@@ -1,0 +1,33 @@
+"""Finds gradients that FSDP has not reduced to shards yet, after ``no_sync`` or ``set_requires_gradient_sync(False)``.
+
+We look at the gradients, because a context manager has reset those switches by the time of ``run.step``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
+
+from keepstep.frameworks.internals import require
+
+
+def fsdp_groups(modules: Iterable[Any]) -> Iterator[Any]:
+    """Yield the groups of parameters that fully_shard has made in these modules."""
+    for state in (module._get_fsdp_state() for module in modules if isinstance(module, FSDPModule)):
+        yield from filter(None, getattr(state, "_fsdp_param_groups", None) or [getattr(state, "_fsdp_param_group", None)])
+
+
+def unreduced(modules: Sequence[Any]) -> Iterator[Any]:
+    """Yield the parameters with such a gradient, as an optimizer knows them. Raises StateError."""
+    for flat in (each._handle.flat_param for each in modules if isinstance(each, FullyShardedDataParallel) and each._handle):
+        shard = getattr(flat, "_local_shard", flat)  # the first forward pass sets it
+        if flat.grad is not None and (flat.grad.shape, flat.grad.dtype) != (shard.shape, shard.dtype):
+            yield from flat._params or [flat]
+    for group in fsdp_groups(modules):
+        require("torch", FSDPParamGroup=group, FSDPParam=group.fsdp_params[0])
+        for param in group.fsdp_params:
+            whole = param._unsharded_param.grad if hasattr(param, "_unsharded_param") else None
+            if any(each is not None for each in (whole, param.unsharded_accumulated_grad, group._partial_reduce_output)):
+                yield param.sharded_param
