@@ -155,3 +155,8 @@ def simulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
 @pytest.mark.parametrize("options", ["transformers fsdp1", "transformers fsdp2", "accelerate fsdp2", "trl fsdp2", "trl fsdp1 dpo syncs"])
 def test_fsdp_on_the_simulated_device(simulated: Warm, shm: Path, tmp_path: Path, options: str) -> None:
     ShardedRuns(simulated, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, kills_for(options))
+
+
+def test_ranks_gather_a_reference_model_alike_if_one_skips_a_snapshot(simulated: Warm, shm: Path, tmp_path: Path) -> None:
+    runs = ShardedRuns(simulated, shm, tmp_path, "train_sharded_trainers.py trl fsdp2 dpo gradients_only")
+    assert runs.run("skips")["result="] == runs.run("")["result="]

@@ -15,6 +15,7 @@ from keepstep.frameworks.attributes.watches import SAMPLED_IN_TENSOR, Fields, Op
 from keepstep.frameworks.in_place import write
 from keepstep.frameworks.pytorch.flat import FlatModule, FlatShard, is_flattened, users_modules
 from keepstep.frameworks.pytorch.modules import module_state
+from keepstep.frameworks.pytorch.unsharded import reshard_at_each_step
 from keepstep.frameworks.pytorch.wrapping import is_engine, unwrap
 from keepstep.snapshot.elastic import same
 from keepstep.snapshot.tree import StateError
@@ -51,6 +52,7 @@ class _Shards(Watch):
 
     def __init__(self, value: Any) -> None:
         super().__init__(value)
+        reshard_at_each_step(value)
         self._flat = FlatModule(value) if any(map(is_flattened, value.parameters())) else None
         self._initial = [sample.clone() for sample in self._samples()]
         if isinstance(value, FullyShardedDataParallel):

@@ -24,7 +24,7 @@ from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.in_place import write
 from keepstep.frameworks.pytorch.engine import has_open_window
 from keepstep.frameworks.pytorch.sharded import fit, laid_out_like, node_of, parameters
-from keepstep.frameworks.pytorch.unreduced import unreduced
+from keepstep.frameworks.pytorch.unsharded import unreduced
 from keepstep.frameworks.pytorch.wrapping import ACCELERATED, ddp_modules, is_engine, scaler_of, uncompiled
 from keepstep.position.sources import PREPARED
 from keepstep.snapshot.tree import StateError

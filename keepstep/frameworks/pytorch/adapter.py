@@ -58,6 +58,7 @@ from keepstep.frameworks.pytorch.sharded import (
 )
 from keepstep.frameworks.pytorch.timeouts import lift_timeouts
 from keepstep.frameworks.pytorch.timing import Timing
+from keepstep.frameworks.pytorch.unsharded import reshard, reshard_at_each_step
 from keepstep.frameworks.pytorch.updates import announced
 from keepstep.frameworks.pytorch.wrapping import is_engine, scaler_of, uncompiled, unwrap
 from keepstep.frameworks.registry import Gate
@@ -117,6 +118,9 @@ class Torch:
         for name, part in parts.items():
             refuse(name, part)
             refuse_unsharded(name, part)
+            if isinstance(part, torch.nn.Module):
+                reshard_at_each_step(part)
+        reshard()  # or we would track the gathered parameters
         self._find_wrappers(parts)
         self._equal = None
         self._windows.begin(parts)
@@ -244,6 +248,7 @@ class Torch:
         return next((f"{name} has flat shards that fit only {self._world_size} ranks" for name in (*self._engines, *self._flat)), None)
 
     def step_finished(self) -> None:
+        reshard()
         self._windows.step_finished()
         for order in self._orders.values():
             order.step_finished()

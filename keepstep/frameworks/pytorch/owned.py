@@ -18,7 +18,7 @@ from torch.optim.optimizer import Optimizer
 from keepstep.frameworks.arrays import inner_tensors
 from keepstep.frameworks.pytorch.sharded import is_zero
 from keepstep.frameworks.pytorch.subclasses import PLAIN
-from keepstep.frameworks.pytorch.unreduced import fsdp_groups
+from keepstep.frameworks.pytorch.unsharded import fsdp_groups
 from keepstep.snapshot.steady import Owned
 
 

@@ -96,5 +96,7 @@ def step_and_fail(run, step=keepstep.run.Run.step, **values):
 
 
 keepstep.run.Run.step = step_and_fail
+if "skips" in options:  # as a rank does whose last copy is slow
+    os.environ["KEEPSTEP_SNAPSHOT_EVERY"] = str(1 + 3 * RANK)
 if "background" in options:
     os.environ["KEEPSTEP_BACKGROUND_MB"] = "0"

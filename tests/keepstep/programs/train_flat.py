@@ -102,6 +102,7 @@ def with_two_optimizers(net):
         for optimizer in (fast, slow) if updates else (fast,):
             optimizer.step()
             optimizer.zero_grad()
+        evaluate(critic)
         run.step(loss=loss)
     report(model)
 

@@ -45,7 +45,8 @@ def arguments(layer):
     if ZERO:
         return found | {"deepspeed": deepspeed_config() | {"gradient_accumulation_steps": "auto"}}
     if FSDP:
-        return found | {"fsdp": True, "fsdp_config": {"version": int(sharding[-1]), "transformer_layer_cls_to_wrap": [layer]}}
+        kept = {"reshard_after_forward": False} if "gradients_only" in options else {}
+        return found | {"fsdp": True, "fsdp_config": {"version": int(sharding[-1]), "transformer_layer_cls_to_wrap": [layer]} | kept}
     return found | {"use_cpu": True}
 
 

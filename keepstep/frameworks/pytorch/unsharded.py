@@ -1,16 +1,29 @@
-"""Finds gradients that FSDP has not reduced to shards yet, after ``no_sync`` or ``set_requires_gradient_sync(False)``.
-
-We look at the gradients, because a context manager has reset those switches by the time of ``run.step``.
-"""
+"""Handles what FSDP may leave whole between two steps: gathered weights, and gradients that it has not reduced to shards."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
+from weakref import WeakSet
 
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 
 from keepstep.frameworks.internals import require
+
+_read: WeakSet[Any] = WeakSet()  # modules of fully_shard whose state a snapshot reads
+
+
+def reshard_at_each_step(model: Any) -> None:
+    """Call it for each model that a snapshot may read.
+
+    Reading frees the weights that an evaluation has left gathered. If only some ranks took that snapshot, only they would gather again."""
+    _read.update(module for module in model.modules() if isinstance(module, FSDPModule))
+
+
+def reshard() -> None:
+    """Free the gathered weights of those models, without a collective."""
+    for module in _read:
+        module.reshard()
 
 
 def fsdp_groups(modules: Iterable[Any]) -> Iterator[Any]:
@@ -20,7 +33,9 @@ def fsdp_groups(modules: Iterable[Any]) -> Iterator[Any]:
 
 
 def unreduced(modules: Sequence[Any]) -> Iterator[Any]:
-    """Yield the parameters with such a gradient, as an optimizer knows them. Raises StateError."""
+    """Yield the parameters with an unreduced gradient, as an optimizer knows them. Raises StateError.
+
+    We look at the gradients, because a context manager like ``no_sync`` has reset its switch by the time of ``run.step``."""
     for flat in (each._handle.flat_param for each in modules if isinstance(each, FullyShardedDataParallel) and each._handle):
         shard = getattr(flat, "_local_shard", flat)  # the first forward pass sets it
         if flat.grad is not None and (flat.grad.shape, flat.grad.dtype) != (shard.shape, shard.dtype):
