@@ -26,11 +26,16 @@ def runs(warm: Warm, shm: Path, tmp_path: Path) -> ShardedRuns:
         ("orig evaluates bf16 background", 3, {5: 5}),
         ("orig gradients_only accumulates", 2, {5: 3}),
         ("orig", 1, {5: 5}),
+        ("critic version2", 2, {5: 3}),
     ],
 )
 def test_exact_resume_and_export(runs: ShardedRuns, options: str, ranks: int, kills: dict[int, int]) -> None:
     runs.ranks = ranks
     runs.assert_exact(options, kills)
+
+
+def test_ranks_gather_alike_if_one_skips_a_snapshot(runs: ShardedRuns) -> None:
+    assert len(step_lines(runs.run("critic version2 synced evaluates skips", STEPS="4"))) == 4
 
 
 def test_a_stop_and_a_checkpoint_wait_for_the_end_of_the_window(runs: ShardedRuns) -> None:
