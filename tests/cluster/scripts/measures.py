@@ -12,6 +12,6 @@ total = run.restore(total=np.zeros(1)).total
 while str(run.steps) != os.environ.get("STEPS") and not os.path.exists("enough") and not run.should_stop:
     time.sleep(0.02)
     total = total + 2
-    if os.environ["FAULT"] == str(run.steps):
+    if os.environ["FAULT"] == str(run.steps) and run.rank == 0:  # another rank may be ahead, and would cut this one's curve short
         raise ValueError("a bug")
     run.step(total=total, loss=total[0] + run.rank, generation=int(os.environ["KEEPSTEP_GENERATION"]))
