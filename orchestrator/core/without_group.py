@@ -85,7 +85,7 @@ def continues_from(job: Job) -> str:
     """Describe the state from which a stopped job continues."""
     stored, best = job.stored_step, job.best_step
     if stored is None and best is None:
-        return "it reported no steps, so it starts over, or continues from whatever the script saved itself"
+        return "KeepStep has saved no state, so the script continues from its own checkpoint or starts over"
     if stored is None:
         return f"it has no checkpoint, so it will repeat its {best} steps"
     behind = max(0, (best or stored) - stored)

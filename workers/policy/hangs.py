@@ -164,11 +164,13 @@ def describe_pause(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]
     place = _place(stacks, first) or ("busy after its last step" if first.phase is RankPhase.DONE else f"in phase {first.phase}")
     name, _, line = place.partition(" (")
     where = place if not line else f"at {line.rstrip(')')}" if name == "<module>" else f"in {name}() ({line}"
-    also = f" (and {len(busy) - 1} more)" if len(busy) > 1 else "; other ranks wait for it" if len(ranks) > 1 else ""
+    also = "; other ranks wait for it" if len(ranks) > 1 else ""
+    if len(busy) > 1:
+        also = f"; {len(busy) - 1} more rank{'s are' if len(busy) > 2 else ' is'} busy too"
     counted = " without a sign of progress" if silence.progressed else ""
     limit = f"KeepStep restarts the job only after {duration(silence.limit)}{counted}, set by {silence.name}"
     if math.isinf(silence.limit):
-        limit = f"KeepStep restarts the job only with proof of a hang, or if it exceeds {silence.name}"
+        limit = f"KeepStep restarts the job only with proof of a hang, or if you set {silence.name} and the job is idle for that long"
     return first.rank, place, f"rank {first.rank} has been {where} for {silence.age:.0f} s{also}. {limit}"
 
 

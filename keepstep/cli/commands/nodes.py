@@ -104,7 +104,8 @@ def drain(name: NodeRef, reason: Why, detach: Detach = False, as_json: AsJson = 
     client = connect(state_dir)
     found = client.drain(name, reason)
     if not detach:
-        found = _wait(client, found, lambda n: n["status"] == "draining", "its jobs to move, which needs free nodes", as_json)
+        what = "its jobs to move. Each keeps running here until another node is ready for it"
+        found = _wait(client, found, lambda n: n["status"] == "draining", what, as_json)
     _answer(found, as_json)
     if found["wish"] != "draining":
         raise typer.Exit(1)

@@ -65,7 +65,7 @@ def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int
         ({"best_step": 41, "checkpoint_step": 40}, "it continues from the checkpoint of step 40, 1 step behind its last one"),
         ({"best_step": 40, "checkpoint_step": 40}, "it continues from the checkpoint of step 40, its last step"),
         ({"best_step": 40}, "it has no checkpoint, so it will repeat its 40 steps"),
-        ({}, "it reported no steps, so it starts over, or continues from whatever the script saved itself"),
+        ({}, "KeepStep has saved no state, so the script continues from its own checkpoint or starts over"),
         ({"origin": Origin("job-p", "/c/7", 7)}, "it continues from the checkpoint of step 7, its last step"),
     ],
 )

@@ -322,6 +322,12 @@ def test_a_hang_needs_proof(ranks: list[RankReport], seen: list[RankStacks], ask
             "rank 0 has been at train.py:3 for 12 s. KeepStep restarts",
             id="the only rank, outside of a function",
         ),
+        pytest.param(
+            [rank(0), rank(1)],
+            [still(0, SLEEPS, WaitsFor.SOMETHING), WORKS],
+            "rank 0 has been in stuck() (train.py:7) for 12 s; 1 more rank is busy too. KeepStep",
+            id="both work",
+        ),
         pytest.param([rank(0), rank(1)], [], "rank 0 has been in phase step for 12 s; other ranks wait", id="nothing is known"),
     ],
 )
