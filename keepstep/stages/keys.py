@@ -15,6 +15,7 @@ _CHANGING_NAME = re.compile(
     r"(.*[-_.])?(n?nodes?|(?<!lora.)rank|world|master|addr|address|url|host|hostname|port|devices|resume|restarts?|attempt|wandb)([-_.].*)?",
     re.IGNORECASE,
 )
+# Checkpoints store hashes of what this pattern leaves, so it must not change. That is why the trackers have their own, wider one.
 _TIME_OR_ID = re.compile(r"\d{4}-?\d\d-?\d\d[\d:_T-]*|\d{10}|\b[0-9a-f]{8}-[0-9a-f-]{27}|\S*/tmp\.\w+")
 
 

@@ -83,6 +83,11 @@ def test_what_a_restart_may_change_in_a_command(before: str, after: str, same: b
     assert (stable_words(before.split()) == stable_words(after.split())) is same
 
 
+def test_a_command_keeps_the_words_that_existing_checkpoints_have_hashed() -> None:
+    words = ["out-2026-01-31_23-59-59", "1767225599.25", "--seed=12345678", "9f3ac01b", "Jan31", "12:30"]
+    assert stable_words(words) == ["out-#", "#.25", "--seed=#", *words[3:]]
+
+
 def test_both_ways_to_resume_are_one_place_and_loops_over_steps_make_no_stages() -> None:
     source = "for i, (a, b) in folds:\n for s in range(run.steps, 9):\n  if c:\n   fit(c)\n  else:\n   fit()"
     assert surroundings(source, 4) == surroundings(source, 6) == (3, {1: ["i", "a", "b"]})
