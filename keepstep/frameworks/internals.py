@@ -57,6 +57,20 @@ INTERNALS: dict[str, dict[str, str]] = {
     "wandb": {"Config": "_sanitize"},
 }
 _NEWEST = {"datasets": "5.2", "wandb": "0.32"}  # other versions of these get no warning
+# Names that an object has only at times, so ``require`` cannot check them. ``make test-stacks`` looks for them in these source files.
+OPTIONAL = {
+    "torch/distributed/fsdp/_flat_param.py": "_local_shard",
+    "torch/distributed/fsdp/_init_utils.py": "_inter_node_pg",
+    "torch/distributed/fsdp/fully_sharded_data_parallel.py": "_flat_param _fsdp_wrapped_module",
+    "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper.py": "_checkpoint_wrapped_module",
+    "torch/amp/grad_scaler.py": "optimizer.found_inf",
+    "deepspeed/runtime/fp16/loss_scaler.py": "cur_iter last_overflow_iter cur_hysteresis",
+    "deepspeed/runtime/zero/stage3.py": "backup_optimizer _z3_optimizer",
+    "deepspeed/runtime/zero/parameter_offload.py": "ds_id _original_parameters _external_params applied_pre_backward_ref_cnt",
+    "deepspeed/utils/mixed_precision_linkage.py": "_hp_mapping",
+    "lightning/fabric/loggers/tensorboard.py": "self._version",
+    "transformers/integrations/integration_utils.py": "self.logging_dir",
+}
 
 
 def require(library: str, **owners: Any) -> None:

@@ -1,0 +1,18 @@
+"""The libraries still use the private names that KeepStep reads only if they exist. A renamed one would raise no error."""
+
+from __future__ import annotations
+
+import re
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from keepstep.frameworks.internals import OPTIONAL
+
+
+@pytest.mark.parametrize("file", OPTIONAL)
+def test_the_library_has_its_optional_names(file: str) -> None:
+    package, _, path = file.partition("/")
+    source = (Path(find_spec(package).origin).parent / path).read_text()
+    assert [name for name in OPTIONAL[file].split() if not re.search(rf"\b{re.escape(name)}\b", source)] == []
