@@ -128,5 +128,11 @@ def _close(d: JobDecision, report: GroupReport, recovered_at: float) -> None:
     """Close the incidents that earlier attempts left open, since this attempt has trained."""
     earlier = [i for i in d.job.open_incidents if i.attempt < report.attempt]
     closed = (recovered(resumed(i, report.resumed_step, report.restored_from), recovered_at) for i in earlier)
-    d.record(incidents=tuple(i if report.counted_step is None else resumed_by_script(i, report.resumed_step) for i in closed))
+    d.record(incidents=tuple(i if report.counted_step is None else _with_counted(i, report) for i in closed))
     d.learn(open_incidents=tuple(i for i in d.job.open_incidents if i not in earlier))
+
+
+def _with_counted(incident: Incident, report: GroupReport) -> Incident:
+    """Keep the figures only after a new step. An attempt also counts as started if a drain or the script's end comes first."""
+    has_new_step = (report.counted_step or 0) > (incident.last_step or 0)
+    return resumed_by_script(incident, report.resumed_step if has_new_step else None)

@@ -13,12 +13,14 @@ from workers.policy.group import Group
 
 
 def remember_counted(group: Group, ranks: Sequence[RankReport]) -> Group:
-    """Keep the highest counted step, once all ranks have one."""
-    if len(ranks) < group.spec.world_size or not all(r.counted for r in ranks):
+    """Keep the highest counted step. The first needs all ranks. Later ones do not, because a lost node reports nothing."""
+    counted = [r for r in ranks if r.counted]
+    if len(counted) < (1 if group.counted_step else group.spec.world_size):
         return group
-    if any(r.loaded_step is None for r in ranks):
+    if any(r.loaded_step is None for r in counted):
         return replace(group, counted_step=0)
-    return replace(group, counted_step=max([group.counted_step or 0, *(r.step or 0 for r in ranks)]))
+    earlier = group.counted_step if loaded_step(counted) else None  # a new optimizer begins a new count
+    return replace(group, counted_step=max(earlier or 0, *(r.step or 0 for r in counted)))
 
 
 def begin_reporting(group: Group) -> Group:

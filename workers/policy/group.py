@@ -178,7 +178,7 @@ class Group:
     training: bool = False  # this generation has made progress
     reports_steps: bool = False  # in any generation of the job, so later ones are expected to
     best_step: int | None = None
-    counted_step: int | None = None  # the highest one of a script that reports none; 0: its numbers mean nothing after a restart
+    counted_step: int | None = None  # the optimizer's highest, if the script reports no steps; 0: a restart does not continue the count
     longest_pause: float = 0.0  # longest time between two steps that did not end in a hang, over all attempts, seconds
     failures: tuple[Failure, ...] = ()
     incidents: tuple[Incident, ...] = ()

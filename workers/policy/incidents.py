@@ -41,6 +41,7 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
     role = f", in role {blamed.role}" if blamed and blamed.role else ""
     where = f"{role}, on node {blamed.place.label}" if blamed else ""
     steps = [r.step for r in group.ranks if r.step and r.generation == group.generation]
+    knows_step = group.reports_steps or (group.counted_step and steps)  # the saved books may be a minute old
     if not steps and group.books.generation == group.generation:  # the coordinator was lost with all agents
         steps = [group.books.step]
     restored = group.restore.step if group.restore is not None else 0
@@ -62,7 +63,7 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
         excerpt=verdict.excerpt[-8192:],
         stacks=verdict.stacks,
         drill=verdict.drill,
-        last_step=max([*steps, restored]) if group.reports_steps or (group.counted_step and any(steps)) else None,
+        last_step=max([*steps, restored]) if knows_step else None,
         phases_ms={"detect": round(max(0.0, now - at) * 1000, 3)},
     )
 

@@ -70,6 +70,8 @@ class _StepCounter:
             self._updated(optimizer)
         except Exception as error:  # an unusual optimizer must not end the script
             self._is_off = True
+            if self._page:  # else an incident would take the last counted step for the script's last one
+                self._page.board.forget_restored()
             print(f"keepstep: The job will show no more steps, because counting them failed: {error!r}", file=sys.stderr, flush=True)
 
     def _updated(self, optimizer: Optimizer) -> None:

@@ -14,7 +14,7 @@ from workers.agent.watched_rank import WatchedRank
 
 def watched(warm: Warm, shm: Path, style: str, await_step: int = 1) -> WatchedRank:
     warm.run(shm, 1, f"never_calls.py {style}", [0])
-    assert "counting them failed" not in warm.text(0)
+    assert ("counting them failed" in warm.text(0)) == (style == "unusual")
     rank = WatchedRank(silent(0, generation=warm.generation, pid=None), order(await_step=await_step), Window(), shm, [])
     rank.read_board()
     return rank
@@ -27,6 +27,7 @@ def watched(warm: Warm, shm: Path, style: str, await_step: int = 1) -> WatchedRa
         *((style, 5, None) for style in ("sgd", "switches", "loads-late")),
         *((style, None, None) for style in ("calls", "compiled")),
         ("loads", 105, 100),
+        ("unusual", 1, None),
     ],
 )
 def test_each_step_counts_once(warm: Warm, shm: Path, style: str, step: int | None, loaded: int | None) -> None:

@@ -5,7 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from orchestrator.core.actions import JobStep
+from orchestrator.core.group_spec import group_spec
 from orchestrator.core.lifecycle import decide_job
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.states import JobState
@@ -113,3 +116,13 @@ def test_after_a_rollback_the_job_continues_from_the_older_checkpoint() -> None:
     assert training.job.stored_step == 120
     training.report(best_step=200)  # a new attempt has committed nothing yet
     assert training.job.stored_step == 120
+
+
+@pytest.mark.parametrize(("loaded", "counted", "figures"), [(30, 41, (10, 9)), (30, 40, (None, None)), (None, 1, (None, None))])
+def test_counted_steps_outlive_a_lost_attempt(loaded: int | None, counted: int, figures: tuple[int | None, int | None]) -> None:
+    training = TrainingJob()
+    training.report(GroupPhase.ENDED, counted_step=40, outcome=Outcome.LOST)
+    training.job, training.attempt = replace(training.job, attempt=2), attempt(number=2)
+    assert group_spec(training.job, training.attempt, ROOTS).prior_counted_step == 40
+    (closed,) = training.report(attempt=2, counted_step=counted, resumed_step=loaded, started_at=NOW + 9).incidents
+    assert (closed.last_step, (closed.lost_steps, closed.recovery_seconds)) == (40, figures)

@@ -7,16 +7,23 @@ from typing import Any
 
 import pytest
 
+from keepstep.reasons import Reason
 from orchestrator.core.recovery_advice import recovery_advice
 from tests.workers.make import NOW, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
 from workers.contract.agent_messages import WaitsFor
-from workers.contract.messages import RankReport
+from workers.contract.messages import FailureClass, RankReport
+from workers.policy.budget import charge
+from workers.policy.causes import Cause
+from workers.policy.counted_steps import job_step, remember_counted
 from workers.policy.group import Stage
+from workers.policy.incidents import new_incident
 from workers.policy.restart import decide_group
+from workers.policy.verdict import Verdict
 from workers.policy.watching import training_since
 
 COUNTS = group(Stage.TRAINING, reports_steps=False, best_step=None, counted_step=40, given=spec(hang_s=5.0, every_seconds=1.0))
 RECOVERS = replace(COUNTS, recovery=recovery(NOW - 21, NOW - 21, NOW - 21))
+HANG = Verdict(FailureClass.UNKNOWN, Cause.HANG, 0, "no step", "hang at train.py:9", NOW)
 
 
 def counted(**changes: Any) -> list[RankReport]:
@@ -67,3 +74,47 @@ def test_updates_before_the_script_calls_start_are_forgotten() -> None:
     before = decide_group(COUNTS, ranks_seen(*counted()), NOW).group
     after = decide_group(before, ranks_seen(silent(0, reports_steps=True), counted()[1]), NOW).group
     assert (before.books.best_step, after.books.best_step, after.best_step, after.counted_step) == (41, 0, None, None)
+
+
+@pytest.mark.parametrize(
+    ("before", "ranks", "after"),
+    [
+        pytest.param(None, [counted()[0], silent(1)], None, id="only one rank has an optimizer"),
+        pytest.param(40, counted()[:1], 41, id="a node is lost"),
+        pytest.param(40, [silent(0), silent(1)], 40, id="the script loads"),
+        pytest.param(40, counted(step=35), 40, id="it repeats steps"),
+        pytest.param(40, counted(loaded_step=0, step=5), 5, id="it has a new optimizer"),
+        pytest.param(40, counted(loaded_step=None), 0, id="its optimizer keeps no count"),
+    ],
+)
+def test_the_step_that_a_recovery_must_pass(before: int | None, ranks: list[RankReport], after: int | None) -> None:
+    assert remember_counted(replace(COUNTS, counted_step=before), ranks).counted_step == after
+
+
+@pytest.mark.parametrize(("generation", "loaded", "shown"), [(0, None, 41), (1, None, None), (1, 30, 41)])
+def test_a_count_since_the_restart_is_not_the_jobs_step(generation: int, loaded: int | None, shown: int | None) -> None:
+    assert job_step(counted(generation=generation, loaded_step=loaded)[0]) == shown
+
+
+def test_a_new_coordinator_without_reports_names_no_last_step() -> None:
+    trains = decide_group(COUNTS, ranks_seen(*counted()), NOW).group
+    assert [new_incident(each, HANG, None, NOW).last_step for each in (trains, replace(trains, ranks=()))] == [41, None]
+
+
+@pytest.mark.parametrize(
+    ("loaded", "steps", "reason"),
+    [
+        pytest.param(30, [50, 50, 50], Reason.NO_PROGRESS, id="at the same step"),
+        pytest.param(30, [50, 45, 48], Reason.NO_PROGRESS, id="in repeated steps"),
+        pytest.param(30, [50, 60, 70], None, id="after new steps"),
+        pytest.param(0, [50, 50, 50], Reason.NO_PROGRESS, id="at the same step of each new optimizer"),
+        pytest.param(0, [50, 45, 48], None, id="it may have loaded only weights"),
+        pytest.param(None, [50, 50, 50], None, id="progress is unknown"),
+    ],
+)
+def test_three_hangs_end_a_job_only_without_progress(loaded: int | None, steps: list[int], reason: Reason | None) -> None:
+    hung, reasons = COUNTS, []
+    for step in steps:
+        hung, end = charge(remember_counted(hung, counted(loaded_step=loaded, step=step)), NOW, HANG)
+        reasons.append(end and end[0])
+    assert reasons == [None, None, reason]
