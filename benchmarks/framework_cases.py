@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ class Case:
     spec: Mapping[str, Any] = field(default_factory=dict)
     args: Sequence[str] = ()
     victim: int | None = None  # the rank to hit; None: a random one
+    spares: int = 0
 
 
 @dataclass(frozen=True)
@@ -88,12 +90,16 @@ STACKS = {
 STACK_ENV = {"DS_ACCELERATOR": "cpu", "HF_HOME": "cache", "HF_HUB_OFFLINE": "1"}
 
 
-def _one_rank_per_node(rank: int, ports: Sequence[int]) -> dict[str, str]:
-    return STACK_ENV | {"TORCHELASTIC_RUN_ID": "bench", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": str(rank)}
+def _one_rank_per_node(env: dict[str, str], rank: int, ports: Sequence[int]) -> dict[str, str]:
+    return env | {"TORCHELASTIC_RUN_ID": "bench", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": str(rank)}
 
 
 for _name, (_title, _framework, _script, _sharding) in STACKS.items():
-    CASES[_name] = Case(_title, SCRIPTS / _script, {"framework": _framework, "env": STACK_ENV}, [_sharding])
+    _env = STACK_ENV | ({"PYTHONPATH": str(SCRIPTS / "torchtitan_on_cpus")} if _name == "torchtitan" else {})
+    CASES[_name] = Case(_title, SCRIPTS / _script, {"framework": _framework, "env": _env}, [_sharding])
     CASES[f"{_name}_checkpoints"] = Relaunch(
-        f"{_title}, its checkpoints every 100 steps", SCRIPTS / _script, env=_one_rank_per_node, args=[_sharding, "--own-checkpoints"]
+        f"{_title}, its checkpoints every 100 steps",
+        SCRIPTS / _script,
+        env=partial(_one_rank_per_node, _env),
+        args=[_sharding, "--own-checkpoints"],
     )

@@ -16,6 +16,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -70,14 +71,16 @@ def processes_of(fault: str, rank: Any) -> list[psutil.Process]:
 
 class RunningJob:
     def __init__(self, client: Client, state_dir: Path, case: Case, steps: int) -> None:
-        spec = {
+        spec: dict[str, Any] = {
             "name": "benchmark",
             "framework": "pytorch",
             "command": ["python", str(case.script), "--steps", str(steps), *case.args],
             "resources": {"nodes": 2, "processes_per_node": 1, "cpus_per_node": 1, "memory_gb": 2},
             "checkpoint": {"every_steps": EVERY, "snapshot_every_steps": 1},
+            **case.spec,
         }
-        self.client, self.victim, self.id = client, case.victim, client.submit(spec | dict(case.spec))["id"]
+        spec["resources"] = spec["resources"] | {"spare_nodes": case.spares}
+        self.client, self.victim, self.id = client, case.victim, client.submit(spec)["id"]
         self.logs = state_dir / "storage" / "jobs" / self.id / "logs"
 
     def output(self) -> str:
@@ -178,9 +181,10 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--steps", type=int, default=600)
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=FAULTS, help="in this order; may repeat")
+    parser.add_argument("--spare", action="store_true", help="hold the extra node as a warm spare, instead of leaving it free")
     args = parser.parse_args()
     end_in_order()
-    cases = [CASES[name] for name in args.only]
+    cases = [replace(case, spares=int(args.spare)) if isinstance(case := CASES[name], Case) else case for name in args.only]
     with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder, ExitStack() as stack:
         if nodes := [case.spec.get("resources", {}).get("nodes", 2) for case in cases if isinstance(case, Case)]:
             stack.enter_context(KeepStep("KeepStep", "", {}, nodes=max(nodes), extra_node="free").up(Path(folder)))

@@ -1,4 +1,4 @@
-"""Runs torchtitan's smallest Llama on CPUs, with our recipe or unchanged. Other options than ours go to torchtitan."""
+"""Runs torchtitan's smallest Llama, with our recipe or unchanged. Other options than ours go to torchtitan."""
 
 import argparse
 import hashlib
@@ -6,28 +6,12 @@ import json
 import os
 import runpy
 import signal
-import sys
 from pathlib import Path
-from types import SimpleNamespace
 
-import torch
 import torch.distributed as dist
 from tokenizers import Tokenizer, models, pre_tokenizers
-from torch.distributed.fsdp import FSDPModule
-
-
-def allow_cpus():
-    """torchtitan expects an accelerator."""
-    torch._utils._get_available_device_type = lambda: "cpu"
-    torch.cpu.get_device_name = lambda *_: "cpu"
-    torch.cpu.get_device_properties = lambda *_: SimpleNamespace(total_memory=2**34)
-    torch.cpu.reset_peak_memory_stats = torch.cpu.empty_cache = torch.cpu.memory_stats = lambda *_: {}
-    barrier, divide = dist.barrier, FSDPModule.set_gradient_divide_factor
-    dist.barrier = lambda *args, device_ids=None, **options: barrier(*args, **options)
-    FSDPModule.set_gradient_divide_factor = lambda self, factor: (divide(self, factor), self.set_force_sum_reduction_for_comms(True))
-    for name in ("torchtitan.models.moe.kernels", "tensorboard.compat.notf"):  # to do without Triton and TensorFlow
-        sys.modules[name] = type(sys)(name)
-    sys.modules["torchtitan.models.moe.kernels"].generate_permute_indices = None
+from torchtitan.config import ConfigManager
+from torchtitan.train import Trainer, main
 
 
 def write_inputs(folder):
@@ -62,16 +46,15 @@ parser.add_argument("--steps", type=int, required=True)
 parser.add_argument("--own-checkpoints", action="store_true", help="without the recipe")
 parser.add_argument("--every", type=int, default=100, help="steps between torchtitan's checkpoints")
 parser.add_argument("--die-in", type=int, help="the step in which all ranks die")
-args, sys.argv[1:] = parser.parse_known_args()
+args, others = parser.parse_known_args()
 
-allow_cpus()
 write_inputs(inputs := Path(f"inputs-{os.environ['RANK']}"))
-sys.argv[1:1] = f"""--model.name llama3 --model.flavor debugmodel --model.hf_assets_path {inputs} --training.dataset c4_test
+options = f"""--model.name llama3 --model.flavor debugmodel --model.hf_assets_path {inputs} --training.dataset c4_test
     --training.dataset_path {inputs}/data --training.seq_len 32 --training.local_batch_size 2 --training.steps {args.steps} --debug.seed 1
     --training.mixed_precision_param float32 --activation_checkpoint.mode none
     --checkpoint.enable --checkpoint.interval {args.every}""".split()
+ConfigManager.parse_args.__defaults__ = ([*options, *others],)  # it took sys.argv at import
 
-from torchtitan.train import Trainer, main  # noqa: E402
 
 watch(Trainer)
 if args.own_checkpoints:
