@@ -47,7 +47,7 @@ INTERNALS: dict[str, dict[str, str]] = {
     "transformers": {
         "Trainer": """_run_epoch _evaluate _finalize_training _load_rng_state _save_checkpoint get_resumed_dataloader get_batch_samples
             _tr_loss _total_loss_scalar _globalstep_last_logged _initial_global_step current_flos hp_search_backend
-            callback_handler.on_epoch_begin""",
+            callback_handler.on_epoch_begin is_fsdp_xla_enabled""",
     },
     "lightning": {
         "Trainer": """_run_sanity_check _signal_connector.register_signal_handlers _logger_connector._callback_metrics
@@ -56,9 +56,8 @@ INTERNALS: dict[str, dict[str, str]] = {
             _load_combined_loader_states _combined_loader _data_fetcher _should_accumulate _restarting _restart_stage""",
         "_TrainingEpochLoop": "reset on_run_start advance batch_progress val_loop.run _results.valid_items",
     },
-    "wandb": {"Config": "_sanitize"},
 }
-_NEWEST = {"datasets": "5.2", "wandb": "0.32"}  # other versions of these get no warning
+_NEWEST = {"datasets": "5.2"}  # other versions of these get no warning
 # Names that an object has only at times, so ``require`` cannot check them. ``make test-stacks`` looks for them in these source files.
 OPTIONAL = {
     "torch/distributed/fsdp/_flat_param.py": "_local_shard",
@@ -66,12 +65,14 @@ OPTIONAL = {
     "torch/distributed/fsdp/fully_sharded_data_parallel.py": "_flat_param _fsdp_wrapped_module",
     "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper.py": "_checkpoint_wrapped_module",
     "torch/amp/grad_scaler.py": "optimizer.found_inf",
+    "datasets/fingerprint.py": "fingerprint_rng",
     "deepspeed/runtime/fp16/loss_scaler.py": "cur_iter last_overflow_iter cur_hysteresis",
     "deepspeed/runtime/zero/stage3.py": "backup_optimizer _z3_optimizer",
     "deepspeed/runtime/zero/parameter_offload.py": "ds_id _original_parameters _external_params applied_pre_backward_ref_cnt",
     "deepspeed/utils/mixed_precision_linkage.py": "_hp_mapping",
     "lightning/fabric/loggers/tensorboard.py": "self._version",
     "transformers/integrations/integration_utils.py": "self.logging_dir",
+    "wandb/sdk/wandb_config.py": "self._sanitize",
 }
 
 
@@ -85,5 +86,5 @@ def require(library: str, **owners: Any) -> None:
                 version = getattr(sys.modules.get(library), "__version__", "in this version")
                 raise StateError(
                     f"KeepStep: {library} {version} has no {kind}.{name}, so KeepStep cannot resume it. "
-                    f"Install {library}=={(TESTED | _NEWEST)[library]}.*, or use `framework: pytorch` without KeepStep's calls"
+                    f"Install {library}=={(TESTED | _NEWEST)[library]}.* in the job's runtime"
                 ) from None

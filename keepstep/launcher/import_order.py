@@ -14,7 +14,12 @@ from functools import wraps
 from typing import Any
 
 from keepstep.launcher.cold_start import READ_AT_IMPORT, READ_LATER
+from keepstep.launcher.side_effects import ARGV
 from keepstep.rank.claim import has_joined
+
+
+def _variables() -> dict[str, str]:
+    return {**os.environ, ARGV: repr(sys.argv[1:])}
 
 
 class ImportWatch:
@@ -24,7 +29,7 @@ class ImportWatch:
         frameworks = {name for names in READ_AT_IMPORT.values() for name in names if name in sys.modules} - {"numpy"}
         self._prefixes = tuple(prefix for prefix, names in READ_AT_IMPORT.items() if frameworks.intersection(names))
         self._frameworks, self._awaited, self._missed = frameworks, dict(reads), missed
-        self._environment = dict(os.environ)
+        self._environment = _variables()
 
     def install(self) -> None:
         if self._frameworks:
@@ -57,6 +62,6 @@ class ImportWatch:
         read = set[str]().union(*self._awaited.values()) if libraries else set()
         prefixes = self._prefixes if self._frameworks and not has_joined() else ()
         self._frameworks, self._awaited = set(), {name: each for name, each in self._awaited.items() if name not in names}
-        for variable in sorted({name for name, _ in os.environ.items() ^ self._environment.items()} - READ_LATER):
+        for variable in sorted({name for name, _ in _variables().items() ^ self._environment.items()} - READ_LATER):
             if variable in read or variable.startswith(prefixes):
                 self._missed(variable, min(reached))

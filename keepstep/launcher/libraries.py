@@ -14,7 +14,7 @@ import threading
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from pathlib import Path
 
 from keepstep.frameworks.registry import BASES
@@ -30,6 +30,8 @@ KNOWN = {
     "jax": {"datasets", "flax", "optax"},
 }
 NEVER = {"keepstep", "numpy", "ray", "tf_keras", *SERVER_PACKAGES, *(name for row in BASES.values() for name in row.read_at_import)}
+# Modules of torch that a library imports only when it is used. DeepSpeed's optimizers call torch.compile, which imports for seconds.
+USED_LATER = {"deepspeed": ("torch._inductor.compile_fx", "torch._dynamo.repro.after_dynamo")}
 PATCH_LATER_IMPORTS = {"unsloth", "comet_ml", "gevent", "eventlet"}
 LARGE_FILES = 50  # a smaller package imports too fast to be worth a risk
 # Scripts often set these first, and libraries hardly read them at import.
@@ -59,13 +61,26 @@ def libraries_of(program: Program, loaded: Collection[str], environment: Mapping
         return []
     found: list[str] = []
     late: list[str] = []
-    for kind, name, value, _ in early_acts(program, own_folders(program, environment)):
+    folders = own_folders(program, environment)
+    acts = list(early_acts(program, folders))
+    if not acts and (file := _installed_module(program)):  # the module itself must not run here, so we take what it imports
+        found, acts = [_library(program.argv[0])], list(early_acts(Program(program.interpreter, [], "script", [str(file)]), folders))
+    for kind, name, value, _ in acts:
         if kind in IMPORTS and name not in PATCH_LATER_IMPORTS:
             if _library(str(value)) in known or (kind == "import" and _is_large(name)):
                 (late if kind == "late import" else found).append(str(value))
         elif name not in HARMLESS and not (name in environment and (kind == "default" or environment[name] == value)):
             return list(dict.fromkeys(found))
     return list(dict.fromkeys([*found, *late, *(implied if found or late else ())]))  # else we have not read the code that trains
+
+
+def _installed_module(program: Program) -> Path | None:
+    """Return the file that ``python -m`` runs, if it belongs to a large package."""
+    package, *rest = program.argv[0].split(".")
+    if program.kind != "module" or not package or not _is_large(package) or not (spec := find_spec(package)):
+        return None
+    paths = (Path(folder, *rest) for folder in spec.submodule_search_locations or ())
+    return next((file for path in paths for file in (path / "__main__.py", path.with_suffix(".py")) if file.is_file()), None)
 
 
 def _library(name: str) -> str:
@@ -88,11 +103,14 @@ def preload_libraries(program: Program, secrets: Collection[str], implied: Seque
 
     ``secrets``: names of the job's secrets. ``careful``: try even the known libraries in a fork first."""
     left: dict[str, str] = {}
-    for library, group in groupby(libraries_of(program, sys.modules, os.environ, implied), _library):
+    sys.argv = list(program.argv)  # torchtitan, for one, takes its arguments at import
+    later = (name for library, names in USED_LATER.items() if library in sys.modules for name in names)
+    wanted = groupby(libraries_of(program, sys.modules, os.environ, implied), _library)
+    for library, group in chain(wanted, groupby(later, _library)):
         if library in left or find_spec(library) is None:  # the program may not need it
             continue
         os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # otherwise torch.cuda.is_available() breaks CUDA in forks
-        is_known = any(library in names for names in KNOWN.values())
+        is_known = library in KNOWN or any(library in names for names in KNOWN.values())
         load = partial(_load, list(group), own_folders(program, os.environ), secrets, is_known)
         if (careful or not is_known) and (reason := in_fork(load, "it crashes or hangs in the launcher")):
             left[library] = reason
@@ -114,6 +132,8 @@ def _load(names: list[str], folders: list[str], secrets: Collection[str], is_kno
             READS.setdefault(name, set()).update(found.keys() - HARMLESS)
     except (Exception, SystemExit) as error:  # a fork would inherit the half-imported library
         return f"it fails with {type(error).__name__} in the launcher"
+    if generator := getattr(sys.modules.get("datasets.fingerprint"), "fingerprint_rng", None):
+        os.register_at_fork(after_in_child=generator.seed)  # it names cache files, so ranks would read each other's
     if started := started_device() or (threading.active_count() > threads and "a thread"):
         return f"it starts {started}, which a fork cannot inherit"
     for variable, modules in read:

@@ -21,6 +21,7 @@ from keepstep.launcher.drills import install_drill_handlers
 from keepstep.launcher.import_order import ImportWatch
 from keepstep.launcher.libraries import READS, set_library_ranks
 from keepstep.launcher.process_tree import children
+from keepstep.launcher.side_effects import ARGV
 from keepstep.launcher.translation import rank_command
 from keepstep.protocol.messages import LauncherConfig, StartRank
 from keepstep.protocol.node_files import NodeFiles
@@ -87,7 +88,8 @@ def _watch_imports(config: LauncherConfig, rank: int, command: list[str], enviro
     def missed(variable: str, library: str) -> None:
         is_late = os.getpid() != pid or has_joined() or bool(children())
         effect = "the preloaded library ignores it" if is_late else "each rank starts over in a new interpreter"
-        text = f"{variable} changes before the script imports {library}, so {effect}; set it in `env` of the job"
+        field = "command" if variable == ARGV else "env"
+        text = f"{variable} changes before the script imports {library}, so {effect}; set it in `{field}` of the job"
         leave_note(Path(config.shm), rank, EventReason.VARIABLE_IGNORED if is_late else EventReason.COLD_START, variable, text)
         print(f"keepstep: {text}", flush=True)
         if not is_late:

@@ -10,12 +10,13 @@ import pickle
 import random
 import signal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, KeysView
 from types import MethodType
 from typing import Any, TypeVar
 
 T = TypeVar("T")
 FORK_LIMIT_S = 300
+ARGV = "sys.argv"  # among the names of variables
 
 
 def in_fork(function: Callable[[], T], crashed: str) -> T | str:
@@ -35,24 +36,38 @@ def in_fork(function: Callable[[], T], crashed: str) -> T | str:
 
 @contextlib.contextmanager
 def recording_reads() -> Iterator[dict[str, set[str]]]:
-    """Yield the names that Python code looks up in ``os.environ``, each with the modules whose import does that."""
+    """Yield the names that Python code looks up in ``os.environ``, each with the modules whose import does that.
+
+    ARGV is among them if the code takes arguments from ``sys.argv``."""
     read: dict[str, set[str]] = {}
     kind: Any = type(os.environ)
-    original = kind.__getitem__
+    original, copies = kind.__getitem__, set()
+
+    def keys(environ: Any) -> KeysView[Any]:
+        frame = sys._getframe(1)
+        copies.add((frame.f_code, frame.f_lasti))  # dict(os.environ) gets the keys and all values in one instruction
+        return KeysView(environ)
 
     def recording(environ: object, name: str | bytes) -> object:
         frame = sys._getframe(1)
-        if frame.f_code.co_name not in ("copy", "__iter__"):  # these touch all variables, mostly for a subprocess
+        if frame.f_code.co_name != "__iter__" and (frame.f_code, frame.f_lasti) not in copies:  # a copy is mostly for a subprocess
             while frame.f_code.co_name != "<module>" and frame.f_back:
                 frame = frame.f_back
             read.setdefault(os.fsdecode(name), set()).add(frame.f_globals.get("__name__", ""))
         return original(environ, name)
 
-    kind.__getitem__ = recording
+    class Arguments(list[str]):
+        def __getitem__(self, index: Any) -> Any:
+            if index != 0:
+                read[ARGV] = set()
+            return super().__getitem__(index)
+
+    kind.__getitem__, kind.keys, sys.argv = recording, keys, Arguments(sys.argv)
     try:
         yield read
     finally:
-        kind.__getitem__ = original
+        kind.__getitem__, sys.argv = original, list(sys.argv)
+        del kind.keys  # it inherits one
 
 
 def process_state() -> dict[str, object]:

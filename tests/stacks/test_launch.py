@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from pathlib import Path
 
+from tests.keepstep.warm import Warm
 from tests.workers.local_ranks import ranked
 
 SCRIPT = """
 import sys
-print("missing", {"sklearn.svm", "datasets", "peft", "trl.trainer.sft_trainer", "deepspeed"} - sys.modules.keys())
+wanted = {"sklearn.svm", "datasets", "peft", "trl.trainer.sft_trainer", "deepspeed", "torch._inductor.compile_fx"}
+print("missing", wanted - sys.modules.keys())
 import sklearn.svm, torch.distributed as dist
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 
@@ -25,6 +28,13 @@ main()
 CONFIG = (
     "{distributed_type: DEEPSPEED, num_processes: 1, num_machines: 1, deepspeed_config: {zero_stage: 1, gradient_accumulation_steps: 3}}"
 )
+
+
+def test_each_rank_names_its_own_cache_files(tmp_path: Path) -> None:
+    code = "import sys; assert 'datasets' in sys.modules; import datasets.fingerprint as f; print('name=', f.generate_random_fingerprint())"
+    (script := tmp_path / "names.py").write_text(code)
+    with closing(Warm(tmp_path, str(script))) as warm:
+        assert len({lines["name="] for _ in range(2) for lines in warm.run(None, 2, "", [0, 0])}) == 4
 
 
 def test_a_rank_starts_with_its_libraries_and_with_deepspeed_turned_on(tmp_path: Path) -> None:

@@ -69,7 +69,8 @@ class _Shards(Watch):
         return {key: each.detach() for key, each in found.items() if torch.is_tensor(each)}
 
     def _samples(self) -> list[torch.Tensor]:
-        return [piece[sample_of(piece.shape, SAMPLED_IN_TENSOR)] for piece in self._pieces().values() if type(piece) is torch.Tensor]
+        plain = (piece for piece in self._pieces().values() if type(piece) is torch.Tensor and piece.layout == torch.strided)
+        return [piece[sample_of(piece.shape, SAMPLED_IN_TENSOR)] for piece in plain]
 
     def changed(self) -> bool:
         pairs = ((now, before.to(now)) for now, before in zip(self._samples(), self._initial, strict=True))  # FSDP casts buffers

@@ -7,7 +7,6 @@ import time
 from functools import partial, wraps
 from typing import Any
 
-from keepstep.frameworks.internals import require
 from keepstep.frameworks.trackers.flushing import FLUSHERS
 from keepstep.frameworks.trackers.identity import is_restart, next_key
 
@@ -26,8 +25,6 @@ def hook(wandb: Any) -> None:
     def continued(*args: Any, **options: Any) -> Any:
         added = {} if len(args) > 3 else _added(options)  # the fourth is the id
         run = init(*args, **options | added)
-        if added:
-            require("wandb", Config=wandb.Config)
         if added and is_restart():
             vars(run.config)["_sanitize"] = partial(_allow_change, run.config)
         if not run.disabled:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.launcher.libraries import LARGE_FILES, libraries_of
+from keepstep.launcher.side_effects import recording_reads
 from keepstep.protocol.notes import notes
 from keepstep.rank.program import Program
 from tests.workers.launcher_process import Launched
@@ -74,12 +75,24 @@ def test_implied_libraries_come_last_and_only_after_code_that_we_have_read(code:
     assert libraries_of(Program("python", [], "code", [code]), {"torch"}, {}, ["deepspeed"]) == modules
 
 
+def test_of_an_installed_module_only_the_imports_are_preloaded() -> None:
+    found = libraries_of(Program("python", [], "module", ["accelerate.commands.merge"]), {"torch"}, {})
+    assert (found[0], "accelerate.utils.merge_fsdp_weights" in found, "accelerate.commands.merge" in found) == ("accelerate", True, False)
+
+
+def test_a_copy_of_the_environment_reads_no_variable() -> None:
+    with recording_reads() as read:
+        exec("from os import environ as e; dict(e), {**e}, e.copy(), list(e.items()), e.get('WANTED')", {"__name__": "library"})
+    assert read == {"WANTED": {"library"}}
+
+
 CONFIGURED = """
 import importlib, os, sys, settings
 preloaded = "deepspeed" in sys.modules
 def load():
     import peft
 exec(os.environ["CASE"])
+assert sys.modules["peft"].ARGS == sys.argv[1:]
 print(preloaded, sys.modules["peft"].HOME)
 """
 JOIN = "import torch.distributed as d; d.init_process_group('gloo', store=d.HashStore(), rank=0, world_size=1)"
@@ -89,18 +102,19 @@ def test_a_variable_that_an_installed_package_sets_takes_effect(
     launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (site := tmp_path / "hook/site").mkdir(parents=True)
-    (site / "peft.py").write_text("import os; HOME = os.getenv('PEFT_HOME')")
+    (site / "peft.py").write_text("import os, sys; HOME, ARGS = os.getenv('PEFT_HOME'), sys.argv[1:]")
     (site / "deepspeed.py").touch()
     (site / "settings.py").write_text("import os\ndef put(name): os.environ[name] = os.getenv(name, '') + 'x'; os.chdir('/')")
     (site.parent / "sitecustomize.py").write_text(f"import sys; sys.path.insert(1, {str(site)!r})")
     monkeypatch.setenv("PYTHONPATH", str(site.parent))
     monkeypatch.setenv("ACCELERATE_USE_DEEPSPEED", "true")  # implies its preload
-    launcher = launch(["python", "train.py"], files={"train.py": CONFIGURED}, framework="pytorch")
+    launcher = launch(["python", "train.py", "--mine"], files={"train.py": CONFIGURED}, framework="pytorch")
     for case, last_line, events in [
         ("settings.put('OTHER'); load(); settings.put('PEFT_HOME'); load(); import deepspeed", "True None", []),
         ("settings.put('PEFT_HOME'); load()", "False x", ["ColdStart"]),
         ("settings.put('PEFT_HOME'); importlib.import_module('peft')", "False x", []),
         ("settings.put('TORCH_SETTING'); load()", "False None", ["ColdStart"]),
+        ("sys.argv.append('--more'); load()", "False None", ["ColdStart"]),
         (f"{JOIN}; settings.put('PEFT_HOME'); load()", "True None", ["VariableIgnored"]),
     ]:
         known = notes(launcher.shm, ())
