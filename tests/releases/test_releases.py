@@ -21,7 +21,7 @@ from tests.releases.record import KEY, MIGRATIONS, RELEASES, STATE, checksum
 from workers.checkpoint import catalog
 
 pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
-CLOCK_FIELDS = {"suspended_seconds"}  # of answers; they change while a job waits
+CLOCK_FIELDS = {"suspended_seconds", "used"}  # of answers; they change while a job waits, as its restarts leave the window of a budget
 
 
 def lost(old: Any, new: Any, path: str = "") -> Iterator[str]:
