@@ -17,6 +17,9 @@ from keepstep.launcher.cold_start import READ_AT_IMPORT, READ_LATER
 from keepstep.launcher.side_effects import ARGV
 from keepstep.rank.claim import has_joined
 
+# The imports of scikit-learn and threadpoolctl set these two. They work around crashes, and change no result.
+_IGNORED = READ_LATER | {"KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK"}
+
 
 def _variables() -> dict[str, str]:
     return {**os.environ, ARGV: repr(sys.argv[1:])}
@@ -62,6 +65,6 @@ class ImportWatch:
         read = set[str]().union(*self._awaited.values()) if libraries else set()
         prefixes = self._prefixes if self._frameworks and not has_joined() else ()
         self._frameworks, self._awaited = set(), {name: each for name, each in self._awaited.items() if name not in names}
-        for variable in sorted({name for name, _ in _variables().items() ^ self._environment.items()} - READ_LATER):
+        for variable in sorted({name for name, _ in _variables().items() ^ self._environment.items()} - _IGNORED):
             if variable in read or variable.startswith(prefixes):
                 self._missed(variable, min(reached))
