@@ -28,6 +28,7 @@ class Case:
     args: Sequence[str] = ()
     victim: int | None = None  # the rank to hit; None: a random one
     spares: int = 0
+    also_with_spare: bool = False  # kill a node of a second job, whose spare has imported the libraries
 
 
 @dataclass(frozen=True)
@@ -96,7 +97,7 @@ def _one_rank_per_node(env: dict[str, str], rank: int, ports: Sequence[int]) -> 
 
 for _name, (_title, _framework, _script, _sharding) in STACKS.items():
     _env = STACK_ENV | ({"PYTHONPATH": str(SCRIPTS / "torchtitan_on_cpus")} if _name == "torchtitan" else {})
-    CASES[_name] = Case(_title, SCRIPTS / _script, {"framework": _framework, "env": _env}, [_sharding])
+    CASES[_name] = Case(_title, SCRIPTS / _script, {"framework": _framework, "env": _env}, [_sharding], also_with_spare=True)
     CASES[f"{_name}_checkpoints"] = Relaunch(
         f"{_title}, its checkpoints every 100 steps",
         SCRIPTS / _script,

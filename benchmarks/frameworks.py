@@ -161,19 +161,24 @@ def with_relaunches(case: Relaunch, steps: int, kills: Kills) -> Outcome:
 def measure(state_dir: Path, case: Case | Relaunch, steps: int, faults: Sequence[str]) -> Iterator[str]:
     """Yield the lines of the table for one case."""
 
-    def train(kills: Kills) -> tuple[list[Recovery], str]:
+    def train(case: Case | Relaunch, kills: Kills) -> tuple[list[Recovery], str]:
         found, output = with_keepstep(state_dir, case, steps, kills) if isinstance(case, Case) else with_relaunches(case, steps, kills)
         if not (weights := WEIGHTS.search(output)):
             raise RuntimeError(f"{case.script} printed no weights. Its last output: {output[-1000:]}")
         return found, weights[1]
 
+    _, undisturbed = train(case, [])
     kills = midway_kills(len(faults), steps) if isinstance(case, Relaunch) else ()
-    (recoveries, weights), (_, undisturbed) = train(kills or random_kills(faults, steps)), train([])
-    verdict = "equal" if weights == undisturbed else "differ" if train([])[1] == undisturbed else "differ, even without kills"
-    for i, (fault, lost, seconds, first_step_s) in enumerate(recoveries):
-        first = "-" if math.isnan(first_step_s) else f"{first_step_s:.2f}"
-        title, compared = ("", "") if i else (case.title, verdict)
-        yield f"| {title} | {fault} | {'-' if lost is None else lost} | {seconds:.2f} | {first} | {compared} |"
+    runs = [(case, kills or random_kills(faults, steps))]
+    if isinstance(case, Case) and case.also_with_spare and "node" in faults:
+        runs.append((replace(case, title=f"{case.title}, with a spare", spares=1), random_kills(["node"], steps)))
+    for variant, kills in runs:
+        recoveries, weights = train(variant, kills)
+        verdict = "equal" if weights == undisturbed else "differ" if train(case, [])[1] == undisturbed else "differ, even without kills"
+        for i, (fault, lost, seconds, first_step_s) in enumerate(recoveries):
+            first = "-" if math.isnan(first_step_s) else f"{first_step_s:.2f}"
+            title, compared = ("", "") if i else (variant.title, verdict)
+            yield f"| {title} | {fault} | {'-' if lost is None else lost} | {seconds:.2f} | {first} | {compared} |"
 
 
 def main() -> None:
@@ -181,10 +186,9 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--steps", type=int, default=600)
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=FAULTS, help="in this order; may repeat")
-    parser.add_argument("--spare", action="store_true", help="hold the extra node as a warm spare, instead of leaving it free")
     args = parser.parse_args()
     end_in_order()
-    cases = [replace(case, spares=int(args.spare)) if isinstance(case := CASES[name], Case) else case for name in args.only]
+    cases = [CASES[name] for name in args.only]
     with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder, ExitStack() as stack:
         if nodes := [case.spec.get("resources", {}).get("nodes", 2) for case in cases if isinstance(case, Case)]:
             stack.enter_context(KeepStep("KeepStep", "", {}, nodes=max(nodes), extra_node="free").up(Path(folder)))
