@@ -42,7 +42,11 @@ INTERNALS: dict[str, dict[str, str]] = {
         "DataLoaderAdapter": "base_dataloader iteration end_of_dataloader gradient_state.dataloader_references",
         "DataLoaderDispatcher": "split_batches submesh_tp state.num_processes state.process_index",
     },
-    "datasets": {"IterableDataset": "_ex_iterable _starting_state_dict"},
+    "datasets": {
+        "IterableDataset": "_ex_iterable _starting_state_dict",
+        "BufferShuffledExamplesIterable": """ex_iterable buffer_size generator shift_rngs shuffle_data_sources shard_data_sources
+            _iter_arrow _init_state_dict _state_dict""",
+    },
     "torchdata": {"StatefulDataLoader": "_get_iterator _iterator _initial_iter_for_state_dict next_iter_state"},
     "transformers": {
         "Trainer": """_run_epoch _evaluate _finalize_training _load_rng_state _save_checkpoint get_resumed_dataloader get_batch_samples

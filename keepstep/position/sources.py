@@ -116,9 +116,9 @@ def holds_inexact_stream(owner: Any) -> bool:
     streams = [value for value in getattr(owner, "__dict__", {}).values() if is_a(value, STREAM)]
     if not (streams and hasattr(owner, "state_dict") and hasattr(owner, "__iter__") and "torch" in sys.modules):
         return False
-    from keepstep.position.streams import can_seek
+    from keepstep.position.streams import has_exact_state
 
-    return not all(map(can_seek, streams))
+    return not all(map(has_exact_state, streams))
 
 
 def _new_iterator(reference: Callable[[], Any]) -> Any:

@@ -1,16 +1,16 @@
 """Gives a streaming dataset of Hugging Face ``datasets`` an exact position.
 
-Its own ``state_dict`` leaves out the shuffle buffer, and can be ahead by the rest of a table. So the position is a count of samples, and
-that state is only a shortcut. We seek to a slightly earlier sample, and compare what follows with a checksum. If that fails, we read the
-stream from its start. We do the same unless all that its functions can reach is as it was when the pass began.
+Its own ``state_dict`` can be ahead by the rest of a table. So the position is a count of samples, and that state is only a shortcut. We
+seek to a slightly earlier sample, and compare what follows with a checksum. If that fails, we read the stream from its start. We do the
+same unless all that its functions can reach is as it was when the pass began. ``shuffles`` adds what the state lacks for a shuffle.
 """
 
 from __future__ import annotations
 
 import json
-import marshal
-import zlib
-from collections.abc import Callable, Iterator, Mapping
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext, suppress
 from itertools import islice
 from typing import Any
 
@@ -19,7 +19,9 @@ from torch.utils.data import IterableDataset
 
 from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.internals import require
+from keepstep.frameworks.patching import replaced
 from keepstep.frameworks.plain import random_state, set_random_state
+from keepstep.position.checksums import SeekFailed, checksum_of
 from keepstep.position.memory import memory_of
 from keepstep.rank.progress import PROGRESS
 
@@ -30,14 +32,23 @@ _KEY = "keepstep"
 _SEEKING = {"ExamplesIterable", "SelectColumnsIterable"} | {
     f"{kind}ExamplesIterable" for kind in ("Arrow", "RebatchedArrow", "Mapped", "Filtered", "Formatted", "Step", "Skip")
 }
+_SHUFFLING = {"BufferShuffledExamplesIterable", "InterleavedShardsExamplesIterable"}
+_KNOWN_SHUFFLES = ("5.1.", "5.2.")  # the versions of datasets that shuffle in rounds, as far as we have tested
 DIFFERS = (
     "The stream of {name} gave other samples than before the restart, so some may now be skipped or repeated. Pass a seed to shuffle, "
     "keep its files unchanged, and move random augmentation from map to the loader's collate_fn"
 )
 
 
+def has_exact_state(dataset: Any) -> bool:
+    """Whether the dataset's own ``state_dict`` covers all of its operations."""
+    return _kinds(dataset) <= _SEEKING
+
+
 def can_seek(dataset: Any) -> bool:
-    return all(type(operation).__name__ in _SEEKING for operation in _operations(dataset))
+    """Whether an ``ExactStream`` can seek in the dataset's operations."""
+    knows_shuffles = sys.modules["datasets"].__version__.startswith(_KNOWN_SHUFFLES)
+    return _kinds(dataset) <= (_SEEKING | _SHUFFLING if knows_shuffles else _SEEKING)
 
 
 def starts_over(state: Any) -> bool:
@@ -83,7 +94,8 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
             if not anchor[0] and goal[0] > 2 * COMPARED:
                 print(f"keepstep: The stream cannot seek exactly, so this restart reads {goal[0]} samples again", flush=True)
             samples = self._read(anchor, memory)
-            _discard(samples, goal[0] - anchor[0])
+            with suppress(SeekFailed) if anchor[0] else nullcontext():
+                _discard(samples, goal[0] - anchor[0])
             if (self._count, self._checksum) == goal:
                 break
         else:
@@ -103,7 +115,7 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
                 self._seeks = _memory(self._dataset) == memory
                 self._anchors = [self._anchors[-1], [self._count, self._checksum, before]] if self._seeks else []
                 after = None
-            self._count, self._checksum, before = self._count + 1, _checksum(sample, self._checksum), after
+            self._count, self._checksum, before = self._count + 1, checksum_of(sample, self._checksum), after
             yield sample
 
 
@@ -112,25 +124,33 @@ def _print(warning: str) -> None:
 
 
 def _samples_from(dataset: Any, state: Any) -> Iterator[Any]:
-    earlier = dataset._starting_state_dict
-    dataset.load_state_dict(state)
-    try:
+    operations = dataset._ex_iterable
+    if can_seek(dataset) and not has_exact_state(dataset):
+        from keepstep.position.shuffles import with_seeking_shuffles
+
+        operations = with_seeking_shuffles(operations)
+    with replaced(dataset, _ex_iterable=operations, _starting_state_dict=state):  # later passes must not begin there too
         samples = iter(dataset)
         first = list(islice(samples, 1))
-    finally:
-        dataset.load_state_dict(earlier)  # or each later pass would begin there too
     yield from first
     yield from samples
 
 
 def _discard(samples: Iterator[Any], count: int) -> None:
     """Read samples without using up the random numbers of training."""
-    if count:
-        generators = random_state()
+    if not count:
+        return
+    generators = random_state()
+    try:
         with torch.random.fork_rng(devices=[]):
             for _ in islice(samples, count):
                 PROGRESS.batch_wanted()
+    finally:
         set_random_state(generators)
+
+
+def _kinds(dataset: Any) -> set[str]:
+    return {type(operation).__name__ for operation in _operations(dataset)}
 
 
 def _operations(dataset: Any) -> Iterator[Any]:
@@ -153,19 +173,3 @@ def _memory(dataset: Any) -> tuple[int, int] | None:
     except AttributeError:  # another version of datasets
         return None
     return memory_of([functions, reader])
-
-
-def _checksum(value: Any, checksum: int) -> int:
-    """Add the texts, numbers, arrays and images of a sample to ``checksum``."""
-    if isinstance(value, Mapping):
-        value = list(value.values())
-    elif isinstance(value, torch.Tensor) and value.layout is torch.strided and not value.is_nested:
-        value = value.flatten()[:: value.numel() // 256 | 1].tolist()
-    elif hasattr(value, "tobytes"):
-        value = value.tolist() if getattr(value, "dtype", None) == "O" else value.tobytes()
-    if isinstance(value, list | tuple) and not set(map(type, value)) <= {int, float, str}:
-        for item in value:
-            checksum = _checksum(item, checksum)
-        return checksum
-    is_plain = type(value) in (list, tuple, int, float, str, bytes)
-    return zlib.crc32(marshal.dumps(value, 2), checksum) if is_plain else checksum  # later formats depend on reference counts

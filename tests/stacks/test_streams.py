@@ -86,7 +86,8 @@ def stream(files: Any) -> Any:
         pytest.param(lambda rows: pack_dataset(rows, 4, map_kwargs={"batch_size": 30}), True, id="packed"),
         pytest.param(lambda rows: pack_dataset(rows, 4, "wrapped", {"batch_size": 30}), True, id="wrapped"),
         pytest.param(lambda rows: split_dataset_by_node(rows, 1, 4), True, id="split"),
-        pytest.param(lambda rows: rows.shuffle(seed=1, buffer_size=50), False, id="shuffled"),
+        pytest.param(lambda rows: rows.shuffle(seed=1, buffer_size=30), True, id="shuffled"),
+        pytest.param(lambda rows: rows.shuffle(seed=1, buffer_size=30).map(blocks, batched=True, batch_size=17), True, id="shuffled first"),
         pytest.param(lambda rows: rows.take(550), False, id="take"),
         pytest.param(without_duplicates, False, id="remembering"),
         pytest.param(generated_without_duplicates, False, id="generator"),
@@ -121,12 +122,12 @@ def train(run: Any, data: Any, workers: int, steps: int) -> list[Any]:
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("shuffled", [False, True])
 def test_a_stateful_loader_continues_its_stream(shm: Path, stream: Any, workers: int, shuffled: bool) -> None:
-    data = stream.shuffle(seed=1, buffer_size=50) if shuffled else stream
+    data = stream.shuffle(seed=1, buffer_size=10) if shuffled else stream
     epoch = list(StatefulDataLoader(data, 10, collate_fn=list, num_workers=workers))
     found = train(plain_run(shm), data, workers, 51)
     new_reads()
     found += train(resumed_run(shm, 51), data, workers, 54)
-    assert shuffled or new_reads() < 250
+    assert new_reads() < 330
     assert found + train(resumed_run(shm, 54), data, workers, 70) == (epoch * 2)[:70]
     assert not note_texts(shm, "StateNotSaved")
 
