@@ -43,7 +43,7 @@ INTERNALS: dict[str, dict[str, str]] = {
         "DataLoaderDispatcher": "split_batches submesh_tp state.num_processes state.process_index",
     },
     "datasets": {
-        "IterableDataset": "_ex_iterable _starting_state_dict",
+        "IterableDataset": "_ex_iterable _starting_state_dict _prepare_ex_iterable_for_iteration",
         "BufferShuffledExamplesIterable": """ex_iterable buffer_size generator shift_rngs shuffle_data_sources shard_data_sources
             _iter_arrow _init_state_dict _state_dict""",
     },

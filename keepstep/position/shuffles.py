@@ -14,10 +14,11 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from copy import copy, deepcopy
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import xxhash
 from datasets.iterable_dataset import BufferShuffledExamplesIterable
 
 from keepstep.frameworks.internals import require
@@ -68,43 +69,72 @@ class _Shuffle(BufferShuffledExamplesIterable):  # type: ignore[misc]
         return _Pass(self).tables()
 
 
+class _Position(NamedTuple):
+    seed: int  # checksum of the generator at the start of the pass
+    beside: int  # checksum of the state's other keys. If they have moved, the library has read on without us
+    handed_out: int  # rows since ``start``
+    checksum: int  # of all rows that the source has given
+    start: str  # of the oldest round that still has a row in the buffer
+
+    def as_text(self) -> str:
+        return _SEPARATOR.join(map(str, self))
+
+    @classmethod
+    def in_state(cls, state: dict[str, Any]) -> _Position | None:
+        if _SEPARATOR not in state["type"]:
+            return None
+        _, seed, beside, handed_out, checksum, start = state["type"].split(_SEPARATOR, len(cls._fields))
+        return cls(int(seed), int(beside), int(handed_out), int(checksum), start) if int(beside) == _checksum_beside(state) else None
+
+
 @dataclass
 class _Round:
-    start: str  # JSON: the source's state, the generator's state, the rows in the buffer, and the checksum
+    start: str  # JSON: the source's state, the generator's state, the rows in the buffer, and the source's checksum
     handed_out: int  # rows of this pass, before the round
     buffered: int = 0  # its own rows that are still in the buffer
+
+
+@dataclass
+class _Uncopied:
+    """The shuffle draws from a copy of its generator, but we must see its draws."""
+
+    generator: Any
+
+    def __deepcopy__(self, _: Any) -> Any:
+        return self.generator
 
 
 class _Pass:
     """Stands on both sides of the library's shuffle. It marks each row with its round, and counts the marks that come out.
 
-    Its iterators raise SeekFailed if the source gives other rows than before the restart."""
+    Its iterators raise SeekFailed if the seed or the source's rows are not those from before the restart."""
 
     def __init__(self, shuffle: _Shuffle) -> None:
-        self._source, self._state, self._generator = shuffle.ex_iterable, shuffle._state_dict, deepcopy(shuffle.generator)
-        self._kind, _, position = self._state["type"].partition(_SEPARATOR)
-        fresh = [self._state, self._generator.bit_generator.state, 0, 0], 0, 0  # also for a state that the library saved itself
-        start, self._dropped, self._expected = json.loads(position) if position else fresh
-        source, self._generator.bit_generator.state, self._stand_ins, self._checksum = start
+        self._source, self._state, generator = shuffle.ex_iterable, shuffle._state_dict, deepcopy(shuffle.generator)
+        self._bits, self._kind = generator.bit_generator, self._state["type"].partition(_SEPARATOR)[0]
+        self._seed = checksum_of(_json(self._bits.state), 0)
+        self._goal = _Position.in_state(self._state)  # None once we have reached it
+        fresh: Any = self._state | {"type": self._kind}, self._bits.state, 0, 0
+        source, self._bits.state, self._stand_ins, self._checksum = json.loads(self._goal.start) if self._goal else fresh
         self._source.load_state_dict(source)
         self._rounds: dict[int, _Round] = {}
         self._number, self._taken, self._handed_out = -1, self._stand_ins, 0
-        self._shuffle = BufferShuffledExamplesIterable(self, shuffle.buffer_size, self)
-
-    def __deepcopy__(self, _: Any) -> Any:
-        return self._generator  # the shuffle copies its generator, and we must see that copy
+        self._beside: int | None = None  # None until the state shows the source's position in this round
+        self._shuffle = BufferShuffledExamplesIterable(self, shuffle.buffer_size, _Uncopied(generator))
 
     def rows(self) -> Iterator[Any]:
         for number, row in self._shuffle:
             if self._hand_out({number: 1}):
                 yield row
-        self._confirm_seek()
+        if self._goal:
+            raise SeekFailed
 
     def tables(self) -> Iterator[Any]:
         for key, table in self._shuffle._iter_arrow():
             if self._hand_out(Counter(table[_ROUND].to_numpy().tolist())):
                 yield key, table.drop_columns(_ROUND)
-        self._confirm_seek()
+        if self._goal:
+            raise SeekFailed
 
     def __iter__(self) -> Iterator[Any]:
         """Feed the shuffle with rows."""
@@ -118,9 +148,9 @@ class _Pass:
         missing = self._stand_ins
         for key, table in self._in_rounds(self._source.iter_arrow()):
             if missing and len(table):  # only a real row shows the schema
-                yield key, _marked(table.take(np.zeros(missing, int)), _STAND_IN)
+                yield key, _marked(table.take(pa.nulls(missing, pa.int64())), _STAND_IN)
                 missing = 0
-            self._take(len(table), table.slice(0, 1).to_pylist())
+            self._take(len(table), _digests(table))
             yield key, _marked(table, self._number)
 
     def _in_rounds(self, items: Iterable[Any]) -> Iterator[Any]:
@@ -131,40 +161,58 @@ class _Pass:
                 self._begin_round()
 
     def _begin_round(self) -> None:
-        self._number += 1
-        start = [self._source.state_dict(), self._generator.bit_generator.state, self._taken - self._handed_out, self._checksum]
-        self._rounds[self._number] = _Round(json.dumps(start, default=np.ndarray.tolist), self._handed_out)
+        self._number, self._beside = self._number + 1, None
+        start = [self._source.state_dict(), self._bits.state, self._taken - self._handed_out, self._checksum]
+        self._rounds[self._number] = _Round(_json(start), self._handed_out)
 
-    def _take(self, count: int, sample: Any) -> None:
+    def _take(self, count: int, content: Any) -> None:
         self._rounds[self._number].buffered += count
         self._taken += count
-        self._checksum = checksum_of([count, sample], self._checksum)
+        self._checksum = checksum_of(content, self._checksum)
 
     def _hand_out(self, counts: Mapping[int, int]) -> bool:
-        """Count rows that leave the buffer, by their round. Return whether they are new, and if so, update the position."""
-        while (first := next(iter(self._rounds))) < self._number and not self._rounds[first].buffered:
-            del self._rounds[first]
-        if is_new := self._handed_out >= self._dropped:
-            self._confirm_seek()
-            if self._handed_out == self._rounds[self._number].handed_out:
-                self._state.update(self._source.state_dict())  # for a script that loads this state without KeepStep
-        for number, count in counts.items():
-            self._handed_out += count
-            if number != _STAND_IN:
-                self._rounds[number].buffered -= count
-            elif is_new:
-                raise SeekFailed
-        if is_new:
-            oldest = self._rounds[first]
-            self._state["type"] = f"{self._kind}{_SEPARATOR}[{oldest.start}, {self._handed_out - oldest.handed_out}, {self._checksum}]"
-        elif (self._handed_out, self._checksum) == (self._dropped, self._expected):
-            self._dropped = 0
-        return is_new
+        """Count rows that leave the buffer, by their round. Return False if they had already left before the restart."""
+        oldest = self._oldest_round()
+        self._handed_out += sum(counts.values())
+        for number in counts.keys() - {_STAND_IN}:
+            self._rounds[number].buffered -= counts[number]
+        if self._goal:
+            self._approach(self._goal)
+            return False
+        if self._beside is None:
+            self._state.update(self._source.state_dict())  # for a script that loads this state without KeepStep
+            self._beside = _checksum_beside(self._state)
+        position = _Position(self._seed, self._beside, self._handed_out - oldest.handed_out, self._checksum, oldest.start)
+        self._state["type"] = f"{self._kind}{_SEPARATOR}{position.as_text()}"
+        return True
 
-    def _confirm_seek(self) -> None:
-        if self._dropped:
-            raise SeekFailed
+    def _oldest_round(self) -> _Round:
+        """Forget the rounds whose rows have all left, up to the first that still has one."""
+        for number in list(self._rounds)[:-1]:
+            if self._rounds[number].buffered:
+                break
+            del self._rounds[number]
+        return next(iter(self._rounds.values()))
+
+    def _approach(self, goal: _Position) -> None:
+        if self._handed_out >= goal.handed_out:
+            if (self._seed, self._handed_out, self._checksum) != (goal.seed, goal.handed_out, goal.checksum):
+                raise SeekFailed
+            self._goal = None
 
 
 def _marked(table: Any, number: int) -> Any:
     return table.append_column(_ROUND, pa.array(np.full(len(table), number)))
+
+
+def _digests(table: Any) -> list[int]:
+    """Hash a copy of the rows, because the buffers of a slice also hold its neighbors."""
+    return [xxhash.xxh3_64_intdigest(batch.serialize()) for batch in table.take(np.arange(len(table))).combine_chunks().to_batches()]
+
+
+def _checksum_beside(state: dict[str, Any]) -> int:
+    return checksum_of(_json(state | {"type": None}), 0)
+
+
+def _json(value: Any) -> str:
+    return json.dumps(value, sort_keys=True, default=np.ndarray.tolist)

@@ -10,12 +10,12 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import islice
 from typing import Any
 
 import torch
-from torch.utils.data import IterableDataset
+from torch.utils.data import IterableDataset, get_worker_info
 
 from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.internals import require
@@ -125,15 +125,32 @@ def _print(warning: str) -> None:
 
 def _samples_from(dataset: Any, state: Any) -> Iterator[Any]:
     operations = dataset._ex_iterable
-    if can_seek(dataset) and not has_exact_state(dataset):
+    if can_seek(dataset) and _kinds(dataset) & _SHUFFLING:
         from keepstep.position.shuffles import with_seeking_shuffles
 
         operations = with_seeking_shuffles(operations)
-    with replaced(dataset, _ex_iterable=operations, _starting_state_dict=state):  # later passes must not begin there too
+    # Later passes must not begin there too.
+    with replaced(dataset, _ex_iterable=operations, _starting_state_dict=state), _loading_only_own_shards(dataset):
         samples = iter(dataset)
         first = list(islice(samples, 1))
     yield from first
     yield from samples
+
+
+@contextmanager
+def _loading_only_own_shards(dataset: Any) -> Iterator[None]:
+    """A worker loads its state twice, first into the operations of all workers' shards. With interleaved shards, that raises."""
+
+    def prepare(*args: Any, **options: Any) -> Any:
+        with replaced(dataset, _starting_state_dict=None):
+            return type(dataset)._prepare_ex_iterable_for_iteration(dataset, *args, **options)
+
+    if get_worker_info():
+        dataset._prepare_ex_iterable_for_iteration = prepare
+    try:
+        yield
+    finally:
+        vars(dataset).pop("_prepare_ex_iterable_for_iteration", None)
 
 
 def _discard(samples: Iterator[Any], count: int) -> None:

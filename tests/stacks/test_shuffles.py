@@ -8,13 +8,15 @@ from typing import Any
 
 import datasets
 import numpy as np
+import pyarrow as pa
 import pytest
 from datasets.distributed import split_dataset_by_node
 from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 from keepstep.position.checksums import SeekFailed
-from keepstep.position.streams import ExactStream, can_seek
+from keepstep.position.streams import DIFFERS, ExactStream, can_seek
 
 OPERATIONS: dict[str, Callable[[Any], Any]] = {
     "map": lambda stream: stream.map(lambda row: {"n": row["n"] + 1}),
@@ -27,13 +29,13 @@ OPERATIONS: dict[str, Callable[[Any], Any]] = {
 operations = st.lists(st.sampled_from(list(OPERATIONS)), max_size=2, unique=True)
 
 
-def numbers(spans: list[tuple[int, int]], missing: int = -1) -> Iterator[Any]:
-    return ({"n": n} for span in spans for n in range(*span) if n != missing)
+def numbers(spans: list[tuple[int, int]]) -> Iterator[Any]:
+    return ({"n": n} for span in spans for n in range(*span))
 
 
-def source(sizes: list[int], missing: int = -1) -> Any:
+def source(sizes: list[int]) -> Any:
     spans = [*pairwise(accumulate(sizes, initial=0))]
-    return datasets.IterableDataset.from_generator(numbers, gen_kwargs={"spans": spans, "missing": missing})
+    return datasets.IterableDataset.from_generator(numbers, gen_kwargs={"spans": spans})
 
 
 def state_after(stream: Any, count: int) -> Any:
@@ -71,19 +73,60 @@ def test_restarts_keep_the_librarys_order_without_starting_over(
     assert max((int(line.split()[-3]) for line in capsys.readouterr().out.splitlines()), default=0) < 130
 
 
-def test_a_seek_notices_one_missing_row_in_one_of_many_files() -> None:
-    state = state_after(source([1000] * 10).shuffle(seed=1), 6000)
-    changed = source([1000] * 10, missing=590).shuffle(seed=1)  # read, but not yet handed out
-    warnings: list[str] = []
-    (exact := ExactStream(changed, warnings.append)).load_state_dict(state)
-    assert warnings or list(exact) == list(changed)[6000:]
+def shuffled(in_tables: bool, rows: int = 3000, changed: int = -1, seed: int = 1) -> Any:
+    stream = datasets.Dataset.from_dict({"n": [-1 if n == changed else n for n in range(rows)]}).to_iterable_dataset()
+    stream = stream if in_tables else datasets.IterableDataset.from_generator(stream.__iter__)
+    return stream.shuffle(seed=seed, buffer_size=1000).with_format("numpy" if in_tables else None)
 
 
-def test_a_state_with_a_position_that_does_not_fit_is_refused() -> None:
-    list(islice(ExactStream(stream := source([500]).shuffle(seed=1, buffer_size=20)), 300))
-    (exact := ExactStream(source([500], missing=290).shuffle(seed=1, buffer_size=20))).load_state_dict(stream.state_dict())
+@pytest.mark.parametrize("in_tables", [False, True])
+@pytest.mark.parametrize("change", [{"changed": 990}, {"rows": 1200}, {"seed": 2}], ids=str)
+def test_a_position_fits_only_its_own_stream(in_tables: bool, change: dict[str, int]) -> None:
+    list(islice(ExactStream(stream := shuffled(in_tables)), 1100))
+    (exact := ExactStream(shuffled(in_tables, **change))).load_state_dict(stream.state_dict())
     with pytest.raises(SeekFailed, match="Keep its files and seed unchanged"):
         next(iter(exact))
+
+
+def test_a_failed_seek_reads_the_stream_again_and_warns() -> None:
+    warnings: list[str] = []
+    (exact := ExactStream(shuffled(True, seed=2), warnings.append)).load_state_dict(state_after(shuffled(True), 1100))
+    assert list(exact) == list(shuffled(True, seed=2))[1100:]
+    assert warnings == [DIFFERS]
+
+
+def test_a_position_is_ignored_after_the_library_has_read_on() -> None:
+    (plain := source([3000]).shuffle(seed=1, buffer_size=20)).load_state_dict(state_after(plain, 300))
+    seen = {row["n"] for row in islice(plain, 2000)}
+    (exact := ExactStream(source([3000]).shuffle(seed=1, buffer_size=20))).load_state_dict(plain.state_dict())
+    assert (rest := {row["n"] for row in exact})
+    assert not rest & seen
+
+
+@pytest.mark.parametrize("in_tables", [False, True])
+def test_workers_seek_in_their_own_shards(capfd: pytest.CaptureFixture[str], in_tables: bool) -> None:
+    def loader() -> Any:
+        stream = datasets.Dataset.from_dict({"n": range(800)}).to_iterable_dataset(4) if in_tables else source([200] * 4)
+        stream = OPERATIONS["map"](stream.shuffle(seed=1, buffer_size=20))
+        return StatefulDataLoader(ExactStream(stream), 10, collate_fn=list, num_workers=2)
+
+    list(islice(before := loader(), 51))
+    (after := loader()).load_state_dict(before.state_dict())
+    assert list(after) == list(loader())[51:]
+    assert "again" not in capfd.readouterr().out
+
+
+def test_columns_of_any_kind_seek(capsys: pytest.CaptureFixture[str]) -> None:
+    def build() -> Any:
+        table = pa.table(
+            {"n": range(600), "beyond Python": pa.array([2**60] * 600, pa.timestamp("us")), "gaps": [None, [{"a": "b"}]] * 300}
+        )
+        table = table.cast(table.schema.set(0, table.schema[0].with_nullable(False)))
+        return datasets.Dataset(table).to_iterable_dataset(3).shuffle(seed=1, buffer_size=50).select_columns("n").with_format("numpy")
+
+    (exact := ExactStream(build())).load_state_dict(state_after(build(), 400))
+    assert list(exact) == list(build())[400:]
+    assert "again" not in capsys.readouterr().out
 
 
 def test_the_library_loads_our_state_as_it_loads_its_own() -> None:
