@@ -1,9 +1,8 @@
-"""PURE: says which part of a slow recovery the script can shorten, and how."""
+"""PURE: says which part of a slow recovery the user can shorten, and how."""
 
 from __future__ import annotations
 
-from keepstep.protocol.report import Source
-from workers.contract.messages import Incident
+from workers.contract.messages import FollowUp, Incident
 
 NOTABLE_S, NOTABLE_SHARE = 3.0, 0.25  # a phase must reach both
 LOAD_LESS = "To shorten that, import only what training needs, and keep downloads and prepared data in files that the next start reuses"
@@ -16,10 +15,11 @@ def recovery_advice(incident: Incident) -> str:
     slow = {name: f"{part:.1f} of {total:.1f} s" for name, part in seconds.items() if part >= max(NOTABLE_S, NOTABLE_SHARE * total)}
     resumes_itself = "load" in seconds and "restore" not in seconds
     found = []
+    if "stop" in slow and incident.action is FollowUp.REPLACE:
+        found.append(f"Getting another node ready took {slow['stop']}. A spare (resources.spare_nodes) imports the libraries in advance.")
     if "load" in slow:
         until = "up to the end of its first step" if resumes_itself else "before KeepStep could restore its state"
-        weights = "" if incident.restored_from is Source.NONE else ". After a restart, skip loading weights that the restore replaces"
-        found.append(f"The script's own loading took {slow['load']}, {until}. {LOAD_LESS}{weights}.")
+        found.append(f"The script's own loading took {slow['load']}, {until}. {LOAD_LESS}.")
     if resumes_itself and incident.lost_steps and "first_step" in slow:
         found.append(f"Repeating lost steps took {slow['first_step']}. Let the script save more often, or call run.restore and run.step.")
     if incident.recovered_at is not None and incident.recovery_seconds is None:

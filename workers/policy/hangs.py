@@ -171,7 +171,8 @@ def describe_pause(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]
     limit = f"KeepStep restarts the job only after {duration(silence.limit)}{counted}, set by {silence.name}"
     if math.isinf(silence.limit):
         limit = f"KeepStep restarts the job only with proof of a hang, or if you set {silence.name} and the job is idle for that long"
-    return first.rank, place, f"rank {first.rank} has been {where} for {silence.age:.0f} s{also}. {limit}"
+    stage = "the job is still starting: " if silence.name == "timeouts.start_s" else ""
+    return first.rank, place, f"{stage}rank {first.rank} has been {where} for {silence.age:.0f} s{also}. {limit}"
 
 
 def duration(seconds: float) -> str:

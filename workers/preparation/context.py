@@ -119,7 +119,7 @@ class Preparation:
 
         def waiting() -> None:
             self.check()
-            self.begin(f"waiting for {what}, which another job is preparing")
+            self.begin(f"waiting for {what}, which another job or node is preparing")
 
         return self.cache.use(name, make, waiting)
 

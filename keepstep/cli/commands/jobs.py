@@ -233,7 +233,7 @@ def suspend(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) ->
 
 def resume(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Put a suspended job back into the queue. It continues from its newest checkpoint."""
-    _report(connect(state_dir).resume(job), "resume requested; the job is", None, as_json)
+    _report(connect(state_dir).resume(job), "resume requested, which takes a moment; the job is", None, as_json)
 
 
 def _report(found: Job, done: str, already: str | None, as_json: bool) -> None:

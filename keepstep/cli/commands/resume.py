@@ -28,7 +28,7 @@ SHOWN = 6  # paths
 
 def resume(
     file: SpecFile,
-    steps: Annotated[int, typer.Option(min=FEWEST_STEPS, max=2000, help="Steps of each trial.")] = 100,
+    steps: Annotated[int, typer.Option(min=FEWEST_STEPS, max=2000, help=f"Steps of each trial, {FEWEST_STEPS} to 2000.")] = 100,
     seed: Annotated[int, typer.Option(min=0, max=2**32 - 1, help="The seed at the first start, unless your script sets one.")] = 0,
     as_json: AsJson = False,
     state_dir: StateDir = None,

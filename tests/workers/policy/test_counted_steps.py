@@ -11,7 +11,7 @@ from keepstep.reasons import Reason
 from orchestrator.core.recovery_advice import recovery_advice
 from tests.workers.make import NOW, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
 from workers.contract.agent_messages import WaitsFor
-from workers.contract.messages import FailureClass, RankReport
+from workers.contract.messages import FailureClass, FollowUp, RankReport
 from workers.policy.budget import charge
 from workers.policy.causes import Cause
 from workers.policy.counted_steps import job_step, remember_counted
@@ -58,6 +58,9 @@ def test_a_slow_restore_is_not_called_loading(load_s: float, is_named: bool) -> 
     (incident,) = decide_group(group(Stage.TRAINING, recovery=RECOVERS.recovery), ranks_seen(*ranks), NOW).group.incidents
     assert (incident.phases_ms["load"], incident.phases_ms["restore"]) == (load_s * 1000, (18 - load_s) * 1000)
     assert bool(recovery_advice(incident)) == is_named
+    waited = replace(incident, phases_ms={"stop": 9000, "first_step": 1000})
+    assert "ready took 9.0 of 10.0 s. A spare" in recovery_advice(replace(waited, action=FollowUp.REPLACE))
+    assert not recovery_advice(replace(waited, action=FollowUp.RESTART))
 
 
 @pytest.mark.parametrize(("waits_for", "stage"), [(None, Stage.TRAINING), (WaitsFor.FILE, Stage.TRAINING), (WaitsFor.LOCK, Stage.STOPPING)])
