@@ -166,7 +166,7 @@ def test_jobs_on_a_lost_machine_are_placed_again_or_cancelled_only_when_their_ra
         checkpoint={"every_steps": 20, "snapshot_every_steps": 1},
     )  # fmt: skip
     cancelled = server.counting()
-    wait_for("both run", lambda: job.items("checkpoints") and cancelled.steps(0), 120)
+    wait_for("both run", lambda: job.items("checkpoints") and cancelled.steps(0) and cancelled.items("ranks"), 120)
     machines = {number_of(server, node_of(each, 0)["id"]) for each in (job, cancelled)}
     ranks = {each: each.processes() for each in (job, cancelled)}
     assert min(map(len, ranks.values())) >= 2
