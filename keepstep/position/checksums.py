@@ -5,6 +5,7 @@ from __future__ import annotations
 import marshal
 import zlib
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -28,7 +29,8 @@ def checksum_of(value: Any, checksum: int) -> int:
     elif isinstance(value, torch.Tensor) and value.layout is torch.strided and not value.is_nested:
         value = value.flatten()[:: value.numel() // 256 | 1].tolist()
     elif hasattr(value, "tobytes"):
-        value = value.tolist() if getattr(value, "dtype", None) == "O" else value.tobytes()
+        with suppress(OSError):  # a damaged image, which the stream may filter out later
+            value = value.tolist() if getattr(value, "dtype", None) == "O" else value.tobytes()
     if isinstance(value, list | tuple) and not set(map(type, value)) <= {int, float, str}:
         for item in value:
             checksum = checksum_of(item, checksum)

@@ -28,6 +28,7 @@ _ROUND = "keepstep round"  # a column, only inside the buffer
 _STAND_IN = -1  # in place of a round's number
 # The position is part of the state's ``type``, which the library never reads. It refuses a state with keys that it does not know.
 _SEPARATOR = "|"
+_BUFFER_LOST = "keepstep: The stream's state was saved without KeepStep, so the samples that were in its shuffle buffer are skipped"
 
 
 def with_seeking_shuffles(operation: Any) -> Any:
@@ -114,6 +115,8 @@ class _Pass:
         self._bits, self._kind = generator.bit_generator, self._state["type"].partition(_SEPARATOR)[0]
         self._seed = checksum_of(_json(self._bits.state), 0)
         self._goal = _Position.in_state(self._state)  # None once we have reached it
+        if not self._goal and _checksum_beside(self._state) != _checksum_beside(self._source._init_state_dict()):
+            print(_BUFFER_LOST, flush=True)
         fresh: Any = self._state | {"type": self._kind}, self._bits.state, 0, 0
         source, self._bits.state, self._stand_ins, self._checksum = json.loads(self._goal.start) if self._goal else fresh
         self._source.load_state_dict(source)

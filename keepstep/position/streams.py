@@ -21,7 +21,7 @@ from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.internals import require
 from keepstep.frameworks.patching import replaced
 from keepstep.frameworks.plain import random_state, set_random_state
-from keepstep.position.checksums import SeekFailed, checksum_of
+from keepstep.position.checksums import checksum_of
 from keepstep.position.memory import memory_of
 from keepstep.rank.progress import PROGRESS
 
@@ -90,13 +90,14 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
     def _continued(self) -> Iterator[Any]:
         goal, memory = (self._count, self._checksum), _memory(self._dataset) if self._seeks else None
         self._seeks = memory is not None
-        for anchor in [*self._anchors[: self._seeks], [0, 0, self._origin]]:
+        for failed_seeks, anchor in enumerate([*self._anchors[: self._seeks], [0, 0, self._origin]]):
             if not anchor[0] and goal[0] > 2 * COMPARED:
                 print(f"keepstep: The stream cannot seek exactly, so this restart reads {goal[0]} samples again", flush=True)
             samples = self._read(anchor, memory)
-            with suppress(SeekFailed) if anchor[0] else nullcontext():
+            # An old state may not even load into a changed stream. Any other error comes again when we read from the start.
+            with suppress(Exception) if anchor[0] else nullcontext():
                 _discard(samples, goal[0] - anchor[0])
-            if (self._count, self._checksum) == goal:
+            if (self._count, self._checksum) == goal and (self._checksum or not failed_seeks):  # 0: the checksum saw nothing
                 break
         else:
             if self._warn:

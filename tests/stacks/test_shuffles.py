@@ -95,12 +95,25 @@ def test_a_failed_seek_reads_the_stream_again_and_warns() -> None:
     assert warnings == [DIFFERS]
 
 
-def test_a_position_is_ignored_after_the_library_has_read_on() -> None:
+@pytest.mark.parametrize("change", [{"files": 4}, {"buffer_size": 8}, {"seed": 2}], ids=str)
+@pytest.mark.parametrize("form", [None, "arrow"])
+def test_a_changed_stream_warns_whatever_its_samples_are(form: str | None, change: dict[str, int]) -> None:
+    def build(files: int = 3, buffer_size: int = 20, seed: int = 1) -> Any:
+        return source([200] * files).shuffle(seed=seed, buffer_size=buffer_size).with_format(form)
+
+    warnings: list[str] = []
+    (exact := ExactStream(build(**change), warnings.append)).load_state_dict(state_after(build(), 300))
+    assert list(exact) == list(build(**change))[300:]
+    assert warnings == [DIFFERS]
+
+
+def test_a_position_is_ignored_after_the_library_has_read_on(capsys: pytest.CaptureFixture[str]) -> None:
     (plain := source([3000]).shuffle(seed=1, buffer_size=20)).load_state_dict(state_after(plain, 300))
     seen = {row["n"] for row in islice(plain, 2000)}
     (exact := ExactStream(source([3000]).shuffle(seed=1, buffer_size=20))).load_state_dict(plain.state_dict())
     assert (rest := {row["n"] for row in exact})
     assert not rest & seen
+    assert "shuffle buffer are skipped" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("in_tables", [False, True])
