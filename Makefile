@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One worker more than cores, because many tests mostly wait.
 PARALLEL := -n 3 --dist worksteal
 
-.PHONY: setup demo test coverage constraints slow gpu test-cuda test-stacks coverage-gpu test-hosts ci sim check audit docs reference bench bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages release clean
+.PHONY: setup demo test coverage constraints slow gpu test-cuda test-stacks coverage-gpu test-hosts ci nightly sim check audit docs reference bench bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-scheduler bench-metrics bench-pages release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -65,8 +65,11 @@ test-hosts: $(VENV)/.all  ## several machines made of Linux namespaces: systemd,
 	$(BIN)/python -m pytest tests/cluster/test_hosts.py tests/cluster/test_slurm.py $(ARGS)
 
 CI_BEGAN := $(or $(CI_BEGAN),$(shell date +%s))
-ci: $(VENV)/.all  ## what must pass before a change lands: check, audit, docs and all tests but the soaks; lists the tests that needed a second run
-	PARALLEL="$(PARALLEL)" $(BIN)/python -m tests.ci $(CI_BEGAN) $(ARGS)
+ci: $(VENV)/.all  ## what must pass before a change lands: check, audit, docs and most tests; lists the tests that needed a second run
+	PARALLEL="$(PARALLEL)" $(BIN)/python -m tests.ci $(CI_BEGAN) "not nightly and not soak" $(ARGS)
+
+nightly: $(VENV)/.all  ## the long tests that `make ci` leaves out
+	PARALLEL="$(PARALLEL)" $(BIN)/python -m tests.ci $(CI_BEGAN) "nightly and not soak" $(ARGS)
 
 sim: $(VENV)/.all  ## the simulation over many seeds: make sim SIM_SEEDS=5000, or one: make sim SIM_SEED=17
 	$(BIN)/python -m pytest tests/simulation --timeout=0 --sim-seeds $(or $(SIM_SEEDS),1000) $(if $(SIM_SEED),--sim-seed $(SIM_SEED)) $(ARGS)
@@ -103,7 +106,7 @@ docs: $(VENV)/.all  ## the documentation site in build/site; fails on a broken l
 reference: $(VENV)/.all  ## writes what the code says about the job spec, states, commands and REST API into docs/reference
 	$(BIN)/python -m docs.generate
 
-bench: bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
+bench: bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-scheduler bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
 
 bench-scale: $(VENV)/.bench  ## a job with 1 GB of state beside torchrun and Ray Train, then LoRA and 1,024 simulated nodes; a quick look: ARGS="--jobs four --kills 1 --no-peers"
 	$(BIN)/python benchmarks/scale.py $(ARGS)
@@ -137,6 +140,11 @@ bench-overhead: $(VENV)/.all  ## steps of an undisturbed training with KeepStep 
 
 bench-control-plane: $(VENV)/.all  ## submits, lists and the reconciler's pass with up to 10,000 jobs; a quick look: ARGS="--jobs 100 --databases sqlite"
 	$(BIN)/python benchmarks/control_plane.py $(ARGS)
+
+bench-scheduler: $(VENV)/.all  ## waits of a made-up workload in both orders, and a pass with 10,000 waiting jobs; a trace: ARGS="--trace FILE --nodes 80"
+	$(BIN)/python benchmarks/scheduler.py $(ARGS)
+	$(BIN)/python benchmarks/scheduler.py --order least_run_time $(ARGS)
+	$(BIN)/python benchmarks/busy_queue.py
 
 bench-metrics: $(VENV)/.all  ## size and speed of the history of a million steps with ten metrics; a quick look: ARGS="--steps 50000"
 	$(BIN)/python benchmarks/metric_history.py $(ARGS)

@@ -45,9 +45,9 @@ def is_held(folder: Path, name: str = SERVER) -> bool:
 
 
 @contextmanager
-def announced(folder: Path, address: str, token: str, name: str = SERVER) -> Iterator[None]:
+def announced(folder: Path, address: str, token: str, name: str = SERVER, certificate: str = "") -> Iterator[None]:
     """Publish this process's address and token while the context lasts. Only its user can read them. Needs the lock."""
-    ours = ServerRecord(address, os.getpid(), started_at(os.getpid()), token)
+    ours = ServerRecord(address, os.getpid(), started_at(os.getpid()), token, certificate)
     path = folder / f"{name}.json"
     fresh = folder / f"{path.name}.{os.getpid()}"
     fresh.touch(mode=0o600)

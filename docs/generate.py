@@ -104,7 +104,7 @@ def command(name: str, found: Any) -> Blocks:
 
 
 def rest_api() -> Blocks:
-    control: Any = SimpleNamespace(clock=SteadyClock(), store=None)  # describing the routes needs no database
+    control: Any = SimpleNamespace(clock=SteadyClock(), store=SimpleNamespace(audit=None), users=None)  # it needs no database
     document = described(create_app(control, "no token"))
     yield "## Calls"
     for path, calls in document["paths"].items():

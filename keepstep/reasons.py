@@ -13,6 +13,7 @@ class Reason(StrEnum):
     SUBMITTED = "Submitted"  # not scheduled yet
     WAITING_FOR_ROOM = "WaitingForRoom"  # all suitable nodes are busy
     WAITING_FOR_NODES = "WaitingForNodes"  # too few nodes are ready, large enough, and have the right GPU type and labels
+    WAITING_FOR_QUOTA = "WaitingForQuota"  # its project is at its limit, or has used its quota and the job may not borrow
     SECRETS_LOCKED = "SecretsLocked"  # the server cannot decrypt the job's secrets. The message says what to do
     RESUMED = "Resumed"  # you resumed it
 
@@ -35,6 +36,10 @@ class Reason(StrEnum):
     CANCELLED = "Cancelled"  # the job ended on request
     STOPPED = "Stopped"  # the attempt of a cancelled job
     TAKEN_DOWN = "TakenDown"  # `keepstep down` saved the job and ended the cluster. It continues after the next `keepstep up`
+
+    # Back into the queue, at no cost to the restart budget
+    PREEMPTED = "Preempted"  # the job made room for another one, or left a node before its deadline. The message says which
+    TOO_FEW_NODES = "TooFewNodes"  # the job started on fewer nodes because of `min_nodes`, but its script needs all
 
     # The attempt was lost; another one follows
     GROUP_LOST = "GroupLost"  # Ray no longer knows the attempt's processes. For a job: its last attempt was lost in any way
@@ -81,6 +86,7 @@ class EventReason(StrEnum):
 
     # Changing nodes
     NODES_CHANGING = "NodesChanging"  # a node is drained, granted or taken back, or ranks pause to move
+    PREEMPTING = "Preempting"  # other jobs make room for this one
     NODES_CHANGED = "NodesChanged"  # the job continues on other, fewer or more nodes
     RESIZE_REFUSED = "ResizeRefused"  # the data position cannot be divided again, so the job waits for a node instead of shrinking
 
@@ -112,6 +118,7 @@ class EventReason(StrEnum):
     ENDING = "Ending"  # how KeepStep ended the ranks, and which of them did not save
     STRANGER_CONNECTED = "StrangerConnected"  # another user or machine connected to a port of the ranks
     STORE_UNPROTECTED = "StoreUnprotected"  # the kernel cannot keep other users of the node away from the rendezvous store
+    MEMORY_NOT_LIMITED = "MemoryNotLimited"  # the job runs as its project's Unix user, but a node cannot enforce `memory_gb`
     RECORD_INCOMPLETE = "RecordIncomplete"  # output, files, values of curves or events were left out, or may be incomplete
 
 

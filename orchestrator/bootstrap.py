@@ -29,6 +29,7 @@ from orchestrator.adapters.webhook import Webhook
 from orchestrator.core.group_spec import Roots, bundle_url, roots, storage_url
 from orchestrator.core.lease import Lease, foreign
 from orchestrator.core.model import Job
+from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.inputs import InputChecks
@@ -41,8 +42,11 @@ from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler, Work
 from orchestrator.loop.stopwatch import RemoteClock
-from orchestrator.maintenance import require_schema, upgrade_database
+from orchestrator.maintenance import replace_old_cluster, require_schema, upgrade_database
 from orchestrator.node_service import NodeService
+from orchestrator.people.ownership import Ownership
+from orchestrator.people.projects import Projects
+from orchestrator.people.users import Users
 from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes
 from orchestrator.principal import Principal
 from orchestrator.roles import Role
@@ -69,6 +73,8 @@ class Control:
     costs: Costs
     profiles: Profiles
     groups: Groups
+    users: Users
+    projects: Projects
     cluster_problem: Callable[[], str | None] = lambda: None  # why this server is not connected to Ray; None: it is
     _leader_clock: RemoteClock = field(default_factory=RemoteClock)
 
@@ -78,6 +84,8 @@ class Control:
             principal, self.service.acting_for(principal), self.store.queries(principal), self.nodes.acting_for(principal),
             self.costs.acting_for(principal), self.profiles.acting_for(principal), self.bundles, self.roots, self.clock, self,
             self.store.use_ticket, Live(self.service.acting_for(principal), self.groups, self.clock),
+            self.users.acting_for(principal), self.projects.acting_for(principal), Ownership(self.store.projects).acting_for(principal),
+            self.store.audit.page,
         )  # fmt: skip
 
     def pass_age_s(self) -> float | None:
@@ -116,9 +124,11 @@ def assemble(
     ranks_may_outlive_ray: bool = False,
     monitors: Monitors | None = None,
     costs: Costs | None = None,
+    rules: Rules | None = None,
+    closed: Sequence[str] = (),
 ) -> Control:
     """Create a server's parts without starting them. ``wake``: starts the next reconciler pass. ``cluster``: name of the Ray cluster.
-    ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer."""
+    ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer. ``closed``: see Service."""
     secrets = JobSecrets(store, FernetVault(keys))
     places = roots(storage)
     bundles = Bundles(places.bundles)
@@ -132,16 +142,19 @@ def assemble(
         store, groups, nodes, clock, wake,
         secrets=secrets, bundle_exists=bundles.exists, stored=stored, inventory=inventory, folder_of=folder_of,
         bundle_url=lambda sha256: bundle_url(sha256, places),
-        inputs=InputChecks(places, one_machine=not ranks_may_outlive_ray),
+        inputs=InputChecks(places, one_machine=not ranks_may_outlive_ray), rules=rules, closed=(storage, *closed),
     )  # fmt: skip
     leadership = Leadership(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)
+    projects = Projects(store, wake, places)
     reconciler = Reconciler(
         store, groups, nodes, clock, places, wake, leadership, secrets, inventory.settle,
-        ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake),
+        ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake), rules=rules,
+        with_user=projects.with_user,
     )  # fmt: skip
     costs = costs or Costs(store, clock)
     profiles, node_service = Profiles(groups, clock, folder_of), NodeService(store.nodes, nodes, clock, wake)
-    return Control(service, node_service, reconciler, leadership, leases, store, bundles, places, clock, costs, profiles, groups)
+    people = Users(store.people, clock), projects
+    return Control(service, node_service, reconciler, leadership, leases, store, bundles, places, clock, costs, profiles, groups, *people)
 
 
 @contextmanager
@@ -162,6 +175,8 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
         sole = stack.enter_context(only_server(settings.database_url))
         if role is Role.UP:
             upgrade_database(settings)
+            if settings.ray_address is None:
+                replace_old_cluster(settings)
         else:
             require_schema(settings)
         engine = open_engine(settings.database_url)
@@ -183,7 +198,8 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
         control = assemble(
             store, cluster, cluster, clock, settings.storage, wake, leases, place, keys,
             sole=sole, ranks_may_outlive_ray=settings.ray_address is not None, monitors=monitors_of(cluster, settings),
-            costs=Costs(store, clock, settings.prices, settings.currency),
+            costs=Costs(store, clock, settings.prices, settings.currency), rules=settings.rules,
+            closed=[str(settings.state_dir), "/proc", "/dev"],
         )  # fmt: skip
         control = replace(control, cluster_problem=lambda: cluster.problem)
         if role is Role.API:

@@ -31,6 +31,10 @@ class NotFound(Exception):
         self.code = code
 
 
+class Forbidden(Exception):
+    """The principal lacks a permission."""
+
+
 class Refused(Exception):
     """The state of a job, or of what it needs, forbids it; ``code`` is stable. ``field``: of the job spec, if that has to change."""
 

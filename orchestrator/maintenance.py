@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING
 
 from keepstep.client.errors import SettingsError
 from keepstep.client.exposed_secrets import SECRET_IN_QUERY
+from orchestrator.core.access import User
 from orchestrator.core.group_spec import roots
-from orchestrator.core.lease import Lease
+from orchestrator.core.lease import LEASE_S, Lease, foreign
 from orchestrator.core.model import Job
+from orchestrator.core.projects import Project
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.loop import takedown
-from orchestrator.settings import Settings, embedded_name
+from orchestrator.settings import Settings, cluster_name, embedded_name
 from workers.system.clock import SteadyClock
 
 if TYPE_CHECKING:
@@ -72,6 +74,17 @@ def missing_revisions(settings: Settings) -> tuple[list[str], float] | None:
     with database(settings.database_url) as engine:
         began = time.perf_counter()
         return pending(engine), time.perf_counter() - began
+
+
+def people(settings: Settings) -> tuple[list[Project], list[User]]:
+    """Return the projects and the users; none if the database is not up to date. Raises SettingsError, Unavailable."""
+    from orchestrator.adapters.db.people import SqlPeople
+    from orchestrator.adapters.db.projects import SqlProjects
+
+    if (found := missing_revisions(settings)) is None or found[0]:
+        return [], []
+    with database(settings.database_url) as engine:
+        return list(SqlProjects(engine).all().values()), SqlPeople(engine).users()
 
 
 def try_secrets(settings: Settings, keys: Sequence[str]) -> int:
@@ -136,11 +149,12 @@ def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None
     with database(settings.database_url) as engine:
         leases = SqlLeases(engine)
         try:
+            upgrade_database(settings)  # this may be the first command of a new version
             known = leases.lease()
             if known.cluster == embedded_name(settings):  # else the jobs run in another cluster
                 lease = leases.take(known, "keepstep down", known.cluster)
             if alive and lease is not None:
-                jobs = _take_down(settings, SqlStore(engine), lease.fence, save, say)
+                jobs = _take_down(settings.model_copy(update={"ray_address": None}), SqlStore(engine), lease.fence, save, say)
         except Exception as error:  # the cluster must end in any case
             log.warning("cannot mark running jobs as taken down, so their end counts as a failure: %s: %s", type(error).__name__, error)
         embedded_cluster.stop(settings.state_dir)
@@ -148,6 +162,37 @@ def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None
             with suppress(Unavailable):  # then only a server with this state folder can take over
                 leases.release(lease.fence, cluster_gone=True)
     return True, jobs
+
+
+def replace_old_cluster(settings: Settings) -> None:
+    """Save the jobs of an embedded cluster that another version has started, and end it. Its nodes cannot run this version's jobs."""
+    from orchestrator.adapters.ray import embedded_cluster
+
+    cluster = embedded_cluster.find(settings.state_dir)
+    if cluster is not None and cluster.version != embedded_cluster.own_version():
+        log.warning("the built-in cluster runs another version of KeepStep; its jobs save their state and continue in a new one")
+        end_cluster(settings, say=lambda _: None)
+
+
+def save_jobs(settings: Settings, say: Callable[[str], None]) -> list[Job]:
+    """Save and stop the jobs in an existing Ray cluster, and return them. Raises SettingsError if a server still leads, Unavailable."""
+    from orchestrator.adapters.db.leases import SqlLeases
+    from orchestrator.adapters.db.store import SqlStore
+
+    upgrade_database(settings)
+    with database(settings.database_url) as engine:
+        leases = SqlLeases(engine)
+        if foreign(known := leases.lease(), cluster_name(settings)):
+            raise SettingsError(
+                f"ray_address: the jobs of this database run in {known.cluster}; set KEEPSTEP_RAY_ADDRESS as for the server"
+            )
+        time.sleep(LEASE_S * (known.holder is not None))  # a living holder renews it meanwhile
+        if (lease := leases.take(known, "keepstep down", cluster_name(settings))) is None:
+            raise SettingsError(f"the server {known.holder} would start the jobs again; stop all servers and reconcilers first")
+        try:
+            return _take_down(settings, SqlStore(engine), lease.fence, True, say)
+        finally:
+            leases.release(lease.fence)
 
 
 def _take_down(settings: Settings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]) -> list[Job]:
@@ -163,9 +208,11 @@ def _stop_jobs(settings: Settings, store: SqlStore, fence: int, save: bool) -> N
     """Connect to the cluster for ``takedown.stop_jobs``."""
     from orchestrator.adapters.ray.connection import RayCluster
     from orchestrator.adapters.ray.embedded_cluster import EmbeddedCluster
+    from orchestrator.adapters.ray.existing import Existing
 
     log_file = settings.state_dir / "driver-down.log"
-    cluster = RayCluster(EmbeddedCluster(settings.state_dir), f"ks-{store.installation()}", log_file, threading.Event())
+    home = Existing(settings.ray_address) if settings.ray_address else EmbeddedCluster(settings.state_dir)
+    cluster = RayCluster(home, f"ks-{store.installation()}", log_file, threading.Event())
     try:
         cluster.open()
         complete = takedown.stop_jobs(store, cluster, fence, SteadyClock(), roots(settings.storage), save, time.sleep)

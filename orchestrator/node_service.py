@@ -83,8 +83,10 @@ class NodeService(OnBehalf):
     def alarms(self) -> Alarms:
         return self._store.alarms()
 
-    def cordon(self, ref: str, reason: str, wish: Wish = Wish.CORDONED) -> NodeView:
-        return self._change(ref, lambda change, _: verbs.cordon(change, reason, wish))
+    def cordon(self, ref: str, reason: str, wish: Wish = Wish.CORDONED, deadline_s: float | None = None) -> NodeView:
+        """``deadline_s``: in how many seconds the machine goes away."""
+        deadline = None if deadline_s is None else self._clock.now() + deadline_s
+        return self._change(ref, lambda change, _: verbs.cordon(change, reason, wish, deadline))
 
     def uncordon(self, ref: str, reason: str, force: bool = False) -> NodeView:
         return self._change(ref, lambda change, _: verbs.uncordon(change, reason, force))
@@ -110,6 +112,7 @@ class NodeService(OnBehalf):
             view = self._view(listed, ref)
             # Start from the stored record: only the reconciler saves observations, with their events.
             change = NodeChange(self._store.records().get(view.record.name, view.record), self._clock.now(), self.principal.actor)
+            self.principal.audit(target=view.record.name)
             verb(change, bool(view.jobs))
             with suppress(Conflict):
                 if change.changed:

@@ -11,6 +11,8 @@ from orchestrator.core.lease import Lease
 from orchestrator.core.model import Attempt, GroupView, Job, Node
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord
+from orchestrator.core.projects import Project
+from orchestrator.core.scheduling.demand import Demand
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
@@ -89,6 +91,10 @@ class Nodes(Protocol):
         """Return living and recently lost nodes. Raises Unavailable."""
         ...
 
+    def ask_for(self, demand: Demand) -> None:
+        """Tell the cluster's autoscaler, if it has one, what the jobs need. This replaces the last request. Raises Unavailable."""
+        ...
+
 
 class Monitors(Protocol):
     """One monitor per node, by node name. Only the leading server uses them. Every call raises Unavailable if Ray does not respond."""
@@ -146,12 +152,21 @@ class NodeStore(Protocol):
         ...
 
 
+class ProjectStore(Protocol):
+    def all(self) -> dict[str, Project]:
+        """Return all projects by name. Raises Unavailable."""
+        ...
+
+
 class Store(Protocol):
     """What the control loop needs of the database. Every method is one transaction. Raises Unavailable if the database does not respond,
     Unreadable if a requested record is damaged. Lists skip such records."""
 
     @property
     def nodes(self) -> NodeStore: ...
+
+    @property
+    def projects(self) -> ProjectStore: ...
 
     def save_step(self, step: JobStep, fence: int) -> Job:
         """Save one decision with all its records, and return the job with its new version. Raises Conflict, LeaseLost."""

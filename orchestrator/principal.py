@@ -1,4 +1,4 @@
-"""Who asks. KeepStep has one user so far: whoever holds the token or a session."""
+"""Who asks, and what they may do."""
 
 from __future__ import annotations
 
@@ -6,24 +6,60 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import Self
 
+from orchestrator.core.access import FIRST_ADMIN, Permission, Token, UserRole, reach
 from orchestrator.core.nodes.records import KEEPSTEP
-
-TOKEN_HOLDER = "token holder"
+from orchestrator.errors import Forbidden
 
 
 @dataclass(frozen=True)
 class Principal:
-    """``user`` is verified, and equal principals may see the same. ``actor`` is the name in histories, which is not verified."""
+    """A verified user in one request. Equal principals may see the same.
+
+    ``actor``: the name in histories. ``permission``: what the request needs for each job that it touches. ``token``: None for the server's
+    own. ``facts``: fields for the request's entry in the audit log, which use cases fill in."""
 
     user: str
     actor: str = field(compare=False)
+    role: UserRole = UserRole.VIEWER
+    projects: frozenset[str] = frozenset()
+    permission: Permission = field(default=Permission.VIEW, compare=False)
+    token: Token | None = field(default=None, compare=False)
+    facts: dict[str, str] | None = field(default=None, compare=False)
 
     def named(self, actor: str | None) -> Principal:
-        """Return the same user with the name that a request gives, if it gives one."""
-        return replace(self, actor=actor or self.actor)
+        """Take the name that a request gives. Only the first admin may, because several people may share that token."""
+        return replace(self, actor=actor) if actor and self.user == FIRST_ADMIN else self
+
+    @property
+    def who(self) -> str:
+        """The subject of a sentence in a job's history."""
+        return "a user" if self.token is None else f"user {self.user}"
+
+    def reach(self, permission: Permission) -> frozenset[str] | None:
+        """Return the projects in which the user has a permission; None: in all."""
+        return reach(self.role, self.projects, permission)
+
+    def may(self, permission: Permission, project: str | None = None) -> bool:
+        """Return whether the user has a permission in a project, or (None) in any."""
+        projects = self.reach(permission)
+        return projects is None or (bool(projects) if project is None else project in projects)
+
+    def require(self, project: str | None = None) -> None:
+        """Raises Forbidden unless the user has the request's permission in a project, or (None) in any."""
+        if not self.may(self.permission, project):
+            where = f" in project {project}" if project else ""
+            raise Forbidden(f"user {self.user} has the role {self.role}, and may not {self.permission}{where}; ask an admin")
+
+    def audit(self, **facts: str) -> None:
+        if self.facts is not None:
+            self.facts.update(facts)
 
 
-SERVER = Principal(KEEPSTEP, KEEPSTEP)  # for KeepStep's own work, such as retention
+SERVER = Principal(KEEPSTEP, KEEPSTEP, UserRole.ADMIN)  # for KeepStep's own work, such as retention
+
+
+def first_admin(actor: str) -> Principal:
+    return Principal(FIRST_ADMIN, actor, UserRole.ADMIN)
 
 
 class OnBehalf:

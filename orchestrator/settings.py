@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from cryptography.fernet import Fernet
-from pydantic import Field, SecretStr, ValidationError, field_validator, model_validator
+from pydantic import Field, FilePath, SecretStr, ValidationError, field_validator, model_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
 
 from keepstep.client.errors import SettingsError
@@ -22,7 +22,8 @@ from keepstep.client.exposed_secrets import has_url_secret
 from keepstep.client.finding import TOKEN_FILE, state_folder, stored_token
 from keepstep.frameworks.registry import WARMABLE
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.spec_sections import NO_PASSWORD
+from orchestrator.core.scheduling.contenders import Order, Rules
+from orchestrator.core.spec_sections import HOUR, NO_PASSWORD
 from orchestrator.core.spec_values import LabelName, LabelValue
 from orchestrator.state_folder import KEY_FILE
 
@@ -78,6 +79,31 @@ class Settings(BaseSettings):
         if url is not None and not re.fullmatch(r"https?://[^\s/]+\S*", url.get_secret_value()):
             raise ValueError("must be a URL that starts with https:// or http:// and has no spaces")
         return url
+
+    queue_order: Order = Field("fifo", description="order of jobs with equal priority: fifo, or least_run_time, which lets short jobs pass")
+    min_run_s: float = Field(Rules.min_run_s, ge=0, le=86400, description="seconds that a job trains before it can be preempted")
+    max_wait_hours: float = Field(Rules.max_wait_s / HOUR, gt=0, le=8760, description="hours in the queue after which no job passes it")
+
+    @property
+    def rules(self) -> Rules:
+        return Rules(self.queue_order, self.min_run_s, self.max_wait_hours * HOUR)
+
+    tls_certificate: FilePath | None = Field(None, description="PEM file with the server's certificate and its chain; default: no TLS")
+    tls_key: FilePath | None = Field(None, description="PEM file with the certificate's private key; default: it is in the same file")
+    oidc_issuer: str | None = Field(None, pattern=r"^https?://\S+$", description="URL of an OpenID Connect provider for the pages")
+    oidc_client_id: str | None = Field(None, description="KeepStep's client id at that provider")
+    oidc_client_secret: SecretStr | None = Field(None, description="its client secret")
+    public_url: str | None = Field(
+        None, pattern=r"^https?://[^\s/]+/?$", description="where browsers reach the server; default: as they ask"
+    )
+
+    @model_validator(mode="after")
+    def _complete(self) -> Settings:
+        if self.tls_key and not self.tls_certificate:
+            raise ValueError("tls_key needs tls_certificate; set both")
+        if len({self.oidc_issuer is None, self.oidc_client_id is None, self.oidc_client_secret is None}) > 1:
+            raise ValueError("oidc_issuer, oidc_client_id and oidc_client_secret belong together; set all three")
+        return self
 
     warm_frameworks: str = Field("all", description="frameworks that nodes keep imported: all, off, or names with commas between them")
 

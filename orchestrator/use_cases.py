@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -10,6 +10,7 @@ from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.adapters.storage.logs import LogStore
 from orchestrator.adapters.storage.uploads import Uploads
+from orchestrator.core.access import AuditEntry
 from orchestrator.core.group_spec import Roots, storage_url
 from orchestrator.core.model import Job
 from orchestrator.jobs.costs import Costs
@@ -20,6 +21,9 @@ from orchestrator.jobs.profiles import Profiles
 from orchestrator.jobs.service import Service
 from orchestrator.loop.reconciler import Work
 from orchestrator.node_service import NodeService
+from orchestrator.people.ownership import Ownership
+from orchestrator.people.projects import Projects
+from orchestrator.people.users import Users
 from orchestrator.ports import Clock
 from orchestrator.principal import Principal
 
@@ -40,7 +44,7 @@ class Status(Protocol):
 
 @dataclass(frozen=True)
 class UseCases:
-    """Everything that ``principal`` can ask for. ``use_ticket``: see ``SqlStore``."""
+    """Everything that ``principal`` can ask for. ``use_ticket``: see ``SqlStore``. ``audit``: see ``SqlAudit.page``."""
 
     principal: Principal
     service: Service
@@ -54,6 +58,10 @@ class UseCases:
     status: Status
     use_ticket: Callable[[str, float], bool]
     live: Live
+    users: Users
+    projects: Projects
+    ownership: Ownership
+    audit: Callable[[Mapping[str, str], float | None, int, str | None], tuple[list[AuditEntry], str | None]]
 
     @property
     def uploads(self) -> Uploads:

@@ -1,4 +1,4 @@
-"""What `make ci` runs: the checks, then all tests except the soaks. Arguments: when CI began (Unix time), then options for pytest.
+"""What `make ci` runs: the checks, then the tests. Arguments: when CI began (Unix time), which tests (as for -m), options for pytest.
 
 A test that fails gets a second run, because a machine of two cores may be too slow for it once. Nothing else gets one: a collection error,
 a crashed worker or a run that ends early fails CI. This file is also the pytest plugin that tells these cases apart.
@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-ALONE = ("tests/cluster", "tests/api/server/test_overload.py")  # they need the whole machine
+ALONE = ("tests/cluster", "tests/api/server/test_overload.py", "tests/keepstep/frameworks/test_bottlenecks.py")  # they need all cores
 
 
 class Failures:
@@ -66,7 +66,7 @@ def run_tests(selection: Sequence[str], options: Sequence[str] = ()) -> tuple[bo
     return bool(failed) and subprocess.call([*command, *failed]) == 0, failed
 
 
-def main(began: float, options: Sequence[str]) -> bool:
+def main(began: float, markers: str, options: Sequence[str]) -> bool:
     """Run all parts, even after a failure, and print a summary. Return whether all passed."""
     parts = [("installation", time.time() - began, True)]
     start = time.monotonic()
@@ -76,7 +76,7 @@ def main(began: float, options: Sequence[str]) -> bool:
     parallel = [*(f"--ignore={path}" for path in ALONE), *os.environ["PARALLEL"].split()]
     for name, selection in (("tests in parallel", parallel), ("tests one at a time", ALONE)):
         start = time.monotonic()
-        passed, again = run_tests(["-m", "not soak", *selection], options)
+        passed, again = run_tests(["-m", markers, *selection], options)
         parts.append((name, time.monotonic() - start, passed))
         twice += again
     parts.append(("all", time.time() - began, all(passed for _, _, passed in parts)))
@@ -88,4 +88,4 @@ def main(began: float, options: Sequence[str]) -> bool:
 
 
 if __name__ == "__main__":
-    sys.exit(not main(float(sys.argv[1]), sys.argv[2:]))
+    sys.exit(not main(float(sys.argv[1]), sys.argv[2], sys.argv[3:]))

@@ -8,6 +8,9 @@ from types import ModuleType
 
 import pytest
 
+from benchmarks import busy_queue, scheduler
+from orchestrator.core.scheduling.contenders import Rules
+
 FOLDER = Path(__file__).parents[1] / "benchmarks"
 OLD, NEW = 11, 22
 
@@ -82,6 +85,7 @@ def test_a_turn_of_undisturbed_training_is_measured(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_pages_are_measured_and_small(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
     bench = __import__("pages")
@@ -94,6 +98,7 @@ def test_pages_are_measured_and_small(monkeypatch: pytest.MonkeyPatch, tmp_path:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_control_plane_is_measured(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
     bench = __import__("control_plane")
@@ -124,3 +129,14 @@ def test_a_70b_model_on_8192_ranks_commits_a_small_manifest(monkeypatch: pytest.
     assert found["a node's message to the coordinator, bytes"] < 2000
     found = asyncio.run(bench.measure_resize(tmp_path / "resize", 128))
     assert (found["descriptions that a new rank reads"], found["a summary, bytes"] < 300) == (2, True)
+
+
+def test_short_jobs_first_shorten_the_mean_wait_and_waste_little() -> None:
+    rows = scheduler.made_up(4, 300)
+    fifo, short = (scheduler.figures(*scheduler.replay(rows, 4, Rules(order), 20.0)) for order in ("fifo", "least_run_time"))
+    assert 0 < 2 * short["mean_wait_h"] < fifo["mean_wait_h"]
+    assert 0 < fifo["waste"] < short["waste"] < 0.01
+
+
+def test_small_jobs_that_fit_beside_a_claim_do_not_use_up_the_search_for_victims() -> None:
+    assert busy_queue.measure(1000, 1500, 3)["claims"] > 40

@@ -4,12 +4,14 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
@@ -22,12 +24,14 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0  # the test of upgrades builds the last release
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       # As root, it also tests several hosts, Slurm and other users. The runner's Chrome saves installing a browser.
       - run: sudo ln -sf "$(command -v google-chrome)" /usr/local/bin/chromium
-      - run: sudo --preserve-env=PIP_EXTRA_INDEX_URL env "PATH=$PATH" .ci/run
+      - run: sudo --preserve-env=PIP_EXTRA_INDEX_URL env "PATH=$PATH" .ci/run ${{ github.event_name == 'schedule' && 'nightly' || 'ci' }}
 
   fast:
     name: fast tests on Python ${{ matrix.python }}

@@ -23,15 +23,18 @@ import httpx
 
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import TOKEN_FILE, record
+from keepstep.client.transport import trusted
 from keepstep.frameworks.registry import BASES, one_of
 from orchestrator import maintenance, state_folder
 from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.adapters.ray.existing import check_reachable
 from orchestrator.adapters.storage import access
+from orchestrator.core.isolation import isolation_gaps
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.settings import Settings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
 from workers.checkpoint.storage import local_path, open_folder
+from workers.system import memory_limits
 from workers.system.private_files import OTHERS, is_open, ownership_problem, unsafe_above
 from workers.system.processes import SHM, TMP
 
@@ -203,12 +206,29 @@ def _shared_memory(_: Settings) -> str:
     return text
 
 
+def _isolation(settings: Settings) -> str:
+    try:
+        projects, users = maintenance.people(settings)
+    except Unavailable:
+        return "unknown until the database answers"
+    if gaps := isolation_gaps(projects, users, local_path(settings.storage) is None):
+        raise Problem(". ".join(gaps), "see “Keep jobs apart” in the guide “Share a cluster”")
+    if not (names := sorted({project.unix_user for project in projects if project.unix_user})):
+        return "only admins can run jobs, so they all run as the user of Ray"
+    if settings.ray_address is None:  # else other machines run them, and each job says what is missing there
+        if os.geteuid() != 0:
+            raise Problem("the built-in cluster cannot switch to the Unix users of projects", "run `keepstep up` as root")
+        if (problem := memory_limits.problem()) is not None:
+            raise Problem(f"memory_gb is not enforced: {problem}", "let this process create cgroups")
+    return f"jobs run as {', '.join(names)}"
+
+
 def _server(settings: Settings) -> str:
     found = record(settings.state_dir)
     if found is None:
         return "no server is running on this state folder; `keepstep up` starts one"
     try:
-        answer = httpx.get(f"{found.address}/readyz", timeout=CONNECT_S, trust_env=False)
+        answer = httpx.get(f"{found.address}/readyz", timeout=CONNECT_S, trust_env=False, verify=trusted(found.address, found.certificate))
         detail = str(answer.json()["detail"])
     except (httpx.HTTPError, ValueError, KeyError) as error:
         raise Problem(f"{found.address} does not answer: {error}", "see server.log; if the server is gone, run `keepstep up`") from error
@@ -255,6 +275,7 @@ CHECKS: dict[str, Callable[[Settings], str]] = {
     "cluster": _cluster,
     "storage": _storage,
     "shared memory": _shared_memory,
+    "isolation": _isolation,
     "server": _server,
     "port": _port,
     "clock": _clock,

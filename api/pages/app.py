@@ -5,7 +5,7 @@ from __future__ import annotations
 from fastapi import APIRouter, Depends, FastAPI
 
 from api.pages import assets, error_pages, forms, polling, rendering, time_zone
-from api.pages.routes import files, job, job_actions, job_list, log, login, nodes, submit
+from api.pages.routes import files, job, job_actions, job_list, log, login, nodes, submit, teams
 
 ROUTERS: tuple[APIRouter, ...] = (
     job.router,
@@ -16,6 +16,7 @@ ROUTERS: tuple[APIRouter, ...] = (
     job_actions.router,
     log.router,
     submit.router,
+    teams.router,
 )  # fmt: skip
 
 

@@ -9,7 +9,8 @@ from fastapi.responses import HTMLResponse, RedirectResponse
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from api.pages import assets, formats
-from api.server import sessions
+from api.server import auth, sessions
+from orchestrator.core.access import Permission
 
 POLL = "KeepStep-Poll"  # request header of the script's polls
 FILTERS = (
@@ -35,10 +36,13 @@ def is_poll(request: Request) -> bool:
 
 
 def page(request: Request, template: str, /, status: int = 200, **values: Any) -> HTMLResponse:
-    """Render ``template``. Besides ``values`` it sees ``request``, ``now``, ``polled`` and ``csrf``."""
+    """Render ``template``. Besides ``values`` it sees ``request``, ``now``, ``polled``, ``csrf``, ``user`` and ``may``."""
     polled = is_poll(request)
     csrf = "" if polled else sessions.csrf_of(request.scope)  # all sessions of a principal share the answer to a poll
     common = {"request": request, "now": request.app.state.control.clock.now(), "polled": polled, "csrf": csrf}
+    principal = request.scope.get(auth.PRINCIPAL)
+    common["user"] = principal.user if principal and principal.token else ""
+    common["may"] = lambda permission, project=None: principal is not None and principal.may(Permission[permission], project)
     return HTMLResponse(TEMPLATES.get_template(template).render(common | values).encode(errors="replace"), status)
 
 

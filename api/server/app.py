@@ -8,9 +8,11 @@ from fastapi import Depends, FastAPI
 
 from api.pages import app as pages
 from api.server import docs, errors
-from api.server.auth import Authentication, Credentials
+from api.server.auth import Authentication
 from api.server.context import only_known
+from api.server.credentials import Credentials
 from api.server.routes import (
+    audit,
     bundles,
     checkpoints,
     costs,
@@ -25,9 +27,12 @@ from api.server.routes import (
     metrics,
     nodes,
     profiles,
+    projects,
     uploads,
+    users,
 )
 from api.server.security_headers import SecurityHeaders
+from api.server.single_sign_on import FlowCookie, Provider
 from orchestrator.bootstrap import Control
 
 PREFIX = "/api/v1"
@@ -44,24 +49,30 @@ ROUTERS = (
     nodes.router,
     bundles.router,
     uploads.router,
+    projects.router,
+    users.router,
+    audit.router,
     login_links.router,
 )
 ABOUT = """KeepStep runs training jobs on a cluster and keeps them going when processes, GPUs and nodes fail.
 
-- **Authentication:** send `Authorization: Bearer <token>` with every request except `/healthz` and `/readyz`. The token is in the
-  file `token` in the server's state folder. If you are [signed in](/login?next=/docs), calls from this page need no token.
+- **Authentication:** send `Authorization: Bearer <token>` with every request except `/healthz` and `/readyz`. An admin gives you a
+  token. The first admin's is in the file `token` in the server's state folder. If you are [signed in](/login?next=/docs), calls from
+  this page need no token.
+- **Permissions:** you get 403 if your role does not allow a request, and 404 for a job of a project that you may not view.
 - **Errors** are `application/problem+json`. `code` is stable, so programs can rely on it.
 - **Lists** return `{"items": [...], "next_cursor": null}`. To get the next page, pass `next_cursor` as `cursor`.
 - **Times** are ISO 8601 in UTC."""
 
 
-def create_app(control: Control, token: str, *, jobs: bool = True) -> FastAPI:
+def create_app(control: Control, token: str, *, jobs: bool = True, provider: Provider | None = None) -> FastAPI:
     """Create the application. Every request needs ``token`` or a session, except health checks, the login and the API documentation.
 
-    ``jobs``: False for a process that serves only health checks and metrics."""
+    ``jobs``: False for a process that serves only health checks and metrics. ``provider``: for single sign-on."""
     app = FastAPI(title="KeepStep", version=version("keepstep"), description=ABOUT, openapi_url=None)
     app.state.control = control
-    app.state.credentials = Credentials(token, control.clock, control.store)
+    app.state.credentials = Credentials(token, control)
+    app.state.provider = provider
     errors.install(app)
     app.include_router(health.router)
     app.include_router(metrics.router)
@@ -70,6 +81,8 @@ def create_app(control: Control, token: str, *, jobs: bool = True) -> FastAPI:
     docs.install(app)
     if jobs:
         pages.install(app)
+    if provider is not None:
+        app.add_middleware(FlowCookie, secret=token, name=f"{app.state.credentials.sessions.cookie}-sso")
     app.add_middleware(Authentication)  # middleware that is added later runs earlier
     app.add_middleware(SecurityHeaders)
     return app

@@ -1,63 +1,44 @@
-"""Checks the bearer token or the session cookie before a request is processed.
+"""Authenticates, authorizes and audits each request before it is processed.
 
-Invariants: every path needs one of them, even an unknown path, except OPEN paths and ASSETS; tokens are compared in constant time; no URL
-may carry the token, which keeps it out of access logs; a wrong token delays only its sender; a cookie permits changes only from our own
-pages.
+Invariants
+- Every path needs a token or a session, even an unknown path, except OPEN paths and ASSETS. No URL may carry a token.
+- A cookie permits changes only from our own pages.
+- A change begins only after the audit log has its entry.
+- A stream ends within seconds after its user has lost a right.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import hmac
 import logging
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import cast
-from urllib.parse import urlencode
+from urllib.parse import unquote, urlencode
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from api.server import connections, errors, sessions
-from api.server.flood_log import Repeated
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.errors import Unavailable
-from orchestrator.ports import Clock
-from orchestrator.principal import TOKEN_HOLDER, Principal
+from api.server import connections, credentials, errors, permissions, sessions, threads
+from keepstep.client.limits import REASON_HEADER
+from orchestrator.core.access import AuditEntry
+from orchestrator.errors import Forbidden, Unavailable
+from orchestrator.principal import Principal
 
 log = logging.getLogger(__name__)
-OPEN = frozenset({"/healthz", "/readyz", "/openapi.json", "/docs", connections.LOGIN})
+SINGLE_SIGN_ON = "/login/sso"
+OPEN = frozenset({"/healthz", "/readyz", "/openapi.json", "/docs", connections.LOGIN, SINGLE_SIGN_ON, f"{SINGLE_SIGN_ON}/callback"})
 ASSETS = ("/docs/", "/static/")  # contain only stylesheets, scripts and icons
-PAGES = re.compile(r"/$|/(jobs|nodes|submit|login|logout)(/|$)")
+PAGES = re.compile(r"/$|/(jobs|nodes|projects|admin|audit|submit|login|logout)(/|$)")
 PRINCIPAL = "keepstep.principal"  # key in the scope of an authenticated request
 LOGOUT = "/logout"
 READS = ("GET", "HEAD")
 CLOSE = {"Connection": "close"}  # a browser's next request would wait behind the body that we do not read
-REFUSE_S = 1.0  # delay of a refusal; limits 1000 connections to 1000 guesses a second
-
-
-class Credentials:
-    """The token, and the sessions and login links that are signed with it."""
-
-    def __init__(self, token: str, clock: Clock, store: SqlStore) -> None:
-        self.sessions = sessions.Sessions(token, clock, store)
-        self.links = sessions.Tickets(token, "login link", sessions.LINK_S, clock)
-        self._expected = _digest(token.encode())
-        self._refused = Repeated(log, "refused a request without the right token")
-
-    def is_token(self, given: bytes) -> bool:
-        return hmac.compare_digest(_digest(given), self._expected)
-
-    async def delay(self, request: Request) -> None:
-        """Log a refused request and make its sender wait."""
-        self._refused.add(request.client.host if request.client else "an unknown address")
-        await asyncio.sleep(REFUSE_S)
-
-
-def of(request: Request) -> Credentials:
-    """Return the credentials of the server that answers ``request``."""
-    return cast(Credentials, request.app.state.credentials)
+RECHECK_S = 5.0
+_AUDIT = threads.Threads("audit", 4, "database")
 
 
 def principal_of(scope: Scope) -> Principal:
@@ -72,7 +53,7 @@ def wants_page(request: Request) -> bool:
 
 
 class Authentication:
-    """ASGI middleware that refuses requests without the token or a session, and gives all others their principal."""
+    """ASGI middleware that refuses requests from strangers and from users who lack the permission. The others get their principal."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -81,48 +62,102 @@ class Authentication:
         if scope["type"] == "lifespan" or scope["path"] in OPEN or scope["path"].startswith(ASSETS):
             await self._app(scope, receive, send)
             return
-        request = Request(scope)
+        request, needs = Request(scope), permissions.needs(scope["method"], scope["path"])
         try:
             found = await _identify(request)
-        except Unavailable as error:  # the application's handlers do not cover middleware
-            found = cast(Response, await request.app.exception_handlers[Unavailable](request, error))
+            if isinstance(found, Principal):
+                found = scope[PRINCIPAL] = replace(found, permission=needs.permission, facts={})
+                send = await _audited(request, found, needs, send) if needs.action else send
+                if not (needs.is_listed or found.may(needs.permission)):
+                    raise errors.ApiProblem(404, "no_such_route", "Not Found")
+                found.require()
+        except (Unavailable, Forbidden, errors.ApiProblem) as error:  # the application's handlers do not cover middleware
+            kind = next(kind for kind in (Unavailable, Forbidden, errors.ApiProblem) if isinstance(error, kind))
+            found = cast(Response, await request.app.exception_handlers[kind](request, error))
             found.headers.update(CLOSE)
         if isinstance(found, Response):
             await found(scope, receive, send)
         else:
-            scope[PRINCIPAL] = found
-            with connections.trusted(scope):
+            with connections.trusted(scope), _while_entitled(request, found):
                 await self._app(scope, receive, send)
 
 
 async def _identify(request: Request) -> Principal | Response:
     """Return who sends the request, or the answer that refuses it. Raises Unavailable."""
-    credentials, holder = of(request), Principal(TOKEN_HOLDER, request.client.host if request.client else "unknown")
+    known = credentials.of(request)
     scheme, _, given = request.headers.get("authorization", "").partition(" ")
     if scheme.lower() == "bearer":
-        if credentials.is_token(given.strip(" \t").encode("latin-1")):
-            return holder
-    elif await _session(request):
+        if principal := await known.by_token(request, given.strip(" \t").encode("latin-1")):
+            return principal
+    elif principal := await _session(request):
         if request.method in READS or sessions.same_origin(request.headers):
-            return holder
+            return principal
         detail = "a session permits changes only from KeepStep's own pages; send the token instead"
         return errors.answer(403, "cross_origin", detail, headers=CLOSE)
     elif wants_page(request) and (request.method in READS or "origin" in request.headers):  # browsers send Origin with every form
-        if credentials.sessions.cookie in request.cookies:  # a forged cookie is a guess too
-            await credentials.delay(request)
+        if known.sessions.cookie in request.cookies:  # a forged cookie is a guess too
+            await known.refuse(request, "")
         return _to_login(request)
-    await credentials.delay(request)
-    what = "that is not this server's token" if scheme else "the request has no token"
-    detail = f"{what}: send `Authorization: Bearer <token>`; it is in the file `token` of the server's state folder"
+    await known.refuse(request, "the token is unknown, revoked or expired" if scheme else "")
+    what = "that token is unknown, revoked or expired" if scheme else "the request has no token"
+    detail = f"{what}: send `Authorization: Bearer <token>`. Get one from an admin, or from the file `token` of the server's state folder"
     return errors.answer(401, "not_authenticated", detail, headers={"WWW-Authenticate": "Bearer"})
 
 
-async def _session(request: Request) -> str | None:
-    """Return the id of the request's session. Raises Unavailable, but a browser can still sign out from that error's page."""
-    known = of(request).sessions
-    session = known.read(request)
+async def _session(request: Request) -> Principal | None:
+    """Return the user of the request's session. Raises Unavailable, but the first admin can still sign out from that error's page."""
+    known = credentials.of(request)
+    session = known.sessions.read(request)
     request.scope[sessions.CSRF] = session or ""
-    return session if request.scope["path"] == LOGOUT else await known.active(request)
+    return await known.by_ticket(request, session) if session and request.scope["path"] == LOGOUT else await known.by_session(request)
+
+
+async def _audited(request: Request, principal: Principal, needs: permissions.Needs, send: Send) -> Send:
+    """Add the request's entry to the audit log. Return a ``send`` that adds the outcome before it answers. Raises Unavailable."""
+    known, reason = credentials.of(request), unquote(request.headers.get(REASON_HEADER, ""))[:500]
+    entry = AuditEntry(
+        known.clock.now(), principal.user, needs.action, needs.target[:300], reason=reason,
+        detail=f"{request.method} {request.scope['path'][:300]}",
+        address=credentials.address_of(request), token=principal.token.id if principal.token else "",
+    )  # fmt: skip
+    try:
+        entry_id = await _AUDIT.run(known.audit.add, entry)
+    except Unavailable:
+        if request.scope["path"] == LOGOUT:
+            return send
+        raise
+
+    async def with_outcome(message: Message) -> None:
+        if message["type"] == "http.response.start":
+            try:
+                await _AUDIT.run(known.audit.finish, entry_id, message["status"], principal.facts or {})
+            except Unavailable as error:
+                log.warning("entry %d of the audit log lacks its outcome, %s: %s", entry_id, message["status"], error)
+        await send(message)
+
+    return with_outcome
+
+
+@contextmanager
+def _while_entitled(request: Request, principal: Principal) -> Iterator[None]:
+    """Cancel a long answer, such as a followed log, if its token ends or its user's rights change."""
+    answering = asyncio.current_task()
+    if principal.token is None or request.method not in READS or answering is None:
+        yield
+        return
+
+    async def watch(token_id: str) -> None:
+        while True:
+            await asyncio.sleep(RECHECK_S)
+            with suppress(Unavailable):
+                if await credentials.LOOKUPS.ask(credentials.of(request).users.by_token_id, token_id) != principal:
+                    answering.cancel()
+
+    watching = asyncio.create_task(watch(principal.token.id))
+    try:
+        yield
+    finally:
+        watching.cancel()
 
 
 def _to_login(request: Request) -> Response:
@@ -130,8 +165,3 @@ def _to_login(request: Request) -> Response:
         return RedirectResponse(connections.LOGIN, 303, CLOSE)
     wanted = (request.scope["raw_path"] + b"?" + request.scope["query_string"]).removesuffix(b"?")
     return RedirectResponse(f"{connections.LOGIN}?{urlencode({'next': wanted})}", 303)
-
-
-def _digest(token: bytes) -> bytes:
-    """Hash the token, because comparing in constant time needs equal lengths."""
-    return hashlib.sha256(token).digest()

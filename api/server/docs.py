@@ -21,7 +21,7 @@ from pydantic import TypeAdapter
 
 from api.server import threads
 from api.server.answers.openapi import describe_fields, with_names
-from api.server.routes import jobs, live, nodes, profiles
+from api.server.routes import jobs, live, nodes, profiles, projects, users
 from keepstep.client.answers import Problem
 
 SCRIPT = 'SwaggerUIBundle({url: "openapi.json", dom_id: "#page", deepLinking: true, validatorUrl: null});'
@@ -74,7 +74,15 @@ def described(app: FastAPI) -> dict[str, Any]:
     """Return FastAPI's description, plus the token and the models of bodies that routes read themselves."""
     schema = with_names(get_openapi(title=app.title, version=app.version, description=app.description, routes=app.routes))
     components = schema["components"]
-    models: tuple[Any, ...] = (*jobs.component_models(), *nodes.BODIES, *live.BODIES, profiles.ProfileRequest, Problem)
+    models: tuple[Any, ...] = (
+        *jobs.component_models(),
+        *nodes.BODIES,
+        *live.BODIES,
+        *users.BODIES,
+        projects.ProjectRequest,
+        profiles.ProfileRequest,
+        Problem,
+    )
     _, definitions = TypeAdapter.json_schemas(
         [(model, "validation", TypeAdapter(model)) for model in models], ref_template="#/components/schemas/{model}"
     )

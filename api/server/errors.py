@@ -20,7 +20,7 @@ from keepstep.client.answers import FieldProblem, Problem
 from orchestrator.adapters.storage.bundles import BundleTooLarge
 from orchestrator.adapters.storage.zip_check import BadBundle
 from orchestrator.core.spec_errors import MAX_PROBLEMS, InvalidSpec, sentence
-from orchestrator.errors import BadCursor, Conflict, KeyReused, NotFound, Refused, Unavailable, Unreadable
+from orchestrator.errors import BadCursor, Conflict, Forbidden, KeyReused, NotFound, Refused, Unavailable, Unreadable
 
 log = logging.getLogger(__name__)
 MEDIA_TYPE = "application/problem+json"
@@ -58,17 +58,17 @@ def answer(
 
 
 def documented(*statuses: int) -> dict[int | str, dict[str, object]]:
-    """Return the ``responses`` of a route for OpenAPI. Adds 401, 500 and 503, and 408 for routes with a large body (413)."""
+    """Return the ``responses`` of a route for OpenAPI. Adds 401, 403, 500 and 503, and 408 for routes with a large body (413)."""
     return {
         status: {"description": TITLES[status], "content": {MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}}}
-        for status in sorted({401, 500, 503, *statuses, *([408] if 413 in statuses else [])})
+        for status in sorted({401, 403, 500, 503, *statuses, *([408] if 413 in statuses else [])})
     }
 
 
 # One case of ``_expected`` answers each of these. Every other exception is a bug.
 Expected = (
     ApiProblem | HTTPException | RequestValidationError | ClientDisconnect | InvalidSpec | BadCursor | BadBundle
-    | NotFound | Refused | KeyReused | Conflict | Unavailable | Unreadable
+    | NotFound | Forbidden | Refused | KeyReused | Conflict | Unavailable | Unreadable
 )  # fmt: skip
 
 
@@ -92,6 +92,8 @@ async def _expected(request: Request, error: Expected) -> JSONResponse:
             return answer(422, "bad_bundle", str(error), [FieldProblem(field="bundle", message=str(error))])
         case NotFound():
             return answer(404, error.code, str(error))
+        case Forbidden():
+            return answer(403, "forbidden", str(error))
         case Refused(field=str(field)):
             return answer(422, error.code, str(error), [FieldProblem(field=field, message=error.message)])
         case Refused():

@@ -13,6 +13,7 @@ import logging
 import logging.handlers
 import signal
 import socket
+import ssl
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -27,6 +28,7 @@ from pythonjsonlogger.json import JsonFormatter
 from api import server_record
 from api.server import connections
 from api.server.app import create_app
+from api.server.single_sign_on import Provider
 from keepstep.client.errors import SettingsError
 from orchestrator import bootstrap
 from orchestrator.roles import Role
@@ -74,17 +76,22 @@ def serve(settings: Settings, role: Role, ready: Callable[[str], None], nodes: i
         stack.enter_context(_signals(servers))
         listener = stack.enter_context(_listening(settings))
         _log_to_file(settings.state_dir / f"{name}.log")
-        _warn_if_open(listener)
+        if not (tls := _tls(settings)):
+            _warn_if_open(listener)
         token = access_token(settings)
-        address = _address(settings.host, listener)
+        address = _address(settings.host, listener, "https" if tls else "http")
         control = stack.enter_context(bootstrap.running(settings, role, nodes, gpus_per_node))
 
         def announce() -> None:
-            stack.enter_context(server_record.announced(settings.state_dir, address, token, name))
+            stack.enter_context(
+                server_record.announced(
+                    settings.state_dir, address, token, name, str(settings.tls_certificate.absolute() if settings.tls_certificate else "")
+                )
+            )
             ready(address)
 
-        app = create_app(control, token, jobs=role is not Role.RECONCILER)
-        servers.append(Server(connections.config(app, timeout_graceful_shutdown=DRAIN_S), announce))
+        app = create_app(control, token, jobs=role is not Role.RECONCILER, provider=Provider(settings) if settings.oidc_issuer else None)
+        servers.append(Server(connections.config(app, timeout_graceful_shutdown=DRAIN_S, **tls), announce))
         stay_responsive()
         asyncio.run(servers[0].serve(sockets=[listener]))
 
@@ -143,21 +150,33 @@ def _share(listener: socket.socket, shared: bool) -> None:
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, shared)
 
 
+def _tls(settings: Settings) -> dict[str, Any]:
+    """Return uvicorn's options for TLS; none if it is off. Raises SettingsError."""
+    if settings.tls_certificate is None:
+        return {}
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(settings.tls_certificate, settings.tls_key, password="")
+    except OSError as error:
+        text = f"tls_certificate: cannot be used with its key ({error}); give both in PEM format, and the key without a password"
+        raise SettingsError(text) from error
+    return {"ssl_certfile": settings.tls_certificate, "ssl_keyfile": settings.tls_key}
+
+
 def _warn_if_open(listener: socket.socket) -> None:
     place = listener.getsockname()[0]
     if not ip_address(place).is_loopback:
         warning = (
-            f"the server listens on {place} without TLS, so anyone in this network can read the token. Listen on 127.0.0.1 behind a proxy "
-            "with TLS: see docs/how-to/proxy.md"
+            f"the server listens on {place} without TLS, so anyone in this network can read the token. Set tls_certificate, or listen on "
+            "127.0.0.1 behind a proxy with TLS: see docs/how-to/proxy.md"
         )
         log.warning(warning)
         print(f"warning: {warning}", file=sys.stderr, flush=True)
 
 
-def _address(host: str, listener: socket.socket) -> str:
+def _address(host: str, listener: socket.socket, scheme: str) -> str:
     port = listener.getsockname()[1]
     shown = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}.get(host, f"[{host}]" if ":" in host else host)
-    return f"http://{shown}:{port}"
+    return f"{scheme}://{shown}:{port}"
 
 
 class JsonLines(JsonFormatter):

@@ -18,6 +18,7 @@ from starlette.types import Scope
 from api.server import threads
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.ports import Clock
+from orchestrator.principal import Principal
 
 SESSION_S = 7 * 24 * 3600
 LINK_S = 5 * 60
@@ -33,10 +34,12 @@ class Tickets:
         self._signer = Signer(token, salt=purpose, key_derivation="hmac", digest_method=hashlib.sha256)
         self._lifetime_s, self._clock = lifetime_s, clock
 
-    def create(self, ticket_id: str | None = None) -> str:
-        """Return a new ticket, or renew the one with ``ticket_id``."""
+    def create(self, principal: Principal, current: str | None = None) -> str:
+        """Return a ticket that ends with the principal's token. It keeps the id ``current`` if that belongs to the same token."""
+        token_id = principal.token.id if principal.token else ""
+        ticket_id = current if current and token_of(current) == token_id else f"{secrets.token_hex(16)}{token_id}"
         # itsdangerous has timestamps too, but refuses those of a replica whose clock is a second ahead.
-        return self._signer.sign(f"{ticket_id or secrets.token_hex(16)}.{self._clock.now() + self._lifetime_s:.0f}").decode()
+        return self._signer.sign(f"{ticket_id}.{self._clock.now() + self._lifetime_s:.0f}").decode()
 
     def id_of(self, ticket: str) -> str | None:
         """Return the id of ``ticket``, or None if it is forged or has expired."""
@@ -81,6 +84,11 @@ class Sessions(Tickets):
         if session := self.read(request):
             await THREADS.ask(self._store.use_ticket, session, self._clock.now())
             self._active = set()
+
+
+def token_of(ticket_id: str) -> str:
+    """Return the id of the token behind a ticket; empty for the server's own."""
+    return ticket_id[32:]
 
 
 def csrf_of(scope: Scope) -> str:

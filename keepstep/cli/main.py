@@ -23,7 +23,9 @@ from keepstep.cli.commands import (
     live,
     metrics,
     nodes,
+    people,
     profiles,
+    projects,
     run,
     show,
     study,
@@ -36,8 +38,8 @@ from keepstep.client.errors import BadInput, ClientError, StillRunning
 
 HELP = """Run training jobs on a cluster, and keep them going when processes, GPUs and nodes fail.
 
-Commands find the server on this machine through --state-dir or KEEPSTEP_STATE_DIR. To use another server, set KEEPSTEP_SERVER and
-KEEPSTEP_TOKEN. Exit code 2 means that the input was invalid, the server refused the
+Commands find the server on this machine through --state-dir or KEEPSTEP_STATE_DIR. To use another server, run `keepstep login`, or
+set KEEPSTEP_SERVER and KEEPSTEP_TOKEN. Exit code 2 means that the input was invalid, the server refused the
 request, or it did not answer.
 
 The commands that run a server or a node come with keepstep[server]."""
@@ -49,6 +51,7 @@ COMMANDS: list[Callable[..., None]] = [
     jobs.submit, jobs.plan, jobs.ls, jobs.get, costs.ledger, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile,
     watch.incidents, checkpoints.checkpoints, watch.attempts, watch.ranks, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,
     jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top, run.run, live.stacks, uploads.upload, files.files, files.download,
+    people.login, people.logout, people.audit,
 ]  # fmt: skip
 SERVER_COMMANDS = ("up", "down", "api", "reconciler", "head", "worker", "doctor", "record", "demo", "db")
 for command in COMMANDS:
@@ -56,6 +59,9 @@ for command in COMMANDS:
 app.command("exec")(live.exec_command)
 app.command("open")(browser.open_pages)
 app.add_typer(nodes.node, name="node")
+app.add_typer(people.user, name="user")
+app.add_typer(people.token, name="token")
+app.add_typer(projects.project, name="project")
 app.add_typer(study.study, name="study")
 
 
@@ -72,7 +78,7 @@ def add_server_commands() -> bool:
 
 def _prepare(word: str) -> None:
     """Look for the server's commands only if the first word needs them, because that takes a tenth of a second."""
-    is_ours = word in ("exec", "open", "node", "study", *(command.__name__ for command in COMMANDS))
+    is_ours = word in ("exec", "open", "node", "study", "user", "token", "project", *(command.__name__ for command in COMMANDS))
     if not is_ours and not add_server_commands() and word in SERVER_COMMANDS:
         raise BadInput(f"`keepstep {word}` needs the server, but this environment has only the client. Install keepstep[server]")
 

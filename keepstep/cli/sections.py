@@ -13,6 +13,7 @@ SECTIONS = {
     ),
     "Data and results": ("upload", "files", "download"),
     "Nodes": ("nodes", "node", "top", "head", "worker", "record"),
+    "Team": ("login", "logout", "project", "user", "token", "audit"),
     "Server": ("up", "down", "demo", "doctor", "api", "reconciler", "db"),
 }  # fmt: skip
 

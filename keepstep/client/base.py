@@ -5,18 +5,21 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Self
 
-from keepstep.client.finding import find
+from keepstep.client.finding import Found, find
 from keepstep.client.transport import Transport
 
 PAGE = 200  # items of a list that are asked for at once
 
 
 class BaseClient:
-    """Finds the server, and connects at the first call."""
+    """Finds the server, and connects at the first call. ``reason`` goes into the audit log with each change that you make."""
 
-    def __init__(self, address: str | None = None, token: str | None = None, *, state_dir: Path | str | None = None) -> None:
+    def __init__(
+        self, address: str | None = None, token: str | None = None, *, state_dir: Path | str | None = None, reason: str = ""
+    ) -> None:
         self._named = state_dir, address, token
-        self._found: tuple[str, str] | None = None
+        self._reason = reason
+        self._found: Found | None = None
         self._transport: Transport | None = None
 
     def __enter__(self) -> Self:
@@ -42,5 +45,5 @@ class BaseClient:
         found = find(*self._named)
         if self._transport is None or found != self._found:
             self.close()
-            self._found, self._transport = found, Transport(*found)
+            self._found, self._transport = found, Transport(*found, reason=self._reason)
         return self._transport

@@ -18,6 +18,7 @@ from keepstep.client.base import PAGE
 from keepstep.client.errors import ApiError, BadInput, ServerDown, StillRunning
 from keepstep.client.execs import Exec
 from keepstep.client.nodes import NodeClient
+from keepstep.client.people import PeopleClient
 from keepstep.client.transport import StreamEvent
 from keepstep.client.uploads import UploadClient
 
@@ -50,7 +51,7 @@ POLL_S = 0.5
 RECONNECT_S = 1.0
 
 
-class Client(NodeClient, UploadClient):
+class Client(NodeClient, PeopleClient, UploadClient):
     """Talks to a KeepStep server.
 
     ``Client()`` takes the server that KEEPSTEP_SERVER and KEEPSTEP_TOKEN name, else the one that runs on this machine.
@@ -129,9 +130,11 @@ class Client(NodeClient, UploadClient):
 
     # What is there
 
-    def list(self, state: JobState | None = None, labels: Sequence[str] = (), limit: int | None = None) -> Sequence[Job]:
+    def list(
+        self, state: JobState | None = None, labels: Sequence[str] = (), limit: int | None = None, project: str | None = None
+    ) -> Sequence[Job]:
         """Return jobs, newest first. ``labels``: texts ``name=value`` that must all match. ``limit``: how many at most."""
-        jobs = self._server.every("/jobs", state=state, label=[*labels] or None, limit=min(limit or PAGE, PAGE))
+        jobs = self._server.every("/jobs", state=state, project=project, label=[*labels] or None, limit=min(limit or PAGE, PAGE))
         return [*islice(jobs, limit)]
 
     def get(self, job: str) -> Job:

@@ -1,14 +1,16 @@
 """Finds the server that a client talks to, by the environment or by what a server on this machine wrote into its state folder.
 
-Invariant: the token in a state folder goes only to the server of that folder.
+Invariant: the token in a state folder goes only to the server of that folder, and the token of a login only to its server.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import tempfile
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import platformdirs
@@ -16,6 +18,7 @@ import platformdirs
 from keepstep.client.errors import ServerDown, SettingsError
 
 TOKEN_FILE = "token"
+LOGIN_FILE = "login.json"
 THIS_MACHINE = "localhost"
 LOOPBACK = {THIS_MACHINE, "127.0.0.1", "::1"}
 PORTS = {"http": 80, "https": 443}
@@ -30,6 +33,7 @@ class ServerRecord:
     pid: int
     started_at: float
     token: str = ""
+    certificate: str = ""  # path, if it serves TLS
 
     @property
     def lives(self) -> bool:
@@ -63,13 +67,44 @@ def record(folder: Path, name: str = "server") -> ServerRecord | None:
     """Return the record of the server that runs, or of the last one that did not end cleanly. None if there is none."""
     try:
         values = json.loads((folder / f"{name}.json").read_text())
-        return ServerRecord(str(values["address"]), int(values["pid"]), float(values["started_at"]), str(values.get("token", "")))
+        return ServerRecord(
+            str(values["address"]),
+            int(values["pid"]),
+            float(values["started_at"]),
+            *(str(values.get(name, "")) for name in ("token", "certificate")),
+        )
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return None
 
 
-def find(state_dir: Path | str | None = None, address: str | None = None, token: str | None = None) -> tuple[str, str]:
-    """Return (address, token): those given, else KEEPSTEP_SERVER and KEEPSTEP_TOKEN, else those in the state folder.
+class Found(NamedTuple):
+    """``certificate``: path of the only one to trust; empty: trust the usual authorities."""
+
+    address: str
+    token: str
+    certificate: str = ""
+
+
+def store_login(folder: Path, address: str, token: str) -> None:
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    descriptor, fresh = tempfile.mkstemp(prefix=LOGIN_FILE, dir=folder)  # only its owner can read it
+    with os.fdopen(descriptor, "w") as file:
+        json.dump({"address": address, "token": token}, file)
+    Path(fresh).replace(folder / LOGIN_FILE)
+
+
+def _stored_login(folder: Path) -> Found | None:
+    try:
+        values = json.loads((folder / LOGIN_FILE).read_text())
+        return Found(str(values["address"]), str(values["token"]))
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (ValueError, KeyError, TypeError) as error:
+        raise SettingsError(f"{folder / LOGIN_FILE} cannot be read; run `keepstep login` again, or `keepstep logout`") from error
+
+
+def find(state_dir: Path | str | None = None, address: str | None = None, token: str | None = None) -> Found:
+    """Return the given server and token, else KEEPSTEP_SERVER and KEEPSTEP_TOKEN, else the state folder's login, else its own server.
 
     Raises ServerDown, SettingsError.
     """
@@ -77,7 +112,9 @@ def find(state_dir: Path | str | None = None, address: str | None = None, token:
     address, token = (address or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/"), token or os.environ.get("KEEPSTEP_TOKEN")
     wanted = _place(address) if address else None
     if address and token:
-        return address, token
+        return Found(address, token)
+    if (login := _stored_login(folder)) is not None and wanted in (None, _place(login.address)):
+        return Found(login.address, token or login.token)
     known = record(folder)
     if wanted and not _is_own(wanted, known):
         raise SettingsError(
@@ -89,7 +126,9 @@ def find(state_dir: Path | str | None = None, address: str | None = None, token:
     token = token or known.token or stored_token(folder)
     if not token:
         raise SettingsError(f"no token: {folder} holds none and KEEPSTEP_TOKEN is not set")
-    return known.address, token  # not KEEPSTEP_SERVER: at another name of this machine, another program may listen
+    return Found(
+        known.address, token, known.certificate
+    )  # not KEEPSTEP_SERVER: at another name of this machine, another program may listen
 
 
 def _is_own(place: tuple[str, str, int], known: ServerRecord | None) -> bool:

@@ -31,9 +31,11 @@ class NodeClient(BaseClient):
         """Keep new jobs off a node. Running jobs stay."""
         return self._ask_node(node, "cordon", reason)
 
-    def drain(self, node: str, reason: str) -> Node:
-        """Cordon a node and request that its jobs move. When they have, its ``status`` is drained."""
-        return self._ask_node(node, "drain", reason)
+    def drain(self, node: str, reason: str, deadline_s: float | None = None) -> Node:
+        """Cordon a node and request that its jobs move. When they have, its ``status`` is drained.
+
+        ``deadline_s``: in how many seconds the machine goes away. Jobs that cannot move by then save and return to the queue."""
+        return self._ask_node(node, "drain", reason, **({} if deadline_s is None else {"deadline_s": deadline_s}))
 
     def uncordon(self, node: str, reason: str, force: bool = False) -> Node:
         """Let a node take jobs again. ``force``: even though it has a fault."""

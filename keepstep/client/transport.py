@@ -13,15 +13,18 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import IO, Any
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import httpx
 
 from keepstep.client.errors import ApiError, BadInput, ServerDown, SettingsError
 from keepstep.client.finding import LOOPBACK
+from keepstep.client.limits import REASON_HEADER
 
 TRIES = 4
+PEM_END = "-----END CERTIFICATE-----"
 PREFIX = "/api/v1"
 CHUNK = 256 * 1024
 PATIENT = httpx.Timeout(5.0, read=None)
@@ -37,22 +40,33 @@ class StreamEvent:
     id: str
 
 
+def trusted(address: str, certificate: str = "") -> ssl.SSLContext:
+    """Return whom to trust at ``address``. ``certificate``: that of a server on this machine, whatever its names. Raises OSError."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # it trusts no one yet
+    if certificate:
+        context.check_hostname = False
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.load_verify_locations(cadata=Path(certificate).read_text().partition(PEM_END)[0] + PEM_END)  # without its issuers
+        return context
+    # Plain HTTP needs no certificates, which are slow to load.
+    return context if address.startswith("http:") and urlsplit(address).hostname in LOOPBACK else httpx.create_ssl_context()
+
+
 class Transport:
     """Talks to one server. Raises SettingsError when proxy or certificates of the environment cannot be used, ServerDown when nothing
     answers, or it cannot now (503), ApiError when it refuses."""
 
-    def __init__(self, address: str, token: str) -> None:
+    def __init__(self, address: str, token: str, certificate: str = "", reason: str = "") -> None:
         self.address = address
         local = urlsplit(address).hostname in LOOPBACK  # a proxy from the environment could not reach it
         self._proxies = [] if local else _set(PROXIES)
         try:
             self._http = httpx.Client(
                 base_url=address,
-                headers={"Authorization": f"Bearer {token}"},
+                headers={"Authorization": f"Bearer {token}"} | ({REASON_HEADER: quote(reason[:500], errors="replace")} if reason else {}),
                 timeout=httpx.Timeout(30.0, connect=5.0),
                 trust_env=not local,
-                # Plain HTTP needs no certificates, which are slow to load. An empty context trusts no one.
-                verify=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if local and address.startswith("http:") else True,
+                verify=trusted(address, certificate),
             )
         except OSError as error:  # of the certificates
             names = ", ".join(_set(CERTIFICATES)) or "certificates"

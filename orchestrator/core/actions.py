@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 
 from orchestrator.core.ledger.periods import Period
 from orchestrator.core.model import Attempt, Event, Job
+from orchestrator.core.projects import DEFAULT_PROJECT
+from orchestrator.core.scheduling.demand import Demand
 from orchestrator.core.states import JobState
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, Incident, RunEnded
@@ -17,6 +19,7 @@ class CreateGroup:
 
     spec: GroupSpec
     secrets: tuple[str, ...] = ()
+    project: str = DEFAULT_PROJECT
 
 
 @dataclass(frozen=True)
@@ -81,3 +84,4 @@ class Plan:
     look_again_at: float | None  # Unix seconds; None: only when something changes
     sweep: tuple[RemoveGroup, ...] = ()  # stray groups to remove
     broken: dict[str, str] = field(default_factory=dict)  # job id -> log message about a decision or booking that failed
+    demand: Demand = ()

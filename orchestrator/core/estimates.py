@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 
 from keepstep.reasons import Reason
-from orchestrator.core.model import Job, World
-from orchestrator.core.pool import Pool
+from orchestrator.core.model import Attempt, Job
 from orchestrator.core.resources import Need, need_per_node
-from orchestrator.core.scheduling import Placement, Waiting, order, rooms
+from orchestrator.core.scheduling.pool import Pool
 from orchestrator.core.states import Desired, JobState
 from orchestrator.core.without_group import run_limit
 
@@ -57,18 +57,22 @@ def estimated_start(job: Job, now: float) -> float | None:
     return max(at, now) if at is not None and at > now - DRIFT_S and job.reason == Reason.WAITING_FOR_ROOM else None
 
 
-def estimated_starts(world: World, answers: Mapping[str, Placement | Waiting], now: float) -> dict[str, float]:
-    """Return when waiting jobs will start, by id, given the scheduler's ``answers``."""
-    queue = [job for job in world.jobs if isinstance(answer := answers.get(job.id), Waiting) and answer.reason is Reason.WAITING_FOR_ROOM]
-    vacancies = _vacancies(world, now) if queue else []
-    if not vacancies or world.nodes is None or any(isinstance(answer, Placement) for answer in answers.values()):
-        return {}  # after a placement, the next pass follows at once
-    pool, starts = Pool(rooms(world.nodes, world.attempts.values(), world.groups)), dict[str, float]()
-    for on_gpus in (True, False):  # the two kinds rarely wait for each other
-        first = heapq.nsmallest(QUEUE_DEPTH, (job for job in queue if bool(job.spec.resources.gpus_per_node) is on_gpus), key=order)
+def estimated_starts(queue: Sequence[Job], running: Iterable[tuple[Job, Attempt]], pool: Pool, now: float) -> dict[str, float]:
+    """Return by id when the jobs of ``queue`` will start. ``running``: the jobs that will keep their nodes. ``pool``: an outlook."""
+    vacancies, starts = _vacancies(running, now) if queue else [], dict[str, float]()
+    for on_gpus in (True, False) if vacancies else ():  # the two kinds rarely wait for each other
+        first = list(islice((job for job in queue if bool(job.spec.resources.gpus_per_node) is on_gpus), QUEUE_DEPTH))
         for nodes, rivals in _rivals(first, pool):
-            starts |= _play(rivals, pool.copy(), [vacancy for vacancy in vacancies if not nodes.isdisjoint(vacancy.nodes)], now)
+            ids = {job.id for job in rivals}
+            own = [vacancy for vacancy in vacancies if not nodes.isdisjoint(vacancy.nodes)]
+            starts |= _play([job for job in first if job.id in ids], pool.snapshot(), own, now)
     return starts
+
+
+def steady(job: Job, at: float, now: float) -> float:
+    """Return the job's saved estimate if ``at`` is close to it, so that it is not saved again in each pass."""
+    saved = job.estimated_start_at
+    return saved if saved is not None and abs(saved - at) < max(DRIFT_S, DRIFT * (at - now)) else at
 
 
 def _rivals(queue: list[Job], pool: Pool) -> list[tuple[set[str], list[Job]]]:
@@ -92,16 +96,15 @@ def _rivals(queue: list[Job], pool: Pool) -> list[tuple[set[str], list[Job]]]:
 def _play(queue: list[Job], pool: Pool, vacancies: list[_Vacancy], now: float) -> dict[str, float]:
     """Play the queue forward. A job whose end is unknown keeps its nodes, so the first job that needs them ends the estimates."""
     at, starts = now, dict[str, float]()
-    for job in sorted(queue, key=order):
+    for job in queue:
         need = need_per_node(job.spec.resources)
         while (nodes := pool.take(need, job.spec.resources.nodes, (), job.spec.resources.spare_nodes)) is None:
             if not vacancies:
                 return starts
             vacancy = heapq.heappop(vacancies)
-            pool.give_back(vacancy.need, vacancy.nodes)
+            pool.give_back((vacancy.need, node) for node in vacancy.nodes)
             at = max(at, vacancy.at)
-        saved = job.estimated_start_at
-        starts[job.id] = saved if saved is not None and abs(saved - at) < max(DRIFT_S, DRIFT * (at - now)) else at
+        starts[job.id] = steady(job, at, now)
         if (end := _end_if_started(job, at)) is not None:
             heapq.heappush(vacancies, _Vacancy(end, need, nodes))
     return starts
@@ -113,9 +116,14 @@ def _end_if_started(job: Job, at: float) -> float | None:
     return min(filter(None, (*ends, run_limit(job))), default=None)
 
 
-def _vacancies(world: World, now: float) -> list[_Vacancy]:
+def expected_end(job: Job, now: float) -> float | None:
+    """Like ``estimated_end``, or else the job's time limit."""
+    return (estimated_end(job, now) or run_limit(job)) if job.state is JobState.RUNNING else None
+
+
+def _vacancies(running: Iterable[tuple[Job, Attempt]], now: float) -> list[_Vacancy]:
     return sorted(
-        _Vacancy(at, need_per_node(job.spec.resources), [place.node_id for place in world.attempts[job.id].nodes])
-        for job in world.jobs
-        if job.state is JobState.RUNNING and job.id in world.attempts and (at := estimated_end(job, now) or run_limit(job)) is not None
+        _Vacancy(at, need_per_node(job.spec.resources), [place.node_id for place in attempt.nodes])
+        for job, attempt in running
+        if (at := expected_end(job, now)) is not None
     )

@@ -1,119 +1,119 @@
-"""Gives running jobs the nodes that their coordinators ask for, and tells them which nodes to leave. PURE.
+"""Gives running jobs the nodes that the scheduler chose for them, and tells their coordinators which nodes to leave. PURE.
 
 Invariants
 - A node is saved with the attempt before its coordinator hears of it. It stays there until the coordinator has released it.
-- Replacements come before the queue, because their jobs hold other nodes while they wait. Spares wait for their turn in it.
-- A job that lacks a node gets the idle spare of another job, unless that one has a higher priority.
-- A new node agrees with the nodes that the job holds, in ``same_label`` and the GPU type, just as at its start.
+- A victim hears of a claim only after that claim was saved. When the claim ends, the request to vacate is withdrawn.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
+from datetime import UTC, datetime
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.reasons import EventReason
 from orchestrator.core.actions import GrantNodes, JobStep
+from orchestrator.core.claims import Eviction, Remedy
 from orchestrator.core.group_spec import Roots, group_spec
-from orchestrator.core.model import Attempt, Event, Wish, World
-from orchestrator.core.node_labels import Labels
-from orchestrator.core.pool import Pool
-from orchestrator.core.resources import holds, need_per_node
-from orchestrator.core.scheduling import order, rooms
-from orchestrator.core.states import AttemptState
-from workers.contract.messages import Grant, NodePlace, NodeReport
+from orchestrator.core.model import Attempt, Event, Job, Node, Wish, World
+from orchestrator.core.scheduling.explanations import making_room
+from orchestrator.core.scheduling.queue import Decided
+from orchestrator.core.scheduling.requests import node_report, unacknowledged
+from workers.contract.messages import Grant, NodeReport, Vacate
+
+MOVE_S = 300.0  # a victim that has neither moved nor shrunk by then saves and waits instead
+DEADLINE_MARGIN_S = 10.0  # besides two saves and three steps
+HOPELESS_S = 150.0  # this close to a deadline, a job does not wait for a replacement that is not even granted
 
 
-def grant_nodes(decided: Mapping[str, JobStep], world: World, now: float, roots: Roots) -> dict[str, JobStep]:
+def grant_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, now: float, roots: Roots) -> dict[str, JobStep]:
     """Return the steps of running jobs by job id, with new nodes and with the actions that tell their coordinators."""
     if world.nodes is None:
         return {}
-    reports = {job_id: report for job_id, step in decided.items() if (report := _node_report(step, world)) is not None}
-    steps = {job_id: decided[job_id] for job_id in reports}
-    jobs = sorted((step.job for step in steps.values()), key=order)
-    labels = {node.id: node.labels for node in world.nodes}
-    if any(report.wanted for report in reports.values()):
-        pool = Pool(rooms(world.nodes, world.attempts.values(), world.groups))
-        first_waiting = min((order(job) for job in world.jobs if job.reason == Reason.WAITING_FOR_ROOM), default=None)
-        requests = [(job, reports[job.id].missing) for job in jobs]
-        requests += [(job, reports[job.id].wanted) for job in jobs if first_waiting is None or order(job) < first_waiting]
-        for job, count in requests:
-            if count:
-                steps[job.id] = _add_nodes(steps[job.id], reports[job.id], count, pool, labels, now)
-    wishes = {node.id: node.wish for node in world.nodes}
-    recalled = _recall([steps[job.id] for job in jobs], reports, wishes, labels)
-    for job_id, report in reports.items():
-        step, attempt = steps[job_id], _attempt(steps[job_id])
-        grant = Grant(
-            nodes=_unacknowledged(attempt, report),
-            draining=frozenset(place.index for place in attempt.nodes if wishes.get(place.node_id) is Wish.DRAINING),
-            sick={place.index: world.sick[place.node_id] for place in attempt.nodes if place.node_id in world.sick},
-            recalled=frozenset(index for owner, index in recalled if owner == job_id),
-        )
-        if grant != Grant(draining=report.draining, sick=report.sick):
-            steps[job_id] = replace(step, actions=(*step.actions, GrantNodes(group_spec(step.job, attempt, roots), grant)))
-    return steps
+    nodes, evictions, granted = {node.id: node for node in world.nodes}, _due(decided, now), dict[str, JobStep]()
+    for job_id, before in steps.items():
+        if (report := node_report(before.job, before.attempt, world)) is None:
+            continue
+        step = _with_claim(_with_nodes(before, decided, now), decided, now)
+        assert step.attempt is not None
+        grant = _grant(step.attempt, report, nodes, world.sick)
+        if job_id in evictions:
+            grant = _evicted(grant, step.attempt, *evictions[job_id], now)
+        if (late := _before_deadline(step.job, step.attempt, report, nodes, now)) is not None:
+            grant = replace(grant, vacate=late)
+        if grant != Grant(draining=report.draining, sick=report.sick, vacate=report.vacate):
+            step = replace(step, actions=(*step.actions, GrantNodes(group_spec(step.job, step.attempt, roots), grant)))
+        granted[job_id] = step
+    return granted
 
 
-def _attempt(step: JobStep) -> Attempt:
-    assert step.attempt is not None
-    return step.attempt
-
-
-def _node_report(step: JobStep, world: World) -> NodeReport | None:
-    """Return the newest report of an attempt that should keep running."""
-    view, attempt = world.groups.get((step.job.id, step.job.attempt)), step.attempt
-    if view is None or view.report is None or attempt is None or attempt.state is not AttemptState.ACTIVE:
-        return None
-    return view.report.nodes if view.report.version == attempt.report_version else None
-
-
-def _unacknowledged(attempt: Attempt, report: NodeReport) -> tuple[NodePlace, ...]:
-    return tuple(place for place in attempt.nodes if place.index >= report.next_index)
-
-
-def _add_nodes(step: JobStep, report: NodeReport, count: int, pool: Pool, labels: Mapping[str, Labels], now: float) -> JobStep:
-    """Add free nodes until ``count`` are on their way to the coordinator."""
-    job, attempt = step.job, _attempt(step)
-    need, chosen = need_per_node(job.spec.resources), list[str]()
-    for selector in need.selector.choices():
-        beside = need.on(selector.beside(_held(attempt, labels, chosen)))
-        chosen += pool.take_some(beside, count - len(_unacknowledged(attempt, report)) - len(chosen), {*_barred(attempt, report), *chosen})
-    if not chosen:
+def with_claim_event(step: JobStep, before: Job, decided: Decided, now: float) -> JobStep:
+    """Record a preemption in the history of the job that gains from it, once the claim binds."""
+    claim = step.job.turn.claim
+    if claim is None or not claim.binds or claim == before.turn.claim:
         return step
-    new = pool.places(chosen, job.spec.resources.nodes + attempt.nodes_added)
+    event = Event(step.job.id, now, str(EventReason.PREEMPTING), making_room(claim, decided.jobs))
+    return replace(step, events=(*step.events, event), changed=True)
+
+
+def _with_claim(step: JobStep, decided: Decided, now: float) -> JobStep:
+    claim = decided.claims.get(step.job.id)
+    claim = claim if claim is not None and claim.evictions else None
+    if claim == step.job.turn.claim:
+        return step
+    return with_claim_event(
+        replace(step, job=replace(step.job, turn=replace(step.job.turn, claim=claim)), changed=True), step.job, decided, now
+    )
+
+
+def _with_nodes(step: JobStep, decided: Decided, now: float) -> JobStep:
+    job, attempt = step.job, step.attempt
+    if decided.schedule is None or attempt is None or job.id not in decided.schedule.placed:
+        return step
+    new = decided.schedule.pool.places(decided.schedule.placed[job.id], job.spec.resources.nodes + attempt.nodes_added)
     text = f"the job was granted more nodes; warming up {', '.join(p.label for p in new)}"
     event = Event(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=attempt.number)
     attempt = replace(attempt, nodes=attempt.nodes + new, nodes_added=attempt.nodes_added + len(new))
     return replace(step, attempt=attempt, events=(*step.events, event), changed=True)
 
 
-def _held(attempt: Attempt, labels: Mapping[str, Labels], new: Iterable[str] = ()) -> list[Labels]:
-    """Return the labels of the attempt's nodes. One that Ray no longer lists never returns, so it does not count."""
-    return [labels[node_id] for node_id in (*(place.node_id for place in attempt.nodes), *new) if node_id in labels]
+def _due(decided: Decided, now: float) -> dict[str, tuple[Eviction, Job]]:
+    """Return by victim the evictions of saved claims that are due, each with the job that claims."""
+    claims = ((decided.jobs[job_id], claim) for job_id, claim in decided.claims.items() if claim.binds and claim.due_at <= now)
+    return {eviction.job_id: (eviction, job) for job, claim in claims if claim == job.turn.claim for eviction in claim.evictions}
 
 
-def _barred(attempt: Attempt, report: NodeReport) -> frozenset[str]:
-    return report.shunned | {place.node_id for place in attempt.nodes}
+def _grant(attempt: Attempt, report: NodeReport, nodes: Mapping[str, Node], sick: Mapping[str, str]) -> Grant:
+    wishes = {place.index: nodes[place.node_id].wish for place in attempt.nodes if place.node_id in nodes}
+    return Grant(
+        nodes=unacknowledged(attempt, report),
+        draining=frozenset(index for index, wish in wishes.items() if wish is Wish.DRAINING),
+        sick={place.index: sick[place.node_id] for place in attempt.nodes if place.node_id in sick},
+        recalled=frozenset(index for index in report.idle if wishes.get(index) is Wish.CORDONED),
+    )
 
 
-def _recall(
-    steps: list[JobStep], reports: Mapping[str, NodeReport], wishes: Mapping[str, Wish], labels: Mapping[str, Labels]
-) -> set[tuple[str, int]]:
-    """Return (job id, index) of idle spares that are cordoned, or that another job needs. ``steps``: in the order of the queue."""
-    idle = [(step.job, place) for step in reversed(steps) for place in _attempt(step).nodes if place.index in reports[step.job.id].idle]
-    recalled = {(owner.id, place.index) for owner, place in idle if wishes.get(place.node_id) is Wish.CORDONED}
-    for step in (step for step in steps if reports[step.job.id].missing):
-        attempt, report, need = _attempt(step), reports[step.job.id], need_per_node(step.job.spec.resources)
-        barred, selector = _barred(attempt, report), need.selector.beside(_held(attempt, labels))
-        usable = [
-            (owner.id, place.index)
-            for owner, place in idle
-            if owner.spec.priority <= step.job.spec.priority
-            and holds(need_per_node(owner.spec.resources).room, need.room)
-            and selector.accepts(labels.get(place.node_id, {}))
-            and place.node_id not in barred
-            and (owner.id, place.index) not in recalled
-        ]
-        recalled.update(usable[: max(0, report.missing - len(_unacknowledged(attempt, report)))])
-    return recalled
+def _evicted(grant: Grant, attempt: Attempt, eviction: Eviction, claimant: Job, now: float) -> Grant:
+    indexes = frozenset(place.index for place in attempt.nodes if place.node_id in eviction.nodes)
+    if eviction.attempt != attempt.number or not indexes:
+        return grant
+    if eviction.remedy is Remedy.SPARE:
+        return replace(grant, recalled=grant.recalled | indexes)
+    is_slow = claimant.turn.claim is not None and now - claimant.turn.claim.due_at > MOVE_S
+    vacate = Vacate(f"{claimant.id} of project {claimant.project} needs the room", whole=eviction.remedy is Remedy.SUSPEND or is_slow)
+    return replace(grant, vacate=vacate, draining=grant.draining if vacate.whole else grant.draining | indexes)
+
+
+def _before_deadline(job: Job, attempt: Attempt, report: NodeReport, nodes: Mapping[str, Node], now: float) -> Vacate | None:
+    """Return the request to save and end, if a node goes away before the job can have moved."""
+    training = {rank.node_index for rank in attempt.ranks} - report.gone
+    ending = [(nodes[p.node_id].deadline, p.label) for p in attempt.nodes if p.index in training and p.node_id in nodes]
+    deadline, name = min(((at, name) for at, name in ending if at is not None), default=(None, ""))
+    if deadline is None:
+        return None
+    vacate = Vacate(f"node {name} goes away {datetime.fromtimestamp(deadline, UTC):%b %-d at %H:%M:%S} UTC", whole=True)
+    needed_s = DEADLINE_MARGIN_S + 2 * job.turn.save_s + 3 * max(rank.step_seconds or 0.0 for rank in attempt.ranks)
+    lacking = report.missing - len(unacknowledged(attempt, report))
+    can_shrink = job.turn.elastic and job.spec.resources.nodes - lacking >= (job.spec.resources.min_nodes or job.spec.resources.nodes)
+    is_hopeless = lacking > 0 and not can_shrink and job.turn.claim is None
+    return vacate if report.vacate == vacate or deadline - now <= needed_s + HOPELESS_S * is_hopeless else None

@@ -20,13 +20,13 @@ from orchestrator.core.absence import Missing
 from orchestrator.core.actions import EndGroup, JobStep, RemoveGroup
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.group_spec import Roots, creation, group_spec
-from orchestrator.core.lost_attempts import ON_PURPOSE, gained, give_up, lose
+from orchestrator.core.lost_attempts import ON_PURPOSE, REQUEUED, gained, give_up, lose
 from orchestrator.core.missing_files import explained
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
 from orchestrator.core.reports import learn
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.unsaved_work import unsaved_remark
-from orchestrator.core.without_group import continues_from, resume, run_limit, run_timeout_text, suspend, without_group
+from orchestrator.core.without_group import continues_from, requeue, resume, run_limit, run_timeout_text, suspend, without_group
 from workers.contract.group_spec import grace_period
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
 from workers.policy.final_checkpoint import FINAL_SAVE_S
@@ -158,7 +158,9 @@ def _ended(d: JobDecision, seen: ObservedGroup) -> bool:
         return False
     ended_at = report.ended_at or d.now
     asked = d.job.state is JobState.CANCELLING or d.job.desired is Desired.CANCEL or d.attempt.reason == Reason.RUN_TIMEOUT
-    if _suspending(d) and report.outcome in (Outcome.STOPPED, Outcome.LOST):  # not a failure, whatever ended it
+    if report.reason in REQUEUED and not asked:
+        _remove(d, outcome=report.outcome, reason=report.reason, message=report.message, ended_at=ended_at)
+    elif _suspending(d) and report.outcome in (Outcome.STOPPED, Outcome.LOST):  # not a failure, whatever ended it
         unsaved = f"its newest state could not be saved: {report.unsaved}" if report.unsaved is not None else ""
         message = report.message if report.outcome is Outcome.LOST else unsaved
         _remove(d, outcome=report.outcome, reason=str(_why_suspending(d)), message=message, ended_at=ended_at)
@@ -377,8 +379,10 @@ def _settle(d: JobDecision) -> None:
         suspend(d, "suspended; all its processes have ended")
     elif attempt.reason == Reason.SUSPEND_REQUESTED:
         resume(d, "resumed while it was being suspended; waiting for nodes")
+    elif attempt.reason in REQUEUED:
+        requeue(d)
     elif attempt.reason == Reason.TAKEN_DOWN:
         d.job_is(JobState.PENDING, Reason.RESUMED, f"waiting for nodes after `keepstep down`; {continues_from(job)}")
     else:
         d.job_is(JobState.PENDING, Reason.GROUP_LOST, f"waiting to be placed again; attempt {attempt.number}: {attempt.message}")
-    d.learn(unreachable_since=None, saving=None)
+    d.learn(unreachable_since=None, saving=None, turn=replace(d.job.turn, claim=None, trains_since=None, stays_until=None))

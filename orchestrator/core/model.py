@@ -6,9 +6,12 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from orchestrator.core.absence import Absence
+from orchestrator.core.claims import Turn
 from orchestrator.core.ledger.periods import Meter, Waits
 from orchestrator.core.node_labels import GPU_TYPE, label
 from orchestrator.core.pace import Pace
+from orchestrator.core.projects import DEFAULT_PROJECT
+from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
 from workers.contract.messages import CheckpointRecord, Failure, GroupReport, Incident, NodePlace, Origin, Outcome, RankReport, SaveProgress
@@ -33,7 +36,7 @@ class Job:
     desired: Desired = Desired.RUN
     grace_s: float | None = None  # from the cancel request; None: the spec's
     forced: bool = False  # the cancel request skips the final checkpoint
-    suspended_at: float | None = None  # start of the current suspension
+    suspended_at: float | None = None  # start of the current suspension, or of the wait after a preemption
     suspended_s: float = 0.0  # total length of earlier suspensions since it first ran
     resumed_at: float | None = None  # when it was last put back into the queue
     parent: str | None = None  # id of the job that it retries, which may be deleted by now
@@ -58,6 +61,13 @@ class Job:
     estimated_start_at: float | None = None  # valid while it waits for room
     look_again_at: float | None = None  # when the reconciler must decide again even if nothing changes
     waits: Waits = field(default_factory=Waits)  # since its submit, without the current one
+    project: str = DEFAULT_PROJECT
+    user: str = "admin"  # who submitted it
+    turn: Turn = field(default_factory=Turn)
+
+    @property
+    def preemptible(self) -> bool:
+        return self.turn.can_resume is True if self.spec.preemptible == "auto" else self.spec.preemptible
 
     @property
     def stored_step(self) -> int | None:
@@ -155,6 +165,8 @@ class Node:
     conditions: tuple[str, ...] = ()
     labels: dict[str, str] = field(default_factory=dict)
     wish: Wish = Wish.SCHEDULABLE
+    deadline: float | None = None  # of a drain: the machine goes away then, Unix seconds
+    outdated: bool = False  # its KeepStep is too old for this server's jobs. Only known of the head
 
     @property
     def gpu_type(self) -> str | None:
@@ -200,3 +212,4 @@ class World:
     orphaned_groups: frozenset[tuple[str, int]] = frozenset()  # groups that exist although their attempt has ENDED or is unknown
     in_check: frozenset[str] = frozenset()  # ids of nodes whose health check new jobs wait for
     sick: dict[str, str] = field(default_factory=dict)  # id of a node that KeepStep drains -> its fault
+    rules: Rules = field(default_factory=Rules)

@@ -52,6 +52,9 @@ class Selector:
             return not self.gpu_types or any(names_gpu(wanted, value) for wanted in self.gpu_types)
         return bool(value) or name not in self.same
 
+    def allows_gpu(self, gpu_type: str) -> bool:
+        return self.allows(GPU_TYPE, gpu_type)
+
     def accepts(self, labels: Labels) -> bool:
         return all(self.allows(name, label(labels, name)) for name in self.names)
 
@@ -59,6 +62,10 @@ class Selector:
         """Return the selector for more nodes of a job that holds nodes with these labels."""
         agreed = tuple((name, frozenset(label(labels, name) for labels in held)) for name in self.same if held)
         return replace(self, labels=self.labels + agreed)
+
+    def only(self, gpu_types: frozenset[str]) -> Selector:
+        """Return the selector for those of its nodes that report one of these types."""
+        return replace(self, labels=(*self.labels, (GPU_TYPE, gpu_types)))
 
     def choices(self) -> tuple[Selector, ...]:
         """Return the selectors to try in turn. Even a job that may mix GPU types prefers one, because its slowest GPU sets the pace."""

@@ -1,13 +1,17 @@
-"""Decides what the webhook reports. PURE. A notice is saved together with the change that it reports, and sent afterwards."""
+"""Decides what the webhook reports, and which of KeepStep's own changes go into the audit log. PURE.
+
+A notice is saved together with the change that it reports, and sent afterwards.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from keepstep.reasons import EventReason
+from keepstep.reasons import EventReason, Reason
+from orchestrator.core.access import AuditEntry
 from orchestrator.core.actions import JobStep
-from orchestrator.core.nodes.records import NodeEvent, NodeReason
+from orchestrator.core.nodes.records import KEEPSTEP, NodeEvent, NodeReason
 from orchestrator.core.states import JobState
 
 JOB_FAILED = "JobFailed"
@@ -47,3 +51,15 @@ def about_job(step: JobStep) -> list[Notice]:
         return notices
     text = f"Job {job.name} failed with the reason {job.reason}. See `keepstep get {job.id}`."
     return notices + [Notice(event.at, JOB_FAILED, text, job_id=job.id) for event in step.events if event.reason == job.reason][-1:]
+
+
+def preemptions(step: JobStep) -> list[AuditEntry]:
+    """Return entries for the audit log if the job preempts others, or was preempted."""
+    events = (event for event in step.events if event.reason in (EventReason.PREEMPTING, Reason.PREEMPTED))
+    return [AuditEntry(event.at, KEEPSTEP, event.reason, step.job.id, step.job.project, detail=event.message) for event in events]
+
+
+def own_cordons(events: Iterable[NodeEvent]) -> list[AuditEntry]:
+    """Return entries for the audit log if KeepStep itself takes a node out or back."""
+    own = (e for e in events if e.actor == KEEPSTEP and e.reason in (NodeReason.CORDONED, NodeReason.DRAINING, NodeReason.UNCORDONED))
+    return [AuditEntry(e.at, KEEPSTEP, e.reason, e.node or "", detail=e.message) for e in own]

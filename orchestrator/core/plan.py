@@ -1,24 +1,22 @@
-"""Makes one plan for all jobs: decides about each job, gives running jobs the nodes that they lack, then places the waiting ones. PURE.
+"""Makes one plan for all jobs: decides about each job, then shares out the nodes. PURE.
 
 Invariants: each job gets at most one step; an error in one job does not affect the others.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from keepstep.reasons import Reason
 from orchestrator.core import lifecycle, without_group
 from orchestrator.core.actions import JobStep, Plan, RemoveGroup
-from orchestrator.core.estimates import estimated_starts
-from orchestrator.core.grants import grant_nodes
+from orchestrator.core.grants import grant_nodes, with_claim_event
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.ledger.booking import book
 from orchestrator.core.model import Job, World
-from orchestrator.core.nodes.waiting import name_closed_nodes
-from orchestrator.core.scheduling import Placement, Waiting, rooms, schedule, suspects
-from orchestrator.core.states import Desired, JobState
+from orchestrator.core.scheduling.answers import Placement
+from orchestrator.core.scheduling.queue import Decided, decide_queue
+from orchestrator.core.states import AttemptState, Desired, JobState
 
 
 def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> Plan:
@@ -36,29 +34,19 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> P
                 steps[job.id] = without_group.held_up(job, world.attempts.get(job.id), problem, now)
             continue
         try:
-            view, removed, problem = world.groups.get(key), key in world.removed, world.removal_problems.get(key)
-            steps[job.id] = lifecycle.decide_job(job, world.attempts.get(job.id), view, removed, now, roots, problem)
+            steps[job.id] = _decide(job, world, now, roots)
         except Exception as error:
             broken[job.id] = f"KeepStep cannot decide what to do with this job and leaves it alone: {type(error).__name__}: {error}"
-    granted = grant_nodes(steps, world, now, roots)
-    steps |= granted
-    observed = world
-    world = replace(world, attempts=world.attempts | {job_id: step.attempt for job_id, step in granted.items() if step.attempt})
-    waiting = {job.id: job for job in world.jobs if waits(job) and job.id in steps and not steps[job.id].changed}
-    answers = place_or_explain(world, waiting.values(), now)
-    starts = estimated_starts(world, answers, now)
-    for job_id, answer in answers.items():
-        job, attempt = waiting[job_id], world.attempts.get(job_id)
-        if isinstance(answer, Placement):
-            steps[job_id] = without_group.place(job, attempt, answer, now, roots)
-        else:
-            steps[job_id] = without_group.wait(job, attempt, answer, now, starts.get(job_id))
-    broken |= _add_bookings(steps, observed, now, book_all)
+    waiting = [step.job for step in steps.values() if waits(step.job) and not step.changed]
+    decided = decide_queue(_after(world, steps, broken), waiting, now)
+    steps |= _share_nodes(steps, world, decided, now, roots)
+    broken |= _add_bookings(steps, world, now, book_all)
     return Plan(
         steps=tuple(steps.values()),
         look_again_at=min((step.job.look_again_at for step in steps.values() if step.job.look_again_at is not None), default=None),
         sweep=tuple(RemoveGroup(*key) for key in sorted(world.orphaned_groups)),
         broken=broken,
+        demand=decided.demand,
     )
 
 
@@ -74,24 +62,33 @@ def _add_bookings(steps: dict[str, JobStep], world: World, now: float, at_once: 
     return errors
 
 
+def _decide(job: Job, world: World, now: float, roots: Roots) -> JobStep:
+    key, attempt = (job.id, job.attempt), world.attempts.get(job.id)
+    if waits(job) and (attempt is None or attempt.state is AttemptState.ENDED) and without_group.run_limit(job) is None:
+        return JobStep(job, attempt, changed=False)  # the rules would change nothing, and a queue may be long
+    return lifecycle.decide_job(job, attempt, world.groups.get(key), key in world.removed, now, roots, world.removal_problems.get(key))
+
+
+def _after(world: World, steps: Mapping[str, JobStep], broken: Collection[str]) -> World:
+    """Return the world with the news of these steps. An attempt that has just ended keeps its room until the next pass."""
+    changed = ((step.job, step.attempt) for step in steps.values() if step.changed)
+    live = {job.id: (job, attempt) for job, attempt in changed if attempt and attempt.state is not AttemptState.ENDED}
+    jobs = tuple(live[job.id][0] if job.id in live else job for job in world.jobs if job.id not in broken)
+    return replace(world, jobs=jobs, attempts=world.attempts | {job_id: attempt for job_id, (_, attempt) in live.items()})
+
+
+def _share_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, now: float, roots: Roots) -> dict[str, JobStep]:
+    """Return the steps that the scheduler changes: of waiting jobs, and of those that get or give up nodes."""
+    changed = grant_nodes(steps, world, decided, now, roots)
+    for job_id, answer in decided.answers.items():
+        job, attempt = steps[job_id].job, world.attempts.get(job_id)
+        if isinstance(answer, Placement):
+            changed[job_id] = without_group.place(job, attempt, answer, now, roots)
+        else:
+            changed[job_id] = with_claim_event(without_group.wait(job, attempt, answer, now), job, decided, now)
+    return changed
+
+
 def waits(job: Job) -> bool:
     """Return whether the job waits for nodes."""
     return job.state is JobState.PENDING and job.desired is Desired.RUN
-
-
-def place_or_explain(world: World, waiting: Iterable[Job], now: float) -> dict[str, Placement | Waiting]:
-    """Return a placement, or the reason to wait, for each waiting job. Jobs without news are left out."""
-    orphaned = {job_id for job_id, _ in world.orphaned_groups}  # a job must not get a second group while a stray one exists
-    waiting = [job for job in waiting if job.id not in orphaned]
-    locked = {job.id: Waiting(Reason.SECRETS_LOCKED, world.locked[job.id]) for job in waiting if job.id in world.locked}
-    queue = [job for job in waiting if job.id not in locked]
-    if world.nodes is None:  # keep the known reason, which says more than that Ray does not answer
-        queue = [job for job in queue if job.reason not in (Reason.WAITING_FOR_ROOM, Reason.WAITING_FOR_NODES)]
-    if not queue:
-        return {**locked}
-    # A node in a check counts as full, not as missing, so that a large job keeps its reservation.
-    usable = (replace(node, free_cpus=0) if node.id in world.in_check else node for node in world.nodes or ())
-    nodes = None if world.nodes is None else rooms(usable, world.attempts.values(), world.groups)
-    since = {job.id: without_group.waiting_since(job, world.attempts.get(job.id)) for job in queue}
-    avoided = {job.id: suspects(job, world.attempts.get(job.id)) for job in queue}
-    return {**locked, **name_closed_nodes(schedule(queue, since, nodes, now, avoided), queue, world)}

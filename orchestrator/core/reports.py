@@ -13,6 +13,7 @@ from keepstep.reasons import EventReason
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.model import Event
 from orchestrator.core.pace import Behind
+from orchestrator.core.scheduling.turns import next_turn
 from orchestrator.core.states import AttemptState, JobState
 from workers.contract.messages import TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, Outcome
 from workers.policy.incidents import recovered, resumed, resumed_by_script
@@ -54,6 +55,7 @@ def learn(d: JobDecision, report: GroupReport) -> None:
         d.learn(pace=d.job.pace.after(report.attempt, len(d.attempt.ranks), report.timesheet))
     d.learn(pace=replace(d.job.pace, behind=Behind.of(d.attempt.ranks), counted_step=report.counted_step))
     d.learn(open_incidents=known_open(d.job.open_incidents, report.incidents))
+    d.learn(turn=next_turn(d.job, d.attempt, report, d.now))
     if report.started_at is not None:
         _close(d, report, report.started_at)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
 
 from orchestrator.core.node_labels import GPU_TYPE, Selector
 from orchestrator.core.spec_sections import Resources
@@ -56,9 +57,23 @@ class Need:
     amounts: tuple[tuple[str, float], ...]
     selector: Selector
 
-    @property
+    def __hash__(self) -> int:
+        return self._hash
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return Need, (self.amounts, self.selector)  # without the hash, which differs between processes
+
+    @cached_property
+    def _hash(self) -> int:
+        return hash((self.amounts, self.selector))
+
+    @cached_property
     def room(self) -> Room:
         return dict(self.amounts)
+
+    @cached_property
+    def gpus(self) -> float:
+        return self.room.get(GPUS, 0.0)
 
     def on(self, selector: Selector) -> Need:
         return self if selector is self.selector else replace(self, selector=selector)
@@ -66,8 +81,13 @@ class Need:
 
 def need_per_node(resources: Resources) -> Need:
     """Return what the job needs on each node. It may mix GPU types only if it lists several."""
-    one_type = resources.gpus_per_node and len({name.lower() for name in resources.gpu_type}) < 2
-    same = dict.fromkeys(filter(None, (GPU_TYPE if one_type else None, resources.same_label)))
-    labels = tuple((name, frozenset({value})) for name, value in resources.node_labels.items())
-    amounts = room(resources.cpus_per_node, resources.gpus_per_node, resources.memory_gb)
-    return Need(tuple(amounts.items()), Selector(resources.gpu_type, labels, tuple(same)))
+    r = resources
+    return _need(r.cpus_per_node, r.gpus_per_node, r.memory_gb, r.gpu_type, tuple(r.node_labels.items()), r.same_label)
+
+
+@lru_cache(maxsize=10_000)  # equal needs are then the same object, which makes them fast keys
+def _need(cpus: float, gpus: int, memory_gb: float, types: tuple[str, ...], labels: tuple[tuple[str, str], ...], same: str | None) -> Need:
+    one_type = gpus and len({name.lower() for name in types}) < 2
+    agreed = dict.fromkeys(filter(None, (GPU_TYPE if one_type else None, same)))
+    selector = Selector(types, tuple((name, frozenset({value})) for name, value in labels), tuple(agreed))
+    return Need(tuple(room(cpus, gpus, memory_gb).items()), selector)

@@ -18,7 +18,19 @@ from orchestrator.core.spec_inputs import InputName, Source
 from orchestrator.core.spec_outputs import OutputName, OutputPath
 from orchestrator.core.spec_runtime import Runtime
 from orchestrator.core.spec_sections import Checkpoint, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
-from orchestrator.core.spec_values import STORED, Command, EnvName, EnvValue, LabelName, LabelValue, Secret, Visible, refuse
+from orchestrator.core.spec_values import (
+    NAME_RULE,
+    STORED,
+    Command,
+    EnvName,
+    EnvValue,
+    LabelName,
+    LabelValue,
+    ProjectName,
+    Secret,
+    Visible,
+    refuse,
+)
 from workers.contract.names import JOB
 
 JOB_ID = re.compile(JOB)
@@ -106,7 +118,17 @@ class JobSpec(Section):
         " digits, _ and -, each with a file or folder inside the working directory. A missing one is the error `Incomplete`.",
     )  # fmt: skip
     trial: Trial | None = Field(default=None, description="{steps, ...}: run only the first steps, for a study; null: run the whole job.")
-    priority: int = Field(default=50, ge=0, le=100, description="0 to 100; higher starts first. Running jobs are not interrupted.")
+    project: ProjectName | None = Field(
+        default=None, description=f"The project that owns the job: {NAME_RULE}; null: your only project, or else `default`."
+    )
+    priority: int = Field(
+        default=50, ge=0, le=100, description="0 to 100. Inside its project, a higher one starts first, and preempts lower ones."
+    )
+    preemptible: bool | Literal["auto"] = Field(
+        default="auto",
+        description='Whether KeepStep may stop the job for another one, and continue it later: true, false, or "auto": true once the script'
+        " has called `run.restore` and has a checkpoint. Only such a job may borrow GPUs.",
+    )
     labels: dict[LabelName, LabelValue] = Field(
         default_factory=dict, max_length=64,
         description="At most 64; names of 1 to 63 letters, digits and . _ / -, values of up to 200 visible characters. For"

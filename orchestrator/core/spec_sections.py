@@ -34,7 +34,7 @@ class Resources(Section):
         default=None,
         ge=1,
         le=MAX_NODES,
-        description="Fewest nodes to continue with if no replacement is free, up to `nodes`; null: `nodes`. The script must call"
+        description="Fewest nodes to start or continue with if no more are free, up to `nodes`; null: `nodes`. The script must call"
         " `run.restore(..., elastic=True)`.",
     )
     spare_nodes: int = Field(
@@ -51,8 +51,10 @@ class Resources(Section):
     )  # fmt: skip
     cpus_per_node: float = Field(default=1, gt=0, le=1024, description="CPU cores on each node, above 0, up to 1024.")
     memory_gb: float = Field(
-        default=2, gt=0, le=65536, description="Host memory on each node in GiB (2^30 bytes), above 0, up to 65536. Reserved, not enforced."
-    )
+        default=2, gt=0, le=65536,
+        description="Host memory on each node in GiB (2^30 bytes), above 0, up to 65536. It is reserved. If the job's project has a Unix "
+        "user, it is also a limit, and snapshots count toward it.",
+    )  # fmt: skip
     devices_per_node: int | None = Field(
         default=None, ge=1, le=64,
         description="Replicas of `mirrored` in its one process, 1 to 64; null: gpus_per_node, else 1. Without GPUs, they share the CPU.",
@@ -210,7 +212,7 @@ class Timeouts(Section):
     run_hours: float | None = Field(
         default=None, gt=0, le=87600,
         description="Longest run in hours, above 0, up to 87600; null: no limit. It counts from the first time RUNNING, without suspended"
-        " time. Then the job fails as `RunTimeout`.",
+        " or preempted time. Then the job fails as `RunTimeout`.",
     )  # fmt: skip
 
     @property

@@ -101,3 +101,7 @@ def _secret_can_be_set(value: SecretStr | None, info: ValidationInfo) -> SecretS
 
 
 Secret = Annotated[SecretStr | None, AfterValidator(_secret_can_be_set)]
+
+
+NAME_RULE = "1 to 63 lowercase letters, digits and . _ -, with a letter or digit first"
+ProjectName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._-]*$", max_length=63)]

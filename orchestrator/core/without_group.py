@@ -1,16 +1,18 @@
 """Decides about jobs without a group: they wait for nodes, stay suspended, or end. PURE.
 
-Invariants: the user's request comes first; suspended time does not count toward ``timeouts.run_hours``.
+Invariants: the user's request comes first; suspended and preempted time does not count toward ``timeouts.run_hours``.
 """
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 from keepstep.reasons import Reason
 from orchestrator.core.actions import JobStep
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.group_spec import Roots, creation
 from orchestrator.core.model import Attempt, Job
-from orchestrator.core.scheduling import Placement, Waiting
+from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.states import AttemptState, Desired, JobState
 
 
@@ -50,17 +52,23 @@ def place(job: Job, attempt: Attempt | None, placement: Placement, now: float, r
         prior_best_step=job.best_step,
     )
     d.new_attempt(new)
+    _start_clock(d)
+    d.learn(turn=replace(job.turn, claim=None))
     names = ", ".join(node.label for node in placement.nodes)
     d.job_is(JobState.STARTING, Reason.PLACED, f"starting attempt {new.number} on {names}", attempt=new.number)
     d.do(creation(d.job, new, roots))
     return d.step()
 
 
-def wait(job: Job, attempt: Attempt | None, waiting: Waiting, now: float, estimated_start_at: float | None = None) -> JobStep:
+def wait(job: Job, attempt: Attempt | None, waiting: Waiting, now: float) -> JobStep:
     """Keep the job in the queue and record why it waits."""
+    limit = run_limit(job)
+    if waiting == (job.reason, job.message, job.estimated_start_at, job.turn.claim) and limit == job.look_again_at:
+        return JobStep(job, attempt, changed=False)  # most of a long queue, in most passes
     d = JobDecision(job, attempt, now)
-    d.job_is(JobState.PENDING, waiting.reason, waiting.message, estimated_start_at=estimated_start_at)
-    if (limit := run_limit(job)) is not None:
+    d.job_is(JobState.PENDING, waiting.reason, waiting.message, estimated_start_at=waiting.estimated_start_at)
+    d.learn(turn=replace(job.turn, claim=waiting.claim))
+    if limit is not None:
         d.look_again(limit)
     return d.step()
 
@@ -78,7 +86,18 @@ def suspend(d: JobDecision, text: str) -> None:
     if d.job.attempt:
         added = d.attempt.message if d.attempt.reason == Reason.SUSPEND_REQUESTED else ""
         text = "; ".join(filter(None, (text, added, continues_from(d.job))))
-    d.job_is(JobState.SUSPENDED, Reason.SUSPENDED, text, suspended_at=d.now)
+    _start_clock(d)
+    d.job_is(JobState.SUSPENDED, Reason.SUSPENDED, text, suspended_at=d.now, turn=replace(d.job.turn, claim=None))
+
+
+def requeue(d: JobDecision) -> None:
+    """Put a job back into the queue whose attempt ended through no fault of its own. It keeps its age, and its run time stands still."""
+    if d.attempt.reason == Reason.TOO_FEW_NODES:
+        d.learn(turn=replace(d.job.turn, elastic=False))
+        text = f"{d.attempt.message}. It starts again when all nodes are free"
+    else:
+        text = f"preempted, because {d.attempt.message}; {continues_from(d.job)}"
+    d.job_is(JobState.PENDING, d.attempt.reason, text, suspended_at=min(d.now, d.attempt.ended_at or d.now))
 
 
 def continues_from(job: Job) -> str:
@@ -94,15 +113,20 @@ def continues_from(job: Job) -> str:
 
 
 def resume(d: JobDecision, text: str) -> None:
+    _start_clock(d)
+    d.job_is(JobState.PENDING, Reason.RESUMED, text, resumed_at=d.now)
+
+
+def _start_clock(d: JobDecision) -> None:
+    """End the time that does not count toward ``timeouts.run_hours``."""
     paused_s = 0.0 if d.job.suspended_at is None or d.job.started_at is None else max(0.0, d.now - d.job.suspended_at)
-    facts = {"suspended_at": None, "suspended_s": d.job.suspended_s + paused_s, "resumed_at": d.now}
-    d.job_is(JobState.PENDING, Reason.RESUMED, text, **facts)
+    d.learn(suspended_at=None, suspended_s=d.job.suspended_s + paused_s)
 
 
 def run_limit(job: Job) -> float | None:
     """Return when the job reaches ``timeouts.run_hours`` (Unix seconds), not counting suspended time. None: no limit applies now."""
     run_s = job.spec.timeouts.run_s
-    if run_s is None or job.started_at is None or job.state is JobState.SUSPENDED:
+    if run_s is None or job.started_at is None or job.suspended_at is not None:
         return None
     return job.started_at + job.suspended_s + run_s
 

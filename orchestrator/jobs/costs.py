@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from functools import lru_cache, partial
 
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.access import Permission
 from orchestrator.core.bottleneck import Bottleneck, BottleneckKind, find_bottleneck
 from orchestrator.core.ledger.booking import waits_until
 from orchestrator.core.ledger.periods import HOUR, Waits, overlap
@@ -127,7 +128,7 @@ class Costs(OnBehalf):
 
     def _priced(self, selection: Selection) -> Priced:
         valid_since = [float("-inf"), *self._changes]
-        entries = self._store.ledger.entries(selection, self._changes)
+        entries = self._store.ledger.entries(replace(selection, projects=self.principal.reach(Permission.VIEW)), self._changes)
         return [(entry, self._rate(entry.shares, valid_since[bisect_right(self._changes, entry.start)])) for entry in entries]
 
 

@@ -13,6 +13,7 @@ from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.spec_inputs import JobOutput
 from orchestrator.errors import NotFound, Unavailable
+from orchestrator.people.ownership import Ownership
 from workers.checkpoint.storage import local_path, open_folder, unusable
 from workers.system.background import Calls
 
@@ -30,7 +31,7 @@ class InputChecks:
         self._roots, self._one_machine = roots, one_machine
         self._calls = Calls(16)
 
-    def resolved(self, spec: JobSpec, queries: JobQueries) -> JobSpec:
+    def resolved(self, spec: JobSpec, queries: JobQueries, ownership: Ownership) -> JobSpec:
         """Return the spec with the id and storage of each job whose output it names. Raises InvalidSpec, Unavailable."""
         inputs, problems = dict(spec.inputs), []
         for name, source in spec.inputs.items():
@@ -38,7 +39,7 @@ class InputChecks:
                 if isinstance(source, JobOutput):
                     inputs[name] = self._output(source, queries)
                 elif source.startswith(SCHEME):
-                    self._upload(source.removeprefix(SCHEME))
+                    self._upload(source.removeprefix(SCHEME), ownership)
                 else:
                     self._place(source, spec)
             except (_Unusable, NotFound) as error:
@@ -62,7 +63,10 @@ class InputChecks:
         self._ask_storage(check)
         return JobOutput(job=job.id, output=wanted.output, storage=job.spec.checkpoint.storage)
 
-    def _upload(self, upload_id: str) -> None:
+    def _upload(self, upload_id: str, ownership: Ownership) -> None:
+        if not ownership.may_use(upload_id):
+            raise _Unusable(f"upload {upload_id} does not exist; `keepstep upload --list` shows yours")
+
         def check() -> None:
             if not Uploads(self._roots.uploads).get(upload_id).complete:
                 raise _Unusable(f"upload {upload_id} is incomplete; run `keepstep upload` with the same folder again to finish it")

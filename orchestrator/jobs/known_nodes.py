@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.pool import Pool
-from orchestrator.core.scheduling import Waiting, idle_pool, never_fits
+from orchestrator.core.scheduling.answers import Waiting
+from orchestrator.core.scheduling.explanations import never_fits
+from orchestrator.core.scheduling.pool import Pool
+from orchestrator.core.scheduling.rooms import idle_pool
 from orchestrator.core.spec_sections import Resources
 from orchestrator.ports import Clock
 

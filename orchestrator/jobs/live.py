@@ -48,7 +48,7 @@ class Live:
         with _refusing(lambda why: Refused("exec_not_possible", why)):
             node, masked = self._groups.open_exec(job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal))
         what = f"ran a command beside rank {rank}: {masked[:RECORDED]}" if command else f"opened a shell beside rank {rank}"
-        text = f"a user {what}" + (f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else "")
+        text = f"{self._service.principal.who} {what}" + (f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else "")
         self._service.note(job, Event(job.id, self._clock.now(), str(EventReason.EXEC_STARTED), text, attempt=job.attempt, rank=rank))
         return job, f"{job.attempt}-{node}-{token}"
 

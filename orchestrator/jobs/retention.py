@@ -60,8 +60,9 @@ class Retention:
         for sha in sorted(stored - self._store.bundles_in_use()) if stored else ():
             # Check again: a new job may use a bundle that could not be renewed.
             if sha not in self._store.bundles_in_use() and self._bundles.remove_older(sha, now - UNUSED_S):
+                self._store.projects.forget([sha])
                 _log.info("removed bundle %s, which no job uses", sha)
-        self._uploads.remove_incomplete(now - ABANDONED_S)
+        self._store.projects.forget(self._uploads.remove_incomplete(now - ABANDONED_S))
 
     def _delete_jobs(self, ids: list[str], why: str) -> None:
         for job_id in ids:

@@ -9,7 +9,7 @@ import hashlib
 import json
 import threading
 from base64 import b32encode
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from secrets import token_bytes
 from typing import Any, TypeVar
@@ -19,16 +19,21 @@ from keepstep.reasons import EventReason, Reason
 from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from orchestrator.core.access import AuditEntry
 from orchestrator.core.lifecycle import grace_of
 from orchestrator.core.model import Checkpoint, Event, Job
 from orchestrator.core.nodes.waiting import apply_cordons
-from orchestrator.core.plan import place_or_explain, waits
-from orchestrator.core.scheduling import Placement, Waiting
+from orchestrator.core.plan import waits
+from orchestrator.core.projects import DEFAULT_PROJECT
+from orchestrator.core.scheduling.answers import Placement, Waiting
+from orchestrator.core.scheduling.contenders import Rules
+from orchestrator.core.scheduling.queue import decide_queue
 from orchestrator.core.spec import JOB_ID, JobSpec, dump, without_values
 from orchestrator.core.spec_changes import with_changes
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.verbs import REFUSALS, Effect, Verb, effect
 from orchestrator.errors import Conflict, Gone, KeyReused, Locked, NotFound, Refused, Unavailable
+from orchestrator.jobs.admission import admit
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.inputs import InputChecks
@@ -36,8 +41,9 @@ from orchestrator.jobs.known_nodes import KnownNodes
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.start_from import Origins, at_path, no_checkpoint
 from orchestrator.loop.observer import Observer
+from orchestrator.people.ownership import Ownership
 from orchestrator.ports import Archive, Clock, Groups, Nodes
-from orchestrator.principal import OnBehalf
+from orchestrator.principal import SERVER, OnBehalf
 from workers.contract.messages import CheckpointCheck, Incident, Origin
 
 T = TypeVar("T")
@@ -46,7 +52,7 @@ _TRIES = 20  # if the reconciler changes the same job at the same time
 
 class Service(OnBehalf):
     """``bundle_exists`` returns whether a bundle (sha256) was uploaded. ``folder_of`` returns the URL of a job's folder. ``wake`` starts
-    the next reconciler pass."""
+    the next reconciler pass. ``closed``: folders that only an admin's jobs may name."""
 
     def __init__(
         self,
@@ -63,11 +69,13 @@ class Service(OnBehalf):
         inventory: Inventory,
         folder_of: Callable[[Job], str],
         inputs: InputChecks,
+        rules: Rules | None = None,
+        closed: Sequence[str] = (),
         new_id: Callable[[], str] | None = None,
     ) -> None:
         self._store, self._groups, self._clock, self._wake = store, groups, clock, wake
-        self._observer = Observer(store, groups, nodes, secrets)
-        self._secrets = secrets
+        self._observer = Observer(store, groups, nodes, secrets, rules or Rules())
+        self._secrets, self._closed = secrets, closed
         self._bundle_exists, self._bundle_url = bundle_exists, bundle_url
         self._stored, self._inventory = stored, inventory
         self._folder_of, self._inputs = folder_of, inputs
@@ -83,11 +91,21 @@ class Service(OnBehalf):
     def _origins(self) -> Origins:
         return Origins(self._queries, self._inventory)
 
+    @property
+    def _ownership(self) -> Ownership:
+        return Ownership(self._store.projects).acting_for(self.principal)
+
+    def _admitted(self, spec: JobSpec, *, new_storage: bool = True) -> JobSpec:
+        """Return the spec with its project, and with the ids of the jobs whose outputs it reads."""
+        spec = admit(spec, self._store.projects.all(), self._queries, self._closed)
+        if new_storage and spec.checkpoint.storage is not None and (problem := self._stored.unusable(spec.checkpoint.storage)):
+            raise Refused("storage_unusable", problem, "checkpoint.storage")
+        return self._inputs.resolved(spec, self._queries, self._ownership)
+
     def submit(self, spec: JobSpec, idempotency_key: str | None, body_hash: str) -> tuple[Job, bool]:
         """Create a job, or find the one that the same key created before. Return it and whether it is new. ``body_hash``: of the spec
         without secret values. Raises KeyReused, InvalidSpec, Refused ``bundle_not_found``, ``storage_unusable``, ``secrets_locked``."""
-        self._check_storage(spec)
-        spec = self._inputs.resolved(spec, self._queries)
+        spec = self._admitted(spec)
         origin, now = self.starts_from(spec, planning=False), self._clock.now()
         self._check_bundle(spec)  # last, because clients upload the code when nothing else is wrong
         spec, values = without_values(spec)
@@ -104,14 +122,18 @@ class Service(OnBehalf):
         wanted = spec.start_from
         if wanted is None or wanted.path is None:
             return None if wanted is None else self._origins.named(wanted)
+        admit(spec, self._store.projects.all(), self._queries, self._closed)
         if wanted.in_working_dir:
-            if planning and not (spec.bundle and self._bundle_exists(spec.bundle)):
+            if planning and not (spec.bundle and self._has_bundle(spec.bundle)):
                 return None
             self._check_bundle(spec)
         return at_path(spec, spec.bundle and self._bundle_url(spec.bundle), self._stored)
 
     def _add(self, job: Job, event: Event, key: str | None, asked: str, sealed: str | None) -> tuple[Job, bool]:
         """Save a new job. ``asked``: hash of the request, without the values of secrets."""
+        job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
+        key = key and (key if self.principal.token is None else f"{self.principal.user} {key}")  # keys have no spaces
+        self._ownership.used_by(job.spec, job.project)
         unfit = self._known_nodes.never_fit(job.spec.resources)
         try:
             saved, created = self._store.add_job(job, event, key, asked, sealed)
@@ -127,6 +149,7 @@ class Service(OnBehalf):
             raise Refused(
                 "retry_is_active", f"this retry already exists as job {saved.id}, but with different secrets; cancel that job first"
             )
+        self.principal.audit(target=saved.id, project=saved.project, detail=event.message if created else "it exists already")
         if created:
             log_events(event)
         self._wake.set()
@@ -139,13 +162,12 @@ class Service(OnBehalf):
 
         Raises InvalidSpec, Refused ``storage_unusable``.
         """
-        self._check_storage(spec)
-        self._inputs.resolved(spec, self._queries)
+        spec = self._admitted(spec)
         world, now = self._observer.world(None), self._clock.now()
         world = apply_cordons(world, self._store.nodes.records(), now)
-        new = Job("job-planned", spec.name, without_values(spec)[0], JobState.PENDING, str(Reason.SUBMITTED), "", now)
+        new = _new_job("job-planned", without_values(spec)[0], now, project=spec.project)
         with self._planning:  # this only computes, so several at once would just slow other requests
-            return place_or_explain(world, [*filter(waits, world.jobs), new], now)[new.id]
+            return decide_queue(world, [*filter(waits, world.jobs), new], now).answers[new.id]
 
     def job(self, ref: str) -> Job:
         """Return the job with this id, else the newest job with this name; active jobs win. Raises NotFound ``job_not_found``."""
@@ -161,14 +183,16 @@ class Service(OnBehalf):
         Raises NotFound, Refused ``job_is_final`` (SUCCEEDED, FAILED) or ``ambiguous_name``.
         """
 
+        who = self.principal.who
+
         def wanted(job: Job) -> tuple[Job, str]:
             asked = job.desired is Desired.CANCEL
             if force and not job.state.final:
-                return replace(job, desired=Desired.CANCEL, grace_s=0.0, forced=True), "a user cancelled the job without a final checkpoint"
+                return replace(job, desired=Desired.CANCEL, grace_s=0.0, forced=True), f"{who} cancelled the job without a final checkpoint"
             known_s = grace_of(job, self._queries.attempt(job.id, job.attempt))
             if asked and (job.state.final or grace_s is None or grace_s >= known_s):
                 return job, ""
-            text = f"a user shortened the grace period to {grace_s:g} s" if asked else "a user cancelled the job"
+            text = f"{who} shortened the grace period to {grace_s:g} s" if asked else f"{who} cancelled the job"
             return replace(job, desired=Desired.CANCEL, grace_s=grace_s), text
 
         return self._intend(ref, Verb.CANCEL, Reason.CANCEL_REQUESTED, wanted)
@@ -178,12 +202,12 @@ class Service(OnBehalf):
 
         Raises NotFound, Refused ``job_is_final``, ``job_is_cancelling``, ``ambiguous_name``.
         """
-        text = "a user suspended the job"
+        text = f"{self.principal.who} suspended the job"
         return self._intend(ref, Verb.SUSPEND, Reason.SUSPEND_REQUESTED, lambda job: (replace(job, desired=Desired.SUSPEND), text))
 
     def resume(self, ref: str) -> Job:
         """Put a suspended job back into the queue. One that is still being suspended follows when that is done. Raises like ``suspend``."""
-        text = "a user resumed the job"
+        text = f"{self.principal.who} resumed the job"
         return self._intend(ref, Verb.RESUME, EventReason.RESUME_REQUESTED, lambda job: (replace(job, desired=Desired.RUN), text))
 
     def retry(
@@ -198,9 +222,8 @@ class Service(OnBehalf):
         parent = self.job(ref)
         check(Verb.RETRY, parent)
         spec, new = without_values(with_changes(parent.spec, changes)) if changes else (parent.spec, {})
-        if spec.checkpoint.storage != parent.spec.checkpoint.storage:
-            self._check_storage(spec)
-        spec = self._inputs.resolved(spec, self._queries)
+        spec = spec.model_copy(update={"project": spec.project or parent.project})
+        spec = self._admitted(spec, new_storage=spec.checkpoint.storage != parent.spec.checkpoint.storage)
         origin, now = self._origins.of_retry(parent, step), self._clock.now()
         if spec.bundle != parent.spec.bundle:
             self._check_bundle(spec)
@@ -235,6 +258,7 @@ class Service(OnBehalf):
                 saved = self._store.save_intent(changed, event)
             except Conflict:
                 continue
+            self.principal.audit(detail=text)
             log_events(event)
             self._wake.set()
             return saved
@@ -243,7 +267,7 @@ class Service(OnBehalf):
     def delete(self, job_id: str, why: str = "a user deleted the job") -> None:
         """Delete an ended job with its checkpoints, logs and history. If this fails midway, ``Retention`` finishes it.
 
-        ``why`` goes to the server's log, the only record of the deletion.
+        ``why`` goes to the audit log and the server's log.
 
         Raises NotFound, Refused ``id_needed``, ``job_not_final``, ``job_not_removed``, ``checkpoint_pinned``, ``checkpoint_in_use``,
         ``input_in_use``.
@@ -271,6 +295,9 @@ class Service(OnBehalf):
                 self.note(job, Event(job.id, self._clock.now(), str(Reason.NOT_REMOVED), text))
             raise Unavailable(f"job {job.id} is not deleted yet: {text}") from error
         self._store.delete_job(job.id)
+        self.principal.audit(detail=f"its name was {job.name!r}")
+        if self.principal == SERVER:
+            self._store.audit.add(AuditEntry(self._clock.now(), SERVER.user, str(EventReason.DELETED), job.id, job.project, detail=why))
         log_events(Event(job.id, self._clock.now(), str(EventReason.DELETED), f"{why}; its checkpoints, logs and history are gone"))
 
     def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident:
@@ -351,16 +378,15 @@ class Service(OnBehalf):
             except Conflict:
                 job = self.job(job.id)
             else:
+                self.principal.audit(detail=event.message)
                 log_events(event)
                 return
 
-    def _check_storage(self, spec: JobSpec) -> None:
-        problem = self._stored.unusable(spec.checkpoint.storage) if spec.checkpoint.storage is not None else None
-        if problem is not None:
-            raise Refused("storage_unusable", problem, "checkpoint.storage")
+    def _has_bundle(self, sha256: str) -> bool:
+        return self._ownership.may_use(sha256) and self._bundle_exists(sha256)
 
     def _check_bundle(self, spec: JobSpec) -> None:
-        if spec.bundle is not None and not self._bundle_exists(spec.bundle):
+        if spec.bundle is not None and not self._has_bundle(spec.bundle):
             text = f"{spec.bundle} was not uploaded; PUT /api/v1/bundles/{spec.bundle} first"
             raise Refused("bundle_not_found", text, "bundle")
 
@@ -368,9 +394,8 @@ class Service(OnBehalf):
         """Return the job that an operation refers to. Raises Refused ``ambiguous_name`` if several active jobs share the name."""
         active = [] if JOB_ID.fullmatch(ref) else self._queries.active(ref)
         if len(active) > 1:
-            ids = ", ".join(job.id for job in active)
-            raise Refused("ambiguous_name", f"several active jobs have the name {ref!r}: {ids}; use an id instead")
-        return active[0] if active else self.job(ref)
+            raise Refused("ambiguous_name", f"several active jobs have the name {ref!r}: {', '.join(active)}; use an id instead")
+        return self.job(active[0] if active else ref)
 
 
 def check(verb: Verb, job: Job) -> None:

@@ -17,9 +17,11 @@ from orchestrator.core.actions import Action, CreateGroup, EndGroup, GrantNodes,
 from orchestrator.errors import LeaseLost, Locked, Unavailable
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.ports import Groups
+from workers.contract.group_spec import GroupSpec
 
 _log = logging.getLogger(__name__)
 Key = tuple[str, int]
+WithUser = Callable[[GroupSpec, str], GroupSpec]  # adds the Unix user of a project
 Submit = Callable[[Callable[[], bool]], "Future[bool]"]
 
 
@@ -36,9 +38,10 @@ class Executor:
         wake: threading.Event,
         secrets: JobSecrets,
         settle: Callable[[str], None],
+        with_user: WithUser,
     ) -> None:
         self._groups, self._require, self._submit, self._wake, self._secrets = groups, require, submit, wake, secrets
-        self._settle = settle
+        self._settle, self._with_user = settle, with_user
         self._running: dict[Key, tuple[Action, Future[bool]]] = {}
         self.errors = 0
 
@@ -85,8 +88,8 @@ class Executor:
         """Carry out an action. Return False if it is not complete."""
         fence = self._require()  # the lease may have ended while the action waited for a thread
         match action:
-            case CreateGroup(spec, names):
-                self._groups.create(spec, self._secrets.of(spec.job_id, names), fence)
+            case CreateGroup(spec, names, project):
+                self._groups.create(self._with_user(spec, project), self._secrets.of(spec.job_id, names), fence)
             case GrantNodes(spec, grant):
                 self._groups.grant(spec, grant, fence)
             case EndGroup(job_id, attempt, grace_s, save):

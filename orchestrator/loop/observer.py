@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from orchestrator.core.absence import Absence, Missing
 from orchestrator.core.model import Attempt, GroupView, Job, Node, NodeState, Presence, World
+from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import ClusterGone, Unavailable
 from orchestrator.jobs.secrets import JobSecrets
@@ -28,12 +29,13 @@ class Observer:
         groups: Groups,
         nodes: Nodes,
         secrets: JobSecrets,
+        rules: Rules,
         *,
         ranks_may_outlive_ray: bool = False,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._ranks_may_outlive_ray, self._stopwatch = ranks_may_outlive_ray, Stopwatch(monotonic)
-        self._store, self._groups, self._nodes, self._secrets = store, groups, nodes, secrets
+        self._store, self._groups, self._nodes, self._secrets, self._rules = store, groups, nodes, secrets, rules
 
     def world(self, fence: int | None, removed: frozenset[Key] = frozenset(), problems: dict[Key, str] | None = None) -> World:
         """Return the current state. ``fence``: this server's if it leads, None to only read.
@@ -57,6 +59,7 @@ class Observer:
             removal_problems=problems or {},
             locked=self._secrets.locked([job for job in jobs if job.state is JobState.PENDING]),
             orphaned_groups=orphaned_groups,
+            rules=replace(self._rules, projects=self._store.projects.all()) if jobs else self._rules,
         )
 
     def _views(self, keys: list[Key], fence: int | None) -> dict[Key, GroupView]:

@@ -20,11 +20,13 @@ from orchestrator.core.group_spec import Roots
 from orchestrator.core.model import Job, World
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import plan
+from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import Conflict, LeaseLost, Unavailable
 from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.secrets import JobSecrets
-from orchestrator.loop.executor import Executor, Submit
+from orchestrator.loop.autoscaling import Autoscaling
+from orchestrator.loop.executor import Executor, Submit, WithUser
 from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.observer import Observer
@@ -76,13 +78,17 @@ class Reconciler:
         ranks_may_outlive_ray: bool = False,
         monotonic: Callable[[], float] = time.monotonic,
         node_pass: NodePass | None = None,
+        rules: Rules | None = None,
+        with_user: WithUser = lambda spec, _: spec,
     ) -> None:
-        """``settle``, ``submit``: see Executor. ``ranks_may_outlive_ray``: see Observer. ``node_pass``: None applies no node rules."""
+        """``settle``, ``submit``, ``with_user``: see Executor. ``ranks_may_outlive_ray``: see Observer. ``node_pass``: None: no rules."""
         self._store, self._clock, self._roots, self._wake, self._lease = store, clock, roots, wake, lease
         self._pool = ThreadPoolExecutor(THREADS, "keepstep-do")
-        self._observer = Observer(store, groups, nodes, secrets, ranks_may_outlive_ray=ranks_may_outlive_ray, monotonic=monotonic)
-        self._executor = Executor(groups, lease.require, submit or self._pool.submit, wake, secrets, settle)
-        self._node_pass = node_pass
+        self._observer = Observer(
+            store, groups, nodes, secrets, rules or Rules(), ranks_may_outlive_ray=ranks_may_outlive_ray, monotonic=monotonic
+        )
+        self._executor = Executor(groups, lease.require, submit or self._pool.submit, wake, secrets, settle, with_user)
+        self._node_pass, self._autoscaling = node_pass, Autoscaling(nodes, self._pool.submit)
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._errors = 0
@@ -143,6 +149,8 @@ class Reconciler:
         done, conflicts = self._save(decided, fence)
         self.last_pass_at = self._clock.now()
         self._executor.start([*(action for step in done for action in step.actions), *decided.sweep])
+        if world.nodes is not None:
+            self._autoscaling.ask_for(decided.demand, now)
         before = {job.id: job for job in world.jobs}
         if conflicts or any(_moved(step, before[step.job.id], world) for step in done):
             return SOON_S

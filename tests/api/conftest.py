@@ -19,8 +19,9 @@ import typer.main
 import uvicorn
 
 from api.pages import app as pages
-from api.server import auth, connections
+from api.server import connections, credentials
 from api.server.app import create_app
+from api.server.single_sign_on import Provider
 from keepstep.cli.main import add_server_commands
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.leases import SqlLeases
@@ -66,6 +67,9 @@ class NoCluster:
         raise ValueError("there is no cluster")
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
+        raise Unavailable("ray: no response")
+
+    def ask_for(self, demand: object) -> None:
         raise Unavailable("ray: no response")
 
     def existing(self) -> set[tuple[str, int]]:
@@ -140,7 +144,7 @@ def _commands_built_once() -> Iterator[None]:
 @pytest.fixture
 def prompt_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that send many requests without the token."""
-    monkeypatch.setattr(auth, "REFUSE_S", 0.0)
+    monkeypatch.setattr(credentials, "REFUSE_S", 0.0)
 
 
 @pytest.fixture
@@ -149,17 +153,27 @@ def cluster() -> NoCluster:
 
 
 @contextmanager
-def serving(folder: Path, upgraded: Path, cluster: Any) -> Iterator[Running]:
+def serving(folder: Path, upgraded: Path, cluster: Any, provider: Provider | None = None) -> Iterator[Running]:
     """Run a server with ``folder`` as its state folder."""
     shutil.copy(upgraded, folder)
     engine = open_engine(f"sqlite:///{folder / 'keepstep.db'}")
     store = SqlStore(engine)
     keys = partial(secrets_keys, load(folder))
     control = assemble(
-        store, cluster, cluster, SteadyClock(), str(folder / "storage"), threading.Event(), SqlLeases(engine), "none", keys, sole=True
+        store,
+        cluster,
+        cluster,
+        SteadyClock(),
+        str(folder / "storage"),
+        threading.Event(),
+        SqlLeases(engine),
+        "none",
+        keys,
+        sole=True,
+        closed=[str(folder), "/proc"],
     )
     control.leadership.beat()
-    app = create_app(control, TOKEN)
+    app = create_app(control, TOKEN, provider=provider)
     if pages.ROUTERS is _USUAL_PAGES:  # some tests add a page
         app.router = _FIRST.setdefault("router", app.router)  # routes hold no state, and FastAPI would prepare them again for each test
     config = connections.config(app, port=0, timeout_graceful_shutdown=1)

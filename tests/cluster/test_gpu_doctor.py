@@ -40,6 +40,7 @@ def doctor(gpus: str, once: str) -> Iterator[subprocess.Popen[str]]:
         assert [*Path(folder).glob("k*"), *filter(os.path.exists, (cluster["temp_dir"], f"/dev/shm/ks-{cluster['id']}"))] == []
 
 
+@pytest.mark.nightly
 def test_every_check_passes_on_two_gpus() -> None:
     with doctor("0,1", once="storage/**/*.log") as command:
         assert cluster_has_gpus(), "a second test would take the same GPUs"

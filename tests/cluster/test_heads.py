@@ -148,6 +148,7 @@ def joined(existing: ExistingRay, tmp_path: Path) -> Iterator[Server]:
     [("", False), pytest.param("", True, marks=pytest.mark.soak), pytest.param("gcs_server", True, marks=pytest.mark.soak)],
     ids=["the whole cluster", "until the relaunch", "its control service only"],
 )
+@pytest.mark.nightly
 def test_an_existing_ray_dies_and_is_restarted(existing: ExistingRay, joined: Server, lost: str, until_relaunch: bool) -> None:
     """The relaunch waits 75 s for ranks that may have outlived the old Ray."""
     job = alone(joined, resources={"nodes": 1, "processes_per_node": 2})

@@ -16,7 +16,7 @@ import pytest
 
 from tests.cluster.conftest import Job, Server
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.nightly, pytest.mark.timeout(1200)]
 
 TORCH = """
 import contextlib, http.server, os, subprocess, sys, tempfile, threading, time, urllib.request

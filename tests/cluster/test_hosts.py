@@ -24,6 +24,7 @@ from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, no
 from tests.cluster.sharding import Kill, assert_exact, kill_at_random, sharded
 
 pytestmark = [
+    pytest.mark.nightly,
     pytest.mark.cluster,
     pytest.mark.slow,
     pytest.mark.timeout(400),

@@ -59,6 +59,7 @@ def test_the_example_survives_three_kills(tmp_path: Path) -> None:
         job.assert_nothing_left()
 
 
+@pytest.mark.nightly
 def test_blame_profile_suspend_and_nan(server: Server) -> None:
     job = sharded(server, timeouts={"hang_s": 6}, restart={"max_user_errors": 3, "stop_on_nan": True})
     ranks = {job.pid(0), job.pid(1)}

@@ -105,6 +105,7 @@ def test_a_latched_condition_survives_every_kill_until_it_is_cleared(installatio
         assert any("'heat' is unknown" in one.message for one in installation.fresh("local-1").conditions)
 
 
+@pytest.mark.nightly
 def test_checks_find_the_node_that_gets_results_wrong(installation: Installation) -> None:
     installation.play("local-3", "wrong-results")
     with installation.serving():
@@ -117,6 +118,7 @@ def test_checks_find_the_node_that_gets_results_wrong(installation: Installation
         assert "wrong sum" in results["local-3"].message
 
 
+@pytest.mark.nightly
 def test_a_frozen_monitor_is_replaced_and_unwanted_ones_end(installation: Installation, monkeypatch: pytest.MonkeyPatch) -> None:
     def silent() -> list[str]:
         return [one.action for one in installation.reports()["local-1"].conditions if one.type == "MonitorSilent"]

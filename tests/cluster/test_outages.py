@@ -102,6 +102,7 @@ def goes_on(job: Job, until: float) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "replaced"), [(12, False), pytest.param(90, True, marks=pytest.mark.soak)])
+@pytest.mark.nightly
 def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server, seconds: int, replaced: bool) -> None:
     """The process by which the server sees groups stands still; the groups do not need it."""
     job = own_server.training(checkpoint={"every_steps": 20})
@@ -136,6 +137,7 @@ def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [12, pytest.param(40, marks=pytest.mark.soak)])
+@pytest.mark.nightly
 def test_a_job_is_seen_and_recovers_while_rays_control_service_stands_still(own_server: Server, seconds: int) -> None:
     job = own_server.training(checkpoint={"every_steps": 20})
     job.wait_step(10)

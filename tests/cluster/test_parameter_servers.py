@@ -54,6 +54,7 @@ def assert_learned(job: Job, repeated: int) -> None:
     job.assert_nothing_left()
 
 
+@pytest.mark.nightly
 def test_workers_restart_alone_and_other_losses_restore_the_state(server: Server) -> None:
     job = submit(server, success={"steps": 30, "files": ["enough"]})
     job.wait_step(30, 180)

@@ -40,6 +40,7 @@ def test_a_free_node_takes_over_also_under_a_new_coordinator(server: Server) -> 
     job.assert_nothing_left()
 
 
+@pytest.mark.nightly
 def test_a_spare_takes_over_without_the_server(server: Server) -> None:
     job = moving(server, {"nodes": 2, "spare_nodes": 1})
     wait_for("the spare has an agent", lambda: len(job.actors("Agent")) == 3)
@@ -113,6 +114,7 @@ def devices(server: Server) -> Iterator[Path]:
     wait_for("all nodes take jobs again", healthy)
 
 
+@pytest.mark.nightly
 def test_ranks_that_fail_on_a_broken_gpu_before_its_monitor_knows_move_to_another_node(server: Server, devices: Path) -> None:
     job = moving(server, {"nodes": 2})
     sick = node_of(job, 1)

@@ -33,6 +33,7 @@ def job_file(folder: Path, **fields: Any) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_job_continues_from_another_with_other_settings(server: Server, tmp_path: Path) -> None:
     (tmp_path / "code" / "runs").mkdir(parents=True)
     shutil.copy(SCRIPTS / "adds.py", tmp_path / "code" / "train.py")

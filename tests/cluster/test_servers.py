@@ -115,6 +115,7 @@ def test_another_server_leads_when_one_sleeps_and_the_one_that_wakes_does_nothin
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_api_and_reconciler_run_apart(environment: dict[str, str], tmp_path: Path) -> None:
     folder = tmp_path / "one"
     early = keepstep(environment, "api", "--port", "0", "--state-dir", str(folder))

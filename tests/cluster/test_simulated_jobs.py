@@ -67,6 +67,7 @@ def test_ddp_on_two_devices_of_a_node_survives_the_loss_of_a_rank(server: Server
     [("with_torch.py", "ddp"), ("with_torch.py", "fully_shard"), ("with_lightning.py", ""), ("with_transformers.py", "")],
     ids=["ddp", "fully_shard", "lightning", "transformers"],
 )
+@pytest.mark.nightly
 def test_a_job_survives_the_loss_of_a_rank_and_a_node(server: Server, tmp_path: Path, script: str, wrapper: str) -> None:
     job = submit(server, script, 2, WRAPPER=wrapper, HOLDS=f"{RANK_DIES_AT} {NODE_DIES_AT}")
     wait_held(job, RANK_DIES_AT)

@@ -14,6 +14,7 @@ from tests.cluster.deployed import ROOT, open_environment
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts
 
 pytestmark = [
+    pytest.mark.nightly,
     pytest.mark.cluster,
     pytest.mark.slow,
     pytest.mark.timeout(500),

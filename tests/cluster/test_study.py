@@ -46,6 +46,7 @@ def command(server: Server, folder: Path, dtype: str, *options: str) -> list[str
         ("mistyped", "--seed=3", 3, "small-fp32 ended as FAILED"),
     ],
 )
+@pytest.mark.nightly
 def test_verdict(server: Server, tmp_path: Path, dtype: str, option: str, code: int, words: str) -> None:
     done = subprocess.run(command(server, tmp_path, dtype, "--steps=40", option), capture_output=True, text=True, check=False)
     assert (done.returncode, words in done.stdout) == (code, True), done.stdout + done.stderr
@@ -60,6 +61,7 @@ def test_a_script_without_steps_is_cancelled(server: Server, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.nightly
 def test_a_signal_cancels_both_runs(server: Server, tmp_path: Path, number: int) -> None:
     with subprocess.Popen(
         command(server, tmp_path, "bfloat16", "--steps=100000"),

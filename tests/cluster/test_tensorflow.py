@@ -98,6 +98,7 @@ def test_nan(server: Server, spec: dict[str, Any]) -> None:
     job.assert_nan_rolls_back_once()
 
 
+@pytest.mark.nightly
 def test_a_script_with_its_own_backup_restarts_together_on_fresh_ports(server: Server) -> None:
     job = server.script("backs_up", command=["python", "train.py", "tf_keras"], **WORKERS)
     assert job.wait(240)["state"] == "SUCCEEDED"

@@ -115,6 +115,7 @@ def accelerate(server: Server, script: str, **spec: Any) -> Job:
         pytest.param("test_sync", "Test Distributed `no_sync`", marks=pytest.mark.soak),
     ],
 )
+@pytest.mark.nightly
 def test_scripts_of_accelerate(server: Server, script: str, proof_of_two_ranks: str) -> None:
     job = accelerate(server, script)
     assert (job.wait(240)["state"], job.items("incidents")) == ("SUCCEEDED", []), job.log(0)

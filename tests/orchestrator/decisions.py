@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from orchestrator.core.actions import Action, CreateGroup, EndGroup, JobStep, RemoveGroup
 from orchestrator.core.lifecycle import decide_job
-from orchestrator.core.model import Attempt, GroupView, Job
+from orchestrator.core.model import Attempt, GroupView, Job, Node, World
+from orchestrator.core.resources import CPUS, GPUS, MEMORY
+from orchestrator.core.scheduling.pool import NodeRoom
+from orchestrator.core.scheduling.queue import decide_queue
+from orchestrator.core.states import AttemptState, Desired
 from orchestrator.core.states import AttemptState as A
-from orchestrator.core.states import Desired
 from orchestrator.core.states import JobState as S
-from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, seen
-from workers.contract.messages import GroupPhase, Outcome
+from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, node, seen
+from workers.contract.messages import GroupPhase, NodePlace, Outcome
 
 CANCEL = {"desired": Desired.CANCEL, "attempt": 1}
 GONE = absent(for_s=3.0)
@@ -35,3 +39,16 @@ def running(**changes: Any) -> Job:
 
 def ended(outcome: Outcome, **changes: Any) -> GroupView:
     return seen(GroupPhase.ENDED, outcome=outcome, **{"reason": "Completed", "ended_at": NOW - 5, **changes})
+
+
+def answers_on(jobs: Sequence[Job], nodes: Sequence[NodeRoom] | None, avoided: Iterable[str] = ()) -> dict[str, Any]:
+    """Return the scheduler's answers on nodes without jobs of ours. The job "a" has lost an attempt on the ``avoided`` nodes."""
+    made = None if nodes is None else tuple(map(_node, nodes))
+    lost = attempt(AttemptState.ENDED, job_id="a", outcome=Outcome.LOST, nodes=tuple(NodePlace(0, name) for name in avoided))
+    answers = decide_queue(World(tuple(jobs), {"a": lost}, {}, made), jobs, NOW).answers
+    return {one.id: answers[one.id] for one in jobs}
+
+
+def _node(room: NodeRoom) -> Node:
+    total, free = room.total, room.free
+    return node(room.id, total[CPUS], int(total[GPUS]), total[MEMORY], free_cpus=free[CPUS], free_gpus=free[GPUS], labels=room.labels)

@@ -9,11 +9,11 @@ from orchestrator.core.group_spec import Roots
 from orchestrator.core.model import Attempt, GroupView, Job, Node, NodeState, Presence
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, JobState
-from orchestrator.principal import TOKEN_HOLDER, Principal
+from orchestrator.principal import first_admin
 from workers.contract.messages import GroupPhase, GroupReport, NodePlace
 
 NOW = 1_800_000_000.0
-ANN = Principal(TOKEN_HOLDER, "ann")
+ANN = first_admin("ann")
 ROOTS = Roots("/storage/jobs", "/storage/bundles")
 SILENT, UNKNOWN = GroupView(Presence.SILENT), GroupView(Presence.UNKNOWN)
 

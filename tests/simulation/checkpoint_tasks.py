@@ -32,6 +32,7 @@ class Storage:
     """The storage of all jobs: checkpoints by job id and URL, in commit order."""
 
     commits: dict[str, dict[str, CheckpointRecord]] = field(default_factory=dict)
+    full: set[str] = field(default_factory=set)  # jobs that cannot write
 
     def found(self, job_id: str) -> tuple[CheckpointFound, ...]:
         """Newest first."""
@@ -83,7 +84,8 @@ class SimTasks:
             case SaveCheckpoint(generation, step):
                 if generation != self.committing:
                     return Failed(task, "its generation has ended", unwanted=True)
-                return Failed(task, "storage is full") if self.dice.fault(0.1) else Saved(self._commit(generation, step, now))
+                is_full = self.dice.fault(0.1) or self.spec.job_id in self.storage.full
+                return Failed(task, "storage is full") if is_full else Saved(self._commit(generation, step, now))
             case TryRestore():
                 return RestoreTried(task, tuple(RestoreTestResult(0.1, compared=True) for _ in agents))
             case ReadBack():

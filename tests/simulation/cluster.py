@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from orchestrator.core.model import Attempt, GroupView, Node, NodeState, Presence, Wish
+from orchestrator.core.scheduling.demand import Demand
 from orchestrator.errors import LeaseLost, Unavailable
 from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice, SimClock
@@ -28,6 +29,8 @@ class SimCluster:
         self.unplugged: dict[str, float] = {}  # nodes without network that Ray has not lost yet: since when
         self.draining: set[str] = set()
         self.cordoned: set[str] = set()
+        self.deadlines: dict[str, float] = {}  # of draining nodes
+        self.demand: Demand = ()
         self.cuts_off = dice.random.random() < 0.5  # what runs on a lost node goes on for a while
         self.cut_off: dict[tuple[Key, str], float] = {}  # until when something of a group runs on such a node, or until that is back
         self.node_ids = [f"node{n}" for n in range(nodes)]
@@ -92,9 +95,13 @@ class SimCluster:
             Node(
                 node, node, "10.0.0.1", NodeState.UNREACHABLE if node in self.down else NodeState.READY, NODE_CPUS, gpus[node], 64.0,
                 NODE_CPUS - used[node], gpus[node], 64.0, labels=self.labels.get(node, {}), wish=wishes.get(node, Wish.SCHEDULABLE),
+                deadline=self.deadlines.get(node),
             )
             for node in self.node_ids
         )  # fmt: skip
+
+    def ask_for(self, demand: Demand) -> None:
+        self.demand = demand
 
     def observe(self, keys: Sequence[Key], fence: int | None) -> dict[Key, GroupView]:
         self._answer()

@@ -12,6 +12,7 @@ from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.model import Job
+from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.errors import Refused, Unavailable
@@ -40,7 +41,8 @@ FAILS = ("kill", "kill", "hang", "bug")
 class Run:
     """Everything of one seed."""
 
-    def __init__(self, seed: int, nodes: int | None = None, cuts_off: bool = False) -> None:
+    def __init__(self, seed: int, nodes: int | None = None, cuts_off: bool = False, rules: Rules | None = None) -> None:
+        self.rules = rules or Rules("least_run_time" if seed % 4 == 1 else "fifo", min_run_s=[5.0, 300.0][seed % 5 == 0])
         self.dice, self.clock = Dice(seed), SimClock()
         self.storm = seed % 3 == 2  # mostly nodes fail, so that jobs live long enough to change them several times
         self.cluster = SimCluster(self.clock, self.dice, nodes=nodes or (5 if self.storm else self.dice.random.randint(1, 4)))
@@ -77,7 +79,7 @@ class Run:
         reconciler = Reconciler(
             self.store, self.cluster, self.cluster, self.clocks[which], ROOTS, self.wake, lease, self.secrets,
             self.inventory.settle, submit=at_once,
-            ranks_may_outlive_ray=self.cluster.cuts_off, monotonic=self.clock.now, node_pass=node_pass,
+            ranks_may_outlive_ray=self.cluster.cuts_off, monotonic=self.clock.now, node_pass=node_pass, rules=self.rules,
         )  # fmt: skip
         return lease, reconciler
 
@@ -149,6 +151,7 @@ class Run:
                 "shrink_s": random.choice([0, 10]), "replace_s": random.choice([10, 60]),
             },
             "priority": random.choice([50, 50, 70]),
+            "preemptible": random.choice(["auto", "auto", True, False]),
         })  # fmt: skip
 
     def submit(self, spec: dict[str, Any]) -> None:

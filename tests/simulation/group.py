@@ -297,7 +297,11 @@ class SimGroup:
             "agents agree on the lineup": agent.spec.nodes == spec.nodes,
             "ranks run only on saved nodes": self.holds(NodePlace(agent.index, agent.node_id)),
             "a job has one agent per node": len({place.node_id for place in spec.nodes}) == len(spec.nodes),
-            "a job shrinks only as far as allowed": ((self.elastic and resources.min_nodes) or resources.nodes) <= len(spec.nodes),
+            "a job shrinks only as far as allowed": (((self.elastic or self.group.first) and resources.min_nodes) or resources.nodes)
+            <= len(spec.nodes),
+            "a script that needs all nodes saves nothing on fewer": self.elastic
+            or len(spec.nodes) == resources.nodes
+            or not self.group.checkpoints,
             "a job never grows beyond its spec": len(spec.nodes) <= resources.nodes,
         }
         self.violations += [f"{rule}: node {agent.index} of {self.key}, {launch}" for rule, holds in rules.items() if not holds]

@@ -7,13 +7,14 @@ from typing import Any
 
 import pytest
 
+from orchestrator.core.scheduling.contenders import Rules
 from tests.simulation.driver import ENDLESS, Run
 from tests.simulation.group import CHECKPOINT_EVERY, SimGroup
 
 
 @pytest.fixture
 def run() -> Iterator[Run]:
-    run = Run(seed=1, nodes=4, cuts_off=True)
+    run = Run(seed=1, nodes=4, cuts_off=True, rules=Rules())
     run.dice.faults = False
     yield run
     run.engine.dispose()
@@ -30,10 +31,12 @@ def until(run: Run, holds: Callable[[], Any]) -> None:
     raise AssertionError([run.job(job_id).message for job_id in run.jobs])
 
 
-def submit(run: Run, script: str = "replicated", priority: int = 50, **resources: Any) -> None:
+def submit(
+    run: Run, script: str = "replicated", priority: int = 50, preemptible: object = "auto", project: str | None = None, **resources: Any
+) -> None:
     command = ["train", str(ENDLESS), script]
     spec = {"framework": "plain", "command": command, "resources": {"cpus_per_node": 4} | resources, "timeouts": {"replace_s": 60}}
-    run.submit({"name": f"job {len(run.jobs)}", "priority": priority} | spec)
+    run.submit({"name": f"job {len(run.jobs)}", "priority": priority, "preemptible": preemptible, "project": project} | spec)
 
 
 def training(run: Run, script: str = "replicated", **resources: Any) -> SimGroup:

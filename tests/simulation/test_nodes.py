@@ -93,6 +93,6 @@ def test_a_cordoned_spare_is_exchanged(run: Run) -> None:
 
 
 def test_a_spare_waits_for_a_job_with_a_higher_priority(run: Run) -> None:
-    training(run, nodes=1)
+    training(run, nodes=1, preemptible=False)
     submit(run, nodes=4, priority=90)
-    assert not training(run, nodes=1, spare_nodes=1).group.roster.spares
+    assert not training(run, nodes=1, spare_nodes=1, preemptible=True).group.roster.spares

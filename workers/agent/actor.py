@@ -339,6 +339,8 @@ class Agent(Supervisor):
 
     @_handles(OpenExec)
     async def open_exec(self, order: OpenExec) -> str:
+        if self.problem:  # this process may still be root
+            raise ValueError(f"the job cannot run on this node: {self.problem}")
         self._make_folders()
         return self.execs.open(order.exec)
 

@@ -1,10 +1,12 @@
 """Keep the coordinator's state for its successor: in the agent's memory, and in a file in case coordinator and agent die together.
 
 The newest state wins, in whatever order calls arrive. The file is written atomically; an unreadable one is ignored.
+An isolated job can write to it, and a forged state could lead a coordinator to the agents of other jobs. So it is signed there.
 """
 
 from __future__ import annotations
 
+import hmac
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -35,7 +37,8 @@ _KEPT = TypeAdapter(Kept)
 
 
 class StateKeeper:
-    def __init__(self, shm: Path) -> None:
+    def __init__(self, shm: Path, key: bytes = b"") -> None:
+        self._key = key
         self._file = NodeFiles(shm).coordinator_state()
         self.kept = self._written = self._read()
 
@@ -53,10 +56,14 @@ class StateKeeper:
     def write(self) -> None:
         """Write the newest state to the file. Raises OSError, and does not try again with the same state."""
         kept = self._written = self.kept
-        write_whole(self._file, _KEPT.dump_json(kept))
+        write_whole(self._file, self._signature(data := _KEPT.dump_json(kept)) + data)
 
     def _read(self) -> Kept:
         try:
-            return _KEPT.validate_json(self._file.read_bytes())
+            signed, size = self._file.read_bytes(), len(self._signature(b""))
+            return _KEPT.validate_json(signed[size:]) if hmac.compare_digest(signed[:size], self._signature(signed[size:])) else Kept()
         except (OSError, ValidationError):
             return Kept()
+
+    def _signature(self, data: bytes) -> bytes:
+        return hmac.digest(self._key, data, "sha256") if self._key else b""

@@ -26,6 +26,7 @@ from workers.agent.compiled_kernels import CompiledKernels
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.execs import Execs
 from workers.agent.gpu_memory import GpuMemory
+from workers.agent.isolation import isolate
 from workers.agent.job_files import JobFiles
 from workers.agent.leader import Leader
 from workers.agent.links import PROBE_S, Links
@@ -61,6 +62,7 @@ from workers.state.sources import MemorySource, serve
 from workers.state.stripes import serve_stripes
 from workers.system.background import in_thread
 from workers.system.processes import MARK, SHM, end_group, make_folders, node_mark, remove_folders, temporary_folder
+from workers.system.unix_users import own
 
 _log = logging.getLogger(__name__)
 
@@ -84,9 +86,12 @@ class Supervisor:
         self.leader = Leader(place.node_id)
         self._serves_store = FRAMEWORKS[spec.framework].rendezvous_store
         self.mark = node_mark(spec.key, index, owner)
-        self.shm, self.tmp = SHM / self.mark, temporary_folder(self.mark)
-        self.problem: str | None = None
-        self._problem_kind = FailureClass.UNKNOWN
+        if adopts:
+            copy_parent_settings()
+        isolation = isolate(spec, self.mark)
+        self.shm, self.tmp = own(SHM) / self.mark, temporary_folder(self.mark)
+        self.problem = isolation.problem
+        self._problem_kind = FailureClass.INFRASTRUCTURE if self.problem else FailureClass.UNKNOWN
         self._input_changed = False  # ``problem`` is a ChangedInput
         self.fenced = spec.first_generation - 1  # newest generation with a stop order; it must never start again
         self.stuck: list[int] = []
@@ -96,11 +101,9 @@ class Supervisor:
         self._order = asyncio.Lock()  # serializes launch and stop
         self._work: Path | None = None
         self._closed = False
-        if adopts:
-            copy_parent_settings()
         end_group(f"{spec.key}.{index}")  # remains of an earlier agent
         clear_staged(self.shm)
-        self.keeper = StateKeeper(self.shm)
+        self.keeper = StateKeeper(self.shm, isolation.key)
         self.ranks = Ranks(
             spec,
             self.mark,
@@ -112,6 +115,7 @@ class Supervisor:
             interface_of(address),
             secrets,
         )
+        self.ranks.notes += [(0, EventReason.MEMORY_NOT_LIMITED, isolation.warning)] if isolation.warning else []
         if adopts and not spec.in_container:  # a container ends its own orphans, and its engine must live to remove it
             self.ranks.own_children = adopt_orphans()
         env = node_environment(os.environ) | {MARK: self.mark, "TMPDIR": str(self.tmp)}
@@ -165,7 +169,7 @@ class Supervisor:
 
     async def _prepare(self) -> None:
         """Prepare the node and start the launcher. Retry first, because errors of disks, storage and package indexes may be temporary."""
-        for pause in (*PREPARE_PAUSES_S, None):
+        for pause in () if self.problem else (*PREPARE_PAUSES_S, None):
             try:
                 self._make_folders()
                 work = await in_thread(prepare, self.spec.storage_url, self.spec.job_id, self.spec.bundle_url, self.spec.outputs.values())
@@ -173,7 +177,7 @@ class Supervisor:
                     self.preparation.work = work
                     self.ranks.runtime = await in_thread(prepare_node, self.preparation, self.index == self.spec.lineup[0])
                     self.ranks.notes += [(0, EventReason.SETTINGS_CHANGED, text) for text in self.preparation.changed_inputs.values()]
-                if self.spec.warm and not self.spec.in_container:  # a container belongs to one job
+                if self.spec.warm and not (self.spec.in_container or self.spec.unix_user):  # a container or a cgroup belongs to one job
                     self.ranks.warm = WarmLauncher(node_folder(), base_of(self.spec.framework), self.ranks.runtime)
                 self._make_folders()
                 self.ranks.start_launcher(work)

@@ -18,13 +18,14 @@ from workers.preparation.bundle import unpack
 from workers.preparation.context import CannotPrepare, UnusableJob
 from workers.system.private_files import make_private, make_storage_folder
 from workers.system.processes import USERS_TMP
+from workers.system.unix_users import own
 
 PLACEHOLDERS = (".gitkeep", ".gitignore", ".keep")  # they only make git keep a folder
 
 
 def home_of(storage_url: str, job_id: str) -> Path:
     """Return the job's own folder. If its storage is an object store, that is a folder for temporary files."""
-    return local_path(storage_url) or USERS_TMP / job_id
+    return local_path(storage_url) or own(USERS_TMP) / job_id
 
 
 def prepare(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iterable[str] = ()) -> Path:

@@ -103,6 +103,14 @@ class Success:
 
 
 @dataclass(frozen=True)
+class UnixUser:
+    """Who a job runs as. ``gets_folder``: its folder is in KeepStep's own storage, where root must create it."""
+
+    name: str
+    gets_folder: bool
+
+
+@dataclass(frozen=True)
 class GroupSpec:
     """All that a coordinator needs to run an attempt."""
 
@@ -135,6 +143,7 @@ class GroupSpec:
     runtime: RuntimeSpec | None = None  # None: the node's own
     inputs: tuple[InputSpec, ...] = ()
     parent_url: str | None = None  # folder of the job that this one retries
+    unix_user: UnixUser | None = None  # None: the user of Ray
     schema: int = SCHEMA
 
     @property

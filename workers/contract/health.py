@@ -82,6 +82,14 @@ class Usage:
 
 
 @dataclass(frozen=True)
+class SpotNotice:
+    """The cloud takes the machine away. ``left_s``: seconds from the report until then."""
+
+    text: str
+    left_s: float
+
+
+@dataclass(frozen=True)
 class HealthReport:
     """All conditions that hold on a node. A new monitor starts with those in ``memory``, so a missing condition has really ended."""
 
@@ -90,6 +98,7 @@ class HealthReport:
     at: float  # Unix seconds of the poll, on the server's clock
     usage: Usage = Usage()
     settled: bool = True  # False: the monitor is too new to have found faults that must last for a few polls
+    notice: SpotNotice | None = None
 
 
 class CheckLevel(StrEnum):

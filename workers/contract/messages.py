@@ -14,7 +14,8 @@ from keepstep.reasons import Reason
 from workers.contract.names import short_id
 from workers.contract.timesheet import Timesheet
 
-SCHEMA = 2  # a node of schema 1 would ignore a job's runtime, inputs and outputs
+SCHEMA = 3  # a node of schema 1 would ignore a job's runtime, inputs and outputs
+VACATES_SINCE = 3  # older coordinators ignore ``Vacate``
 
 
 class StaleServer(Exception):
@@ -96,6 +97,14 @@ class NodePlace:
 
 
 @dataclass(frozen=True)
+class Vacate:
+    """Why a group gives up healthy nodes. ``whole``: it saves and ends, unless it cannot save. Else it leaves the draining nodes."""
+
+    why: str
+    whole: bool
+
+
+@dataclass(frozen=True)
 class Grant:
     """From the server: new ``nodes`` for a group, and by index the nodes that it should give up."""
 
@@ -103,6 +112,7 @@ class Grant:
     draining: frozenset[int] = frozenset()
     sick: dict[int, str] = field(default_factory=dict)  # draining because of this fault
     recalled: frozenset[int] = frozenset()  # only if they are still idle spares
+    vacate: Vacate | None = None
 
 
 @dataclass(frozen=True)
@@ -118,6 +128,8 @@ class NodeReport:
     wanted: int = 0  # the same, plus spares
     shunned: frozenset[str] = frozenset()  # ids of nodes that it cannot use
     gone: frozenset[int] = frozenset()  # held ones that are lost or have left the job; they cost nothing
+    vacate: Vacate | None = None  # as in the last grant
+    refusal: str = ""  # why it keeps running instead
 
 
 @dataclass(frozen=True)

@@ -19,11 +19,13 @@ from typing import Any
 from ray.exceptions import RayActorError, RayTaskError
 
 from keepstep.frameworks.registry import strategy_of
+from keepstep.reasons import Reason
+from workers.agent.isolation import isolate
 from workers.agent.ray_settings import copy_parent_settings
 from workers.contract.agent_messages import LaunchOrder, OutputsResult
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec, check_schema
-from workers.contract.messages import Grant, GroupReport, SaveProgress
+from workers.contract.messages import Grant, GroupReport, Outcome, SaveProgress
 from workers.contract.orders import (
     Adopt,
     AgentOrder,
@@ -80,7 +82,7 @@ class Coordinator:
         arguments: tuple[GroupSpec, Secrets, int] = joined(pieces)
         spec, secrets, fence = arguments
         check_schema(spec)
-        self.spec = spec
+        self.spec, self._refusal = spec, isolate(spec).problem
         gc.set_threshold(max(gc.get_threshold()[0], 20 * spec.processes))  # or the collector scans all reports again and again
         self.clock = SteadyClock()
         self.shell = Shell(spec, fence, self.clock.now())
@@ -182,6 +184,8 @@ class Coordinator:
         """Find or create the agents, restore the newest saved state, and lead with a higher term."""
         found = await self.agents.find(lambda: self.shell.end_request is not None)
         self.clock.reach(self.shell.take_over(found.values(), self.clock.now()))
+        if self._refusal and self.group.outcome is None:
+            self.shell.group = self.group.close(self.clock.now(), Outcome.FAILED, Reason.CANNOT_START, self._refusal)
         await self.agents.lead(self.shell.term, found)
 
     # orders
@@ -346,4 +350,5 @@ class Coordinator:
         self.agents.closed = True
         left = await self.agents.call(Close(), everyone=True)
         await self.agents.leave()
-        return left.keys() >= node_report(self.group).held and not any(left.values())
+        needs_root = self.spec.unix_user is not None  # to remove its cgroups
+        return left.keys() >= node_report(self.group).held and not any(left.values()) and not needs_root

@@ -23,6 +23,7 @@ from workers.health.memory import Memory, dump, load
 from workers.health.recording import Recording, moment
 from workers.health.rules import HealthConfig
 from workers.health.signals import Reading
+from workers.health.spot import SpotWatcher
 from workers.health.warming import Warming
 from workers.system.background import Calls
 
@@ -46,6 +47,7 @@ class NodeMonitor:
         self._warming, self._tending = None if warm is None else Warming(node_folder(), warm), Calls(1)
         self._config, self._storage, self._memory = config, storage, load(memory)
         self._real = RealDevice(config.probe_timeout_seconds, storage)
+        self._spot = SpotWatcher(config.cloud, config.metadata_url)
         self._recorded: RecordedDevice | None = None
         self._failing_checks: tuple[str, ...] = ()
         self._killed: dict[str, Child] = {}
@@ -93,7 +95,7 @@ class NodeMonitor:
         settled = polled and not doubt and all(device.complete for device in devices)
         shown = {name: subjects for device in devices for name, subjects in device.latest.items() if any(subjects.values())}
         usage = replace(_usage(shown), warm_launchers=self._warming.latest if self._warming else ())
-        report = HealthReport(conditions_in(memory, rules), dump(memory), now, usage, settled)
+        report = HealthReport(conditions_in(memory, rules), dump(memory), now, usage, settled, self._spot.notice())
         return Answer(next(self._numbers), time.time(), report)
 
     def check(self, level: CheckLevel, use_gpus: bool) -> tuple[CheckResult, ...]:
@@ -120,6 +122,7 @@ class NodeMonitor:
 
     def close(self) -> None:
         self._real.close()
+        self._spot.close()
         self._stop_playing()
 
 

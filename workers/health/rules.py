@@ -61,6 +61,8 @@ class HealthConfig:
     load_seconds: float
     rules: dict[str, Rule]
     minimum_gb_per_second: dict[str, float] = field(default_factory=dict)
+    cloud: Literal["auto", "none", "aws", "google", "azure"] = "auto"
+    metadata_url: str = "http://169.254.169.254"
 
 
 def meets(signal: Signal, tests: Mapping[str, Test]) -> bool | None:

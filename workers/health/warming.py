@@ -14,6 +14,7 @@ from keepstep.snapshot.room import cgroup_percent
 from workers.agent.warm_launchers import FAILURES, WarmLauncher, limit_runtimes
 from workers.contract.health import Usage, WarmUsage
 from workers.system.processes import SHM
+from workers.system.unix_users import of_other_users
 
 _log = logging.getLogger(__name__)
 RETRY_S = 600.0  # after a start that never got ready, or a launcher that we ended
@@ -56,6 +57,7 @@ class Warming:
         self._retry_at = {name: at for name, at in self._retry_at.items() if at > now and not ready.get(name)}
         possible = [name for name in self._wanted if name not in self._retry_at and find_spec(str(FRAMEWORKS[name].module))]
         possible = [name for name in possible if self._launchers[name].unusable is None]
-        if (name := to_start(possible, ready, any(SHM.glob("job-*")), cpu_percent, memory_percent)) is not None:
+        has_jobs = any(any(root.glob("job-*")) for root in (SHM, *of_other_users(SHM)))
+        if (name := to_start(possible, ready, has_jobs, cpu_percent, memory_percent)) is not None:
             self._retry_at[name] = now + RETRY_S
             self._launchers[name].start()

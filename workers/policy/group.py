@@ -25,6 +25,7 @@ from workers.contract.messages import (
     Outcome,
     RankReport,
     RunEnded,
+    Vacate,
 )
 from workers.contract.timesheet import Bucket
 from workers.policy.actions import Action, RestartRank
@@ -52,7 +53,7 @@ class Stage(StrEnum):
     REPLACING = "REPLACING"  # waiting for other nodes, and for the ranks on lost ones to end
     FINISHING = "FINISHING"  # all ranks exited with code 0; the final checkpoint is being written
     ENDING = "ENDING"  # on request: SIGTERM was sent, the grace period is running
-    SAVING = "SAVING"  # on request or after the last failure: ranks are stopped, then the newest snapshot is written
+    SAVING = "SAVING"  # on request, for a preemption, or after the last failure: ranks are stopped, then the newest snapshot is written
     CLOSING = "CLOSING"  # the outcome is known, remaining processes are being stopped
     ENDED = "ENDED"
 
@@ -130,6 +131,13 @@ class Roster:
     elastic: bool = False  # the script allows another number of ranks
     last_trained_size: int | None = None  # nodes in the last lineup that trained; None: the current one has trained
     failed_sizes: frozenset[int] = frozenset()  # numbers of nodes with which the script failed
+    vacate: Vacate | None = None
+    refusal: str = ""  # why the group does not follow ``vacate``
+
+    @property
+    def vacates(self) -> bool:
+        """Whether the group should save and end."""
+        return self.vacate is not None and self.vacate.whole and not self.refusal
 
     @property
     def untried(self) -> bool:
@@ -319,6 +327,8 @@ class Group:
     def _training_text(self) -> str:
         size, full = len(self.spec.nodes), self.spec.resources.nodes
         text = f"generation {self.generation} is training" + (f" on {size} of {full} nodes" if size < full else "")
+        if self.roster.vacate is not None and not self.roster.refusal:
+            return f"{text}; it is giving up nodes, because {self.roster.vacate.why}"
         draining = ", ".join(place.label for place in self.spec.nodes if place.index in self.roster.draining)
         return f"{text}; it leaves {draining} when a replacement is ready" if draining else text
 

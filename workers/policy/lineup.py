@@ -27,7 +27,10 @@ def keep_roster(group: Group, seen: Observation, now: float) -> Group:
         for place in group.spec.nodes:
             if place.index in seen.grant.draining and place.index not in roster.draining:
                 text = f"node {place.label} is being drained, so the job will leave it. `keepstep node get {place.label}` says why"
+                text = text if seen.grant.vacate is None else f"the job will leave node {place.label}, because {seen.grant.vacate.why}"
                 group = group.say(now, EventReason.NODES_CHANGING, text)
+        if seen.grant.vacate != roster.vacate:
+            roster = replace(roster, vacate=seen.grant.vacate, refusal="")
         new = tuple(Spare(place, now) for place in seen.grant.nodes if place.index >= roster.next_index)
         next_index = max([roster.next_index, *(spare.place.index + 1 for spare in new)])
         roster = replace(roster, spares=roster.spares + new, next_index=next_index, draining=seen.grant.draining, sick=seen.grant.sick)
@@ -100,7 +103,7 @@ def shun(group: Group, place: NodePlace, now: float) -> Group:
 def node_report(group: Group) -> NodeReport:
     """Return which nodes the group holds and how many more it wants."""
     roster, lacking = group.roster, _lacking(group)
-    ending = group.end is not None or group.outcome is not None
+    ending = group.end is not None or group.outcome is not None or roster.vacates
     return NodeReport(
         held=frozenset(place.index for place in (*group.members, *roster.retired)),
         next_index=roster.next_index,
@@ -111,6 +114,8 @@ def node_report(group: Group) -> NodeReport:
         wanted=0 if ending else max(0, lacking + group.spec.resources.spare_nodes),
         shunned=frozenset(roster.shunned),
         gone=roster.lost | {place.index for place in roster.retired},
+        vacate=roster.vacate,
+        refusal=roster.refusal,
     )
 
 
@@ -146,7 +151,7 @@ def best_lineup(group: Group, now: float) -> Lineup | None:
     ready = [spare.place for spare in roster.spares if spare.warming_since is None]
     healthy = [place for place in present if place.index not in roster.draining] + ready
     warming = len(ready) < len(roster.spares)
-    waited = roster.short_since is None or now - roster.short_since >= group.spec.timeouts.shrink_s
+    waited = roster.short_since is None or roster.vacate is not None or now - roster.short_since >= group.spec.timeouts.shrink_s
     if len(healthy) < allowed[0] and (warming or not waited):
         allowed = [size for size in allowed if size == len(current)]
         if allowed and not roster.lost:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from itertools import takewhile
 
 from keepstep.protocol.report import RankPhase
-from keepstep.reasons import COPIES_BLOCK, EventReason, Reason
+from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.group_spec import grace_period
 from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
@@ -27,6 +27,7 @@ from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, R
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lineup import Lineup, best_lineup, shun, sizes
 from workers.policy.lost_nodes import losses
+from workers.policy.vacating import lacks_snapshot_memory, refuse_early, started_small, too_few_nodes
 from workers.policy.verdict import Verdict
 
 PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
@@ -141,6 +142,8 @@ def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
     size = len(group.spec.nodes)
     if verdict.kind is FailureClass.USER and (blamed := group.report_of(verdict.rank)) and _seems_sick(group, blamed.place):
         verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=Cause.HARDWARE, advice="this node has a fault")
+    elif started_small(group) and verdict.kind in BY_THE_SCRIPT:
+        return too_few_nodes(group, now, f"its script failed: {verdict.evidence}")
     elif group.roster.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
         group = group.with_roster(failed_sizes=group.roster.failed_sizes | {size})
         evidence = f"the script cannot continue with a world size of {group.spec.world_size}: {verdict.evidence}"
@@ -173,15 +176,17 @@ def _seems_sick(group: Group, place: NodePlace) -> bool:
 
 
 def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> tuple[Group, tuple[Action, ...]]:
-    """Ask training ranks to pause once a better lineup is ready. Ranks without snapshots get SIGTERM, so that they can save."""
+    """Ask training ranks to pause for a better lineup, or to vacate. Ranks without snapshots get SIGTERM, so that they can save."""
     if group.move is None:
-        lineup = _better_lineup(group, seen, now)
+        group = refuse_early(group, seen, now) if group.roster.vacates else group
+        lineup = () if group.roster.vacates else _better_lineup(group, seen, now)
         if lineup is None or busy(seen) or any(r.ended_at for r in ranks):
             return group, ()
         step = step_ahead(ranks) if all(r.restored_at for r in ranks) else None
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
         why = "a node is being drained" if group.roster.short_since is not None else "more nodes are ready"
-        move = Move(now, step, save=len(lineup) < len(group.spec.nodes))
+        why = why if group.roster.vacate is None or group.roster.refusal else group.roster.vacate.why
+        move = Move(now, step, save=0 < len(lineup) < len(group.spec.nodes))
         group = replace(group, move=move).say(now, EventReason.NODES_CHANGING, f"{why}, so {how}")
     assert group.move is not None
     return group, (TerminateRanks(group.generation) if group.move.step is None else PauseRanks(group.generation, group.move.step),)
@@ -189,10 +194,8 @@ def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
 
 def _better_lineup(group: Group, seen: Observation, now: float) -> Lineup | None:
     """Return a lineup that is worth a restart. Growing is not, if ranks may lack the memory for a snapshot."""
-    if group.roster.short_since is None:
-        notes = (reason for a in seen.agents if a.status for _, reason, text in a.status.notes if COPIES_BLOCK not in text)
-        if not group.roster.spares or EventReason.SNAPSHOTS_DEGRADED in notes:
-            return None
+    if group.roster.short_since is None and (not group.roster.spares or lacks_snapshot_memory(seen)):
+        return None
     lineup = best_lineup(group, now)
     return None if lineup == group.spec.nodes else lineup
 
@@ -207,6 +210,8 @@ def finish_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], 
         return None
     elif move is not None and move.save and (busy(seen) or common_pin([a.status for a in seen.agents if a.status], len(ranks))[0]):
         return Decision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
+    if group.roster.vacates:
+        return replace(group.go(Stage.SAVING, now), training=False, stacks_asked_at=None)
     group = _blame_sick_nodes(group, move.at if move is not None and move.step is None else now, now)
     return replace(group.go(Stage.STOPPING, now), training=False, stacks_asked_at=None)
 

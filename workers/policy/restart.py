@@ -6,6 +6,7 @@ any node. An outcome never changes.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -51,6 +52,7 @@ from workers.policy.outputs import await_outputs
 from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
 from workers.policy.restoring import locate, stage
 from workers.policy.serving import needed, restart_after, tend_restarts
+from workers.policy.vacating import save_and_vacate, started_small, too_few_nodes
 from workers.policy.verdict import failed, judge, judge_metrics, judge_success, judge_unseen_files, only_secondary, secondary
 from workers.policy.watching import has_served, report_nonfinite, settled, training_since
 
@@ -188,7 +190,14 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
         if only_secondary(judged) and now < (until := _cause_known_at(seen, verdict.at)):
             return Decision(group, (), "WaitingForCulprit", until)
         return restart_after(group, ranks, now, verdict)
-    if len(ranks) == group.spec.world_size and all(r.exit_code == 0 for r in ranks):
+    all_exited = len(ranks) == group.spec.world_size and all(r.exit_code == 0 for r in ranks)
+    if (
+        started_small(group)
+        and not all(r.elastic for r in ranks)
+        and (all_exited or (training_since(group, ranks, now) or math.inf) <= now)
+    ):
+        return too_few_nodes(group, now, "its script does not allow that; see `elastic` in `run.restore`")
+    if all_exited:
         return _all_exited(group, seen, ranks, now)
     if len(ranks) < group.spec.world_size and now - group.since > LAUNCH_S:
         return fail(group, now, launch_timeout(now))
@@ -266,6 +275,10 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
     return _start(group, seen, now)
 
 
+def _save(group: Group, seen: Observation, now: float) -> Turn:
+    return (save_and_vacate if group.end is None and group.outcome is None else saving)(group, seen, now)
+
+
 _BETWEEN_GENERATIONS = frozenset({Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.STOPPING, Stage.REPLACING})
 _ENDS_AT_ONCE = _BETWEEN_GENERATIONS | {Stage.LAUNCHING}
 _HANDLERS: Mapping[Stage, Callable[[Group, Observation, float], Turn]] = {
@@ -279,7 +292,7 @@ _HANDLERS: Mapping[Stage, Callable[[Group, Observation, float], Turn]] = {
     Stage.REPLACING: replace_nodes,
     Stage.FINISHING: finish,
     Stage.ENDING: end,
-    Stage.SAVING: saving,
+    Stage.SAVING: _save,
     Stage.CLOSING: closing,
     Stage.ENDED: ended,
 }

@@ -34,6 +34,7 @@ from workers.preparation.pulling import Images
 from workers.preparation.uv import index_variables
 from workers.system.private_files import make_private
 from workers.system.processes import SHM, USERS_TMP
+from workers.system.unix_users import own
 
 _NO_PROGRAM = re.compile(r"executable file.* not found|(exec|stat)\b.*python3?\b.*no such file or directory", re.IGNORECASE)
 # Old versions of Python must get far enough to name their version.
@@ -108,12 +109,12 @@ def open_image(preparation: Preparation, runtime: RuntimeSpec) -> ImagePython:
 def _mounts(preparation: Preparation) -> dict[str, bool]:
     """Return all paths of the node that the job's containers see, and whether each is writable."""
     spec, of_node = preparation.spec, index_variables(preparation.env, {})
-    writable = [preparation.cache.root, local_path(spec.storage_url) or USERS_TMP / spec.job_id, preparation.tmp, SHM]
+    writable = [preparation.cache.root, local_path(spec.storage_url) or own(USERS_TMP) / spec.job_id, preparation.tmp, own(SHM)]
     of_indexes = [word for name in ("SSL_CERT_FILE", "UV_CONFIG_FILE", "UV_FIND_LINKS") for word in of_node.get(name, "").split(",")]
     read_only = [Path(keepstep.__file__).parent, find_uv_bin(), "/etc/uv", *of_indexes]
     if spec.inputs:  # they are prepared later, but only a path that exists can be mounted
-        make_private(LINKS)
-        read_only += [LINKS, *filter(None, (local_path(given.url) for given in spec.inputs))]
+        make_private(own(LINKS))
+        read_only += [own(LINKS), *filter(None, (local_path(given.url) for given in spec.inputs))]
     found = dict.fromkeys(map(str, read_only), False) | dict.fromkeys(map(str, writable), True)
     mounts = {form: mode for path, mode in found.items() if os.path.isabs(path) and os.path.exists(path) for form in _forms(path)}
     if odd := [path for path in mounts if set(path) & set(":,")]:

@@ -35,6 +35,7 @@ from workers.preparation.listing import Listing, decode, difference, encode
 from workers.preparation.sources import Source, Task, source_of
 from workers.system.background import start_thread
 from workers.system.private_files import make_private
+from workers.system.unix_users import own
 
 T = TypeVar("T")
 FOLDER = "inputs"  # in the job's folder, and in the working directory
@@ -129,14 +130,14 @@ def _cached(preparation: Preparation, given: InputSpec, source: Source, listing:
         if (folder / "stamp").is_file() and (folder / "files").is_dir() and (folder / "stamp").read_text() == _stamp(folder / "files"):
             break
         preparation.log(f"a program has changed the copy in {folder}, so this job gets another one")
-    make_private(LINKS)
-    with (LINKS / ".lock").open("w") as lock:
+    make_private(links := own(LINKS))
+    with (links / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        for link in LINKS.iterdir():
+        for link in links.iterdir():
             if not link.exists():  # the cache has deleted its copy
                 link.unlink()
-        _link(own := LINKS / f"{preparation.spec.job_id}.{given.name}", folder / "files")
-    return own
+        _link(ours := links / f"{preparation.spec.job_id}.{given.name}", folder / "files")
+    return ours
 
 
 def _stamp(folder: Path) -> str:

@@ -59,18 +59,18 @@ def make_storage_folder(folder: Path) -> None:
         return
     make_storage_folder(folder.parent)
     try:
-        folder.mkdir(mode=0o700)
+        folder.mkdir(mode=0o770 if _shared(folder.parent) else 0o700)  # a chmod by a user outside the group would clear setgid
     except FileExistsError:
         if not folder.is_dir():
             raise
     else:
         if _shared(folder.parent):  # regardless of the umask; some file systems have no permissions and refuse chmod
-            _permit(folder, folder.stat().st_mode | 0o070)
+            permit(folder, folder.stat().st_mode | 0o070)
 
 
-def restrict_storage_folder(folder: Path) -> None:
-    """Give an existing folder of ours the permissions that ``make_storage_folder`` gives a new one. Raises OSError."""
-    _permit(folder, folder.stat().st_mode & ~OTHERS | (0o070 if _shared(folder.parent) else 0))
+def restricted_mode(folder: Path) -> int:
+    """Return the mode that ``make_storage_folder`` would have given an existing folder. Raises OSError."""
+    return folder.stat().st_mode & ~OTHERS | (0o070 if _shared(folder.parent) else 0)
 
 
 def _shared(folder: Path) -> bool:
@@ -78,7 +78,8 @@ def _shared(folder: Path) -> bool:
     return folder.stat().st_mode & 0o022 == 0o020
 
 
-def _permit(folder: Path, mode: int) -> None:
+def permit(folder: Path, mode: int) -> None:
+    """Set a mode, unless it is set already. Raises OSError."""
     if folder.stat().st_mode != mode:
         folder.chmod(stat.S_IMODE(mode))
 

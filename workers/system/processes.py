@@ -21,7 +21,9 @@ from pathlib import Path
 
 from keepstep.launcher.process_tree import send_signal
 from workers.contract.names import JOB
+from workers.system import memory_limits
 from workers.system.private_files import is_own_folder, make_private, remove_own
+from workers.system.unix_users import of_other_users, own, remove_as
 
 MARK = "KEEPSTEP_GROUP"
 AGENT_MARK = "KEEPSTEP_AGENT_PID"  # leads from a process to its agent, which need not be an ancestor
@@ -44,27 +46,32 @@ def node_mark(key: str, index: int, owner: str) -> str:
 
 def temporary_folder(mark: str) -> Path:
     """Return the folder for temporary files of a node. Its name is short because Unix socket paths end at 107 bytes."""
-    return TMP / blake2b(mark.encode(), digest_size=4).hexdigest()
+    return own(TMP) / blake2b(mark.encode(), digest_size=4).hexdigest()
 
 
 def make_folders(mark: str) -> None:
     """Make a node's folders in shared memory and for temporary files. A link beside the second one carries the node's mark.
 
     Raises OSError, with a remedy if another user owns the folder."""
-    for root, folder in ((SHM, SHM / mark), (TMP, temporary_folder(mark))):
+    for root, folder in ((own(SHM), own(SHM) / mark), (own(TMP), temporary_folder(mark))):
         make_private(root)
         folder.mkdir(exist_ok=True, mode=0o700)
     with contextlib.suppress(FileExistsError):
-        (TMP / mark).symlink_to(temporary_folder(mark).name)
+        (own(TMP) / mark).symlink_to(temporary_folder(mark).name)
 
 
 def group_processes(key: str) -> list[int]:
     """Return the pids of all living processes of a group ``<job>.<attempt>``, or of one of its nodes, except this process."""
-    return [pid for pid, mark in _marks() if pid != os.getpid() and (mark == key or mark.startswith((f"{key}.", f"{key}@")))]
+    return sorted({pid for pid, mark in _marks() if pid != os.getpid() and _belongs(mark, key)})
+
+
+def _belongs(mark: str, key: str) -> bool:
+    return mark == key or mark.startswith((f"{key}.", f"{key}@"))
 
 
 def _marks() -> Iterator[tuple[int, str]]:
-    """Yield the pid and the mark of each process that has one."""
+    """Yield the pid and the mark of each process that has one. A process can clear its environment, but not leave its cgroup."""
+    yield from memory_limits.members()
     for pid in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
             for item in file.read().split(b"\0"):
@@ -127,18 +134,35 @@ def remove_folders(key: str) -> None:
 
 def remove_home(key: str) -> None:
     """Remove the working directory of a job with an object store. All its nodes on this machine share it. ``key`` begins with its id."""
-    if re.fullmatch(JOB, job := key.partition(".")[0]) and is_own_folder(USERS_TMP):
-        remove_own(USERS_TMP / job)
+    if re.fullmatch(JOB, job := key.partition(".")[0]) and is_own_folder(own(USERS_TMP)):
+        remove_own(own(USERS_TMP) / job)
 
 
 def _roots() -> list[Path]:
     """Return the folders that contain those of all groups, if they are ours. They stay when empty: another user could take a free name."""
-    return [root for root in (SHM, TMP) if is_own_folder(root)]
+    return [root for root in (own(SHM), own(TMP)) if is_own_folder(root)]
+
+
+def _remove_isolated(key: str) -> None:
+    """As root, remove what the groups of Unix users have left. Each user removes its own files, so its links cannot mislead root."""
+    for folder in (folder for mark, folder in memory_limits.existing().items() if _belongs(mark, key)):
+        deadline = time.monotonic() + REMOVE_TIMEOUT_S  # killed processes stay in it until their threads have ended
+        while folder.exists() and time.monotonic() < deadline:
+            with contextlib.suppress(OSError):
+                folder.rmdir()
+            time.sleep(0.005)
+    job = key.partition(".")[0]
+    is_over = re.fullmatch(JOB, job) is not None and not group_processes(job)
+    for root, uid in (of_other_users(SHM) | of_other_users(TMP) | of_other_users(USERS_TMP)).items():
+        marks = list(root.glob(f"{key}[.@]*"))
+        paths = [*marks, *(root / temporary_folder(mark.name).name for mark in marks)]
+        remove_as(uid, [*paths, root / job, *SHARED.glob(f"*{job}*")] if is_over else paths)
 
 
 def leftover_groups(owner: str) -> set[str]:
     """Return the groups (``<job>.<attempt>``) of an owner that still have processes, shared memory or temporary files on this machine."""
-    names = [folder.name for root in _roots() for folder in root.iterdir()] + [mark for _, mark in _marks()]
+    roots = [*_roots(), *of_other_users(SHM), *of_other_users(TMP)]
+    names = [*(folder.name for root in roots for folder in root.glob("job-*")), *(mark for _, mark in _marks()), *memory_limits.existing()]
     return {match[1] for name in names if (match := _NODE_MARK.fullmatch(name)) and match[2] == owner}
 
 
@@ -146,6 +170,7 @@ def sweep(key: str) -> list[int]:
     """End a group's processes on this machine and remove its folders. Returns the pids that did not end."""
     left = end_group(key)
     remove_folders(key)
+    _remove_isolated(key)
     return left
 
 

@@ -125,26 +125,31 @@ def _explain_slow_start() -> None:
 
 def down(
     force: Annotated[bool, typer.Option("--force", help="Don't save running jobs. They lose the steps since their checkpoints.")] = False,
+    save_jobs: Annotated[bool, typer.Option("--save-jobs", help="Also save and stop the jobs in an existing Ray cluster.")] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Stop the server and the built-in Ray cluster.
 
     Jobs in that cluster save their state first, and continue from there at the next `keepstep up`. Jobs in an existing Ray cluster keep
-    running. This also stops a reconciler that uses the same state folder.
+    running, unless you say --save-jobs: do that before you restart or upgrade that cluster. This also stops a reconciler that uses the same
+    state folder.
     """
     from orchestrator import maintenance
 
-    chosen = load_settings(state_dir)
+    chosen, say = load_settings(state_dir), (lambda _: None) if as_json else show.remark
+    if force and save_jobs:
+        raise SettingsError("--force saves nothing, so it does not go with --save-jobs; choose one")
     ended = [name for name in server_record.NAMES if _end(chosen, name)]
     # Hold the lock, so that no server starts on this cluster while it is being stopped.
     with server_record.only_one(chosen.state_dir) if chosen.state_dir.is_dir() else nullcontext():
-        had_cluster, jobs = maintenance.end_cluster(chosen, not force, (lambda _: None) if as_json else show.remark)
+        had_cluster, jobs = maintenance.end_cluster(chosen, not force, say)
+        jobs += maintenance.save_jobs(chosen, say) if save_jobs and chosen.ray_address else []
     if as_json:
         gone = {name: name in ended for name in server_record.NAMES}
         show.as_json({**gone, "cluster": had_cluster, "jobs": [job.id for job in jobs]})
-    elif ended or had_cluster:
-        show.line(f"stopped: {' and '.join([*ended, *['cluster'] * had_cluster])}")
+    elif ended or had_cluster or jobs:
+        show.line(f"stopped: {' and '.join([*ended, *['cluster'] * had_cluster]) or 'jobs'}")
         for job in jobs:
             show.remark(f"{job.id} ({job.name}) was still running: {job.message}")
     else:

@@ -25,7 +25,13 @@ Search = Annotated[str, Query(max_length=264, description="Up to 264 characters.
 
 @router.get("/jobs")
 def jobs_page(
-    request: Request, here: ServerContext, state: JobState | None = None, q: Search = "", label: Search = "", cursor: Cursor = None
+    request: Request,
+    here: ServerContext,
+    state: JobState | None = None,
+    q: Search = "",
+    label: Search = "",
+    project: Search = "",
+    cursor: Cursor = None,
 ) -> Response:
     q, label, problem = q.strip(), label.strip(), None
     try:
@@ -34,10 +40,10 @@ def jobs_page(
         labels, problem = {}, error.errors[0]["message"]
 
     def link(**changes: str | None) -> str:
-        query = {"state": state, "q": q, "label": label} | changes
+        query = {"state": state, "q": q, "label": label, "project": project} | changes
         return f"/jobs?{urlencode({name: value for name, value in query.items() if value})}".removesuffix("?")
 
-    jobs, following = here.queries.jobs(state, labels, threads.PAGE, cursor, q, active_first=True)
+    jobs, following = here.queries.jobs(state, labels, threads.PAGE, cursor, q, active_first=True, project=project)
     totals = here.costs.of_jobs([job.id for job in jobs])
     incidents = here.queries.incident_steps([job.id for job in jobs if not job.state.final])
     all_counts = here.queries.job_counts({}, "")
@@ -48,8 +54,8 @@ def jobs_page(
         currency=here.costs.currency,
         states=STATES,
         all_counts=all_counts,
-        counts=here.queries.job_counts(labels, q) if labels or q else all_counts,
-        chosen={"state": state, "q": q, "label": label, "cursor": cursor},
+        counts=here.queries.job_counts(labels, q, project) if labels or q or project else all_counts,
+        chosen={"state": state, "q": q, "label": label, "project": project, "cursor": cursor},
         problem=problem,
         following=following,
         link=link,

@@ -9,11 +9,13 @@ from fastapi import APIRouter, Request, Response
 
 from api.pages import forms
 from api.pages.rendering import page, redirect
-from api.server import auth, connections, sessions
+from api.server import auth, connections, credentials, sessions, single_sign_on
 from api.server.errors import ApiProblem
 from orchestrator.errors import Unavailable
+from orchestrator.principal import Principal
 
 HOME = "/jobs"
+SINGLE_SIGN_ON_S = 12 * 3600  # then the provider is asked again, which may have removed the user
 LOCAL = re.compile(r"/(?![/\\])[!-~]{0,999}")  # browsers read //host and /\host as another site, and drop tabs and line breaks first
 NOT_REVOKED = (
     "this browser is signed out, but the database did not answer, so copies of its cookie stay valid. If there may be any, change the token"
@@ -34,52 +36,87 @@ async def home() -> Response:
 @public.get("/login")
 async def login_form(request: Request, next: str = HOME, code: str = "") -> Response:
     """Show the form, or exchange the ``code`` of a login link for a session."""
-    credentials, wanted = auth.of(request), destination(next)
-    link_id = credentials.links.id_of(code)
-    if link_id is not None and await credentials.sessions.use_link(link_id):
-        return await _signed_in(request, wanted)
-    if await credentials.sessions.active(request):
+    known, wanted = credentials.of(request), destination(next)
+    link_id = known.links.id_of(code)
+    if link_id is not None and (principal := await known.by_ticket(request, link_id)) and await known.sessions.use_link(link_id):
+        return await _signed_in(request, principal, wanted, "with a login link")
+    if await known.by_session(request):
         return redirect(wanted)
-    if code or credentials.sessions.cookie in request.cookies:
-        await credentials.delay(request)
-    return page(request, "login.html", 403 if code else 200, next=wanted, refused="link" if code else None)
+    if code or known.sessions.cookie in request.cookies:
+        await known.refuse(request, "the login link is wrong, used or expired" if code else "")
+    return _form(request, wanted, "link" if code else None)
 
 
 @public.post("/login")
 async def sign_in(request: Request) -> Response:
-    """Exchange the token for a session. The token is this form's CSRF value: another site does not know it."""
+    """Exchange a token for a session."""
     if not connections.is_small_login(request.scope):
         raise ApiProblem(413, "body_too_large", f"the login form may have {connections.LOGIN_BYTES} bytes; paste only the token")
-    fields, credentials = await forms.fields_of(request), auth.of(request)
+    fields, known = await forms.fields_of(request), credentials.of(request)
     wanted = destination(fields.get("next", HOME))
-    if not credentials.is_token(fields.get("token", "").strip().encode()):
-        await credentials.delay(request)
-        return page(request, "login.html", 403, next=wanted, refused="token")
-    return await _signed_in(request, wanted)
+    if (principal := await known.by_token(request, fields.get("token", "").strip().encode())) is None:
+        await known.refuse(request, "the token is unknown, revoked or expired")
+        return _form(request, wanted, "token")
+    if principal.token is not None and "origin" in request.headers and not sessions.same_origin(request.headers):
+        raise ApiProblem(403, "cross_origin", "another site tried to sign you in as one of its users")
+    return await _signed_in(request, principal, wanted, "with a token")
+
+
+@public.get(auth.SINGLE_SIGN_ON)
+async def to_provider(request: Request, next: str = HOME) -> Response:
+    provider = _provider(request)
+    request.session["next"] = destination(next)
+    return await provider.begin(request)
+
+
+@public.get(f"{auth.SINGLE_SIGN_ON}/callback")
+async def from_provider(request: Request) -> Response:
+    provider, known = _provider(request), credentials.of(request)
+    wanted = request.session.pop("next", HOME)
+    try:
+        email = await provider.email(request)
+        if (principal := await credentials.LOOKUPS.ask(known.users.sign_in, email, SINGLE_SIGN_ON_S)) is None:
+            raise single_sign_on.NotSignedIn(f"KeepStep has no user {email[:200]}; ask an admin to add you")
+    except single_sign_on.NotSignedIn as error:
+        await known.refuse(request, str(error))
+        return _form(request, wanted, "provider", str(error))
+    return await _signed_in(request, principal, wanted, "with single sign-on")
+
+
+def _provider(request: Request) -> single_sign_on.Provider:
+    if (provider := single_sign_on.of(request)) is None:
+        raise ApiProblem(404, "no_such_route", "single sign-on is not set up")
+    return provider
+
+
+def _form(request: Request, wanted: str, refused: str | None, why: str = "") -> Response:
+    has_provider = single_sign_on.of(request) is not None
+    return page(request, "login.html", 403 if refused else 200, next=wanted, refused=refused, why=why, has_provider=has_provider)
 
 
 @router.post(auth.LOGOUT)
 async def sign_out(request: Request) -> Response:
     """Revoke the session. Remove the cookie even if that fails."""
     try:
-        await auth.of(request).sessions.revoke(request)
+        await credentials.of(request).sessions.revoke(request)
         response: Response = redirect("/login")
     except Unavailable:
         response = await request.app.exception_handlers[ApiProblem](request, ApiProblem(503, "unavailable", NOT_REVOKED))
     return _with_cookie(request, response, "", 0)
 
 
-async def _signed_in(request: Request, path: str) -> Response:
+async def _signed_in(request: Request, principal: Principal, path: str, how: str) -> Response:
     """Start a session, or renew the current one so that forms in other tabs stay valid."""
-    known, current = auth.of(request).sessions, None
-    with suppress(Unavailable):
-        current = await known.active(request)
-    return _with_cookie(request, redirect(path), known.create(current), sessions.SESSION_S)
+    known, current = credentials.of(request), None
+    with suppress(Unavailable):  # the first admin can sign in without the database, to see what is wrong
+        current = await known.sessions.active(request)
+        await known.record_login(request, principal, how)
+    return _with_cookie(request, redirect(path), known.sessions.create(principal, current), sessions.SESSION_S)
 
 
 def _with_cookie(request: Request, response: Response, value: str, lifetime_s: int) -> Response:
     # A client that fakes these headers only restricts its own cookie.
     schemes = (request.scope["scheme"], request.headers.get("x-forwarded-proto", ""), request.headers.get("origin", ""))
     secure = any(scheme.startswith("https") for scheme in schemes)
-    response.set_cookie(auth.of(request).sessions.cookie, value, lifetime_s, secure=secure, httponly=True, samesite="lax")
+    response.set_cookie(credentials.of(request).sessions.cookie, value, lifetime_s, secure=secure, httponly=True, samesite="lax")
     return response

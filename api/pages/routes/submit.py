@@ -32,7 +32,7 @@ from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_changes import with_changes
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.verbs import Verb
-from orchestrator.errors import NotFound, Refused, Unavailable
+from orchestrator.errors import Forbidden, NotFound, Refused, Unavailable
 from orchestrator.jobs.service import check
 from orchestrator.use_cases import UseCases
 
@@ -78,6 +78,8 @@ async def retry(here: ServerContext, request: Request, ref: Ref, form: forms.For
 
 async def _advance(here: UseCases, request: Request, parent: Job | None, draft: Draft) -> Response:
     """Go to the stage that the form asks for, or back to the editor with what was typed and what is wrong."""
+    if draft.stage != "start":
+        here.principal.audit(action="JobDraft")
     if draft.stage == "edit":
         return _editor(request, parent, draft)
     try:
@@ -88,7 +90,7 @@ async def _advance(here: UseCases, request: Request, parent: Job | None, draft: 
         if draft.stage == "review":
             return await THREADS.ask(_review, here, request, parent, draft, spec)
         return redirect(f"/jobs/{(await THREADS.run(_start, here, parent, draft, spec)).id}")
-    except (ApiProblem, BadBundle, BadInput, InvalidSpec, NotFound, Refused) as error:
+    except (ApiProblem, BadBundle, BadInput, Forbidden, InvalidSpec, NotFound, Refused) as error:
         return _editor(request, parent, draft, 422, *_problems(error))
     except Unavailable as error:
         advice = "check the list of jobs before you try again" if draft.stage == "start" else "try again"
@@ -115,6 +117,7 @@ def _store(here: UseCases, upload: IO[bytes]) -> str:
         file.seek(0)
         sha256 = hashlib.file_digest(file, "sha256").hexdigest()
         here.bundles.put(sha256, Path(file.name))
+    here.ownership.sent(sha256)
     return sha256
 
 

@@ -71,13 +71,13 @@ def urgency(record: NodeRecord) -> Urgency:
     has_problem = any(condition.action is not HealthAction.RECORD for condition in record.reported + record.found)
     if not record.reachable or record.automatic or (has_problem and record.faults):
         return Urgency.NEEDS_YOU
-    return Urgency.NOTABLE if has_problem or record.manual else Urgency.FINE
+    return Urgency.NOTABLE if has_problem or record.cordon else Urgency.FINE
 
 
 def matches(record: NodeRecord, text: str) -> bool:
     """Return whether the node's name, a condition or a cordon contains ``text``, in any case."""
     conditions = [f"{c.type} {c.reason} {c.message}" for c in record.reported + record.found]
-    cordons = [f"{cordon.owner} {cordon.reason}" for cordon in (record.manual, record.automatic) if cordon]
+    cordons = [f"{cordon.owner} {cordon.reason}" for cordon in record.cordons]
     return text.lower() in " ".join([record.name, *conditions, *cordons]).lower()
 
 

@@ -16,7 +16,7 @@ from orchestrator.core.estimates import estimated_end, estimated_start, steps_pe
 from orchestrator.core.lost_attempts import budgets
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.recovery_advice import recovery_advice
-from orchestrator.core.scheduling import Placement, Waiting
+from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.spec import shown
 from orchestrator.core.states import JobState
 from workers.contract.messages import Incident, NodePlace, Origin, RankReport
@@ -26,13 +26,15 @@ from workers.policy.incidents import doubt
 
 def job_answer(job: Job, warnings: Sequence[Event], folder: str, now: float) -> answers.Job:
     rank_loss, node_loss = map(_loss, at_risk(job) or (None, None))
+    suspended_at = job.suspended_at if job.state is JobState.SUSPENDED else None
     return answers.Job(
+        project=job.project, user=job.user, preemptible=job.preemptible,
         id=job.id, name=job.name, state=job.state.value, reason=job.reason, message=job.message, spec=shown(job.spec),
         priority=job.spec.priority, labels=job.spec.labels, attempt=job.attempt, generation=job.generation, step=job.step,
         best_step=job.best_step, metrics={name: _number(value) for name, value in job.metrics.items()}, restarts=job.restarts,
         budgets={kind.value: answers.Budget(used=used, limit=limit) for kind, (used, limit) in budgets(job, now).items()},
         world_size=job.spec.resources.world_size, created_at=utc(job.created_at), started_at=utc_or_none(job.started_at),
-        ended_at=utc_or_none(job.ended_at), suspended_at=utc_or_none(job.suspended_at), checkpoint_step=job.checkpoint_step,
+        ended_at=utc_or_none(job.ended_at), suspended_at=utc_or_none(suspended_at), checkpoint_step=job.checkpoint_step,
         parent=job.parent, origin=_origin(job.origin), folder=folder, steps_per_second=steps_per_second(job),
         warnings=[event_answer(warning) for warning in job_warnings.distinct(warnings)],
         unreachable_since=utc_or_none(job.unreachable_since), checkpoint_progress=_progress(job),
@@ -43,10 +45,17 @@ def job_answer(job: Job, warnings: Sequence[Event], folder: str, now: float) -> 
 
 def plan_answer(place: Placement | Waiting, origin: Origin | None, caveat: str) -> answers.Plan:
     if isinstance(place, Waiting):
-        return answers.Plan(fits=False, reason=place.reason, message=place.message, nodes=[], origin=_origin(origin), caveat=caveat)
+        return answers.Plan(
+            fits=False, reason=place.reason, message=place.message, nodes=[], origin=_origin(origin), caveat=caveat,
+            estimated_start_at=utc_or_none(place.estimated_start_at),
+            victims=[eviction.job_id for eviction in place.claim.evictions] if place.claim else [],
+        )  # fmt: skip
     nodes = _nodes(place.nodes)
     message = f"would start at once on {len(nodes)} node{'' if len(nodes) == 1 else 's'}"
-    return answers.Plan(fits=True, reason=Reason.PLACED, message=message, nodes=nodes, origin=_origin(origin), caveat=caveat)
+    return answers.Plan(
+        fits=True, reason=Reason.PLACED, message=message, nodes=nodes, origin=_origin(origin), caveat=caveat, estimated_start_at=None,
+        victims=[],
+    )  # fmt: skip
 
 
 def event_answer(event: Event) -> answers.Event:

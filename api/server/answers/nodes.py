@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from pydantic import TypeAdapter
 
-from api.server.answers.times import utc
+from api.server.answers.times import utc, utc_or_none
 from keepstep.client import answers
 from orchestrator.core.nodes.advice import raised_alarms
-from orchestrator.core.nodes.records import Alarms, Check, NodeEvent
+from orchestrator.core.nodes.records import Alarms, Check, Cordon, NodeEvent
 from orchestrator.node_service import NodeView
 from workers.contract.health import Condition, Usage
 
@@ -19,12 +19,11 @@ _USAGE = TypeAdapter(Usage)
 
 def node_answer(view: NodeView, usage: Usage | None, history: Sequence[NodeEvent] | None = None) -> answers.Node:
     record, node, advice = view.record, view.record.seen, view.advice
-    cordons = filter(None, (record.manual, record.automatic))
     return answers.Node(
         id=node.id, name=node.name, address=node.address, state=node.state.value, head=node.head, cpus=node.cpus, gpus=node.gpus,
         memory_gb=node.memory_gb, free_cpus=node.free_cpus, free_gpus=node.free_gpus, free_memory_gb=node.free_memory_gb,
         gpu_type=node.gpu_type, labels=node.labels, stale=view.stale, wish=record.wish.value,
-        cordons=[answers.Cordon(wish=c.wish.value, owner=c.owner, reason=c.reason, at=utc(c.at)) for c in cordons],
+        cordons=[_cordon(cordon) for cordon in record.cordons],
         status=advice.status.value, since=utc(advice.since), why=advice.why, next_step=advice.next_step, remedy=advice.remedy,
         jobs=list(view.jobs), conditions=[_condition(c, by_server=c in record.found) for c in record.conditions],
         pending_check=record.pending_check.level.value if record.pending_check else None,
@@ -54,3 +53,8 @@ def _check(check: Check) -> answers.Check:
 
 def _events(history: Sequence[NodeEvent]) -> list[answers.NodeEvent]:
     return [answers.NodeEvent(at=utc(event.at), reason=event.reason, message=event.message, actor=event.actor) for event in history]
+
+
+def _cordon(cordon: Cordon) -> answers.Cordon:
+    deadline = utc_or_none(cordon.deadline)
+    return answers.Cordon(wish=cordon.wish.value, owner=cordon.owner, reason=cordon.reason, at=utc(cordon.at), deadline=deadline)

@@ -42,6 +42,7 @@ async def put(here: ServerContext, request: Request, sha256: Sha) -> BundleOut:
         await _receive(request, file)
         await asyncio.to_thread(file.flush)
         await threads.UPLOADS.within(STORE_S, partial(here.bundles.put, sha256, pathlib.Path(file.name)))
+    await threads.BUNDLES.ask(here.ownership.sent, sha256)
     return BundleOut(bundle=sha256)
 
 
@@ -55,7 +56,7 @@ async def _receive(request: Request, file: IO[bytes]) -> None:
 
 @router.head("/{sha256}", summary="Check whether a bundle exists", responses=documented(404, 422))
 async def head(here: ServerContext, sha256: Sha) -> Response:
-    """Returns 200 if the bundle exists, else 404. KeepStep then keeps the bundle long enough for you to submit a job with it."""
-    if not await threads.BUNDLES.ask(here.bundles.renew, sha256):
+    """Returns 200 if the bundle exists and you may use it, else 404. KeepStep then keeps it long enough for you to submit a job."""
+    if not await threads.BUNDLES.ask(lambda: here.ownership.may_use(sha256) and here.bundles.renew(sha256)):
         raise ApiProblem(404, "bundle_not_found", f"bundle {sha256} does not exist; upload it with PUT")
     return Response()

@@ -31,23 +31,23 @@ def usage(
     here: ServerContext,
     since: Annotated[str | None, Query(alias="from", description=f"Start of the time to sum up. {HOUR}")] = None,
     until: Annotated[str | None, Query(alias="to", description=f"Its end, which is not included. {HOUR}")] = None,
-    group_by: Annotated[str, Query(description="`job`, `day` or `label:NAME`.")] = "job",
+    group_by: Annotated[str, Query(description="`job`, `day`, `project` or `label:NAME`.")] = "job",
     limit: Limit = 50,
     cursor: Cursor = None,
 ) -> answers.UsageReport:
     """Includes running and deleted jobs. Only the part of a job between `from` and `to` counts."""
-    start, end = _time("from", since), _time("to", until)
+    start, end = time_of("from", since), time_of("to", until)
     if start is not None and end is not None and end <= start:
         raise invalid([answers.FieldProblem(field="to", message="must be later than `from`; for a single day, name the day after it")])
-    if not re.fullmatch(r"job|day|label:[A-Za-z0-9._/-]{1,63}", group_by):
-        raise invalid([answers.FieldProblem(field="group_by", message="must be job, day or label:NAME, such as label:team")])
+    if not re.fullmatch(r"job|day|project|label:[A-Za-z0-9._/-]{1,63}", group_by):
+        raise invalid([answers.FieldProblem(field="group_by", message="must be job, day, project or label:NAME, such as label:team")])
     groups, totals = here.costs.usage(group_by, start, end)
     page, following = page_of(groups, limit, cursor)
     items: list[answers.UsageGroup] = [{**totals_answer(g.totals, here.costs.currency), "key": g.key, "name": g.name} for g in page]
     return answers.UsageReport(items=items, next_cursor=following, total=totals_answer(totals, here.costs.currency))
 
 
-def _time(field: str, text: str | None) -> float | None:
+def time_of(field: str, text: str | None) -> float | None:
     try:
         return full_hour(text).timestamp() if text else None
     except ValueError as error:

@@ -172,10 +172,11 @@ def jobs(
         Query(max_length=16, description="Only jobs with this label: `name=value`, up to 264 characters. Up to 16 labels; all must match."),
     ] = None,
     q: Annotated[str, Query(max_length=200, description="Only jobs with this text in their name or id, up to 200 characters.")] = "",
+    project: Annotated[str, Query(max_length=63, description="Only jobs of this project, up to 63 characters.")] = "",
     active_first: Annotated[bool, Query(description="true or false. true lists active jobs by state, then those that ended last.")] = False,
 ) -> Page[answers.Job]:
     """Newest first, unless you set `active_first`."""
-    page, following = here.queries.jobs(state, parse_labels(label or []), limit, cursor, q, active_first)
+    page, following = here.queries.jobs(state, parse_labels(label or []), limit, cursor, q, active_first, project)
     return Page[answers.Job](items=_all_out(here, page), next_cursor=following)
 
 

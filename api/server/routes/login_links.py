@@ -5,9 +5,11 @@ from __future__ import annotations
 from fastapi import APIRouter, Request
 from pydantic import BaseModel, Field
 
-from api.server import auth, connections, sessions
+from api.server import connections, credentials, sessions
 from api.server.body import no_fields
-from api.server.errors import ApiProblem, documented
+from api.server.context import ServerContext
+from api.server.errors import documented
+from api.server.routes.users import require_token
 
 router = APIRouter(tags=["web pages"])
 
@@ -20,8 +22,7 @@ class LoginLink(BaseModel):
 
 
 @router.post("/login-links", summary="Create a login link", status_code=201, dependencies=[no_fields], responses=documented(403, 413))
-async def create_login_link(request: Request) -> LoginLink:
+async def create_login_link(here: ServerContext, request: Request) -> LoginLink:
     """The first browser that opens the link gets a session. This call needs the token, so that a session cannot extend itself."""
-    if sessions.csrf_of(request.scope):
-        raise ApiProblem(403, "token_required", "a session cannot create login links; send `Authorization: Bearer <token>`")
-    return LoginLink(path=f"{connections.LOGIN}?code={auth.of(request).links.create()}", expires_in_s=sessions.LINK_S)
+    require_token(request)
+    return LoginLink(path=f"{connections.LOGIN}?code={credentials.of(request).links.create(here.principal)}", expires_in_s=sessions.LINK_S)

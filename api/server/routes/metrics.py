@@ -114,9 +114,9 @@ def _of_nodes(views: Sequence[NodeView], alarms: Alarms) -> Iterator[Metric]:
     conditions = GaugeMetricFamily("keepstep_node_conditions", "Conditions that hold now.", labels=["node", "type", "severity"])
     for labels, count in Counter((v.record.name, c.type, c.severity) for v in views for c in v.record.conditions).items():
         conditions.add_metric(labels, count)
-    cordons = GaugeMetricFamily("keepstep_node_cordoned", "1 for each cordon or drain, by keepstep or a person.", labels=["node", "by"])
+    cordons = GaugeMetricFamily("keepstep_node_cordoned", "1 for each cordon, by keepstep, a person or the cloud.", labels=["node", "by"])
     for view in views:
-        for by, cordon in ((KEEPSTEP, view.record.automatic), ("person", view.record.manual)):
+        for by, cordon in ((KEEPSTEP, view.record.automatic), ("person", view.record.manual), ("cloud", view.record.notice)):
             if cordon is not None:
                 cordons.add_metric([view.record.name, by], 1)
     yield from (nodes, conditions, cordons)

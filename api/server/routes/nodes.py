@@ -32,7 +32,7 @@ class NodeRequest(BaseModel):
     model_config = ConfigDict(extra="forbid", strict=True, str_strip_whitespace=True)
     reason: Annotated[str, Field(min_length=1, max_length=500), Visible] = Field(description="A reason of 1 to 500 characters.")
     actor: Annotated[str, Field(min_length=1, max_length=100), Visible] | None = Field(
-        None, description="Your name in 1 to 100 characters. KeepStep cannot verify it. Default: your network address."
+        None, description="Only with the server's own token: your name, 1 to 100 characters. Default: your network address."
     )
 
     @field_validator("actor")
@@ -44,7 +44,17 @@ class NodeRequest(BaseModel):
 
     def signed(self, here: UseCases) -> NodeService:
         """Return the operations on nodes, with ``actor`` as the principal's name."""
+        here.principal.audit(reason=self.reason)
         return here.nodes.acting_for(here.principal.named(self.actor))
+
+
+class DrainRequest(NodeRequest):
+    """How to drain a node."""
+
+    deadline_s: float | None = Field(
+        None, ge=0, le=2592000, allow_inf_nan=False,
+        description="Seconds until the machine goes away, 0 to 2592000. A job that cannot move in time saves and returns to the queue.",
+    )  # fmt: skip
 
 
 class UncordonRequest(NodeRequest):
@@ -59,7 +69,7 @@ class ClearRequest(NodeRequest):
     condition: str | None = Field(None, max_length=100, description="Only conditions of this type, up to 100 characters. Default: all.")
 
 
-BODIES = (NodeRequest, UncordonRequest, ClearRequest)  # for the OpenAPI document
+BODIES = (NodeRequest, DrainRequest, UncordonRequest, ClearRequest)  # for the OpenAPI document
 Asked = Annotated[NodeRequest, Depends(json_body(NodeRequest))]
 
 
@@ -83,10 +93,14 @@ def cordon(here: ServerContext, name: Name, asked: Asked) -> answers.Node:
     return _whole(here, asked.signed(here).cordon(name, asked.reason))
 
 
-@router.post("/nodes/{name}/drain", summary="Drain a node", responses=ACCEPTED | documented(404, 413, 422), openapi_extra=body(NodeRequest))
-def drain(here: ServerContext, name: Name, asked: Asked, response: Response) -> answers.Node:
+@router.post(
+    "/nodes/{name}/drain", summary="Drain a node", responses=ACCEPTED | documented(404, 413, 422), openapi_extra=body(DrainRequest)
+)
+def drain(
+    here: ServerContext, name: Name, asked: Annotated[DrainRequest, Depends(json_body(DrainRequest))], response: Response
+) -> answers.Node:
     """Cordons the node and moves its jobs to other nodes. Returns 202 while it has jobs. When all have left, its `status` is `drained`."""
-    view = asked.signed(here).cordon(name, asked.reason, Wish.DRAINING)
+    view = asked.signed(here).cordon(name, asked.reason, Wish.DRAINING, asked.deadline_s)
     response.status_code = 202 if view.jobs else 200
     return _whole(here, view)
 

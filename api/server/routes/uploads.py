@@ -17,7 +17,8 @@ from api.server.pagination import Page, page_of
 from keepstep.client import answers
 from keepstep.client.upload_manifest import CHECKSUM, MAX_MANIFEST, PART_BYTES, SCHEME, UPLOAD_ID
 from orchestrator.adapters.storage.uploads import Upload
-from orchestrator.errors import Refused
+from orchestrator.errors import NotFound, Refused
+from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/uploads", tags=["uploads"], route_class=threads.Route)
 UploadId = Annotated[
@@ -49,6 +50,7 @@ class PartOut(BaseModel):
 )  # fmt: skip
 async def announce_upload(here: ServerContext, request: Request, upload_id: UploadId) -> answers.UploadProgress:
     upload, missing = await _STORAGE.within(STORE_S, partial(here.uploads.announce, upload_id, await _body(request, MAX_MANIFEST)))
+    await _STORAGE.ask(here.ownership.sent, upload_id)
     return {"upload": _answer(upload), "missing": missing}
 
 
@@ -57,24 +59,34 @@ async def announce_upload(here: ServerContext, request: Request, upload_id: Uplo
 )
 async def put_part(here: ServerContext, request: Request, upload_id: UploadId, checksum: Checksum) -> PartOut:
     """Stores the body if it has this checksum. Idempotent."""
+    await _PARTS.ask(_require_own, here, upload_id)
     await _PARTS.within(STORE_S, partial(here.uploads.put_part, upload_id, checksum, await _body(request, PART_BYTES)))
     return PartOut(checksum=checksum)
 
 
 @router.get("", summary="List uploads")
 async def uploads(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Upload]:
-    """Newest first."""
-    found, following = page_of(await _STORAGE.ask(here.uploads.all), limit, cursor)
+    """Newest first: your own, and those that jobs of your projects have used."""
+    stored, visible = await _STORAGE.ask(here.uploads.all), await _STORAGE.ask(here.ownership.visible)
+    found, following = page_of([upload for upload in stored if visible is None or upload.id in visible], limit, cursor)
     return Page[answers.Upload](items=[_answer(upload) for upload in found], next_cursor=following)
 
 
 @router.delete("/{upload_id}", summary="Delete an upload", status_code=204, responses=documented(404, 409, 422))
 async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
     """Returns 409 while an active job has it as an input."""
+    await _STORAGE.ask(_require_own, here, upload_id)
     await _STORAGE.ask(here.uploads.get, upload_id)
+    await _STORAGE.ask(here.ownership.require_sole, upload_id)
     if users := await _STORAGE.run(here.queries.reading_upload, upload_id):
         raise Refused("input_in_use", f"upload {upload_id} is an input of {', '.join(users)}; try again when {users[0]} has ended")
     await _STORAGE.within(STORE_S, partial(here.uploads.remove, upload_id))
+    await _STORAGE.ask(here.ownership.forget, upload_id)
+
+
+def _require_own(here: UseCases, upload_id: str) -> None:
+    if not here.ownership.may_use(upload_id):
+        raise NotFound("upload_not_found", f"upload {upload_id} does not exist; `keepstep upload --list` shows yours")
 
 
 async def _body(request: Request, limit: int) -> bytes:

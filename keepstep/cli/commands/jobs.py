@@ -13,7 +13,7 @@ import typer
 from keepstep.cli.commands import show
 from keepstep.cli.commands.follow import follow
 from keepstep.cli.commands.job_facts import job_facts
-from keepstep.cli.commands.options import AsJson, JobRef, SpecFile, StateDir, connect
+from keepstep.cli.commands.options import AsJson, JobRef, Reason, SpecFile, StateDir, connect
 from keepstep.client import commands
 from keepstep.client.client import Client
 from keepstep.client.drills import FAULTS
@@ -169,13 +169,15 @@ def plan(file: SpecFile, settings: Settings = None, as_json: AsJson = False, sta
         show.as_json(answer | upload)
     else:
         show.facts([("fits now", "yes" if answer["fits"] else "no"), ("reason", answer["reason"]), ("message", answer["message"]),
-                    ("nodes", [node["name"] for node in answer["nodes"]]), ("starts from", answer["origin"])])  # fmt: skip
+                    ("nodes", [node["name"] for node in answer["nodes"]]), ("starts from", answer["origin"]),
+                    ("estimated start", show.when(answer["estimated_start_at"]))])  # fmt: skip
 
 
 def ls(
     state: Annotated[str | None, typer.Option(help="Show only jobs in this state.")] = None,
     label: Annotated[list[str] | None, typer.Option(help="Show only jobs with the label NAME=VALUE. If repeated, all must match.")] = None,
     limit: Annotated[int | None, typer.Option(min=1, help="Show at most this many jobs. Default: all.")] = None,
+    project: Annotated[str | None, typer.Option(help="Show only jobs of this project.")] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -183,7 +185,7 @@ def ls(
 
     A narrow terminal leaves out columns. To see all of them, pipe the output: `keepstep ls | cat`.
     """
-    jobs = connect(state_dir).list(cast("JobState | None", state and state.upper()), label or (), limit)
+    jobs = connect(state_dir).list(cast("JobState | None", state and state.upper()), label or (), limit, project)
     if as_json:
         show.items_as_json(jobs)
         return
@@ -193,8 +195,15 @@ def ls(
         for j in jobs
     ]  # fmt: skip
     names_repeat = len({job["name"] for job in jobs}) < len(jobs)
-    first = ("ID", "SPEED", "STEP", "ETA") if names_repeat else ("SPEED", "STEP", "ETA", "ID")
-    show.listing(["ID", "NAME", "STATE", "REASON", "STEP", "SPEED", "RESTARTS", "AGE", "ETA"], rows, (*first, "RESTARTS", "AGE", "REASON"))
+    first: tuple[str, ...] = ("ID", "SPEED", "STEP", "ETA") if names_repeat else ("SPEED", "STEP", "ETA", "ID")
+    columns = ["ID", "NAME", "STATE", "REASON", "STEP", "SPEED", "RESTARTS", "AGE", "ETA"]
+    if len({job["project"] for job in jobs}) > 1:
+        columns, rows, first = (
+            [*columns, "PROJECT"],
+            [[*row, job["project"]] for row, job in zip(rows, jobs, strict=True)],
+            (*first, "PROJECT"),
+        )
+    show.listing(columns, rows, (*first, "RESTARTS", "AGE", "REASON"))
 
 
 def _eta(job: Job) -> str | None:
@@ -216,6 +225,7 @@ def cancel(
     job: JobRef,
     grace: Annotated[float | None, typer.Option(min=0, max=3600, help="Seconds between SIGTERM and SIGKILL. Default: the spec's.")] = None,
     force: Annotated[bool, typer.Option("--force", help="Send SIGKILL at once, and write no final checkpoint.")] = False,
+    reason: Reason = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -223,17 +233,17 @@ def cancel(
 
     To shorten the grace period, run it again with a smaller `--grace` or with `--force`.
     """
-    _report(connect(state_dir).cancel(job, grace, force), "cancel requested; the job is still", "CANCELLED", as_json)
+    _report(connect(state_dir, reason).cancel(job, grace, force), "cancel requested; the job is still", "CANCELLED", as_json)
 
 
-def suspend(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def suspend(job: JobRef, reason: Reason = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Save a job's state and free its nodes until you resume it. `keepstep ls` shows SUSPENDED when the job has stopped."""
-    _report(connect(state_dir).suspend(job), "suspend requested; the job is", "SUSPENDED", as_json)
+    _report(connect(state_dir, reason).suspend(job), "suspend requested; the job is", "SUSPENDED", as_json)
 
 
-def resume(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def resume(job: JobRef, reason: Reason = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Put a suspended job back into the queue. It continues from its newest checkpoint."""
-    _report(connect(state_dir).resume(job), "resume requested, which takes a moment; the job is", None, as_json)
+    _report(connect(state_dir, reason).resume(job), "resume requested, which takes a moment; the job is", None, as_json)
 
 
 def _report(found: Job, done: str, already: str | None, as_json: bool) -> None:
@@ -248,11 +258,12 @@ def _report(found: Job, done: str, already: str | None, as_json: bool) -> None:
 
 def delete(
     job: Annotated[str, typer.Argument(metavar="JOB_ID", help="Job id. A name is not accepted.")],
+    reason: Reason = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Delete an ended job with its checkpoints, logs and history. You cannot undo this."""
-    connect(state_dir).delete(job)
+    connect(state_dir, reason).delete(job)
     if as_json:
         show.as_json({"deleted": job})
     else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -12,7 +13,7 @@ import typer
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, StateDir, connect
 from keepstep.client.client import POLL_S, Client
-from keepstep.client.errors import ServerDown
+from keepstep.client.errors import BadInput, ServerDown
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Alarm, Check, Condition, Node
@@ -67,6 +68,7 @@ def get(name: NodeRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
         ("jobs", found["jobs"]),
         ("warm", _warm(found)),
         *(("cordon", f"by {c['owner']} since {show.when(c['at'])}") for c in found["cordons"]),
+        *(("goes away", show.when(c["deadline"])) for c in found["cordons"] if c["deadline"]),
         *(fact for condition in found["conditions"] for fact in _condition(condition)),
         ("last check", _check(found["last_check"])),
     ])  # fmt: skip
@@ -96,19 +98,38 @@ def uncordon(
 
 
 @node.command()
-def drain(name: NodeRef, reason: Why, detach: Detach = False, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def drain(
+    name: NodeRef,
+    reason: Why,
+    deadline: Annotated[
+        str | None, typer.Option(metavar="TIME", help="When the machine goes away, such as 120, 30s, 2m or 1h from now.")
+    ] = None,
+    detach: Detach = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
     """Cordon a node and move its jobs to other nodes.
 
     Waits until all jobs have left. Exits with code 1 if the drain was stopped before that.
+
+    With --deadline, a job that cannot move in time saves its state and returns to the queue.
     """
     client = connect(state_dir)
-    found = client.drain(name, reason)
+    found = client.drain(name, reason, None if deadline is None else _seconds(deadline))
     if not detach:
-        what = "its jobs to move. Each keeps running here until another node is ready for it"
+        what = "its jobs to move. Each keeps running here until another node is ready for it" + (
+            ", or the deadline is near" if deadline else ""
+        )
         found = _wait(client, found, lambda n: n["status"] == "draining", what, as_json)
     _answer(found, as_json)
     if found["wish"] != "draining":
         raise typer.Exit(1)
+
+
+def _seconds(text: str) -> float:
+    if (match := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?(s|m|min|h|)", text)) is None:
+        raise BadInput(f"--deadline: {text!r} is not a time from now; use seconds, or a number with s, m or h, such as 2m")
+    return float(match[1]) * {"m": 60, "min": 60, "h": 3600}.get(match[2], 1)
 
 
 @node.command()

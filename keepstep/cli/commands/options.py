@@ -19,12 +19,13 @@ StateDir = Annotated[
 ]
 JobRef = Annotated[str, typer.Argument(metavar="JOB", help="Job id or name. If the name starts with a dash, put `--` before it.")]
 SpecFile = Annotated[Path, typer.Option("-f", "--file", help="Job spec in YAML or JSON. `-` reads standard input.")]
+Reason = Annotated[str, typer.Option("-r", "--reason", help="Why you do this, for the audit log.", show_default=False)]
 Rank = Annotated[int | None, typer.Option(help="Show only this rank.")]
 
 
-def connect(state_dir: Path | None) -> Client:
+def connect(state_dir: Path | None, reason: str = "") -> Client:
     """Return a client for the server in KEEPSTEP_SERVER, or else for the one of the state folder. Raises ServerDown, SettingsError."""
-    client = Client(state_dir=state_dir)
+    client = Client(state_dir=state_dir, reason=reason)
     url = urlsplit(client.address)
     if sys.stderr.isatty() and url.scheme == "http" and url.hostname not in LOOPBACK:
         show.remark(f"warning: your token is sent to {client.address} unencrypted. Anyone who reads it can run programs there; use https")

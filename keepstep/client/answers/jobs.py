@@ -84,6 +84,11 @@ class Job(TypedDict):
     spec: dict[str, Any]
     """The accepted job spec, including defaults. Values of `secrets` are null, and so are values in `env` that look secret: those with
     names that end in TOKEN, PASSWORD, PASSWD, SECRET or KEY, and URLs with a password."""
+    project: str
+    user: str
+    """Who submitted it. Empty for jobs of version 0.1."""
+    preemptible: bool
+    """Whether KeepStep may stop it for another job now. With `preemptible: auto`, it must first show that it can resume."""
     priority: int
     labels: dict[str, str]
     attempt: int
@@ -216,6 +221,10 @@ class Plan(TypedDict):
     """The checkpoint that `start_from` refers to. null if the job would start from scratch, or from a path that is not uploaded yet."""
     caveat: str
     """A limit of the job's strategy or resources that your script must respect. Empty if there is none."""
+    estimated_start_at: Time | None
+    """null if the job fits now, or if KeepStep cannot tell."""
+    victims: list[str]
+    """Ids of the jobs that would make room for it."""
 
 
 class Drill(TypedDict):

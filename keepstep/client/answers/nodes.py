@@ -43,9 +43,11 @@ class Cordon(TypedDict):
 
     wish: Wish
     owner: str
-    """`keepstep`, or the person who asked."""
+    """`keepstep`, `the cloud`, or the person who asked."""
     reason: str
     at: Time
+    deadline: Time | None
+    """When the machine goes away. null unless this is a drain with a deadline."""
 
 
 class CheckResult(TypedDict):
@@ -103,7 +105,7 @@ class NodeEvent(TypedDict):
     reason: str
     message: str
     actor: str
-    """`keepstep`, or the person who asked."""
+    """`keepstep`, `the cloud`, or the person who asked."""
 
 
 class Node(TypedDict):

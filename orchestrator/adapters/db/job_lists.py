@@ -30,9 +30,11 @@ _ACTIVE_FIRST = (
 )
 
 
-def matching(state: str | None, labels: Mapping[str, str], text: str) -> list[ColumnElement[bool]]:
-    """Return the conditions for jobs in ``state``, with all ``labels``, and with ``text`` in their name or id."""
+def matching(state: str | None, labels: Mapping[str, str], text: str, project: str) -> list[ColumnElement[bool]]:
+    """Return the conditions for jobs in ``state`` and ``project``, with all ``labels``, and with ``text`` in their name or id."""
     conditions = [] if state is None else [JOBS.c.state == clean(state)]
+    if project:
+        conditions.append(JOBS.c.project == clean(project))
     for key, label in labels.items():
         given = and_(LABELS.c.key == key, LABELS.c.value == label) if clean(key + label) == key + label else false()
         conditions.append(JOBS.c.id.in_(select(LABELS.c.job_id).where(given)))

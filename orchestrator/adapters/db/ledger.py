@@ -25,7 +25,13 @@ from workers.contract.timesheet import Bucket
 TINY_STEPS = 1e-6  # above the rounding error of steps that are spread over periods
 _SHARES = TypeAdapter(tuple[Share, ...])
 _BUCKETS = tuple(Bucket)
-_KEYS = {"job": PERIODS.c.job_id, "attempt": PERIODS.c.attempt, "period": PERIODS.c.start, "day": PERIODS.c.day}
+_KEYS = {
+    "job": PERIODS.c.job_id,
+    "attempt": PERIODS.c.attempt,
+    "period": PERIODS.c.start,
+    "day": PERIODS.c.day,
+    "project": PERIODS.c.project,
+}
 _SUMS = [func.sum(PERIODS.c[name]) for name in ("steps", *map(str, Bucket))]
 
 
@@ -51,6 +57,8 @@ class SqlLedger:
             query = query.where(PERIODS.c.start >= selection.since)
         if selection.until is not None:
             query = query.where(PERIODS.c.start < selection.until)
+        if selection.projects is not None:
+            query = query.where(PERIODS.c.project.in_(selection.projects))
         if selection.job_ids is not None:
             query = query.where(PERIODS.c.job_id.in_(selection.job_ids))
         with reading(self._engine) as connection:
@@ -93,7 +101,7 @@ def keep_labels(connection: Connection, job_id: str) -> None:
 
 
 def _save(connection: Connection, job: Job, attempt: int, periods: Sequence[Period]) -> None:
-    owner = {"job_id": job.id, "attempt": attempt, "name": clean(job.name)}
+    owner = {"job_id": job.id, "attempt": attempt, "name": clean(job.name), "project": job.project}
     rows = [
         owner | row(PERIODS, period) | {"day": period.start // DAY * DAY} | {str(b): period.buckets.get(b, 0.0) for b in _BUCKETS}
         for period in periods

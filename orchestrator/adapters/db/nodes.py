@@ -11,6 +11,7 @@ from typing import Any
 from pydantic import TypeAdapter
 from sqlalchemy import Connection, Engine, Text, bindparam, delete, func, insert, select, update
 
+from orchestrator.adapters.db.audit import add_entries
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.leases import guard
 from orchestrator.adapters.db.notifications import notify
@@ -21,7 +22,7 @@ from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, META, NODE_EVEN
 from orchestrator.core.model import Node, NodeState, Wish
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import DAY, Alarms, Cordon, NodeEvent, NodeRecord
-from orchestrator.core.notices import Notice, about_nodes
+from orchestrator.core.notices import Notice, about_nodes, own_cordons
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import Conflict
 from workers.contract.health import Usage
@@ -118,6 +119,7 @@ class SqlNodes:
                 connection.execute(insert(NODE_EVENTS), [row(NODE_EVENTS, event) for event in events])
                 connection.execute(delete(NODE_EVENTS).where(NODE_EVENTS.c.at < events[0].at - HISTORY_S))
                 add_notices(connection, about_nodes(events))
+                add_entries(connection, own_cordons(events))
         saved = [replace(change.record, version=change.record.version + 1) for change in plan.changes]
         self._parsed = self._parsed | {(record.name, record.version, record.seen_since): record for record in saved}
 

@@ -17,6 +17,7 @@ from orchestrator.adapters.db.origins import active_with
 from orchestrator.adapters.db.pages import named, readable, select_without
 from orchestrator.adapters.db.rows import clean, value
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOBS
+from orchestrator.core.access import Permission
 from orchestrator.core.metrics import JobMetrics
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.states import FINAL, JobState
@@ -38,26 +39,37 @@ _WARNINGS = select(EVENTS).where(EVENTS.c.reason.in_([*map(str, WARNINGS)]), EVE
 
 class JobQueries:
     """Every method is one transaction. Raises Unavailable if the database does not respond, Unreadable if a requested record is damaged.
-    Lists skip such records. So far, every ``principal`` sees all jobs. Thread-safe."""
+    Lists skip such records. Thread-safe.
+
+    ``principal`` finds only the jobs of projects that it may view. Methods that take a job's id expect one that ``job`` has returned."""
 
     def __init__(self, engine: Engine, principal: Principal) -> None:
         self._engine, self.principal = engine, principal
+        projects = principal.reach(Permission.VIEW)
+        self._visible = () if projects is None else (JOBS.c.project.in_(sorted(projects)),)
 
     def job(self, ref: str) -> Job | None:
-        """Return the job with this id, else the newest job with this name; active jobs win."""
+        """Load and authorize a job: the one with this id, else the newest with this name; active jobs win.
+
+        Jobs that the principal may not view do not exist. Raises Forbidden if it lacks the request's permission for the job."""
         if clean(ref) != ref:
             return None
+        by_id, by_name = (query.where(*self._visible) if self._visible else query for query in (_BY_ID, _BY_NAME))
         with reading(self._engine) as connection:
-            found = connection.execute(_BY_ID, {"ref": ref}).first() or connection.execute(_BY_NAME, {"ref": ref}).first()
-        return None if found is None else value(Job, JOBS, named(JOBS, found))
+            found = connection.execute(by_id, {"ref": ref}).first() or connection.execute(by_name, {"ref": ref}).first()
+        return None if found is None else self._authorized(value(Job, JOBS, named(JOBS, found)))
 
-    def active(self, name: str) -> list[Job]:
-        """Return active jobs with this name, newest first, at most 20."""
+    def _authorized(self, job: Job) -> Job:
+        self.principal.audit(target=job.id, project=job.project)
+        self.principal.require(job.project)
+        return job
+
+    def active(self, name: str) -> list[str]:
+        """Return the ids of active jobs with this name, newest first, at most 20."""
         if clean(name) != name:
             return []
-        query = select(JOBS).where(JOBS.c.name == name, JOBS.c.state.in_(OPEN_STATES))
-        query = query.order_by(JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(20)
-        return [value(Job, JOBS, named(JOBS, columns)) for columns in self._rows(query)]
+        query = select(JOBS.c.id).where(JOBS.c.name == name, JOBS.c.state.in_(OPEN_STATES), *self._visible)
+        return [job.id for job in self._rows(query.order_by(JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(20))]
 
     def reading_upload(self, upload_id: str) -> list[str]:
         """Return ids of active jobs that have this upload as an input."""
@@ -65,23 +77,30 @@ class JobQueries:
             return active_with(connection, f'"{SCHEME}{upload_id}"')
 
     def jobs(
-        self, state: str | None, labels: dict[str, str], limit: int, after: str | None, text: str = "", active_first: bool = False
+        self,
+        state: str | None,
+        labels: dict[str, str],
+        limit: int,
+        after: str | None,
+        text: str = "",
+        active_first: bool = False,
+        project: str = "",
     ) -> tuple[list[Job], str | None]:
         """Return a page of jobs after the cursor ``after``, and the next cursor. ``text``: a part of the name or id. Raises BadCursor.
 
         The newest job comes first. With ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last."""
         with reading(self._engine) as connection:
-            return page_of_jobs(connection, matching(state, labels, text), limit, after, active_first)
+            return page_of_jobs(connection, [*matching(state, labels, text, project), *self._visible], limit, after, active_first)
 
-    def job_counts(self, labels: dict[str, str], text: str) -> dict[JobState, int]:
+    def job_counts(self, labels: dict[str, str], text: str, project: str = "") -> dict[JobState, int]:
         """Return how many jobs match in each state that has any."""
-        query = select(JOBS.c.state, func.count()).where(*matching(None, labels, text)).group_by(JOBS.c.state)
+        query = select(JOBS.c.state, func.count()).where(*matching(None, labels, text, project), *self._visible).group_by(JOBS.c.state)
         counts = {state: int(count) for state, count in self._rows(query)}
         return {state: counts[state] for state in JobState if state in counts}
 
     def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
-        """Return the names of these jobs by id."""
-        return {job.id: job.name for job in self._rows(select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids)))}
+        """Return the names of these jobs by id, as far as the principal may view them."""
+        return {job.id: job.name for job in self._rows(select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids), *self._visible))}
 
     def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
         """Return the steps at which each job had incidents."""

@@ -16,6 +16,7 @@ from pydantic_core import to_json
 from sqlalchemy import Connection, Engine, and_, bindparam, delete, exists, func, insert, or_, select, text, update
 
 from orchestrator.adapters.db import tickets
+from orchestrator.adapters.db.audit import SqlAudit, add_entries
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.leases import guard
 from orchestrator.adapters.db.ledger import SqlLedger, keep_labels, save_bookings
@@ -24,6 +25,8 @@ from orchestrator.adapters.db.nodes import SqlNodes, SqlOutbox, add_notices
 from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.origins import active_retry, active_with, lock_sources, waiting_for_checkpoint_of
 from orchestrator.adapters.db.pages import named
+from orchestrator.adapters.db.people import SqlPeople
+from orchestrator.adapters.db.projects import SqlProjects
 from orchestrator.adapters.db.queries import FINAL_STATES, OPEN_STATES, JobQueries
 from orchestrator.adapters.db.rows import clean, row, value
 from orchestrator.adapters.db.statements import guarded, guarded_update, guarded_values, insert_new, record_check, upsert
@@ -31,7 +34,7 @@ from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, IDEMP
 from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Attempt, Event, Job
-from orchestrator.core.notices import about_job
+from orchestrator.core.notices import about_job, preemptions
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import KeyReused, Refused, Unreadable
 from orchestrator.principal import SERVER, Principal
@@ -42,8 +45,8 @@ _log = logging.getLogger(__name__)
 _BUNDLE = re.compile(r'"bundle":"([0-9a-f]{64})"')
 _ATTEMPT_OPEN = sorted(state.value for state in AttemptState if state != AttemptState.ENDED)
 _INTENT = ("desired", "grace_s", "forced")
-_EXPLANATION = ("reason", "message", "estimated_start_at", "look_again_at")
-_FIXED = ("id", "name", "spec", "created_at", "version", "parent", "origin", "deleting_at")
+_EXPLANATION = ("reason", "message", "estimated_start_at", "look_again_at", "turn")
+_FIXED = ("id", "name", "spec", "created_at", "version", "parent", "origin", "deleting_at", "project", "user")
 _BESIDES_RANKS = tuple(column.name for column in ATTEMPTS.columns if column.name not in ("job_id", "number", "ranks"))
 
 # This runs often, and building a statement takes longer than running it.
@@ -64,6 +67,7 @@ class SqlStore(JobQueries):
         super().__init__(engine, SERVER)
         self._write_probe = WriteProbe(engine)
         self.nodes, self.outbox, self.ledger = SqlNodes(engine), SqlOutbox(engine), SqlLedger(engine)
+        self.people, self.projects, self.audit = SqlPeople(engine), SqlProjects(engine), SqlAudit(engine)
 
     def queries(self, principal: Principal) -> JobQueries:
         """Return the queries for ``principal``, without a way to write."""
@@ -149,6 +153,7 @@ class SqlStore(JobQueries):
                 record_check(connection, step.job.id, check)
             save_bookings(connection, step)
             add_notices(connection, about_job(step))
+            add_entries(connection, preemptions(step))
             if step.pruned:
                 pruned = CHECKPOINTS.c.url.in_([clean(url) for url in step.pruned])
                 connection.execute(delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == step.job.id, pruned))

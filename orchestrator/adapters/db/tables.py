@@ -2,7 +2,7 @@
 
 - Times are doubles in Unix seconds: the same in both databases, and without time zones. In PostgreSQL, ``to_timestamp`` formats them.
 - JSON is stored as text, because PostgreSQL's JSON type rejects NaN, which a loss can be.
-- Deleting a job deletes all its rows, except its periods.
+- Deleting a job deletes all its rows, except its periods and its entries in the audit log.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import Any
 
 from sqlalchemy import BigInteger, Boolean, Column, Double, ForeignKey, Index, Integer, MetaData, Table, Text, UniqueConstraint, text
 
+from orchestrator.core.projects import DEFAULT_PROJECT
 from workers.contract.timesheet import Bucket
 
 METADATA = MetaData(
@@ -48,6 +49,10 @@ def _double(name: str, *, null: bool = False) -> Column[Any]:
 
 def _job_id(*, primary_key: bool = False) -> Column[Any]:
     return Column("job_id", Text, ForeignKey("jobs.id", ondelete="CASCADE"), primary_key=primary_key, nullable=False)
+
+
+def _project() -> Column[Any]:
+    return Column("project", Text, nullable=False, server_default=DEFAULT_PROJECT)  # servers of 0.1 do not write it
 
 
 def _row_id() -> Column[Any]:
@@ -93,6 +98,10 @@ JOBS = Table(
     _instant("deleting_at", null=True),
     _double("longest_pause"),
     _json("waits"),
+    _project(),
+    Column("user", Text, nullable=False, server_default="admin"),
+    Column("turn", Text, nullable=False, server_default="{}", info={"json": True}),
+    Index(None, "project", "state"),
     Index(None, "parent"),
     Index(None, "state", "created_at", "id", "name"),  # with the name, a search reads only the index
     Index(None, "ended_at", "id"),
@@ -226,9 +235,10 @@ NODES = Table(
     _instant("seen_since"),
     _number("version"),
     _json("ids"),
-    _text("wish"),  # follows from the next two
+    _text("wish"),  # follows from the next three
     _json("manual"),
     _json("automatic"),
+    Column("notice", Text, nullable=False, server_default="null", info={"json": True}),
     _instant("uncordoned_at", null=True),
     _json("reported"),
     _json("found"),
@@ -299,6 +309,7 @@ PERIODS = Table(
     _double("steps"),
     *(_double(bucket.value) for bucket in Bucket if bucket is not Bucket.PREPARING),
     Column("preparing", Double, nullable=False, server_default=text("0")),  # servers of 0.1 do not write it
+    _project(),
     Index(None, "start"),
 )
 
@@ -334,3 +345,43 @@ LEASES = Table(
 META = Table("meta", METADATA, Column("key", Text, primary_key=True), _text("value"))
 
 USED_TICKETS = Table("used_tickets", METADATA, Column("id", Text, primary_key=True), _instant("used_at"))
+
+PROJECTS = Table(
+    "projects",
+    METADATA,
+    Column("name", Text, primary_key=True),
+    _json("quota"),
+    _number("limit", null=True),
+    _double("weight"),
+    _json("paths"),
+    _text("unix_user", null=True),
+)
+
+USERS = Table("users", METADATA, Column("name", Text, primary_key=True), _text("role"), _json("projects"), _instant("created_at"))
+
+TOKENS = Table(
+    "tokens",
+    METADATA,
+    Column("id", Text, primary_key=True),
+    Column("user", Text, ForeignKey("users.name", ondelete="CASCADE"), nullable=False),
+    _text("name"),
+    _text("sha256"),
+    _instant("created_at"),
+    _instant("expires_at"),
+    _instant("last_used_at", null=True),
+    UniqueConstraint("sha256"),
+)
+
+# Who may use a bundle or an upload.
+OWNERS = Table("owners", METADATA, Column("item", Text, primary_key=True), Column("owner", Text, primary_key=True))
+
+AUDIT = Table(
+    "audit",
+    METADATA,
+    _row_id(),
+    _instant("at"),
+    *map(_text, ("user", "action", "target", "project", "reason", "detail", "address", "token")),
+    _number("status", null=True),
+    *(Index(None, column, "id") for column in ("user", "action", "target")),
+    sqlite_autoincrement=True,
+)

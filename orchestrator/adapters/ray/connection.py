@@ -17,6 +17,7 @@ from typing import Any, Protocol
 
 from orchestrator.adapters.ray.driver_client import ClusterAddress, Driver
 from orchestrator.core.model import GroupView, Node
+from orchestrator.core.scheduling.demand import Demand
 from orchestrator.errors import ClusterGone, Unavailable
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
@@ -116,6 +117,9 @@ class RayCluster:
 
     def nodes(self) -> tuple[Node, ...]:
         return self.call("nodes")  # type: ignore[no-any-return]
+
+    def ask_for(self, demand: Demand) -> None:
+        self.call("ask_for", demand)
 
     def call(self, name: str, *arguments: Any) -> Any:
         """Make a call in the driver. Raises Unavailable, or what the call raises."""

@@ -20,6 +20,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
+from importlib.metadata import version
 from pathlib import Path
 
 import psutil
@@ -28,9 +29,11 @@ from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.session import START_S, ray_environment
 from orchestrator.busy import busy
 from orchestrator.errors import Unavailable
+from workers.contract.messages import SCHEMA
 from workers.preparation import cache, engines
 from workers.system.private_files import make_private, private_file, remove_own
-from workers.system.processes import CLUSTER_MARK, SHM_ROOT, TMP_ROOT, remove_home
+from workers.system.processes import CLUSTER_MARK, SHM_ROOT, TMP_ROOT, remove_home, sweep
+from workers.system.unix_users import of_other_users, remove_as
 
 _log = logging.getLogger(__name__)
 TRIES = 3  # on a busy machine; within START_S seconds
@@ -48,7 +51,7 @@ Labels = Mapping[str, Mapping[str, str]]
 @dataclass(frozen=True)
 class Cluster:
     """An embedded cluster. ``address``: host:port. ``temp_dir``: Ray's files. ``nodes``: without the head. ``cpus_per_node``: None means
-    all cores, at least 2. ``labels``: by node name."""
+    all cores, at least 2. ``labels``: by node name. ``version``: of the KeepStep that started it; 0.1 has left that out."""
 
     id: str
     address: str
@@ -58,6 +61,12 @@ class Cluster:
     gpus_per_node: int = 0
     cpus_per_node: int | None = None
     labels: Labels = field(default_factory=dict)
+    version: str = ""
+
+
+def own_version() -> str:
+    """Return what must be equal in the server and the nodes. The schema tells apart the states of development between two releases."""
+    return f"{version('keepstep')} with schema {SCHEMA}"
 
 
 class StartFailed(Exception):
@@ -101,7 +110,7 @@ def _start(state_dir: Path, nodes: int, gpus_per_node: int, cpus_per_node: int |
     """Try once to start a cluster, until ``deadline`` (monotonic). Cleans up on failure. Raises StartFailed."""
     # Not in the state folder: the paths of Ray's Unix sockets are limited to 107 bytes.
     temp_dir = tempfile.mkdtemp(prefix="keepstep-", dir="/tmp")
-    cluster = Cluster(secrets.token_hex(8), "", secrets.token_hex(32), temp_dir, nodes, gpus_per_node, cpus_per_node, labels)
+    cluster = Cluster(secrets.token_hex(8), "", secrets.token_hex(32), temp_dir, nodes, gpus_per_node, cpus_per_node, labels, own_version())
     _save(state_dir, cluster)
     try:
         for folder in (shared_memory(cluster.id), temporary_files(cluster.id)):  # now, before other users can learn the name
@@ -199,10 +208,14 @@ def stop(state_dir: Path) -> bool:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         psutil.wait_procs(living, timeout=KILL_INTERVAL_S)
+    for name in [mark.name for root in of_other_users(shared_memory(cluster.id)) for mark in root.glob("job-*")]:
+        sweep(name)  # their cgroups
     for mark in temporary_files(cluster.id).glob("job-*"):
         remove_home(mark.name)
     for folder in folders(cluster):
         remove_own(folder)
+        for users_folder, uid in of_other_users(folder).items():
+            remove_as(uid, [users_folder])
     if cluster.address:  # it did start, so its size is worth remembering
         with suppress(FileNotFoundError):  # a server that lost the cluster may stop it too
             _file(state_dir).replace(state_dir / LAST_CLUSTER)

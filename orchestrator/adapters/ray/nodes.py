@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 import ray
+from ray._private.label_utils import validate_label_selector
 from ray._private.state import available_resources_per_node
 
+from orchestrator.adapters.ray.head_version import HeadVersion
 from orchestrator.adapters.ray.session import answer
 from orchestrator.core.model import Node, NodeState
+from orchestrator.core.node_labels import GPU_TYPE, RAY_GPU_TYPE
+from orchestrator.core.resources import CPUS, GPUS, MEMORY, Need
+from orchestrator.core.scheduling.demand import Demand
 from orchestrator.ports import Clock
 
 SHOW_LOST_S = 600.0
 _GIB = 1024**3
+_RAY_NAMES = {CPUS: "CPU", GPUS: "GPU", MEMORY: "memory"}
 
 
 class RayNodes:
@@ -21,6 +29,7 @@ class RayNodes:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._lost_at: dict[str, float] = {}
+        self._head_version = HeadVersion()
 
     def nodes(self) -> tuple[Node, ...]:
         """Return living and recently lost nodes, the head first, then by name. Raises Unavailable."""
@@ -33,8 +42,27 @@ class RayNodes:
                 self._lost_at.pop(raw["NodeID"], None)
             elif now - self._lost_at.setdefault(raw["NodeID"], now) > SHOW_LOST_S or raw["NodeName"] in names:
                 continue  # lost for too long, or back under the same name
-            nodes.append(_node(raw, free.get(raw["NodeID"], {})))
+            node = _node(raw, free.get(raw["NodeID"], {}))
+            nodes.append(replace(node, outdated=True) if node.head and raw["Alive"] and self._head_version.is_old(node.id) else node)
         return tuple(sorted(nodes, key=lambda node: (not node.head, node.name, node.id)))
+
+    def ask_for(self, demand: Demand) -> None:
+        """Raises Unavailable."""
+        from ray.autoscaler.sdk import request_resources
+
+        needs = [need for need, count in demand for _ in range(count)]
+        bundles = [{_RAY_NAMES[name]: amount * (_GIB if name == MEMORY else 1) for name, amount in n.amounts if amount} for n in needs]
+        answer(lambda: request_resources(bundles=bundles, bundle_label_selectors=[_selector(need) for need in needs] or None), 10.0)
+
+
+@lru_cache(maxsize=1000)
+def _selector(need: Need) -> dict[str, str]:
+    """Return the labels that a new node needs, as far as Ray's syntax can say them. Ray matches a GPU type by its exact name."""
+    wanted = {RAY_GPU_TYPE: frozenset(need.selector.gpu_types)} | {
+        RAY_GPU_TYPE if name == GPU_TYPE else name: values for name, values in need.selector.labels
+    }
+    terms = {name: f"in({','.join(sorted(values))})" for name, values in wanted.items() if values and all(values)}
+    return {name: term for name, term in terms.items() if validate_label_selector({name: term}) is None}
 
 
 def _node(raw: dict[str, Any], free: dict[str, float]) -> Node:

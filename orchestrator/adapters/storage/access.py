@@ -8,9 +8,11 @@ from pathlib import Path
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.storage.home import MARKS
 from workers.checkpoint.storage import local_path
-from workers.system.private_files import STRANGERS, is_open, is_own_folder, restrict_storage_folder
+from workers.system.private_files import STRANGERS, is_open, is_own_folder, make_storage_folder, permit, restricted_mode
 
 FOLDERS = ("jobs", "bundles", "uploads", MARKS)
+# What the Unix users of projects need. Each job's folder is closed, and only those who know the hash of a bundle or upload can name it.
+PASSAGES = {"jobs": 0o005, "bundles": 0o001, "uploads": 0o001}
 
 
 def close_storage(url: str) -> None:
@@ -18,11 +20,35 @@ def close_storage(url: str) -> None:
     if (home := local_path(url)) is None:
         return
     for folder in (home / name for name in FOLDERS):
-        if is_own_folder(folder):
+        if is_own_folder(folder) and not _is_passage(folder):
             with suppress(OSError):  # not every file system has permissions
-                restrict_storage_folder(folder)
+                permit(folder, restricted_mode(folder))
     if (problem := _writable(home)) is not None:
         raise SettingsError(f"storage: {'; '.join(problem)}")
+
+
+def _is_passage(folder: Path) -> bool:
+    return folder.name in PASSAGES and folder.stat().st_mode == restricted_mode(folder) | PASSAGES[folder.name]
+
+
+def open_passages(url: str) -> None:
+    """Let the Unix users of projects reach what is meant for them. Raises OSError, with the remedy if a folder above is closed."""
+    if (home := local_path(url)) is None:
+        return
+    make_storage_folder(home)
+    if closed := [above for above in home.resolve().parents if not above.stat().st_mode & 0o001]:
+        raise PermissionError(f"other users cannot enter {closed[0]}, which holds the storage; set KEEPSTEP_STORAGE to a folder elsewhere")
+    for name, mode in PASSAGES.items():
+        make_storage_folder(home / name)
+        permit(home / name, restricted_mode(home / name) | mode)
+    permit(home, home.stat().st_mode | 0o001)
+
+
+def share_by_name(url: str) -> None:
+    """Let all who know its name read a bundle or an upload. Raises OSError."""
+    if (top := local_path(url)) is not None and top.exists():
+        for path in (top, *top.rglob("*")):
+            permit(path, path.stat().st_mode | (0o005 if path.is_dir() else 0o004))
 
 
 def access_problem(url: str) -> tuple[str, str] | None:
@@ -40,6 +66,6 @@ def _writable(home: Path) -> tuple[str, str] | None:
 
 def _readable(home: Path) -> tuple[str, str] | None:
     for folder in (home / name for name in FOLDERS):
-        if folder.is_dir() and is_open(folder, STRANGERS):
+        if folder.is_dir() and is_open(folder, STRANGERS) and not _is_passage(folder):
             return f"every user of this machine can read {folder}", f"run `chmod o= {folder}`"
     return None

@@ -85,11 +85,12 @@ class Uploads:
         folder.remove(SUMMARY)  # first, so that no job can start on the rest
         folder.remove_all()
 
-    def remove_incomplete(self, moment: float) -> None:
-        """Remove incomplete uploads that no client has continued since ``moment`` (Unix seconds)."""
-        for upload in self.all():
-            if not upload.complete and upload.updated_at < moment:
-                self.remove(upload.id)
+    def remove_incomplete(self, moment: float) -> list[str]:
+        """Remove incomplete uploads that no client has continued since ``moment`` (Unix seconds). Return their ids."""
+        abandoned = [upload.id for upload in self.all() if not upload.complete and upload.updated_at < moment]
+        for upload_id in abandoned:
+            self.remove(upload_id)
+        return abandoned
 
 
 def _write(folder: LocalFolder | RemoteFolder, name: str, data: bytes) -> None:

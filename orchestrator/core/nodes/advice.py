@@ -65,7 +65,8 @@ def advise(record: NodeRecord, busy: bool, alarms: Alarms, now: float) -> Advice
         following, remedy = _way_back(record, busy, now)
         if record.seen.head:
             remedy = _text("Keep it running: it is Ray's head, and all jobs restart if it stops", remedy or "")
-        return Advice(status, record.cordon.at, why, _text(_JOBS[record.wish] if busy else "It gets no jobs", following), remedy)
+        jobs = _BY_DEADLINE if record.deadline else _JOBS[record.wish]
+        return Advice(status, record.cordon.at, why, _text(jobs if busy else "It gets no jobs", following), remedy)
     checking = "A check is running" if record.pending_check and not record.pending_check.routine else ""
     if not problems:
         return Advice(NodeStatus.HEALTHY, max(record.seen_since, record.uncordoned_at or 0.0), next_step=_text(checking))
@@ -74,6 +75,7 @@ def advise(record: NodeRecord, busy: bool, alarms: Alarms, now: float) -> Advice
     return Advice(NodeStatus.WARNING, worst.since, _text(worst.message), _text(_stays(record, worst, alarms), checking), remedy)
 
 
+_BY_DEADLINE = "Its jobs move to other nodes. Those that cannot do so before its deadline save, and return to the queue"
 _JOBS = {
     Wish.CORDONED: "Its jobs keep running, and it gets no new ones",
     Wish.DRAINING: "Its jobs move as soon as other nodes are free, and run here until then",
@@ -88,8 +90,8 @@ def _lost(record: NodeRecord, problems: list[Condition]) -> Advice:
 
 
 def _reasons(record: NodeRecord) -> list[str]:
-    """Return why the node is cordoned, by KeepStep and by a person."""
-    reasons = []
+    """Return why the node is cordoned, by the cloud, by KeepStep and by a person."""
+    reasons = [] if record.notice is None else [record.notice.reason]
     if record.automatic is not None:
         faults = record.faults
         clearing = "This fault is being cleared: " if record.pending_clear else ""

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from orchestrator.core.model import Node, NodeState
-from orchestrator.core.nodes.records import DAY, NodeChange, NodeReason, NodeRecord, ServerCondition
+from orchestrator.core.model import Node, NodeState, Wish
+from orchestrator.core.nodes.records import CLOUD, DAY, Cordon, NodeChange, NodeReason, NodeRecord, ServerCondition
 from workers.contract.health import HealthAction, HealthReport
 
 OLD_IDS = 3  # kept per node, because an incident may arrive after its node has restarted
+WITHDRAWN_S = 60.0  # after its deadline; until then, a new monitor may just not have seen the notice yet
 FORGET_S = DAY  # a lost node without a cordon is listed this long
 
 
@@ -40,6 +41,7 @@ def _see(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None
     still_there = was_there and any(n.id == old.seen.id and n.state is NodeState.READY for n in listed)
     if still_there:
         return
+    change.set(notice=None)  # that machine is gone, and the next one of its name is welcome
     if was_there and same_cluster:
         change.set(losses=(*old.losses, now))
         change.log(NodeReason.LOST, "it restarted" if change.record.reachable else "it left the cluster")
@@ -68,6 +70,18 @@ def learn(change: NodeChange, report: HealthReport) -> None:
         change.log(NodeReason.CONDITION_ENDED, " of ".join(filter(None, key)))
     ignored = tuple(key for key in change.record.ignored if key in new or key in {(c.type, c.subject) for c in change.record.found})
     change.set(reported=report.conditions, monitor_memory=report.memory, ignored=ignored)
+    _learn_notice(change, report)
+
+
+def _learn_notice(change: NodeChange, report: HealthReport) -> None:
+    """Drain a machine that the cloud takes away. It has no fault, so the circuit breaker neither counts nor stops this."""
+    known = change.record.notice
+    if report.notice is not None and known is None and change.record.reachable:
+        change.set(notice=Cordon(Wish.DRAINING, CLOUD, report.notice.text, change.now, report.at + report.notice.left_s))
+        change.log(NodeReason.DRAINING, f"{report.notice.text} in {max(0.0, report.notice.left_s):.0f} s")
+    elif report.notice is None and known is not None and change.now > (known.deadline or 0.0) + WITHDRAWN_S:
+        change.set(notice=None)
+        change.log(NodeReason.UNCORDONED, "the cloud has withdrawn its notice")
 
 
 def forgotten(record: NodeRecord, now: float) -> bool:

@@ -13,6 +13,7 @@ from orchestrator.core.model import Node, NodeState, Wish
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, Condition, ConditionStatus, HealthAction, Severity
 
 KEEPSTEP = "keepstep"  # the owner of automatic cordons, and the actor of automatic events
+CLOUD = "the cloud"  # the owner of a spot notice
 DAY = 86400.0
 WISH_OF = {HealthAction.CORDON: Wish.CORDONED, HealthAction.DRAIN: Wish.DRAINING}
 
@@ -72,6 +73,7 @@ class Cordon:
     owner: str
     reason: str
     at: float
+    deadline: float | None = None  # of a drain: the machine goes away then
 
 
 @dataclass(frozen=True)
@@ -131,6 +133,7 @@ class NodeRecord:
     ids: tuple[str, ...] = ()  # its recent Ray ids, by which incidents and attempts name it
     manual: Cordon | None = None
     automatic: Cordon | None = None
+    notice: Cordon | None = None  # the cloud takes the machine away
     uncordoned_at: float | None = None
     reported: tuple[Condition, ...] = ()  # by its monitor
     found: tuple[Condition, ...] = ()  # by the server
@@ -146,16 +149,22 @@ class NodeRecord:
     checks_since_pass: int = 0  # checks in a row that it did not pass
 
     @property
+    def cordons(self) -> list[Cordon]:
+        return [cordon for cordon in (self.notice, self.manual, self.automatic) if cordon is not None]
+
+    @property
     def cordon(self) -> Cordon | None:
-        """The cordon that decides: a drain before a plain cordon, then a person's before KeepStep's."""
-        if self.manual is None or self.automatic is None:
-            return self.manual or self.automatic
-        return max(self.manual, self.automatic, key=lambda cordon: cordon.wish is Wish.DRAINING)
+        """The cordon that decides: a drain before a plain cordon, then the cloud's, a person's, and KeepStep's."""
+        return max(self.cordons, key=lambda cordon: cordon.wish is Wish.DRAINING, default=None)
 
     @property
     def wish(self) -> Wish:
         cordon = self.cordon
         return Wish.SCHEDULABLE if cordon is None else cordon.wish
+
+    @property
+    def deadline(self) -> float | None:
+        return min((cordon.deadline for cordon in self.cordons if cordon.deadline), default=None)
 
     @property
     def reachable(self) -> bool:

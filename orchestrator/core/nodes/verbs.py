@@ -9,12 +9,12 @@ from orchestrator.errors import Refused
 from workers.contract.health import CheckLevel
 
 
-def cordon(change: NodeChange, reason: str, wish: Wish) -> None:
-    """Cordon or drain the node. This replaces a person's earlier wish, so a cordon stops a drain."""
+def cordon(change: NodeChange, reason: str, wish: Wish, deadline: float | None = None) -> None:
+    """Cordon or drain the node. This replaces a person's earlier wish, so a cordon stops a drain. ``deadline``: see ``Cordon``."""
     old = change.record.manual
-    if old is None or (old.wish, old.owner, old.reason) != (wish, change.actor, reason):
-        change.set(manual=Cordon(wish, change.actor, reason, change.now))
-        change.log(EVENT_OF[wish], reason)
+    if old is None or (old.wish, old.owner, old.reason, old.deadline) != (wish, change.actor, reason, deadline):
+        change.set(manual=Cordon(wish, change.actor, reason, change.now, deadline))
+        change.log(EVENT_OF[wish], reason if deadline is None else f"{reason} (deadline in {deadline - change.now:.0f} s)")
 
 
 def uncordon(change: NodeChange, reason: str, force: bool) -> None:
@@ -23,6 +23,8 @@ def uncordon(change: NodeChange, reason: str, force: bool) -> None:
     proven = [fault for fault in record.faults if fault.type not in (ServerCondition.SUSPECT, ServerCondition.FLAPPING)]
     if record.cordon is None:
         return
+    if record.cordons == [record.notice]:
+        raise Refused("node_unhealthy", f"node {record.name} goes away: {record.cordon.reason}. It takes jobs again if it comes back")
     if proven and not force and record.automatic is not None:
         if record.manual is None:
             remedy = f"Repair it and run {command('clear', record.name)}. To use it as it is, add --force"

@@ -10,7 +10,7 @@ from orchestrator.core.model import Job, Node, NodeState, Wish, World
 from orchestrator.core.nodes.checks import awaits_first_check, jobs_wait
 from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.core.resources import Need, holds, need_per_node, room
-from orchestrator.core.scheduling import Placement, Waiting
+from orchestrator.core.scheduling.answers import Placement, Waiting
 
 NAMED = 3  # nodes in a message
 
@@ -20,7 +20,7 @@ def apply_cordons(world: World, records: Mapping[str, NodeRecord], now: float, m
     if world.nodes is None:
         return world
     known = [(node, records.get(node.name)) for node in world.nodes]
-    nodes = tuple(replace(node, wish=record.wish) if record and record.cordon else node for node, record in known)
+    nodes = tuple(replace(node, wish=record.wish, deadline=record.deadline) if record and record.cordon else node for node, record in known)
     in_check = frozenset(node.id for node, r in known if r and (jobs_wait(r, now) or (monitored and awaits_first_check(r, now))))
     sick = {node.id: r.automatic.reason for node, r in known if r and r.automatic and r.automatic.wish is Wish.DRAINING}
     return replace(world, nodes=nodes, in_check=in_check, sick=sick)
@@ -39,7 +39,7 @@ def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Jo
     explained = dict(answers)
     for job in jobs if closed else ():
         if isinstance(answer := answers.get(job.id), Waiting):
-            explained[job.id] = Waiting(answer.reason, preface(need_per_node(job.spec.resources)) + answer.message)
+            explained[job.id] = answer._replace(message=preface(need_per_node(job.spec.resources)) + answer.message)
     return explained
 
 

@@ -217,7 +217,7 @@ def test_names_that_occur_twice_in_a_file(tmp_path: Path, text: str, fields: lis
 
 def test_errors_say_what_to_do(server: Running, tmp_path: Path) -> None:
     assert "no job has the id or name 'nobody'" in keepstep("get", "nobody").stderr
-    assert "that is not this server's token" in keepstep("ls", KEEPSTEP_TOKEN="wrong-token-of-some-length").stderr
+    assert "that token is unknown, revoked or expired" in keepstep("ls", KEEPSTEP_TOKEN="wrong-token-of-some-length").stderr
     for verb, name in (("get", ""), ("logs", "."), ("cancel", ".."), ("delete", ""), ("events", ".")):
         done = keepstep(verb, name)
         assert (done.returncode, done.stderr) == (2, f"error: no job has the id or name {name!r}; `keepstep ls` lists them\n")

@@ -98,7 +98,14 @@ def test_columns_that_do_not_fit_follow_below() -> None:
 
 def test_the_help_lists_every_command_once_by_subject() -> None:
     lines = ("Jobs:" + CliRunner().invoke(app, ["--help"]).output.partition("\nJobs:")[2]).splitlines()
-    assert [line for line in lines if line[:1].strip()] == ["Jobs:", "Look inside a job:", "Data and results:", "Nodes:", "Server:"]
+    assert [line for line in lines if line[:1].strip()] == [
+        "Jobs:",
+        "Look inside a job:",
+        "Data and results:",
+        "Nodes:",
+        "Team:",
+        "Server:",
+    ]
     listed = [line.split()[0] for line in lines if line.startswith(" ")]
     assert sorted(listed) == sorted(get_command(app).commands)  # type: ignore[attr-defined]
     assert max(map(len, lines)) <= 80

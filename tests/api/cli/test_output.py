@@ -76,7 +76,17 @@ def test_get_does_not_take_old_rank_reports_for_a_stall(server: Running) -> None
 
 
 def test_get_leaves_out_empty_fields(server: Running) -> None:
-    assert [*facts(server.submit()["id"])] == ["job", "state", "reason", "submitted", "command", "framework", "priority", "folder"]
+    assert [*facts(server.submit()["id"])] == [
+        "job",
+        "state",
+        "reason",
+        "submitted",
+        "command",
+        "framework",
+        "project",
+        "priority",
+        "folder",
+    ]
 
 
 def test_only_a_job_that_trains_has_a_speed(server: Running) -> None:

@@ -111,7 +111,7 @@ def test_finding_a_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     with pytest.raises(SettingsError, match="KEEPSTEP_TOKEN"):
         finding.find(tmp_path)
     monkeypatch.setenv("KEEPSTEP_TOKEN", "a-token-from-the-environment")
-    assert finding.find(tmp_path) == ("http://10.0.0.1:1", "a-token-from-the-environment")
+    assert finding.find(tmp_path) == finding.Found("http://10.0.0.1:1", "a-token-from-the-environment")
     monkeypatch.setenv("KEEPSTEP_SERVER", "10.0.0.1")
     with pytest.raises(SettingsError, match="must be a URL"):
         finding.find(tmp_path)
@@ -120,7 +120,7 @@ def test_finding_a_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 def test_the_command_line_finds_the_token_that_the_running_server_asks_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     made = access_token(load(tmp_path))
     with server_record.only_one(tmp_path), server_record.announced(tmp_path, "http://127.0.0.1:1", "chosen-by-an-operator"):
-        assert finding.find(tmp_path) == ("http://127.0.0.1:1", "chosen-by-an-operator")
+        assert finding.find(tmp_path) == finding.Found("http://127.0.0.1:1", "chosen-by-an-operator")
         assert stat.S_IMODE((tmp_path / "server.json").stat().st_mode) == 0o600
         monkeypatch.setenv("KEEPSTEP_TOKEN", "x" * 16)
         assert finding.find(tmp_path)[1] == "x" * 16

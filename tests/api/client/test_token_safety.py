@@ -57,7 +57,7 @@ def state(tmp_path: Path) -> Iterator[Path]:
 def test_another_name_of_the_local_server_means_that_server(state: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """Use the address where the server listens. Another program may listen on the same port of ::1."""
     monkeypatch.setenv("KEEPSTEP_SERVER", f"http://{name}")
-    assert finding.find(state) == ("http://127.0.0.1:8765", TOKEN)
+    assert finding.find(state) == finding.Found("http://127.0.0.1:8765", TOKEN)
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_another_server_needs_its_own_token(state: Path, monkeypatch: pytest.Mon
     with pytest.raises(SettingsError, match=r"^KEEPSTEP_TOKEN: is not set; set it to the token of the server at"):
         finding.find(state)
     monkeypatch.setenv("KEEPSTEP_TOKEN", "another")
-    assert finding.find(state) == (address, "another")
+    assert finding.find(state) == finding.Found(address, "another")
 
 
 def test_a_local_server_that_restarts_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

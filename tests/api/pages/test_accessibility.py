@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
+from orchestrator.core.access import AuditEntry
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
 from orchestrator.core.states import JobState
 from tests.api.conftest import TOKEN, Running
@@ -69,6 +70,16 @@ def add_nodes(server: Running) -> None:
     server.control.nodes.acting_for(make.ANN).cordon("node-7", LONG)
 
 
+def add_team(server: Running, job_id: str) -> None:
+    server.http.post("/api/v1/projects/vision", json={"quota": {"H100": 16, "any": 4}, "limit": 64, "weight": 2}).raise_for_status()
+    server.http.post(
+        "/api/v1/users", json={"name": f"{LONG}@example.com", "role": "submitter", "projects": ["vision", LONG]}
+    ).raise_for_status()
+    server.http.post(f"/api/v1/jobs/{LONG}0/cancel", headers={"KeepStep-Reason": LONG})
+    text = "to make room, job-aaaaaaaaaaaa of project vision saves and waits, job-bbbbbbbbbbbb of project vision shrinks"
+    server.control.store.audit.add(AuditEntry(server.control.clock.now(), "keepstep", "Preempting", job_id, "default", detail=text))
+
+
 def ugly_pages(server: Running) -> dict[str, str]:
     """Fill the server, and return the paths of its pages by name."""
     waiting = server.submit(name="never-started", resources={"nodes": 99})["id"]
@@ -76,8 +87,9 @@ def ugly_pages(server: Running) -> dict[str, str]:
     add_nodes(server)
     job = warn(server, trained(server, 300, text=LONG, metrics={"loss": math.nan}), ("StateNotSaved", f"A restart loses `{LONG}`", 0)).id
     failed = trained(server, state=JobState.FAILED, message=LONG, ended_at=server.control.clock.now()).id
+    add_team(server, job)
     return {
-        **{name: f"/{name}" for name in ("jobs", "nodes", "submit")},
+        **{name: f"/{name}" for name in ("jobs", "nodes", "submit", "projects", "admin", "audit")},
         **{name: f"/jobs/{job}/{name}" for name in ("incidents", "attempts", "ranks", "checkpoints", "events", "logs", "files")},
         "node": f"/nodes/{LONG}",
         "job": f"/jobs/{job}?metric={LONG}",

@@ -13,12 +13,13 @@ import pytest
 
 from api.pages.app import ROUTERS
 from api.pages.routes.login import destination
-from api.server import auth, connections, sessions
+from api.server import auth, connections, credentials, sessions
 from keepstep import Client
 from orchestrator.adapters.db.tickets import KEEP_S
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.api.pages.conftest import Visitor
+from tests.orchestrator.make import ANN
 
 pytestmark = pytest.mark.usefixtures("prompt_refusals")
 API = "/api/v1/jobs"
@@ -61,12 +62,14 @@ def test_the_login_leads_to_no_other_site(wanted: str) -> None:
 
 
 def test_every_kind_of_guess_is_refused_and_delayed(server: Running, stranger: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth, "REFUSE_S", 0.1)
-    ours, theirs = (auth.Credentials(token, server.control.clock, server.control.store) for token in (TOKEN, "the token of another server"))
+    monkeypatch.setattr(credentials, "REFUSE_S", 0.1)
+    ours, theirs = (credentials.Credentials(token, server.control) for token in (TOKEN, "the token of another server"))
     assert ours.sessions.cookie != theirs.sessions.cookie
     answers = [(stranger.sign_in("é"), 403)]
-    answers += [(stranger.get("/login", params={"code": code}), 403) for code in ("é.é", theirs.links.create(), ours.sessions.create())]
-    for path, cookie, status in ((API, ours.links.create(), 401), ("/jobs", theirs.sessions.create(), 303), ("/login", TOKEN, 200)):
+    answers += [
+        (stranger.get("/login", params={"code": code}), 403) for code in ("é.é", theirs.links.create(ANN), ours.sessions.create(ANN))
+    ]
+    for path, cookie, status in ((API, ours.links.create(ANN), 401), ("/jobs", theirs.sessions.create(ANN), 303), ("/login", TOKEN, 200)):
         answers.append((stranger.get(path, headers={"Cookie": f"{ours.sessions.cookie}={cookie}"}), status))
     for answer, status in answers:
         assert (answer.status_code, "Set-Cookie" in answer.headers) == (status, False), answer.url

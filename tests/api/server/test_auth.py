@@ -12,7 +12,7 @@ import httpx
 import pytest
 from sqlalchemy import event
 
-from api.server import auth, flood_log
+from api.server import credentials, flood_log
 from api.server.auth import OPEN
 from orchestrator.adapters.db import write_probe
 from tests.api.conftest import TOKEN, Running
@@ -48,7 +48,7 @@ def _answer_before_the_body(server: Running, method: str, path: str, authorizati
 @pytest.mark.usefixtures("prompt_refusals")
 def test_no_route_answers_without_the_token(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     compared: list[tuple[int, int]] = []
-    monkeypatch.setattr(auth.hmac, "compare_digest", lambda one, other: compared.append((len(one), len(other))) or one == other)
+    monkeypatch.setattr(credentials.hmac, "compare_digest", lambda one, other: compared.append((len(one), len(other))) or one == other)
     for method, path in _calls(server):
         if path in OPEN:
             continue
@@ -71,7 +71,7 @@ def test_token_in_the_address_does_not_count(server: Running) -> None:
 def test_a_flood_of_wrong_tokens_delays_only_its_senders_and_fills_no_log(
     server: Running, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(auth, "REFUSE_S", 5.0)
+    monkeypatch.setattr(credentials, "REFUSE_S", 5.0)
     monkeypatch.setattr(flood_log, "MINUTE_S", 5.0)
 
     def guess(number: int) -> int:

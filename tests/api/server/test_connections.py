@@ -150,7 +150,7 @@ def test_what_anyone_can_send_is_not_logged(server: Running, caplog: pytest.LogC
             assert client.recv(9) == b"HTTP/1.1 "
             while client.recv(1000) if "POST" in sent else b"":
                 pass
-    assert {record.name for record in caplog.records} <= {"api.server.auth"}
+    assert {record.name for record in caplog.records} <= {"api.server.credentials"}
 
 
 def test_body_lines_do_not_count_as_headers(server: Running) -> None:

@@ -151,7 +151,9 @@ def test_what_asks_the_cluster_is_answered(ready: Running, cluster: SimCluster) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("filled", "examples"), [(True, 6), (False, 3)])
+@pytest.mark.parametrize(
+    ("filled", "examples"), [pytest.param(True, 6, marks=pytest.mark.nightly), (True, 1), pytest.param(False, 3, marks=pytest.mark.nightly)]
+)
 def test_every_answer_is_in_the_document(ready: Running, cluster: SimCluster, filled: bool, examples: int) -> None:
     assert broken(ready, fill(ready, cluster) if filled else [], examples) == {}
 

@@ -13,7 +13,7 @@ from orchestrator.core.group_spec import group_spec
 from orchestrator.core.lifecycle import START_MARGIN_S, decide_job, taken_down
 from orchestrator.core.lost_attempts import budgets
 from orchestrator.core.model import Attempt, GroupView, Job
-from orchestrator.core.scheduling import Placement
+from orchestrator.core.scheduling.answers import Placement
 from orchestrator.core.states import AttemptState as A
 from orchestrator.core.states import Desired
 from orchestrator.core.states import JobState as S

@@ -12,11 +12,14 @@ from pydantic import ValidationError
 from orchestrator.core.estimates import estimated_start
 from orchestrator.core.model import Job, Node, Wish, World
 from orchestrator.core.node_labels import RAY_GPU_TYPE, names_gpu
-from orchestrator.core.plan import place_or_explain, plan
-from orchestrator.core.scheduling import BACKFILL_S, Placement, rooms, schedule
+from orchestrator.core.plan import plan
+from orchestrator.core.scheduling.answers import Placement
+from orchestrator.core.scheduling.queue import decide_queue
+from orchestrator.core.scheduling.rooms import rooms
 from orchestrator.core.spec import JobSpec, dump
 from orchestrator.core.spec_errors import problems
 from orchestrator.core.states import JobState
+from tests.orchestrator.decisions import answers_on
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
 from workers.contract.messages import NodePlace
 
@@ -60,9 +63,9 @@ def cluster(*texts: str) -> list[Node]:
     return nodes
 
 
-def placed(jobs: list[Job], nodes: list[Node], waited: float = 0, avoided: str = "") -> list[str]:
+def placed(jobs: list[Job], nodes: list[Node], avoided: str = "") -> list[str]:
     """Return the digits of each job's nodes, or its reason to wait."""
-    answers = schedule(jobs, {j.id: NOW - waited for j in jobs}, rooms(nodes, (), {}), NOW, {"a": set(avoided)}).values()
+    answers = answers_on(jobs, rooms(nodes, (), {}), avoided).values()
     return ["".join(place.node_id for place in a.nodes) if isinstance(a, Placement) else str(a.reason) for a in answers]
 
 
@@ -111,8 +114,8 @@ def test_a_retry_prefers_a_rack_without_the_suspect() -> None:
         (want(nodes=2), ("H100", "A100"), [NODES, "0", "1"]),
     ],
 )
-def test_a_long_wait_reserves_only_nodes_that_the_job_can_use(first: Job, nodes: tuple[str, ...], expected: list[str]) -> None:
-    assert placed([first, want("b"), want("c")], cluster(*nodes), BACKFILL_S) == expected
+def test_a_waiting_job_reserves_only_nodes_that_the_job_can_use(first: Job, nodes: tuple[str, ...], expected: list[str]) -> None:
+    assert placed([first, want("b"), want("c")], cluster(*nodes)) == expected
 
 
 def test_a_job_starts_exactly_if_some_set_of_nodes_suits_it() -> None:
@@ -144,12 +147,12 @@ MESSAGES: list[tuple[Job, str]] = [
 @pytest.mark.parametrize(("wanted", "part"), MESSAGES)
 def test_a_waiting_job_learns_what_the_nodes_have(wanted: Job, part: str) -> None:
     world = World((wanted,), {}, {}, tuple(cluster("A100 rack=a busy", "H100 rack=a", "H100 rack=b")))
-    assert part in place_or_explain(world, [wanted], NOW)["a"].message
+    assert part in decide_queue(world, [wanted], NOW).answers["a"].message
 
 
 def test_only_cordoned_nodes_of_the_right_type_are_named() -> None:
     wanted, nodes = want(gpu_type="H100"), cluster("A100 cordoned", "H100 cordoned")
-    assert place_or_explain(World((wanted,), {}, {}, tuple(nodes)), [wanted], NOW)["a"].message.startswith("node 1 is cordoned")
+    assert decide_queue(World((wanted,), {}, {}, tuple(nodes)), [wanted], NOW).answers["a"].message.startswith("node 1 is cordoned")
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.core.scheduling import Placement, Waiting
+from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.spec import JOB_ID
 from orchestrator.core.states import JobState
 from orchestrator.errors import KeyReused, Refused
@@ -47,7 +47,7 @@ def test_plan_predicts_the_placement_and_changes_nothing(place: Place) -> None:
     place.clock.at += 1
     answer = place.service.plan(spec())
     assert isinstance(answer, Waiting)
-    assert answer.message.endswith("position 2 in the queue")
+    assert answer.message.endswith("position 1 in the queue")
     assert len(place.store.jobs(None, {}, 50, None)[0]) == 1
 
 

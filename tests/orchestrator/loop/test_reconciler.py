@@ -16,7 +16,7 @@ from orchestrator.adapters.db.tables import ATTEMPTS, JOBS
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.actions import EndGroup
 from orchestrator.core.model import Job
-from orchestrator.core.scheduling import Placement
+from orchestrator.core.scheduling.answers import Placement
 from orchestrator.core.states import JobState
 from orchestrator.errors import Conflict, Unavailable
 from orchestrator.jobs.secrets import JobSecrets

@@ -10,7 +10,7 @@ from orchestrator.core.model import NodeState, Wish, World
 from orchestrator.core.nodes import verbs
 from orchestrator.core.nodes.checks import FRESH_S, JOBS_WAIT_S, MAX_RETURNS, RETRY_S, awaits_first_check, jobs_wait
 from orchestrator.core.nodes.records import DAY
-from orchestrator.core.plan import place_or_explain
+from orchestrator.core.scheduling.queue import decide_queue
 from orchestrator.errors import Refused
 from tests.orchestrator.make import NOW, job, node, spec
 from tests.orchestrator.nodes.fleet import FAILED, PASSED, UNKNOWN, Fleet, fault
@@ -191,9 +191,9 @@ def test_a_head_and_a_worker_of_one_name_share_a_record() -> None:
 
 
 def test_a_check_does_not_cost_a_large_job_its_reservation() -> None:
-    large, small = job(id="large", spec=spec(resources={"nodes": 2}), created_at=NOW - DAY), job(id="small")
+    large, small = job(id="large", spec=spec(resources={"nodes": 2, "cpus_per_node": 2}), created_at=NOW - DAY), job(id="small")
     world = World((), {}, {}, (node("n0"), node("n1")), in_check=frozenset({"n1"}))
-    assert "reserved for a job that has waited longer" in place_or_explain(world, [large, small], NOW)["small"].message
+    assert "behind large" in decide_queue(world, [large, small], NOW).answers["small"].message
 
 
 @pytest.mark.parametrize(

@@ -166,9 +166,8 @@ def test_a_job_that_cannot_be_read_does_not_hide_the_others(engine: Engine, stor
     assert [[job.id for job in page] for page in (first, second)] == [[jobs[3].id], [jobs[1].id, jobs[0].id]]
     assert end is None
     assert {record.__dict__["job"] for record in caplog.records} == {jobs[2].id}
-    for read in (store.job, store.active):
-        with pytest.raises(Unreadable, match=f"a record of job {jobs[2].id} in the table jobs cannot be read"):
-            read(jobs[2].name)
+    with pytest.raises(Unreadable, match=f"a record of job {jobs[2].id} in the table jobs cannot be read"):
+        store.job(jobs[2].name)
 
 
 def test_a_job_that_cannot_be_read_keeps_no_other_from_being_deleted(engine: Engine, store: SqlStore) -> None:
@@ -224,7 +223,7 @@ def test_a_reference_means_the_id_then_the_newest_active_name(store: SqlStore) -
         assert found is not None
         assert found.id == expected
     assert store.job("Same") is None
-    assert [job.id for job in store.active("same")] == [new.id, old.id]
+    assert store.active("same") == [new.id, old.id]
 
 
 def test_messages_are_saved_in_bulk_except_for_jobs_that_changed_meanwhile(store: SqlStore, job: Job) -> None:

@@ -17,7 +17,7 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import NODES
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Node, World
-from orchestrator.core.plan import place_or_explain
+from orchestrator.core.scheduling.queue import decide_queue
 from orchestrator.errors import Conflict, LeaseLost
 from orchestrator.loop.node_pass import MAX_CALLS, NodePass
 from orchestrator.node_service import NodeService
@@ -118,7 +118,7 @@ def test_the_breaker_stays_until_a_person_resets_it(engine: Engine) -> None:
 def test_checks_that_hang_are_few_and_hold_jobs_up_only_briefly(engine: Engine) -> None:
     site, started = Site(engine, 20, gpus=8), []
     site.restart(submit=lambda call: started.append(call) or Future())
-    (answer,) = place_or_explain(site.look(), [job()], 0).values()
+    (answer,) = decide_queue(site.look(), [job()], 0).answers.values()
     assert answer.message.startswith("nodes n0, n1, n2 and 17 more are in a health check; ")
     site.clock.at += 30
     assert (site.look().in_check, len(started)) == (frozenset(), MAX_CALLS)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from keepstep.snapshot.neighbor import InboxAddress
-from orchestrator.core.pool import NodeRoom, Pool
+from orchestrator.core.scheduling.pool import NodeRoom, Pool
 from tests.workers.make import spec
 from workers.policy.parity_groups import covered_members, parity_groups
 

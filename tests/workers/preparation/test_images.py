@@ -114,6 +114,11 @@ def have_ended(*pids: int) -> bool:
     return all(os_state(pid) in (None, "Z") for pid in pids)
 
 
+def is_seen_training(pid: int) -> bool:
+    """A stack is read while the process runs, so a single reading may fail."""
+    return any("train_forever (train.py:" in take_stacks({0: pid})[0].text for _ in range(5))
+
+
 def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> list[int]:
         async with coordinated(in_image(tmp_path), monkeypatch, SCRIPT) as group:
@@ -122,7 +127,7 @@ def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_
             ranks = group.actors[0].agent.ranks
             await group.until(lambda: ranks.all_training)
             assert facts(tmp_path)[:3] == [PREFIX, ["image", "node", "job", None, None], True]
-            assert "train_forever (train.py:" in (await asyncio.to_thread(take_stacks, ranks.pids()))[0].text
+            assert await asyncio.to_thread(is_seen_training, ranks.pids()[0])
             for generation, victim in enumerate(("rank", "launcher", "the engine's client"), 1):
                 (container,), rank, daemon = podman.containers()[-1:], ranks.pids()[0], facts(tmp_path)[3]
                 os.kill({"rank": rank, "launcher": psutil.Process(rank).ppid()}.get(victim, ranks.launcher_pid), signal.SIGKILL)
@@ -182,7 +187,7 @@ def test_a_killed_agent_leaves_no_container_even_if_its_launcher_is_frozen(podma
             agent.stdin.close()
             rank = int(agent.stdout.readline())
             assert facts(tmp_path)[0] == PREFIX
-            assert "train_forever (train.py:" in take_stacks({0: rank})[0].text
+            assert is_seen_training(rank)
             os.kill(launcher := psutil.Process(rank).ppid(), signal.SIGSTOP)
         finally:
             agent.kill()

@@ -6,6 +6,7 @@ A domain is a set of nodes that agree in the labels ``Selector.same``, such as t
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -13,12 +14,13 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
-from orchestrator.core.node_labels import Labels, Selector, label
-from orchestrator.core.resources import ROUNDING, Need, Room, scarcest_first
+from orchestrator.core.node_labels import GPU_TYPE, Labels, Selector, label
+from orchestrator.core.resources import GPUS, ROUNDING, Need, Room, scarcest_first
 from workers.contract.messages import NodePlace
 
 Mask = NDArray[np.bool_]
 Numbers = NDArray[np.intp]
+Table = NDArray[np.float64]
 
 
 @dataclass(frozen=True)
@@ -41,51 +43,104 @@ class Pool:
         self._rows = scarcest_first({name for node in nodes for name in node.total})
         self._total = self._table([node.total for node in self.nodes])
         self._free = self._table([node.free for node in self.nodes])
-        self._open = np.ones(len(nodes), bool)  # False: reserved for a job that has waited long
+        self._coming = np.zeros_like(self._free)  # what jobs are about to free, less what is claimed
         # Caches, since many jobs have the same needs.
         self._values: dict[tuple[str, ...], tuple[list[tuple[str, ...]], Numbers]] = {}
+        self.gpus_by_type: Counter[str] = Counter()
+        for node in (node for node in nodes if node.total.get(GPUS)):
+            self.gpus_by_type[label(node.labels, GPU_TYPE)] += int(node.total[GPUS])
+        self._vectors: dict[Need, tuple[float, ...]] = {}
+        self._demands: dict[Need, tuple[Table, Mask]] = {}
         self._matching: dict[Selector, Mask] = {}
         self._large: dict[Need, Mask] = {}
         self._largest: dict[bool, dict[Selector, Room]] = {True: {}, False: {}}
 
-    def copy(self) -> Pool:
+    def __contains__(self, node_id: str) -> bool:
+        return node_id in self._columns
+
+    def snapshot(self) -> Pool:
         other = copy.copy(self)
-        other._free, other._open, other._largest = self._free.copy(), self._open.copy(), {True: {}, False: {}}
+        other._free, other._coming, other._largest = self._free.copy(), self._coming.copy(), {True: {}, False: {}}
         return other
 
-    def take(self, need: Need, count: int, avoided: Collection[str] = (), spares: int = 0) -> list[str] | None:
+    def outlook(self) -> Pool:
+        """Return a copy in which leaving jobs have left, and claims have got their room."""
+        other = self.snapshot()
+        other._free += other._coming
+        other._coming[:] = 0.0
+        return other
+
+    def with_room(self, need: Need, barred: Collection[str] = (), kept: Table | None = None) -> Mask:
+        """Return the nodes that have unclaimed room now, besides ``kept``."""
+        free = self._free + np.minimum(self._coming, 0.0)
+        nodes = self._hold(free if kept is None else np.minimum(free, self._free - kept), need)
+        return nodes & ~self.mask(barred) if barred else nodes
+
+    def take(self, need: Need, count: int, avoided: Collection[str] = (), spares: int = 0, among: Mask | None = None) -> list[str] | None:
         """Reserve room on ``count`` nodes of one domain and return their ids, or None if too few have room.
 
         Prefers the nodes with the least room left (best fit), then lower ids. Chooses ``avoided`` nodes last. Prefers a domain that also
-        has room for ``spares``."""
-        fitting = self._open & self._fitting(need)
+        has room for ``spares``. ``among``: from ``with_room``."""
+        fitting = self.with_room(need) if among is None else among
         for selector in need.selector.choices():
-            if self._most(fitting, selector) >= count:
-                return self._take(need, self._choose(fitting, selector, count, self._mask(avoided), spares))
+            if self.most(fitting, selector) >= count:
+                ids = self._ids(self._choose(fitting, selector, count, self.mask(avoided), spares))
+                self._add(self._free, ((need, node_id) for node_id in ids), -1.0)
+                return ids
         return None
 
-    def take_some(self, need: Need, count: int, barred: Collection[str]) -> list[str]:
-        """Like ``take``, but reserve fewer nodes if too few have room, and never ``barred`` ones."""
-        fitting = self._open & self._fitting(need) & ~self._mask(barred)
-        count = min(count, self._most(fitting, need.selector))
-        return self._take(need, self._choose(fitting, need.selector, count, ~fitting, 0)) if count > 0 else []
-
-    def give_back(self, need: Need, ids: Iterable[str]) -> None:
+    def give_back(self, seats: Iterable[tuple[Need, str]]) -> None:
         """Free room on these nodes, as far as they are in the pool."""
-        self._free[:, self._mask(ids)] += self._table([need.room])
-        self._largest[True].clear()
+        self._add(self._free, seats, 1.0)
+
+    def expect(self, need: Need, ids: Iterable[str]) -> None:
+        """Note that room on these nodes becomes free soon, or is no longer claimed."""
+        self._add(self._coming, ((need, node_id) for node_id in ids), 1.0)
+
+    def claim(self, need: Need, ids: Iterable[str]) -> None:
+        """Keep room on these nodes from everyone, including room that is not free yet."""
+        self._add(self._coming, ((need, node_id) for node_id in ids), -1.0)
+
+    def domains(self, nodes: Mask, selector: Selector, count: int) -> list[list[str]]:
+        """Return the ids of these nodes, for each domain that has at least ``count`` of them."""
+        numbers = self._numbered(selector.same)[1]
+        return [self._ids(np.flatnonzero(nodes & (numbers == each))) for each in np.flatnonzero(np.bincount(numbers[nodes]) >= count)]
+
+    def nearest(self, need: Need, count: int, barred: Collection[str]) -> list[str]:
+        """Return the ``count`` nodes of one domain that lack the least for ``need``; none if too few are large enough."""
+        able = self._able(need) & ~self.mask(barred)
+        if self.most(able, need.selector) < count:
+            return []
+        lacking = np.maximum(np.array(self.vector(need))[:, None] - self._free, 0.0)
+        return self._ids(self._choose(able, need.selector, count, ~able, 0, lacking))
+
+    def needed_of(self, now: Pool, need: Need, ids: Sequence[str]) -> Table:
+        """Return how much of the room that is free ``now`` must stay free, so that ``need`` loses nothing on these nodes of an outlook."""
+        return np.maximum(np.array(self.vector(need))[:, None] - (self._free - now._free), 0.0) * self.mask(ids)
+
+    def vector(self, need: Need) -> tuple[float, ...]:
+        """Return the amounts in the order of the rows."""
+        if (found := self._vectors.get(need)) is None:
+            found = self._vectors[need] = tuple(float(need.room.get(name, 0.0)) for name in self._rows)
+        return found
+
+    def free_on(self, node_id: str) -> list[float]:
+        """Like ``vector``, for the free room of a node."""
+        return list(self._free[:, self._columns[node_id]].tolist())
+
+    def node(self, node_id: str) -> NodeRoom:
+        return self.nodes[self._columns[node_id]]
+
+    def gpu_type(self, node_id: str) -> str:
+        return label(self.node(node_id).labels, GPU_TYPE)
 
     def places(self, ids: Sequence[str], first_index: int) -> tuple[NodePlace, ...]:
-        nodes = (self.nodes[self._columns[node_id]] for node_id in ids)
+        nodes = map(self.node, ids)
         return tuple(NodePlace(index, node.id, node.name, node.labels.get("rack", "")) for index, node in enumerate(nodes, first_index))
-
-    def keep(self, need: Need, count: int) -> None:
-        """Reserve all nodes on which a job of ``count`` nodes could run."""
-        self._open &= ~self._usable(need, count)
 
     def usable(self, need: Need, count: int) -> set[str]:
         """Return the ids of all nodes on which a job of ``count`` nodes could run."""
-        return {self.nodes[column].id for column in np.flatnonzero(self._usable(need, count)).tolist()}
+        return {node_id for domain in self.domains(self._able(need), need.selector, count) for node_id in domain}
 
     def matching(self, selector: Selector) -> int:
         """Return how many nodes have the right labels."""
@@ -97,11 +152,11 @@ class Pool:
 
     def able(self, need: Need) -> int:
         """Like ``large_enough``, but in one domain."""
-        return self._most(self._able(need), need.selector)
+        return self.most(self._able(need), need.selector)
 
     def fitting(self, need: Need) -> int:
         """Return how many nodes of one domain have enough free now, including reserved ones."""
-        return self._most(self._fitting(need), need.selector)
+        return self.most(self._hold(self._free, need), need.selector)
 
     def largest(self, selector: Selector, *, free: bool) -> Room:
         """Return the largest total or free room of a matching node, compared by the scarcest resource first."""
@@ -120,10 +175,10 @@ class Pool:
         values, numbers = self._numbered((name,))
         return {value: count for (value,), count in zip(values, np.bincount(numbers).tolist(), strict=True) if value}
 
-    def _choose(self, fitting: Mask, selector: Selector, count: int, avoided: Mask, spares: int) -> Numbers:
-        """Rank the nodes, and return those of the domain that first reaches ``count``. One must be that large."""
-        columns = np.flatnonzero(fitting)
-        ranked = columns[np.lexsort((*self._free[::-1, columns], avoided[columns]))]  # the last key counts most; ties keep the order of ids
+    def _choose(self, fitting: Mask, selector: Selector, count: int, avoided: Mask, spares: int, by: Table | None = None) -> Numbers:
+        """Rank the nodes ``by`` their free room, and return those of the domain that first reaches ``count``. One must be that large."""
+        columns, by = np.flatnonzero(fitting), self._free if by is None else by
+        ranked = columns[np.lexsort((*by[::-1, columns], avoided[columns]))]  # the last key counts most; ties keep the order of ids
         values, numbers = self._numbered(selector.same)
         if len(values) == 1:
             return ranked[:count]
@@ -134,27 +189,24 @@ class Pool:
         complete_at = np.argsort(domains, kind="stable")[(np.cumsum(sizes) - sizes)[candidates] + count - 1]
         return np.asarray(ranked[domains == domains[complete_at.min()]][:count])
 
-    def _take(self, need: Need, columns: Numbers) -> list[str]:
-        self._free[:, columns] -= self._table([need.room])
-        self._largest[True].clear()
+    def _add(self, table: Table, seats: Iterable[tuple[Need, str]], sign: float) -> None:
+        if known := [(self._columns[node_id], self.vector(need)) for need, node_id in seats if node_id in self._columns]:
+            columns, amounts = zip(*known, strict=True)
+            np.add.at(table.T, list(columns), sign * np.array(amounts))
+            self._largest[True].clear()
+
+    def _ids(self, columns: Numbers) -> list[str]:
         return [self.nodes[column].id for column in columns.tolist()]
 
-    def _most(self, nodes: Mask, selector: Selector) -> int:
+    def most(self, nodes: Mask, selector: Selector) -> int:
         """Return the most of these nodes that are in one domain."""
         values, numbers = self._numbered(selector.same)
         return int(np.count_nonzero(nodes) if len(values) < 2 else np.bincount(numbers[nodes], minlength=1).max())
-
-    def _usable(self, need: Need, count: int) -> Mask:
-        able, (values, numbers) = self._able(need), self._numbered(need.selector.same)
-        return able & (np.bincount(numbers[able], minlength=len(values)) >= count)[numbers]
 
     def _able(self, need: Need) -> Mask:
         if need not in self._large:
             self._large[need] = self._hold(self._total, need)
         return self._large[need]
-
-    def _fitting(self, need: Need) -> Mask:
-        return self._hold(self._free, need)
 
     def _matches(self, selector: Selector) -> Mask:
         if selector not in self._matching:
@@ -173,18 +225,18 @@ class Pool:
             self._values[names] = list(seen), np.array(numbers, np.intp)
         return self._values[names]
 
-    def _mask(self, ids: Iterable[str]) -> Mask:
+    def mask(self, ids: Iterable[str]) -> Mask:
         mask = np.zeros(len(self.nodes), bool)
         mask[[self._columns[node_id] for node_id in ids if node_id in self._columns]] = True
         return mask
 
-    def _table(self, rooms: Sequence[Room]) -> NDArray[np.float64]:
+    def _table(self, rooms: Sequence[Room]) -> Table:
         return np.array([[room.get(name, 0.0) for room in rooms] for name in self._rows], float).reshape(len(self._rows), len(rooms))
 
-    def _hold(self, table: NDArray[np.float64], need: Need) -> Mask:
+    def _hold(self, table: Table, need: Need) -> Mask:
         """Return the nodes that match, and have enough of everything in ``table``."""
-        mask = self._matches(need.selector)
-        for name, amount in need.amounts:
-            if amount:
-                mask = mask & (name in self._rows and table[self._rows.index(name)] >= amount - ROUNDING)
-        return mask
+        if (known := self._demands.get(need)) is None:
+            least = np.array([amount - ROUNDING if amount else -np.inf for amount in self.vector(need)]).reshape(-1, 1)
+            exists = all(name in self._rows for name, amount in need.amounts if amount)
+            known = self._demands[need] = least, self._matches(need.selector) & exists
+        return np.asarray(np.logical_and.reduce(table >= known[0]) & known[1])

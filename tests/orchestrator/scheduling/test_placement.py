@@ -8,26 +8,33 @@ import pytest
 
 from orchestrator.core.model import Job, Node, NodeState
 from orchestrator.core.node_labels import Selector
-from orchestrator.core.pool import NodeRoom, Pool
 from orchestrator.core.resources import CPUS, Need, in_words
 from orchestrator.core.resources import room as amounts
-from orchestrator.core.scheduling import BACKFILL_S, Placement, Waiting, order, rooms, schedule, suspects
+from orchestrator.core.scheduling.answers import Placement, Waiting
+from orchestrator.core.scheduling.pool import NodeRoom, Pool
+from orchestrator.core.scheduling.requests import suspects
+from orchestrator.core.scheduling.rooms import rooms
 from orchestrator.core.states import AttemptState
+from tests.orchestrator.decisions import answers_on
 from tests.orchestrator.make import NOW, attempt, job, node, seen, spec
 from workers.contract.messages import FailureClass, Incident, NodePlace, Outcome
 
 
 def want(name: str, nodes: int = 1, cpus: float = 1, gpus: int = 0, memory_gb: float = 1, **changes: Any) -> Job:
     resources = {"nodes": nodes, "cpus_per_node": cpus, "gpus_per_node": gpus, "memory_gb": memory_gb}
-    return job(id=name, spec=spec(resources=resources, priority=changes.pop("priority", 50)), **changes)
+    return job(
+        id=name,
+        spec=spec(resources=resources, priority=changes.pop("priority", 50), preemptible=changes.pop("preemptible", "auto")),
+        **changes,
+    )
 
 
 def room(id: str, cpus: float, gpus: int = 0, free: float | None = None) -> NodeRoom:
     return NodeRoom(id, amounts(cpus, gpus, 8), amounts(cpus if free is None else free, gpus, 8))
 
 
-def run(jobs: list[Job], nodes: list[NodeRoom] | None, waited: float = 0) -> dict[str, Any]:
-    answers = schedule(jobs, {j.id: NOW - waited for j in jobs}, nodes, NOW)
+def run(jobs: list[Job], nodes: list[NodeRoom] | None) -> dict[str, Any]:
+    answers = answers_on(jobs, nodes)
     return {name: [n.node_id for n in a.nodes] if isinstance(a, Placement) else str(a.reason) for name, a in answers.items()}
 
 
@@ -35,40 +42,39 @@ TENTHS = [want(c, cpus=0.1, memory_gb=0.1) for c in "abcdefghij"]
 HALF_FREE = room("n1", 4, free=2)
 ONE, TWO = [room("n1", 2)], [room("n1", 2), room("n2", 4)]
 ROOM, NODES = "WaitingForRoom", "WaitingForNodes"
-CASES: list[tuple[str, list[Job], list[NodeRoom] | None, float, dict[str, Any]]] = [
-    ("fits", [want("a")], ONE, 0, {"a": ["n1"]}),
-    ("one bundle per node, never two on one", [want("a", nodes=2)], ONE, 0, {"a": NODES}),
-    ("all nodes or none", [want("a", nodes=2, cpus=3)], TWO, 0, {"a": NODES}),
-    ("best fit", [want("a", cpus=2)], TWO, 0, {"a": ["n1"]}),
-    ("best fit leaves GPUs alone", [want("a")], [room("n1", 2, gpus=4), room("n2", 9)], 0, {"a": ["n2"]}),
-    ("ties by id", [want("a")], [room("n2", 2), room("n1", 2)], 0, {"a": ["n1"]}),
-    ("what is given is gone", [want("a", cpus=2), want("b", cpus=1)], ONE, 0, {"a": ["n1"], "b": ROOM}),
-    ("the oldest first", [want("a", cpus=2, created_at=NOW), want("b", cpus=2, created_at=NOW - 1)], ONE, 0, {"a": ROOM, "b": ["n1"]}),
-    ("priority before age", [want("a", cpus=2, priority=51), want("b", cpus=2, created_at=0.0)], ONE, 0, {"a": ["n1"], "b": ROOM}),
-    ("a small one may pass", [want("a", cpus=4), want("b")], [HALF_FREE], 0, {"a": ROOM, "b": ["n1"]}),
-    ("but not for ever", [want("a", cpus=4), want("b")], [HALF_FREE], BACKFILL_S, {"a": ROOM, "b": ROOM}),
-    ("but where the other could never", [want("a", cpus=4), want("b")], [HALF_FREE, room("n2", 2)], BACKFILL_S, {"a": ROOM, "b": ["n2"]}),
-    ("one that never fits blocks no other job", [want("a", gpus=1), want("b")], ONE, BACKFILL_S, {"a": NODES, "b": ["n1"]}),
-    ("no node at all", [want("a")], [], 0, {"a": NODES}),
-    ("Ray does not answer", [want("a")], None, 0, {"a": "Unreachable"}),
-    ("fractions of a core add up", TENTHS, [room("n1", 1)], 0, {c: ["n1"] for c in "abcdefghij"}),
+CASES: list[tuple[str, list[Job], list[NodeRoom] | None, dict[str, Any]]] = [
+    ("fits", [want("a")], ONE, {"a": ["n1"]}),
+    ("one bundle per node, never two on one", [want("a", nodes=2)], ONE, {"a": NODES}),
+    ("all nodes or none", [want("a", nodes=2, cpus=3)], TWO, {"a": NODES}),
+    ("best fit", [want("a", cpus=2)], TWO, {"a": ["n1"]}),
+    ("best fit leaves GPUs alone", [want("a")], [room("n1", 2, gpus=4), room("n2", 9)], {"a": ["n2"]}),
+    ("ties by id", [want("a")], [room("n2", 2), room("n1", 2)], {"a": ["n1"]}),
+    ("what is given is gone", [want("a", cpus=2), want("b", cpus=1)], ONE, {"a": ["n1"], "b": ROOM}),
+    ("the oldest first", [want("a", cpus=2, created_at=NOW), want("b", cpus=2, created_at=NOW - 1)], ONE, {"a": ROOM, "b": ["n1"]}),
+    ("priority before age", [want("a", cpus=2, priority=51), want("b", cpus=2, created_at=0.0)], ONE, {"a": ["n1"], "b": ROOM}),
+    ("a small one may not take reserved room", [want("a", cpus=4), want("b")], [HALF_FREE], {"a": ROOM, "b": ROOM}),
+    ("but nodes that the other cannot use", [want("a", cpus=4), want("b")], [HALF_FREE, room("n2", 2)], {"a": ROOM, "b": ["n2"]}),
+    ("one that never fits blocks no other job", [want("a", gpus=1), want("b")], ONE, {"a": NODES, "b": ["n1"]}),
+    ("no node at all", [want("a")], [], {"a": NODES}),
+    ("Ray does not answer", [want("a")], None, {"a": "Unreachable"}),
+    ("fractions of a core add up", TENTHS, [room("n1", 1)], {c: ["n1"] for c in "abcdefghij"}),
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("jobs", "nodes", "waited", "expected"), [row[1:] for row in CASES], ids=[row[0] for row in CASES])
-def test_who_starts(jobs: list[Job], nodes: list[NodeRoom] | None, waited: float, expected: dict[str, Any]) -> None:
-    assert run(jobs, nodes, waited) == expected
+@pytest.mark.parametrize(("jobs", "nodes", "expected"), [row[1:] for row in CASES], ids=[row[0] for row in CASES])
+def test_who_starts(jobs: list[Job], nodes: list[NodeRoom] | None, expected: dict[str, Any]) -> None:
+    assert run(jobs, nodes) == expected
 
 
 def test_why_one_waits() -> None:
     jobs = [want("a", cpus=2, created_at=1.0), want("b", nodes=2, cpus=2, memory_gb=2)]
-    answers = schedule(jobs, {"a": NOW, "b": NOW}, [room("n1", 2), room("n2", 2)], NOW)
+    answers = answers_on(jobs, [room("n1", 2), room("n2", 2)])
     assert answers["b"] == Waiting(
-        "WaitingForRoom", "needs 2 nodes, each with 2 CPUs and 2 GiB of memory; only 1 node has enough free; position 2 in the queue"
+        "WaitingForRoom", "needs 2 nodes, each with 2 CPUs and 2 GiB of memory; only 1 node has enough free; position 1 in the queue"
     )
-    answers = schedule([want("a", cpus=9)], {"a": NOW}, TWO, NOW)
+    answers = answers_on([want("a", cpus=9)], TWO)
     assert "; no node is large enough, even when idle; the largest has 4 CPUs and 8 GiB of memory; position 1" in answers["a"].message
-    assert "; only 2 nodes are ready; " in schedule([want("a", nodes=3)], {"a": NOW}, TWO, NOW)["a"].message
+    assert "; only 2 nodes are ready; " in answers_on([want("a", nodes=3)], TWO)["a"].message
 
 
 def test_too_little_memory_never_looks_like_enough() -> None:
@@ -87,7 +93,7 @@ def test_a_head_without_cores_gets_no_jobs() -> None:
 
 
 def test_places_count_from_zero() -> None:
-    placement = schedule([want("a", nodes=2)], {"a": NOW}, TWO, NOW)["a"]
+    placement = answers_on([want("a", nodes=2)], TWO)["a"]
     assert isinstance(placement, Placement)
     assert [(n.index, n.node_id) for n in placement.nodes] == [(0, "n1"), (1, "n2")]
 
@@ -103,7 +109,7 @@ def test_places_count_from_zero() -> None:
     ],
 )
 def test_a_retry_goes_elsewhere(avoided: tuple[str, ...], count: int, placed: list[str]) -> None:
-    answer = schedule([want("a", nodes=count)], {"a": NOW}, [room(n, 2) for n in ("n1", "n2", "n3")], NOW, {"a": avoided})["a"]
+    answer = answers_on([want("a", nodes=count)], [room(n, 2) for n in ("n1", "n2", "n3")], avoided)["a"]
     assert isinstance(answer, Placement)
     assert [place.node_id for place in answer.nodes] == placed
 
@@ -149,18 +155,17 @@ def test_free_room(machine: Node, of_attempt: dict[str, Any], known: bool, free:
 
 def test_many_jobs_on_many_nodes_are_placed_as_one_by_one_would_be() -> None:
     """Against the rule itself, word for word: the fullest node that holds the job, then the lower id."""
-    jobs = [want(f"{number:03}", cpus=1 + number * 7 % 5, nodes=1 + number % 3) for number in range(60)]
+    jobs = [want(f"{number:03}", cpus=1 + number * 7 % 5, nodes=1 + number % 3, preemptible=True) for number in range(60)]
     nodes = [room(f"n{number:03}", 6, free=number % 7) for number in range(80)]
     free = {node.id: node.free[CPUS] for node in nodes}
-    answers = schedule(jobs, {each.id: 0.0 for each in jobs}, nodes, 0.0)
+    answers = answers_on(jobs, nodes)
     placed = 0
-    for each in sorted(jobs, key=order):
+    for each in jobs:
         need, count = each.spec.resources.cpus_per_node, each.spec.resources.nodes
         fitting = sorted((left - need, name) for name, left in free.items() if left >= need)
         answer = answers[each.id]
         if len(fitting) < count:
             assert isinstance(answer, Waiting)
-            assert (f"only {len(fitting)} node" if fitting else "no node") in answer.message
             continue
         assert isinstance(answer, Placement)
         assert [place.node_id for place in answer.nodes] == [name for _, name in fitting[:count]]

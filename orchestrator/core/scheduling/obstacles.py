@@ -6,16 +6,20 @@ from collections.abc import Sequence
 
 from keepstep.reasons import Reason
 from orchestrator.core.node_labels import GPU_TYPE, RAY_GPU_TYPE, Selector
-from orchestrator.core.pool import Pool
 from orchestrator.core.resources import Need, counted, in_words
+from orchestrator.core.scheduling.pool import Pool
 
 LISTED = 8  # values or labels in a message
 
 
+def wants(need: Need, count: int) -> str:
+    nodes = f"{count} nodes, each" if count > 1 else "1 node"
+    return f"needs {nodes} with {in_words(need.room, need.room)}{need.selector.in_words()}"
+
+
 def why_not(pool: Pool, need: Need, count: int) -> tuple[Reason, str]:
     """Explain why ``pool.take`` finds no ``count`` nodes."""
-    nodes, room = f"{count} nodes, each" if count > 1 else "1 node", need.room
-    wanted = f"needs {nodes} with {in_words(room, room)}{need.selector.in_words()}"
+    wanted = wants(need, count)
     if pool.able(need) < count:
         return Reason.WAITING_FOR_NODES, f"{wanted}; {_too_few(pool, need, count)}"
     return Reason.WAITING_FOR_ROOM, f"{wanted}; {_too_full(pool, need, count)}"
@@ -38,7 +42,7 @@ def _too_few(pool: Pool, need: Need, count: int) -> str:
 def _too_full(pool: Pool, need: Need, count: int) -> str:
     selector, such = need.selector, _such(need.selector)
     if (fitting := pool.fitting(need)) >= count:
-        return "the free nodes are reserved for a job that has waited longer"
+        return "the free nodes are reserved for a job that is ahead in the queue"
     if fitting:
         apart = [name for name in selector.same if len(pool.values(name)) > 1]
         return f"{_only(fitting, 'has', 'have', such)} enough free{f' with the same {_named(apart)}' if apart else ''}"

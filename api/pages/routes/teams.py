@@ -1,0 +1,65 @@
+"""The pages about sharing the cluster: projects for everyone; users and the audit log for admins."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Generator
+from urllib.parse import urlencode
+
+from fastapi import APIRouter, Request, Response
+from fastapi.responses import StreamingResponse
+
+from api.pages.rendering import page
+from api.server import threads
+from api.server.answers.people import audit_answer
+from api.server.context import Cursor, ServerContext
+from api.server.routes.audit import Filter, filters
+
+router = APIRouter(route_class=threads.Route)
+EXPORT_PAGE = 1000
+_EXPORTS = threads.Threads("audit-export", 1, "database")
+
+
+@router.get("/projects")
+def projects_page(request: Request, here: ServerContext, cursor: Cursor = None) -> Response:
+    preemptions, following = here.projects.preemptions(threads.PAGE, cursor)
+    return page(
+        request,
+        "teams/projects.html",
+        views=here.projects.all(),
+        warning=here.projects.overbooked(),
+        preemptions=preemptions,
+        job_names=here.queries.job_names({entry.target for entry in preemptions}),
+        cursor=cursor,
+        following=following,
+    )
+
+
+@router.get("/admin")
+def admin_page(request: Request, here: ServerContext) -> Response:
+    return page(request, "teams/admin.html", users=here.users.all(), tokens=here.users.tokens(), gaps=here.projects.isolation_gaps())
+
+
+@router.get("/audit")
+def audit_page(
+    request: Request, here: ServerContext, user: Filter = "", action: Filter = "", target: Filter = "", cursor: Cursor = None
+) -> Response:
+    chosen = filters(user=user, action=action, target=target)
+    entries, following = here.audit(chosen, None, threads.PAGE, cursor)
+    return page(request, "teams/audit.html", entries=entries, chosen=chosen, query=urlencode(chosen), cursor=cursor, following=following)
+
+
+@router.get("/audit/export")
+async def audit_export(here: ServerContext, user: Filter = "", action: Filter = "", target: Filter = "") -> Response:
+    """Send all entries as JSON Lines, in which no text can become a spreadsheet's formula."""
+
+    def lines() -> Generator[str]:
+        cursor = None
+        while True:
+            entries, cursor = here.audit(filters(user=user, action=action, target=target), None, EXPORT_PAGE, cursor)
+            yield "".join(json.dumps(audit_answer(entry)) + "\n" for entry in entries)
+            if cursor is None:
+                return
+
+    headers = {"Content-Disposition": 'attachment; filename="audit.jsonl"'}
+    return StreamingResponse(_EXPORTS.each(lines()), media_type="application/jsonl", headers=headers)

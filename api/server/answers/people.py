@@ -1,0 +1,40 @@
+"""Answers about users, tokens, projects and the audit log."""
+
+from __future__ import annotations
+
+from api.server.answers.times import utc, utc_or_none
+from keepstep.client import answers
+from orchestrator.core.access import AuditEntry, Permission, Token, User
+from orchestrator.people.projects import ProjectView
+from orchestrator.principal import Principal
+
+
+def user_answer(user: User) -> answers.User:
+    return answers.User(name=user.name, role=user.role.value, projects=list(user.projects))
+
+
+def token_answer(token: Token) -> answers.Token:
+    return answers.Token(
+        id=token.id, user=token.user, name=token.name, created_at=utc(token.created_at), expires_at=utc(token.expires_at),
+        last_used_at=utc_or_none(token.last_used_at),
+    )  # fmt: skip
+
+
+def project_answer(view: ProjectView, principal: Principal, warning: str) -> answers.Project:
+    project = view.project
+    return answers.Project(
+        name=project.name, quota=project.quota, limit=project.limit, weight=project.weight, unix_user=project.unix_user,
+        paths=list(project.paths) if principal.may(Permission.VIEW, project.name) else [],
+        used=dict(view.used), borrowed=view.borrowed, running=view.running, waiting=view.waiting, warning=warning,
+    )  # fmt: skip
+
+
+def preemption_answer(entry: AuditEntry) -> answers.Preemption:
+    return answers.Preemption(at=utc(entry.at), job_id=entry.target, project=entry.project, message=entry.detail)
+
+
+def audit_answer(entry: AuditEntry) -> answers.AuditEntry:
+    return answers.AuditEntry(
+        id=entry.id or 0, at=utc(entry.at), user=entry.user, action=entry.action, target=entry.target, project=entry.project,
+        reason=entry.reason, detail=entry.detail, address=entry.address, token_id=entry.token, status=entry.status,
+    )  # fmt: skip

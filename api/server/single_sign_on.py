@@ -1,0 +1,79 @@
+"""Asks an OpenID Connect provider who a browser's user is: the authorization code flow with PKCE, through authlib.
+
+The provider only proves an email address. What its owner may do is in KeepStep's own list of users.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from starlette.middleware.sessions import SessionMiddleware
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from api.server.auth import SINGLE_SIGN_ON
+from orchestrator.errors import Unavailable
+from orchestrator.settings import Settings
+
+FLOW_S = 600  # to sign in at the provider
+ANSWER_S = 10.0
+
+
+class NotSignedIn(Exception):
+    """The provider did not prove an address. The text says why."""
+
+
+class Provider:
+    def __init__(self, settings: Settings) -> None:
+        from authlib.integrations.starlette_client import OAuth  # type: ignore[import-untyped]  # here, because it is slow
+
+        assert settings.oidc_issuer
+        assert settings.oidc_client_secret
+        self._public_url = settings.public_url
+        self._client = OAuth().register(
+            "provider",
+            client_id=settings.oidc_client_id,
+            client_secret=settings.oidc_client_secret.get_secret_value(),
+            server_metadata_url=f"{settings.oidc_issuer.rstrip('/')}/.well-known/openid-configuration",
+            client_kwargs={"scope": "openid email", "code_challenge_method": "S256", "timeout": ANSWER_S},
+        )
+
+    async def begin(self, request: Request) -> Response:
+        """Send the browser to the provider. Raises Unavailable."""
+        callback = f"{(self._public_url or str(request.base_url)).rstrip('/')}{SINGLE_SIGN_ON}/callback"
+        try:
+            response: Response = await self._client.authorize_redirect(request, callback)
+        except Exception as error:  # of the network, or of an answer that is not a provider's
+            raise Unavailable(f"the identity provider does not answer as expected ({type(error).__name__}); check oidc_issuer") from error
+        return response
+
+    async def email(self, request: Request) -> str:
+        """Return the verified address of the user whom the provider has sent back. Raises NotSignedIn."""
+        try:
+            token = await self._client.authorize_access_token(request)  # checks state, signature, issuer, audience, expiry and nonce
+            claims: dict[str, Any] = dict(token["userinfo"])
+            if "email" not in claims and (more := await self._client.userinfo(token=token))["sub"] == claims["sub"]:
+                claims = dict(more)
+        except Exception as error:  # authlib and its two libraries each have their own
+            raise NotSignedIn(f"the provider's answer was not accepted: {str(error)[:200] or type(error).__name__}") from error
+        if not isinstance(email := claims.get("email"), str) or not email.isascii() or "@" not in email:
+            raise NotSignedIn("the provider named no email address")
+        if claims.get("email_verified", True) not in (True, "true"):  # some providers of companies leave it out
+            raise NotSignedIn(f"the provider has not verified the address {email[:200]}")
+        return email.lower()
+
+
+class FlowCookie:
+    """ASGI middleware that gives authlib a signed cookie for its state, only during a sign-in."""
+
+    def __init__(self, app: ASGIApp, secret: str, name: str) -> None:
+        self._app, self._with_cookie = app, SessionMiddleware(app, secret, name, FLOW_S, SINGLE_SIGN_ON)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await (self._with_cookie if scope.get("path", "").startswith(SINGLE_SIGN_ON) else self._app)(scope, receive, send)
+
+
+def of(request: Request) -> Provider | None:
+    provider: Provider | None = request.app.state.provider
+    return provider

@@ -1,0 +1,100 @@
+"""project set, list and remove."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson, Reason, StateDir, connect
+from keepstep.client.errors import BadInput
+
+if TYPE_CHECKING:
+    from keepstep.client.answers import Project
+
+project = typer.Typer(help="Share the GPUs between projects.", no_args_is_help=True, rich_markup_mode=None)
+Name = Annotated[str, typer.Argument(help="The project's name.")]
+NONE = "none"
+PREEMPTIONS = 5  # below the list
+
+
+@project.command("set")
+def set_project(
+    name: Name,
+    quota: Annotated[
+        list[str] | None,
+        typer.Option(metavar="[TYPE:]GPUS", help="Guaranteed GPUs, such as 32 or H100:16, or none. Repeat it for more types."),
+    ] = None,
+    limit: Annotated[str | None, typer.Option(metavar="GPUS", help="The most GPUs at a time, including borrowed ones, or none.")] = None,
+    weight: Annotated[float | None, typer.Option(help="Its share of idle GPUs, relative to other projects. At first: 1.")] = None,
+    path: Annotated[
+        list[str] | None, typer.Option(help="A folder or bucket that only its jobs may name, or none. Repeat it for more.")
+    ] = None,
+    unix_user: Annotated[str | None, typer.Option(help="The Unix user that its jobs run as on every node, or none.")] = None,
+    reason: Reason = "",
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Create a project, or change it. What you leave out stays as it is. Only for admins."""
+    changes: dict[str, Any] = {} if weight is None else {"weight": weight}
+    if quota:
+        parts = (text.replace("=", ":").rpartition(":") for text in quota if text != NONE)
+        changes["quota"] = {kind or "any": _gpus("--quota", gpus) for kind, _, gpus in parts}
+    if limit is not None:
+        changes["limit"] = None if limit == NONE else _gpus("--limit", limit)
+    if path:
+        changes["paths"] = [one for one in path if one != NONE]
+    if unix_user is not None:
+        changes["unix_user"] = None if unix_user == NONE else unix_user
+    changed = connect(state_dir, reason).set_project(name, **changes)
+    if as_json:
+        show.as_json(changed)
+    else:
+        _table([changed])
+
+
+def _gpus(option: str, text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) < 10):
+        raise BadInput(f"{option}: {text!r} is not a number of GPUs; use a whole number such as 16, or none")
+    return int(text)
+
+
+@project.command("list")
+def list_projects(as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Show each project's quota, use and queue, and the latest preemptions."""
+    client = connect(state_dir)
+    if as_json:
+        show.items_as_json(client.projects())
+        return
+    _table(client.projects())
+    if latest := list(islice(client.preemptions(), PREEMPTIONS)):
+        print()
+        show.table(["AT", "FOR", "PROJECT", "PREEMPTION"], [[show.when(p["at"]), p["job_id"], p["project"], p["message"]] for p in latest])
+
+
+@project.command("remove")
+def remove_project(name: Name, reason: Reason = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
+    """Remove a project that has neither jobs nor members. Only for admins."""
+    connect(state_dir, reason).remove_project(name)
+    if as_json:
+        show.as_json({"message": f"Project {name} is removed."})
+    else:
+        show.line(f"Project {name} is removed.")
+
+
+def _table(projects: Sequence[Project]) -> None:
+    rows = [
+        [p["name"], _by_type(p["quota"]), _by_type(p["used"]) or 0, p["borrowed"], p["limit"], p["weight"], p["running"], p["waiting"],
+         p["unix_user"], ", ".join(p["paths"]) or None]
+        for p in projects
+    ]  # fmt: skip
+    show.table(["NAME", "QUOTA", "USED", "BORROWED", "LIMIT", "WEIGHT", "RUNNING", "WAITING", "UNIX USER", "PATHS"], rows, cut=["PATHS"])
+    if warning := projects[0]["warning"]:
+        show.remark(f"warning: {warning}")
+
+
+def _by_type(gpus: dict[str, int]) -> str | None:
+    return ", ".join(str(count) if gpus.keys() == {"any"} else f"{kind}:{count}" for kind, count in gpus.items()) or None

@@ -1,0 +1,83 @@
+"""Projects in SQL, what their jobs hold, and who owns bundles and uploads."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from typing import Any
+
+from pydantic import TypeAdapter
+from pydantic_core import from_json
+from sqlalchemy import Engine, delete, func, select, update
+
+from orchestrator.adapters.db.engine import reading, writing
+from orchestrator.adapters.db.notifications import notify
+from orchestrator.adapters.db.pages import named
+from orchestrator.adapters.db.rows import fields, row
+from orchestrator.adapters.db.statements import insert_new
+from orchestrator.adapters.db.tables import ATTEMPTS, JOBS, OWNERS, PROJECTS
+from orchestrator.core.projects import DEFAULT_PROJECT, Project
+from orchestrator.core.states import AttemptState, JobState
+
+_PROJECT = TypeAdapter(Project)
+_ALL = select(PROJECTS).order_by(PROJECTS.c.name)
+_LIVE = ATTEMPTS.c.state.in_([state.value for state in AttemptState if state is not AttemptState.ENDED])
+
+
+class SqlProjects:
+    """Every method is one transaction. Thread-safe. Raises Unavailable."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def all(self) -> dict[str, Project]:
+        with reading(self._engine) as connection:
+            found = [_PROJECT.validate_python(fields(PROJECTS, named(PROJECTS, columns))) for columns in connection.execute(_ALL)]
+        return {DEFAULT_PROJECT: Project(DEFAULT_PROJECT)} | {project.name: project for project in found}
+
+    def save(self, project: Project, changed: Collection[str]) -> None:
+        """Add a project, or write its ``changed`` fields."""
+        with writing(self._engine) as connection:
+            if not insert_new(connection, PROJECTS, [row(PROJECTS, project)], ("name",)) and changed:
+                connection.execute(update(PROJECTS).where(PROJECTS.c.name == project.name), row(PROJECTS, project, changed))
+            notify(connection)
+
+    def remove(self, name: str) -> None:
+        with writing(self._engine) as connection:
+            connection.execute(delete(OWNERS).where(OWNERS.c.owner == f"project:{name}"))
+            connection.execute(delete(PROJECTS).where(PROJECTS.c.name == name))
+
+    def job_counts(self) -> dict[str, Counter[JobState]]:
+        """Return by project how many of its jobs are in each state."""
+        counts: dict[str, Counter[JobState]] = {}
+        for project, state, count in self._rows(select(JOBS.c.project, JOBS.c.state, func.count()).group_by(JOBS.c.project, JOBS.c.state)):
+            counts.setdefault(project, Counter())[JobState(state)] = count
+        return counts
+
+    def held_gpus(self) -> list[tuple[str, str, int]]:
+        """Return (project, node id, GPUs) for each node of each attempt that has not ended."""
+        query = select(JOBS.c.project, ATTEMPTS.c.nodes, ATTEMPTS.c.gpus_per_node).join(JOBS, JOBS.c.id == ATTEMPTS.c.job_id)
+        found = self._rows(query.where(_LIVE, ATTEMPTS.c.gpus_per_node > 0))
+        return [(project, place["node_id"], gpus) for project, nodes, gpus in found for place in from_json(nodes)]
+
+    # An owner is "user:NAME" or "project:NAME". An item is the sha256 of a bundle, or the id of an upload.
+
+    def add_owner(self, items: Iterable[str], owner: str) -> None:
+        if rows := [{"item": item, "owner": owner} for item in items]:
+            with writing(self._engine) as connection:
+                insert_new(connection, OWNERS, rows, ("item", "owner"))
+
+    def owners(self, item: str) -> set[str]:
+        return {owner for (owner,) in self._rows(select(OWNERS.c.owner).where(OWNERS.c.item == item))}
+
+    def items_of(self, owners: Collection[str]) -> set[str]:
+        return {item for (item,) in self._rows(select(OWNERS.c.item).where(OWNERS.c.owner.in_(owners)))}
+
+    def forget(self, items: Collection[str]) -> None:
+        if items:
+            with writing(self._engine) as connection:
+                connection.execute(delete(OWNERS).where(OWNERS.c.item.in_(items)))
+
+    def _rows(self, query: Any) -> list[Any]:
+        with reading(self._engine) as connection:
+            return list(connection.execute(query))

@@ -1,0 +1,90 @@
+"""Who may do what, as one table. PURE.
+
+The reference shows the comments of ``UserRole`` and ``Permission`` to users.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, StrEnum, auto
+
+ALL_PROJECTS = "*"  # a member of this is a member of every project
+FIRST_ADMIN = "admin"  # whoever holds the server's own token
+
+
+class UserRole(StrEnum):
+    VIEWER = "viewer"  # reads the jobs of their projects
+    SUBMITTER = "submitter"  # runs jobs in their projects
+    OPERATOR = "operator"  # also looks after the nodes, and reads and stops all jobs
+    ADMIN = "admin"  # may do everything
+
+
+class Permission(StrEnum):
+    VIEW = "read jobs, their logs and files, and the nodes"
+    STOP = "cancel, suspend and resume jobs"
+    RUN = "submit, retry, change and delete jobs, and run commands in them"
+    MONITOR = "read figures about all projects"
+    OPERATE = "cordon, drain and check nodes"
+    ADMINISTER = "manage users and projects, and read the audit log"
+
+
+class Reach(Enum):
+    OWN = auto()  # in the user's projects
+    ALL = auto()
+
+
+_P = Permission
+TABLE: dict[UserRole, dict[Permission, Reach]] = {
+    UserRole.VIEWER: {_P.VIEW: Reach.OWN},
+    UserRole.SUBMITTER: {_P.VIEW: Reach.OWN, _P.STOP: Reach.OWN, _P.RUN: Reach.OWN},
+    UserRole.OPERATOR: {_P.VIEW: Reach.ALL, _P.STOP: Reach.ALL, _P.RUN: Reach.OWN, _P.OPERATE: Reach.ALL},
+    UserRole.ADMIN: dict.fromkeys(Permission, Reach.ALL),
+}
+
+
+def reach(role: UserRole, projects: frozenset[str], permission: Permission) -> frozenset[str] | None:
+    """Return the projects in which a user has a permission; None: in all. Whoever reads all projects may also monitor them."""
+    if permission is Permission.MONITOR:
+        return None if reach(role, projects, Permission.VIEW) is None else frozenset()
+    if (found := TABLE[role].get(permission)) is None:
+        return frozenset()
+    return None if found is Reach.ALL or ALL_PROJECTS in projects else projects
+
+
+@dataclass(frozen=True)
+class User:
+    name: str
+    role: UserRole
+    projects: tuple[str, ...]
+    created_at: float
+
+
+@dataclass(frozen=True)
+class Token:
+    """A token without its secret. Times are Unix seconds."""
+
+    id: str
+    user: str
+    name: str
+    created_at: float
+    expires_at: float
+    last_used_at: float | None = None
+
+
+@dataclass(frozen=True)
+class AuditEntry:
+    """One change, or one attempt at it. ``user`` is verified, and empty for a failed login.
+
+    ``status``: of the HTTP answer; None for KeepStep's own changes, and if the server stopped before it answered."""
+
+    at: float
+    user: str
+    action: str
+    target: str = ""
+    project: str = ""
+    reason: str = ""  # in the user's words
+    detail: str = ""  # in KeepStep's
+    address: str = ""
+    token: str = ""  # its id
+    status: int | None = None
+    id: int | None = None  # assigned by the store, increasing

@@ -1,0 +1,52 @@
+"""What the scheduler saves with a job. PURE values. Times are Unix seconds."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class Remedy(StrEnum):
+    """How a job makes room for another one, the cheapest first."""
+
+    SPARE = "spare"  # it gives up idle spares
+    MOVE = "move"  # it continues on other nodes
+    SHRINK = "shrink"  # it continues on fewer nodes
+    SUSPEND = "suspend"  # it saves, ends its attempt and waits in the queue
+
+
+@dataclass(frozen=True)
+class Eviction:
+    """The victim's ``attempt`` leaves ``nodes``. In a move, it gets the nodes ``to``."""
+
+    job_id: str
+    attempt: int
+    remedy: Remedy
+    nodes: tuple[str, ...]
+    to: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Claim:
+    """Room that belongs to a waiting job. Its victims begin to leave at ``due_at``.
+
+    The claim is the only record of a preemption. Victims follow it, so a server may die at any point."""
+
+    nodes: tuple[str, ...]
+    evictions: tuple[Eviction, ...]
+    due_at: float
+    binds: bool = True  # False while a victim is in its minimum run. Until then, each pass plans it again
+
+
+@dataclass(frozen=True)
+class Turn:
+    """A job's state in the scheduler."""
+
+    claim: Claim | None = None
+    can_resume: bool | None = None  # True: it has shown that. False: a warning puts it in doubt
+    elastic: bool | None = None  # its script allows another number of ranks; None: it has not trained yet
+    save_s: float = 0.0  # for its newest checkpoint
+    restore_s: float = 0.0  # from the newest launch of its ranks to their first step
+    trains_since: float | None = None  # on its current nodes
+    lineup: int = 0  # hash of those nodes
+    stays_until: float | None = None  # it could not make room, and is not asked again before this

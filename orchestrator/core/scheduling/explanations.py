@@ -1,0 +1,100 @@
+"""Turns a schedule into an answer for each waiting job: its nodes, or its quota, the jobs ahead and its victims. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from datetime import UTC, datetime
+
+from keepstep.reasons import Reason
+from orchestrator.core.claims import Claim, Remedy
+from orchestrator.core.model import Job
+from orchestrator.core.resources import counted, need_per_node
+from orchestrator.core.scheduling.answers import Placement, Waiting
+from orchestrator.core.scheduling.contenders import Request
+from orchestrator.core.scheduling.obstacles import wants, why_not
+from orchestrator.core.scheduling.pool import Pool
+from orchestrator.core.scheduling.scheduler import Obstacle, Schedule
+from orchestrator.core.spec_sections import Resources
+
+NAMED = 3  # jobs in a message
+REMEDIES = {Remedy.SPARE: "gives up a spare", Remedy.MOVE: "moves", Remedy.SHRINK: "shrinks", Remedy.SUSPEND: "saves and waits"}
+NO_BORROWING = {
+    "auto": "a job borrows GPUs only after it has shown that it can resume. If it can, set `preemptible: true`",
+    False: "a job with `preemptible: false` cannot borrow GPUs",
+}
+
+
+def explain(decided: Schedule, jobs: Mapping[str, Job], pending: Collection[str]) -> dict[str, Placement | Waiting]:
+    """Return the answers for the ``pending`` ones of ``jobs``. Those that wait are in the order of the queue."""
+    answers: dict[str, Placement | Waiting] = {
+        job_id: Placement(decided.pool.places(nodes, 0)) for job_id, nodes in decided.placed.items() if job_id in pending
+    }
+    queue = [request for request in decided.queue if request.id in pending]
+    first = [request.id for request in queue[:NAMED]]
+    known: dict[tuple[object, ...], tuple[Reason, str]] = {}  # many jobs wait for the same reason
+    for ahead, request in enumerate(queue):
+        claim, job = decided.claims.get(request.id), jobs[request.id]
+        key = (request.shape, decided.obstacles.get(request.id), request.id in decided.in_quota, job.spec.preemptible)
+        if claim is not None:
+            reason, text = Reason.WAITING_FOR_ROOM, f"{wants(request.need, len(claim.nodes))}; {making_room(claim, jobs)}"
+            text += _quota(decided, request)
+        else:
+            reason, text = known.get(key) or known.setdefault(key, _why(decided, request, job))
+        behind = f"; behind {_listed(first[:ahead], ahead)}" if ahead else ""
+        saved = claim if claim is not None and claim.evictions else None
+        answers[request.id] = Waiting(reason, f"{text}{behind}; position {ahead + 1} in the queue", None, saved)
+    return answers
+
+
+def making_room(claim: Claim, jobs: Mapping[str, Job]) -> str:
+    """Name the victims of a claim."""
+    if not claim.evictions:
+        return "jobs that are ending free that room"
+    victims = [f"{each.job_id}{_owner(jobs.get(each.job_id))} {REMEDIES[each.remedy]}" for each in claim.evictions[:NAMED]]
+    later = f" after the minimum run, which ends {datetime.fromtimestamp(claim.due_at, UTC):%b %-d at %H:%M:%S} UTC"
+    return f"to make room, {_listed(victims, len(claim.evictions))}{'' if claim.binds else later}"
+
+
+def _owner(job: Job | None) -> str:
+    return "" if job is None else f" of project {job.project}"
+
+
+def _why(decided: Schedule, request: Request, job: Job) -> tuple[Reason, str]:
+    reason, text = why_not(decided.pool, request.need, request.fewest)
+    account, wanted = decided.shares.of(request.project), wants(request.need, request.fewest)
+    project, obstacle = account.project, decided.obstacles.get(request.id)
+    if reason is Reason.WAITING_FOR_NODES or obstacle is None:
+        return reason, text + _quota(decided, request)
+    if obstacle is Obstacle.NEXT_PASS:
+        return reason, f"{wanted}; KeepStep is starting the jobs ahead of it"
+    if obstacle is Obstacle.LIMIT:
+        return (
+            Reason.WAITING_FOR_QUOTA,
+            f"{wanted}; project {project.name} uses {counted(account.used, 'GPU')}, and its limit is {project.limit}",
+        )
+    if project.quota:
+        firm = counted(account.firm.total(), "GPU")
+        text = f"project {project.name} has a quota of {project.quota_in_words()}, and uses {firm} for jobs that cannot be preempted"
+    else:
+        text = f"project {project.name} has no quota, and too few GPUs are outside the quotas of other projects"
+    return Reason.WAITING_FOR_QUOTA, f"{wanted}; {text}; {NO_BORROWING[job.spec.preemptible]}"
+
+
+def _quota(decided: Schedule, request: Request) -> str:
+    if not (decided.shares.has_quotas and request.need.gpus):
+        return ""
+    project = decided.shares.of(request.project).project
+    if request.id in decided.in_quota:
+        return f"; it fits into the quota of project {project.name}, which is {project.quota_in_words()}"
+    quota = f"a quota of {project.quota_in_words()}" if project.quota else "no quota"
+    return f"; project {project.name} has {quota}, so the job borrows"
+
+
+def _listed(first: Sequence[str], count: int) -> str:
+    return ", ".join(first) + (f" and {count - len(first)} more" if count > len(first) else "")
+
+
+def never_fits(resources: Resources, pool: Pool) -> Waiting | None:
+    """Return why these nodes cannot run a job, however long it waits; None if they can."""
+    need, count = need_per_node(resources), resources.min_nodes or resources.nodes
+    return Waiting(*why_not(pool, need, count)) if pool.able(need) < count else None

@@ -1,0 +1,342 @@
+"""One pass of the gang scheduler. PURE.
+
+Invariants
+- A job gets at least ``fewest`` nodes of one domain or none, and never more than a node has free.
+- Replacements come first. Then come jobs within their project's quota, then borrowers, the project with the lowest share first.
+- A job that does not fit claims room from jobs behind it. If that is not enough, it reserves room.
+- Claimed room belongs to the job until it starts, stops waiting, or a victim cannot leave.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from enum import Enum, auto
+from functools import cache, partial
+from operator import attrgetter
+
+from orchestrator.core.claims import Claim, Eviction, Remedy
+from orchestrator.core.resources import Need, holds, without
+from orchestrator.core.scheduling import victims
+from orchestrator.core.scheduling.contenders import Contender, Holder, Request, Rules
+from orchestrator.core.scheduling.pool import Pool
+from orchestrator.core.scheduling.reservations import Reservation, barred_from, kept_from
+from orchestrator.core.scheduling.shares import Gpus, Shares
+from orchestrator.core.scheduling.victims import Bid
+
+CONFIRM_S = 2.0  # before victims are asked: Ray may not list room yet that has just become free
+CLAIM_S = 1200.0  # for victims to leave; more than a final checkpoint may take
+# These two limit the time of a pass. The next pass follows at once after a start or a claim.
+MOST_STARTS = 500
+MOST_SEATS = 20_000  # that the searches for victims look at
+SEARCH_SEATS = 50  # what a search costs besides its seats
+_COMMON = [one.name for one in fields(Contender)]
+
+
+class Obstacle(Enum):
+    """Why a request got nothing, if not for lack of room."""
+
+    LIMIT = auto()
+    QUOTA = auto()  # it cannot be preempted, so it may not borrow
+    NEXT_PASS = auto()
+
+
+@dataclass
+class Schedule:
+    """The decisions by job id, and the state after them. ``queue``: the requests that got no nodes, in their order."""
+
+    pool: Pool
+    shares: Shares
+    placed: dict[str, list[str]] = field(default_factory=dict)
+    claims: dict[str, Claim] = field(default_factory=dict)
+    obstacles: dict[str, Obstacle] = field(default_factory=dict)
+    in_quota: set[str] = field(default_factory=set)
+    queue: list[Request] = field(default_factory=list)
+    reservations: list[Reservation] = field(default_factory=list)
+
+
+def schedule(
+    requests: Sequence[Request], holders: Sequence[Holder], pool: Pool, types: Mapping[str, str], rules: Rules, now: float
+) -> Schedule:
+    """Decide about all requests. Changes ``pool``. ``types``: the GPU type of each node that has GPUs, also if it takes no jobs."""
+    return _Pass(holders, pool, types, rules, now).run(requests)
+
+
+class _Pass:
+    def __init__(self, holders: Sequence[Holder], pool: Pool, types: Mapping[str, str], rules: Rules, now: float) -> None:
+        self.pool, self.rules, self.now = pool, rules, now
+        self.holders = {holder.id: holder for holder in holders if not holder.leaving}
+        for holder in holders:
+            if holder.leaving or holder.releasing:
+                pool.expect(holder.need, holder.releasing + holder.nodes * holder.leaving)
+        self.shares = Shares(rules, self.holders.values(), types, pool.gpus_by_type)
+        self.result = Schedule(pool, self.shares)
+        self._ending = [holder for holder in self.holders.values() if holder.ends_at < math.inf]
+        self._claimants: dict[str, Holder] = {}
+        self._on_node: dict[str, list[Holder]] = {}  # holders and claimants, to check saved claims
+        self._gone: dict[str, set[str]] = {}  # victim: the nodes that it leaves
+        self._full: set[tuple[Need, int]] = set()
+        self._searched: set[tuple[object, ...]] = set()
+        self._stuck: set[tuple[object, ...]] = set()  # shapes that found neither room nor victims
+        self._seats = 0
+
+    def run(self, requests: Sequence[Request]) -> Schedule:
+        ordered = sorted(requests, key=attrgetter("key"))
+        for holder in self.holders.values() if any(request.claim for request in ordered) else ():
+            self._index(holder)
+        for request in ordered:
+            if request.claim is not None and self._is_binding(request, request.claim):
+                self._book(request, request.claim)
+        queues: dict[str, list[Request]] = {}
+        for request in ordered:
+            if not (request.replaces and self._start(Bid(request, request.need, request.nodes, True), ())):
+                queues.setdefault(request.project, []).append(request)
+        borrowers = self._serve_quotas(queues) if self.shares.has_quotas else queues
+        self._searched, self._stuck = set(), set()
+        for request in self._by_share(borrowers):
+            if request.shape in self._stuck and request.claim is None:
+                self.result.queue.append(request)
+            else:
+                self._serve(self._bid(request, None), request)
+        return self.result
+
+    # order
+
+    def _serve_quotas(self, queues: dict[str, list[Request]]) -> dict[str, list[Request]]:
+        """Serve the requests that fit into their quota, and return the others."""
+        rest = {name: [] if self.rules.project(name).quota else queue for name, queue in queues.items()}
+        fitting = [self._may_fit(queue, rest[name]) for name, queue in queues.items() if not rest[name]]
+        for request in heapq.merge(*fitting, key=lambda one: one.key[1:]):
+            account, claimant = self.shares.of(request.project), self._claimants.get(request.id)
+            if account.untyped and request.shape in self._stuck and request.claim is None:
+                self.result.in_quota.add(request.id)
+                self.result.queue.append(request)
+                continue
+            bid = self._bid(request, self.shares.by_type(account, account.quota_left(request.key)))
+            if isinstance(bid, Bid) and not (claimant and account.borrows(claimant)):
+                self.result.in_quota.add(request.id)
+                self._serve(bid, request)
+            else:
+                rest[request.project].append(request)
+        return rest
+
+    def _may_fit(self, queue: list[Request], rest: list[Request]) -> Iterator[Request]:
+        """Yield the requests of one project that its quota may cover, and add the others to ``rest``. Less is left with each one."""
+        account, most = self.shares.of(queue[0].project), math.inf
+        for request in queue:
+            gpus = request.need.gpus * request.fewest
+            if gpus <= most:
+                most = max(account.quota_left(request.key).values())
+            if request.id in self._claimants or (0 < gpus <= most and not request.only_spares):
+                yield request
+            else:
+                rest.append(request)
+
+    def _by_share(self, queues: dict[str, list[Request]]) -> Iterator[Request]:
+        """Yield the borrowers. Each time, the project goes first that would have the lowest share."""
+        if len(queues) == 1:
+            yield from next(iter(queues.values()))
+            return
+
+        def head(project: str, index: int) -> tuple[float, tuple[object, ...], str, int]:
+            request = queues[project][index]
+            if request.overdue:
+                return -1.0, request.key[2:], project, index
+            return self.shares.of(project).share(request.need.gpus * request.fewest), request.key[1:], project, index
+
+        heads = sorted(head(project, 0) for project, queue in queues.items() if queue)
+        while heads:
+            *_, project, index = heapq.heappop(heads)
+            yield queues[project][index]
+            if index + 1 < len(queues[project]):
+                heapq.heappush(heads, head(project, index + 1))
+
+    def _bid(self, request: Request, in_quota: Gpus | None) -> Bid | Obstacle:
+        """Cut a request down to the GPUs that it may have. ``in_quota``: what its quota has left by type; None for a borrower."""
+        need, nodes, allowed = request.need, request.nodes, in_quota
+        if request.id in self._claimants:  # the account counts it already
+            return Bid(request, need, len(self._claimants[request.id].nodes), in_quota is not None)
+        if allowed is None and need.gpus and self.shares.has_quotas and not (request.preemptible or request.replaces):
+            allowed = self.shares.firm_left(self.shares.of(request.project))
+        if allowed is not None:
+            suitable = {kind: int(gpus // need.gpus) for kind, gpus in allowed.items() if need.selector.allows_gpu(kind)}
+            nodes = min(nodes, max(suitable.values(), default=nodes if in_quota is None else 0))
+            if nodes < request.fewest:
+                return Obstacle.QUOTA
+            if min(suitable.values(), default=nodes) < nodes:
+                need = need.on(need.selector.only(frozenset(kind for kind, most in suitable.items() if most >= nodes)))
+        return Bid(request, need, nodes, in_quota is not None)
+
+    # one request
+
+    def _serve(self, bid: Bid | Obstacle, request: Request) -> None:
+        obstacle = bid if isinstance(bid, Obstacle) else self._try(bid)
+        if obstacle is not None:
+            self.result.obstacles[request.id] = obstacle
+        if request.id not in self.result.placed:
+            self.result.queue.append(request)
+
+    def _try(self, bid: Bid) -> Obstacle | None:
+        request, account = bid.request, self.shares.of(bid.request.project)
+        if len(self.result.placed) >= MOST_STARTS:
+            return Obstacle.NEXT_PASS
+        if request.id in self._claimants:
+            if account.below_limit >= 0:  # else its victims in the project must leave first
+                self._start(bid, self.result.reservations)
+            return None
+        if account.below_limit < bid.need.gpus * bid.nodes and bid.need.gpus:
+            below_limit = int(account.below_limit // bid.need.gpus)
+            bid = bid._replace(nodes=max(request.fewest, min(bid.nodes, below_limit)))
+            if below_limit < request.fewest:
+                ending = None if request.only_spares else victims.over_limit(bid, account)
+                return None if ending is not None and self._search(bid, ending) else Obstacle.LIMIT
+        if not self._start(bid, self.result.reservations) and not request.only_spares:
+            self._search(bid, ())
+        return None
+
+    def _start(self, bid: Bid, reservations: Sequence[Reservation]) -> bool:
+        """Place a request on free room if possible."""
+        request, claim = bid.request, self.result.claims.get(bid.request.id)
+        if claim is not None:
+            return self._start_claimed(bid, claim, reservations)
+        if (bid.need, request.fewest) in self._full:
+            return False
+        if self.pool.most(self.pool.with_room(bid.need), bid.need.selector) < request.fewest:
+            self._full.add((bid.need, request.fewest))
+            return False
+        among = self.pool.with_room(bid.need, request.barred, kept_from(bid, reservations, self.now))
+        count = min(bid.nodes, self.pool.most(among, bid.need.selector))
+        if count < request.fewest:
+            return False
+        nodes = self.result.placed[request.id] = self.pool.take(bid.need, count, request.avoided, request.spares, among) or []
+        self._count(request, tuple(nodes))
+        return True
+
+    def _start_claimed(self, bid: Bid, claim: Claim, reservations: Sequence[Reservation]) -> bool:
+        """Start on the claimed nodes, or on others of their types that are free sooner."""
+        request, count = bid.request, len(claim.nodes)
+        need = request.need.on(request.need.selector.only(frozenset(self.pool.gpu_type(node) for node in claim.nodes)))
+        self.pool.expect(need, claim.nodes)
+        among = self.pool.with_room(need) & self.pool.mask(claim.nodes)
+        if among.sum() < count:
+            among |= self.pool.with_room(need, request.barred, kept_from(bid, reservations, self.now))
+        if (nodes := self.pool.take(need, count, among=among)) is None:
+            self.pool.claim(need, claim.nodes)
+            return False
+        self.result.placed[request.id] = nodes
+        del self.result.claims[request.id]
+        return True
+
+    def _count(self, request: Request, nodes: tuple[str, ...]) -> Holder:
+        """Charge nodes to the project. Nothing takes them away in this pass."""
+        holder = Holder(**{name: getattr(request, name) for name in _COMMON}, nodes=nodes, stays=True)
+        self.shares.of(request.project).add(holder)
+        return holder
+
+    # claims
+
+    def _search(self, bid: Bid, ending: Sequence[Holder]) -> bool:
+        """Claim room, or else reserve it. ``ending``: victims in any case. Return whether there is a claim."""
+        request = bid.request
+        if request.shape in self._searched or self._seats > MOST_SEATS or self.pool.able(bid.need) < request.fewest:
+            if (request.need, request.fewest) in self._full and not ending:
+                self._stuck.add(request.shape)
+            return False
+        self._seats += SEARCH_SEATS
+        tiers = cache(partial(self._offers, bid, ending))  # not needed if earlier victims leave enough room
+        before = self.pool.outlook()
+        before.give_back((holder.need, node) for holder in ending for node in holder.nodes)
+        barred = barred_from(bid, self.result.reservations, self.now)
+        for count in dict.fromkeys((bid.nodes, request.fewest)):
+            after = before.snapshot()
+            if (choice := victims.choose(before, after, bid, count, tiers, barred)) is not None:
+                if not self._claim(bid, choice, ending).binds:
+                    self._searched.add(request.shape)  # jobs behind it would only find victims in their minimum run too
+                return True
+        self._searched.add(request.shape)
+        preempted = {seat.holder.id for tier in tiers() for seat in tier if seat.cost} if self._ending else set()
+        others = (holder for holder in self._ending if holder.id not in preempted and holder.id not in self._gone)
+        if not ending:
+            self.result.reservations.append(Reservation(bid, self.pool, after, others))
+        return False
+
+    def _offers(self, bid: Bid, ending: Sequence[Holder]) -> list[list[victims.Seat]]:
+        tiers = victims.offers(bid, self.shares, self.now)
+        self._seats += sum(map(len, tiers))
+        return [[seat for seat in tier if seat.holder not in ending] for tier in tiers] if ending else tiers
+
+    def _claim(self, bid: Bid, choice: victims.Choice, ending: Sequence[Holder]) -> Claim:
+        chosen = [*victims.evictions(self.pool, choice), *((holder, victims.suspension(holder)) for holder in ending)]
+        interrupted = [holder for holder, eviction in chosen if eviction.remedy is not Remedy.SPARE]
+        protected_until = max((holder.protected_until for holder in interrupted), default=0.0)
+        binds = protected_until <= self.now
+        due_at = self.now + CONFIRM_S * bool(interrupted) if binds else protected_until
+        claim = Claim(choice.nodes, tuple(eviction for _, eviction in chosen), due_at, binds)
+        for holder, eviction in chosen:
+            self._evict(holder, eviction)
+        self._grant_claim(bid.request, claim)
+        return claim
+
+    def _book(self, request: Request, claim: Claim) -> None:
+        """Continue a claim of an earlier pass."""
+        for holder, eviction in self._staying(claim):
+            self._evict(holder, eviction)
+            lacking = [node for node in eviction.to if node not in holder.nodes and node not in holder.barred and node in self.pool]
+            among = self.pool.with_room(holder.need) & self.pool.mask(lacking)
+            if lacking and claim.due_at <= self.now and (taken := self.pool.take(holder.need, len(lacking), among=among)):
+                self.result.placed[holder.id] = taken
+            else:
+                self.pool.claim(holder.need, lacking)
+        self._grant_claim(request, claim)
+
+    def _grant_claim(self, request: Request, claim: Claim) -> None:
+        self.pool.claim(request.need, claim.nodes)
+        self.result.claims[request.id] = claim
+        self._claimants[request.id] = self._count(request, claim.nodes)
+        self._index(self._claimants[request.id])
+
+    def _index(self, holder: Holder) -> None:
+        for node in holder.nodes:
+            self._on_node.setdefault(node, []).append(holder)
+
+    def _evict(self, holder: Holder, eviction: Eviction) -> None:
+        leaving = set(holder.nodes) if eviction.remedy is Remedy.SUSPEND else set(holder.nodes) & set(eviction.nodes)
+        self._gone[holder.id] = leaving
+        self.pool.expect(holder.need, leaving)
+        moving = len(set(eviction.to) - set(holder.nodes))
+        self.shares.of(holder.project).remove(holder, sorted(leaving)[moving:])
+
+    def _staying(self, claim: Claim) -> Iterator[tuple[Holder, Eviction]]:
+        """Yield the victims that have not left yet."""
+        for eviction in claim.evictions:
+            holder = self.holders.get(eviction.job_id)
+            if holder is not None and holder.attempt == eviction.attempt and not set(holder.nodes).isdisjoint(eviction.nodes):
+                yield holder, eviction
+
+    def _is_binding(self, request: Request, claim: Claim) -> bool:
+        """Return whether a saved claim still holds."""
+        if not claim.binds or self.now - claim.due_at > CLAIM_S or not claim.evictions:
+            return False
+        if not request.fewest <= len(claim.nodes) <= request.nodes or not all(node in self.pool for node in claim.nodes):
+            return False
+        staying = list(self._staying(claim))
+        if any(holder.id in self._gone or _cannot_leave(holder, eviction) for holder, eviction in staying):
+            return False
+        return self._has_room(request, claim, {holder.id: set(eviction.nodes) for holder, eviction in staying})
+
+    def _has_room(self, request: Request, claim: Claim, leaving: Mapping[str, set[str]]) -> bool:
+        """Judge by our own books, because Ray lists the room of a victim a moment after it has left."""
+        rooms = {node: self.pool.node(node).total for node in claim.nodes}
+        for node in claim.nodes:
+            for holder in self._on_node.get(node, ()):
+                if node not in leaving.get(holder.id, self._gone.get(holder.id, ())):
+                    rooms[node] = without(rooms[node], holder.need.room)
+        return all(holds(room, request.need.room) for room in rooms.values()) and request.barred.isdisjoint(claim.nodes)
+
+
+def _cannot_leave(holder: Holder, eviction: Eviction) -> bool:
+    if eviction.remedy is Remedy.SPARE:
+        return holder.stays and not holder.idle  # it needs the spare itself by now
+    return holder.refused or not holder.preemptible

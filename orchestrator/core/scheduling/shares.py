@@ -1,0 +1,166 @@
+"""Which GPUs of each project are within its quota, and which are borrowed. PURE.
+
+Invariants
+- Usage is computed from the jobs that hold nodes. There are no counters.
+- A project's quota covers first its jobs that cannot be preempted, then the others in the project's order. The rest is borrowed.
+- Jobs that cannot be preempted stay within the quota. In a project without one, they stay within the GPUs that are in no quota.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right, insort
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+from functools import cached_property
+from operator import attrgetter
+from typing import NamedTuple
+
+from orchestrator.core.projects import ANY_TYPE, Project
+from orchestrator.core.scheduling.contenders import Holder, Key, Rules
+
+Gpus = Mapping[str, float]  # by GPU type, or by the name of a quota
+_KEY = attrgetter("key")
+
+
+class _Walk(NamedTuple):
+    left: list[Gpus]  # of the quota, before each job and after the last
+    borrowed: frozenset[str]  # ids of jobs
+
+
+class Account:
+    """One project and its ``holders``, in the project's order. ``types``: the GPU type of each node."""
+
+    def __init__(self, project: Project, holders: Iterable[Holder], types: Mapping[str, str]) -> None:
+        self.project, self._types = project, types
+        self.holders = sorted(holders, key=_KEY)
+        self.used: float = sum(map(attrgetter("gpus"), self.holders))
+        self._evicted = 0.0  # GPUs that victims still hold
+        self._guaranteed = sum(project.quota.values())
+        self.untyped = project.quota.keys() <= {ANY_TYPE}
+        self._walked: _Walk | None = None
+        self._firm: Counter[str] | None = None
+
+    def add(self, holder: Holder) -> None:
+        insort(self.holders, holder, key=_KEY)
+        self.used += holder.gpus
+        self._walked = None
+        if self._firm is not None and not holder.preemptible:
+            self._firm.update(self._by_type(holder))
+
+    def remove(self, holder: Holder, nodes: Collection[str]) -> None:
+        """Stop counting these nodes of a holder. It is not asked for more until it has left them."""
+        self.holders.remove(holder)
+        self.used -= holder.gpus
+        self._evicted += holder.need.gpus * len(nodes)
+        self._walked = self._firm = None
+        if rest := tuple(node for node in holder.nodes if node not in nodes):
+            self.add(replace(holder, nodes=rest, idle=frozenset(), stays=True))
+
+    @property
+    def below_limit(self) -> float:
+        """How many more GPUs the project may have now. A victim counts until it has left, because it may turn out unable to."""
+        return math.inf if self.project.limit is None else self.project.limit - self.used - self._evicted
+
+    def share(self, change: float = 0.0) -> float:
+        """Return the borrowed GPUs per weight, after a ``change`` of the usage."""
+        return max(0.0, self.used + change - self._guaranteed) / self.project.weight
+
+    def quota_left(self, key: Key) -> Gpus:
+        """Return by quota what the jobs up to ``key`` leave."""
+        return self._walk().left[bisect_right(self.holders, key, key=_KEY)]
+
+    def borrows(self, holder: Holder) -> bool:
+        """Return whether the quota does not cover a job. It covers none without GPUs."""
+        return not self.project.quota or holder.id in self._walk().borrowed
+
+    @property
+    def firm(self) -> Counter[str]:
+        """The GPUs of the jobs that cannot be preempted, by type."""
+        if self._firm is None:
+            self._firm = Counter()
+            for holder in (holder for holder in self.holders if not holder.preemptible):
+                self._firm.update(self._by_type(holder))
+        return self._firm
+
+    def firm_left(self) -> Gpus:
+        """Return by quota what is left for more jobs that cannot be preempted."""
+        return self._walk().left[0]
+
+    def _walk(self) -> _Walk:
+        if self._walked is None:
+            left: Gpus = _less(self.project.quota, self._by_quota(self.firm))
+            lefts, borrowed = [left], set[str]()
+            for holder in self.holders:
+                if holder.preemptible:
+                    if holder.gpus and (after := self._after(left, holder)):
+                        left = after
+                    else:
+                        borrowed.add(holder.id)
+                lefts.append(left)
+            self._walked = _Walk(lefts, frozenset(borrowed))
+        return self._walked
+
+    def _after(self, left: Gpus, holder: Holder) -> Gpus | None:
+        """Return what is left of the quotas if they cover this job too."""
+        if self.untyped:
+            return {ANY_TYPE: rest} if (rest := left.get(ANY_TYPE, 0.0) - holder.gpus) >= 0 else None
+        used = self._by_quota(self._by_type(holder))
+        return _less(left, used) if all(left.get(name, 0.0) >= gpus for name, gpus in used.items()) else None
+
+    def _by_type(self, holder: Holder) -> Gpus:
+        gpus: dict[str, float] = {}
+        for node in holder.nodes:
+            kind = self._types.get(node, "")
+            gpus[kind] = gpus.get(kind, 0.0) + holder.need.gpus
+        return gpus
+
+    def _by_quota(self, by_type: Gpus) -> Gpus:
+        gpus: Counter[str] = Counter()
+        for kind, count in by_type.items():
+            gpus.update({self.project.quota_name(kind): count})
+        return gpus
+
+
+def _less(have: Gpus, used: Gpus) -> Gpus:
+    return {name: gpus - used.get(name, 0.0) for name, gpus in have.items()}
+
+
+class Shares:
+    """The accounts of all projects. ``capacity``: the GPUs of all nodes that take jobs, by type."""
+
+    def __init__(self, rules: Rules, holders: Iterable[Holder], types: Mapping[str, str], capacity: Gpus) -> None:
+        self._rules, self._types, self.capacity = rules, types, capacity
+        owned: defaultdict[str, list[Holder]] = defaultdict(list)
+        for holder in holders:
+            owned[holder.project].append(holder)
+        self.accounts = {name: Account(rules.project(name), own, types) for name, own in owned.items()}
+        self.has_quotas = any(project.quota for project in rules.projects.values())
+
+    def of(self, project: str) -> Account:
+        if project not in self.accounts:
+            self.accounts[project] = Account(self._rules.project(project), (), self._types)
+        return self.accounts[project]
+
+    def by_type(self, account: Account, left: Gpus) -> Gpus:
+        """Return how many GPUs of each type fit into what is ``left`` of the quotas."""
+        return {kind: left.get(account.project.quota_name(kind), 0.0) for kind in self.capacity}
+
+    def firm_left(self, account: Account) -> Gpus:
+        """Return how many more GPUs of each type the project may give to jobs that cannot be preempted."""
+        if account.project.quota:
+            return self.by_type(account, account.firm_left())
+        used: Counter[str] = sum((other.firm for other in self.accounts.values() if not other.project.quota), Counter())
+        in_all, by_type = self.unassigned
+        return {kind: min(in_all - used.total(), gpus - used[kind]) for kind, gpus in by_type.items()}
+
+    @cached_property
+    def unassigned(self) -> tuple[float, Gpus]:
+        """The GPUs that are in no quota: in all, and at most of each type."""
+        projects = self._rules.projects.values()
+        by_type = {
+            kind: gpus - sum(project.quota[name] for project in projects if (name := project.quota_name(kind)) != ANY_TYPE)
+            for kind, gpus in self.capacity.items()
+        }
+        return sum(max(0.0, gpus) for gpus in by_type.values()) - sum(project.quota.get(ANY_TYPE, 0) for project in projects), by_type

@@ -1,0 +1,34 @@
+"""Learns from a coordinator's reports whether a job can make room for others, and what that costs. PURE."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.reasons import WARNINGS, Affects
+from orchestrator.core.claims import Turn
+from orchestrator.core.model import Attempt, Job
+from workers.contract.messages import GroupPhase, GroupReport
+
+REFUSED_S = 1800.0  # a job that could not save is left alone for this long
+
+
+def next_turn(job: Job, attempt: Attempt, report: GroupReport, now: float) -> Turn:
+    """Return the job's ``turn`` after a report. Job and attempt know that report already."""
+    turn = job.turn
+    if any(WARNINGS.get(event.reason) is Affects.EVERY_RESUME for event in report.events):
+        turn = replace(turn, can_resume=False)
+    if report.checkpoints:
+        turn = replace(turn, save_s=report.checkpoints[-1].write_seconds)
+    if report.nodes is not None and report.nodes.refusal and (turn.stays_until or 0.0) < now:
+        turn = replace(turn, stays_until=now + REFUSED_S)
+    ranks = [rank for rank in attempt.ranks if not rank.serves and rank.generation == report.generation]
+    if report.phase is not GroupPhase.RUNNING or not ranks:
+        return turn
+    if turn.can_resume is None and job.checkpoint_step is not None and all(rank.restored_at for rank in ranks):
+        turn = replace(turn, can_resume=True)
+    turn = replace(turn, elastic=all(rank.elastic for rank in ranks))
+    lineup = hash(tuple(dict.fromkeys(rank.node_index for rank in ranks)))
+    if turn.trains_since is not None and lineup == turn.lineup:  # a restart in place does not renew the minimum run
+        return turn
+    restore_s = max((rank.first_step_at - rank.started_at for rank in ranks if rank.first_step_at and rank.started_at), default=0.0)
+    return replace(turn, trains_since=now, lineup=lineup, restore_s=max(0.0, restore_s))

@@ -1,0 +1,203 @@
+"""Chooses the nodes for a waiting job together with the jobs that must leave them. PURE.
+
+Invariants
+- A victim is strictly behind the waiting job, as both will stand after the swap. So it cannot take the room back.
+- There are victims only if the job then fits.
+- Those furthest behind are offered first. Among them, the cheapest go.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
+from operator import attrgetter
+from typing import NamedTuple
+
+from orchestrator.core.claims import Eviction, Remedy
+from orchestrator.core.resources import ROUNDING, Need
+from orchestrator.core.scheduling.contenders import Holder, Request
+from orchestrator.core.scheduling.pool import Pool
+from orchestrator.core.scheduling.shares import Account, Shares
+
+
+class Bid(NamedTuple):
+    """A request as far as its quota allows it: ``need`` may name fewer GPU types, and ``nodes`` may be lower."""
+
+    request: Request
+    need: Need
+    nodes: int
+    in_quota: bool
+
+
+class Seat(NamedTuple):
+    """The room of one holder on one node. ``free_at``: 0 unless the holder is in its minimum run."""
+
+    holder: Holder
+    node: str
+    cost: float
+    free_at: float
+
+
+Tiers = Sequence[Sequence[Seat]]
+
+
+class Choice(NamedTuple):
+    nodes: tuple[str, ...]
+    seats: tuple[Seat, ...]
+
+
+def offers(bid: Bid, shares: Shares, now: float) -> list[list[Seat]]:
+    """Return the seats that ``bid`` may take, in tiers: idle spares, borrowers, jobs within the quota, jobs in their minimum run."""
+    tiers: dict[tuple[int, ...], list[Seat]] = {}
+    own = shares.of(bid.request.project)
+    for account in shares.accounts.values():
+        for holder in _behind_in_project(bid, own) if account is own else _borrowers(bid, own, account):
+            if holder.idle and not bid.request.replaces:
+                tiers.setdefault((0,), []).extend(Seat(holder, node, 0.0, 0.0) for node in sorted(holder.idle))
+            if not holder.preemptible or holder.stays:
+                continue
+            free_at = holder.protected_until if holder.protected_until > now else 0.0
+            priority = holder.priority if account is own else bid.request.priority  # it means nothing in another project
+            tier = tiers.setdefault((3,) if free_at else (1 if account.borrows(holder) else 2, priority, -holder.level), [])
+            cost = holder.cost
+            tier += [Seat(holder, node, cost, free_at) for node in holder.nodes if node not in holder.idle]
+    if bid.request.replaces:
+        tiers[0,] = list(_spares_for_replacing(bid.request, shares))
+    return [seats for _, seats in sorted(tiers.items())]
+
+
+def _behind_in_project(bid: Bid, account: Account) -> Iterator[Holder]:
+    key = bid.request.key
+    if key.level:  # age alone does not count, because the other job soon reaches the next level
+        key = key._replace(created_at=math.inf)
+    behind = account.holders[bisect_right(account.holders, key, key=attrgetter("key")) :]
+    return reversed(behind if bid.in_quota or not account.project.quota else [*filter(account.borrows, behind)])
+
+
+def _borrowers(bid: Bid, own: Account, other: Account) -> Iterator[Holder]:
+    """Yield the borrowers of another project that must make room, the last first."""
+    request, share, taken = bid.request, own.share(bid.need.gpus * bid.nodes), 0.0
+    if not (bid.in_quota or request.overdue or 0 < share <= other.share()):
+        return
+    for holder in filter(other.borrows, reversed(other.holders)):
+        if bid.in_quota or (request.overdue and (not holder.overdue or holder.key[2:] > request.key[2:])):
+            yield holder
+        elif holder.preemptible and holder.gpus and not holder.overdue and share <= other.share(-taken - holder.gpus):
+            taken += holder.gpus
+            yield holder
+
+
+def _spares_for_replacing(request: Request, shares: Shares) -> Iterator[Seat]:
+    """A job that lacks a node keeps all its others waiting, so only a higher priority in its own project can keep a spare from it."""
+    for holder in (holder for account in shares.accounts.values() for holder in account.holders if holder.idle):
+        if holder.project != request.project or holder.priority <= request.priority:
+            yield from (Seat(holder, node, 0.0, 0.0) for node in sorted(holder.idle))
+
+
+def over_limit(bid: Bid, account: Account) -> list[Holder] | None:
+    """Return the project's jobs that must end so that ``bid`` stays within the limit. None: too few are behind it."""
+    assert account.project.limit is not None
+    excess, chosen = account.used + bid.need.gpus * bid.nodes - account.project.limit, list[Holder]()
+    for holder in _behind_in_project(bid, account):
+        if excess > 0 and holder.preemptible and not holder.stays and holder.need.gpus:
+            excess -= holder.gpus
+            chosen.append(holder)
+    return chosen if excess <= 0 else None
+
+
+def choose(before: Pool, after: Pool, bid: Bid, count: int, tiers: Callable[[], Tiers], barred: Collection[str]) -> Choice | None:
+    """Return ``count`` nodes and the seats to take there. Both pools are outlooks; the offered seats become free in ``after``."""
+    offered: list[Seat] = []
+    for tier in _after_none(tiers):
+        offered += tier
+        after.give_back((seat.holder.need, seat.node) for seat in tier)
+        fitting = after.with_room(bid.need, barred)
+        if after.most(fitting, bid.need.selector) >= count:
+            on_node: dict[str, list[Seat]] = {}
+            for seat in offered:
+                on_node.setdefault(seat.node, []).append(seat)
+            domains = after.domains(fitting, bid.need.selector, count)
+            return min((_cheapest(before, bid, count, nodes, on_node) for nodes in domains), key=lambda choice: _price(choice.seats))
+    return None
+
+
+def _after_none(tiers: Callable[[], Tiers]) -> Iterator[Sequence[Seat]]:
+    yield ()
+    yield from tiers()
+
+
+def _cheapest(pool: Pool, bid: Bid, count: int, nodes: list[str], on_node: dict[str, list[Seat]]) -> Choice:
+    """Choose among the nodes of one domain. A victim that frees several useful nodes spreads its cost over them."""
+    needed = {node: _enough(pool, bid.need, node, on_node.get(node, [])) for node in nodes}
+    useful = Counter(seat.holder.id for seats in needed.values() for seat in seats)
+
+    def rank(node: str) -> tuple[object, ...]:
+        free_at, _, *ties = _price(needed[node])
+        cost = sum(seat.cost / min(count, useful[seat.holder.id]) for seat in needed[node])
+        return free_at, node in bid.request.avoided, cost, *ties
+
+    chosen = sorted(nodes, key=rank)[:count]
+    return Choice(tuple(chosen), tuple(seat for node in chosen for seat in needed[node]))
+
+
+def _price(seats: Sequence[Seat]) -> tuple[float, float, int, float, str]:
+    """Order sets of seats by when they are free, their cost, the number of victims, and then the youngest victims first."""
+    if not seats:
+        return 0.0, 0.0, 0, 0.0, ""
+    costs = {seat.holder.id: seat.cost for seat in sorted(seats, key=lambda seat: seat.cost)}
+    oldest = min(seat.holder.created_at for seat in seats)
+    return max(seat.free_at for seat in seats), sum(costs.values()), len(costs), -oldest, seats[0].holder.id
+
+
+def _enough(pool: Pool, need: Need, node: str, seats: list[Seat]) -> list[Seat]:
+    """Return cheap seats on one node that make room for ``need``. All of them together do."""
+    lacking = [wanted - free - ROUNDING for wanted, free in zip(pool.vector(need), pool.free_on(node), strict=True)]
+    if max(lacking) <= 0:
+        return []
+    if len(seats) == 1:
+        return seats
+    seats = sorted(seats, key=lambda seat: (seat.free_at, seat.cost, -seat.holder.created_at))
+    amounts = [pool.vector(seat.holder.need) for seat in seats]
+    alone = next(([seat] for seat, own in zip(seats, amounts, strict=True) if all(map(float.__ge__, own, lacking))), None)
+    if alone == seats[:1]:
+        return seats[:1]
+    # Start with all, and spare the dearest ones as long as the rest is enough.
+    surplus = [sum(column) - lack for column, lack in zip(zip(*amounts, strict=True), lacking, strict=True)]
+    kept = []
+    for seat, own in zip(reversed(seats), reversed(amounts), strict=True):
+        if all(map(float.__ge__, surplus, own)):
+            surplus = list(map(float.__sub__, surplus, own))
+        else:
+            kept.append(seat)
+    return kept if alone is None else min(kept, alone, key=_price)
+
+
+def evictions(pool: Pool, choice: Choice) -> list[tuple[Holder, Eviction]]:
+    """Return the cheapest remedy for each victim. Claims the room to which victims move."""
+    taken: dict[Holder, list[str]] = {}
+    for seat in choice.seats:
+        taken.setdefault(seat.holder, []).append(seat.node)
+    return [(holder, _remedy(pool, holder, tuple(nodes), choice.nodes)) for holder, nodes in taken.items()]
+
+
+def _remedy(pool: Pool, holder: Holder, nodes: tuple[str, ...], claimed: tuple[str, ...]) -> Eviction:
+    training = len(set(nodes) - holder.idle)
+    if not training:
+        return Eviction(holder.id, holder.attempt, Remedy.SPARE, nodes)
+    if holder.moves:
+        need = holder.need.on(holder.need.selector.beside(holder.labels))
+        elsewhere = pool.with_room(need, {*claimed, *holder.nodes, *holder.barred})
+        lacking = max(0, training - len(holder.idle - set(nodes)))
+        if pool.most(elsewhere, need.selector) >= lacking:
+            to = pool.outlook().take(need, lacking, among=elsewhere) if lacking else None
+            pool.claim(need, to or ())
+            return Eviction(holder.id, holder.attempt, Remedy.MOVE, nodes, tuple(to or ()))
+        if holder.fewest is not None and len(holder.nodes) - len(nodes) >= holder.fewest:
+            return Eviction(holder.id, holder.attempt, Remedy.SHRINK, nodes)
+    return suspension(holder)
+
+
+def suspension(holder: Holder) -> Eviction:
+    return Eviction(holder.id, holder.attempt, Remedy.SUSPEND, holder.nodes)

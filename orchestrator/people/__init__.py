@@ -1,0 +1,1 @@
+"""Use cases about users, tokens, projects and the audit log."""

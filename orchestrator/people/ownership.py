@@ -1,0 +1,57 @@
+"""Who may use a bundle or an upload: whoever sent it, and the projects whose jobs have used it.
+
+Their names come from their content, and appear in logs and chats. So knowing a name is not enough.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from keepstep.client.upload_manifest import SCHEME
+from orchestrator.adapters.db.projects import SqlProjects
+from orchestrator.core.access import Permission
+from orchestrator.core.spec import JobSpec
+from orchestrator.errors import Forbidden
+from orchestrator.principal import OnBehalf
+
+
+def uploads_of(spec: JobSpec) -> dict[str, str]:
+    """Return the ids of the uploads among a job's inputs, by the name of the input."""
+    return {name: url.removeprefix(SCHEME) for name, url in spec.inputs.items() if isinstance(url, str) and url.startswith(SCHEME)}
+
+
+class Ownership(OnBehalf):
+    """An item is the sha256 of a bundle or the id of an upload. Every method can raise Unavailable."""
+
+    def __init__(self, store: SqlProjects) -> None:
+        self._store = store
+
+    def _identities(self, permission: Permission) -> set[str] | None:
+        projects = self.principal.reach(permission)
+        return None if projects is None else {f"user:{self.principal.user}", *(f"project:{name}" for name in projects)}
+
+    def sent(self, item: str) -> None:
+        """Note that the principal has proved to have the content."""
+        if self._identities(Permission.RUN) is not None:
+            self._store.add_owner([item], f"user:{self.principal.user}")
+
+    def used_by(self, spec: JobSpec, project: str) -> None:
+        self._store.add_owner(filter(None, (spec.bundle, *uploads_of(spec).values())), f"project:{project}")
+
+    def may_use(self, item: str) -> bool:
+        own = self._identities(Permission.RUN)
+        return own is None or not own.isdisjoint(self._store.owners(item))
+
+    def visible(self) -> Collection[str] | None:
+        """Return the items that the principal may see; None: all."""
+        own = self._identities(Permission.VIEW)
+        return None if own is None else self._store.items_of(own)
+
+    def require_sole(self, item: str) -> None:
+        """Raises Forbidden if the item also belongs to others."""
+        own = self._identities(Permission.RUN)
+        if own is not None and not self._store.owners(item) <= own:
+            raise Forbidden(f"{item} also belongs to other users or projects, so only an admin may delete it")
+
+    def forget(self, item: str) -> None:
+        self._store.forget([item])

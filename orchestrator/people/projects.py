@@ -1,0 +1,128 @@
+"""Projects: their settings, what they use, and who preempted whom."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
+
+from keepstep.reasons import EventReason
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.storage.access import open_passages, share_by_name
+from orchestrator.core.access import AuditEntry
+from orchestrator.core.group_spec import Roots
+from orchestrator.core.isolation import isolation_gaps
+from orchestrator.core.projects import DEFAULT_PROJECT, Project
+from orchestrator.core.states import JobState
+from orchestrator.errors import NotFound, Refused
+from orchestrator.principal import OnBehalf
+from workers.checkpoint.storage import local_path
+from workers.contract.group_spec import GroupSpec, UnixUser
+
+
+@dataclass(frozen=True)
+class ProjectView:
+    """``used``: GPUs by the name of the quota that they count against."""
+
+    project: Project
+    used: Counter[str]
+    jobs: Counter[JobState]
+
+    @property
+    def borrowed(self) -> int:
+        return sum(max(0, gpus - self.project.quota.get(name, 0)) for name, gpus in self.used.items())
+
+    @property
+    def waiting(self) -> int:
+        return self.jobs[JobState.PENDING]
+
+    @property
+    def running(self) -> int:
+        return sum(self.jobs[state] for state in (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING, JobState.CANCELLING))
+
+
+class Projects(OnBehalf):
+    """Everyone may read these figures, because they explain why jobs wait. Every method can raise Unavailable."""
+
+    def __init__(self, store: SqlStore, wake: threading.Event, roots: Roots) -> None:
+        self._store, self._wake, self._roots = store, wake, roots
+        self._storage = roots.jobs.rpartition("/")[0]
+
+    def all(self) -> list[ProjectView]:
+        types = {node_id: record.seen.gpu_type or "" for record in self._store.nodes.records().values() for node_id in record.ids}
+        counts = self._store.projects.job_counts()
+        views = {name: ProjectView(project, Counter(), counts.get(name, Counter())) for name, project in self._store.projects.all().items()}
+        for name, node_id, gpus in self._store.projects.held_gpus():
+            if name in views:
+                views[name].used[views[name].project.quota_name(types.get(node_id, ""))] += gpus
+        return sorted(views.values(), key=lambda view: view.project.name)
+
+    def one(self, name: str) -> ProjectView:
+        """Raises NotFound ``project_not_found``."""
+        view = next((view for view in self.all() if view.project.name == name), None)
+        if view is None:
+            raise NotFound("project_not_found", f"there is no project {name!r}; `keepstep project list` lists them")
+        return view
+
+    def overbooked(self) -> str:
+        """Return a warning if the quotas promise more GPUs than the nodes have; empty otherwise."""
+        have = sum(record.seen.gpus for record in self._store.nodes.records().values() if record.takes_jobs)
+        promised = sum(sum(project.quota.values()) for project in self._store.projects.all().values())
+        return f"the quotas add up to {promised} GPUs, but the nodes that take jobs have {have}, so not all can be met" * (promised > have)
+
+    def set(self, name: str, changes: Mapping[str, Any]) -> ProjectView:
+        """Create a project or change some of its fields. Raises Refused ``limit_below_quota``, ``cannot_isolate``."""
+        project = replace(self._store.projects.all().get(name) or Project(name), **changes)
+        self.principal.audit(project=name, detail=", ".join(f"{field} = {value}" for field, value in changes.items()))
+        if project.limit is not None and project.limit < sum(project.quota.values()):
+            text = f"{project.limit} is below the quota of {project.quota_in_words()}; raise the limit or lower the quota"
+            raise Refused("limit_below_quota", text, "limit")
+        if changes.get("unix_user"):
+            self._prepare_for(project)
+        self._store.projects.save(project, changes)
+        self._wake.set()
+        return self.one(name)
+
+    def _prepare_for(self, project: Project) -> None:
+        if project.unix_user == "root":
+            raise Refused("cannot_isolate", "root can read everything; choose a user without privileges", "unix_user")
+        try:
+            open_passages(self._storage)
+        except OSError as error:
+            raise Refused("cannot_isolate", str(error), "unix_user") from error
+
+    def with_user(self, spec: GroupSpec, name: str) -> GroupSpec:
+        """Return the spec with the Unix user of a project, and let that user read the job's code and uploads."""
+        if (project := self._store.projects.all().get(name)) is None or project.unix_user is None:
+            return spec
+        with suppress(OSError):  # the job then fails with the path that it cannot open
+            open_passages(self._storage)
+            for url in filter(None, (spec.bundle_url, *(given.url for given in spec.inputs if given.kind == "upload"))):
+                share_by_name(url)
+        in_storage = spec.storage_url == f"{self._roots.jobs}/{spec.job_id}" and local_path(spec.storage_url) is not None
+        return replace(spec, unix_user=UnixUser(project.unix_user, in_storage))
+
+    def isolation_gaps(self) -> list[str]:
+        """Return one sentence for each way in which jobs are not kept apart."""
+        projects = list(self._store.projects.all().values())
+        return isolation_gaps(projects, self._store.people.users(), local_path(self._storage) is None)
+
+    def remove(self, name: str) -> None:
+        """Raises NotFound, Refused ``project_in_use``. A later project of that name would get what this one leaves behind."""
+        view = self.one(name)
+        self.principal.audit(project=name)
+        members = [user.name for user in self._store.people.users() if name in user.projects]
+        if name == DEFAULT_PROJECT:
+            raise Refused("project_in_use", f"the project {name} always exists")
+        if view.jobs or members:
+            what = "jobs; delete them" if view.jobs else f"the members {', '.join(members[:10])}; change their projects"
+            raise Refused("project_in_use", f"project {name} still has {what} first")
+        self._store.projects.remove(name)
+        self._wake.set()
+
+    def preemptions(self, limit: int, after: str | None) -> tuple[list[AuditEntry], str | None]:
+        """Return a page of preemptions, newest first, and the next cursor. Raises BadCursor."""
+        return self._store.audit.page({"action": str(EventReason.PREEMPTING)}, None, limit, after)

@@ -1,0 +1,134 @@
+"""What a user of one project can learn about, or take from, another one."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from api.server import auth
+from keepstep.client import Client
+from orchestrator.core.states import JobState
+from tests.api.archives import zipped
+from tests.api.pages.histories import trained
+from tests.api.people.conftest import Team
+from tests.api.server_state import change_job, store_checkpoints
+
+
+@pytest.fixture
+def eve(team: Team) -> httpx.Client:
+    return team.add("eve", "submitter", "evil")
+
+
+@pytest.fixture
+def ann(team: Team) -> httpx.Client:
+    return team.add("ann", "submitter", "vision")
+
+
+def submit(team: Team, client: httpx.Client, **fields: Any) -> httpx.Response:
+    return client.post("/jobs", json=team.server.spec(**fields))
+
+
+def refused(answer: httpx.Response) -> list[str]:
+    assert answer.status_code == 422, answer.text
+    return [error["field"] for error in answer.json()["errors"]]
+
+
+def test_a_job_gets_its_users_project_and_name(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
+    made = submit(team, ann).json()
+    assert (made["project"], made["spec"]["project"], made["user"]) == ("vision", "vision", "ann")
+    assert submit(team, eve, project="vision").status_code == 403
+    assert refused(submit(team, team.add("both", "submitter", "vision", "evil"))) == ["project"]
+    assert team.server.submit()["project"] == "default"
+
+
+def test_names_lists_and_idempotency_keys_do_not_cross(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
+    made = [client.post("/jobs", json=team.server.spec(), headers={"Idempotency-Key": "k"}).json()["id"] for client in (ann, eve)]
+    assert [[job["id"] for job in client.get("/jobs").json()["items"]] for client in (ann, eve)] == [[made[0]], [made[1]]]
+    assert [client.post("/jobs/a job/cancel").json()["id"] for client in (ann, eve)] == made
+    assert eve.get("/jobs", params={"project": "vision"}).json()["items"] == []
+
+
+def test_usage_shows_only_own_projects(team: Team, eve: httpx.Client) -> None:
+    trained(team.server)
+    assert team.add("payer", "viewer", "*").get("/usage", params={"group_by": "project"}).json()["items"][0]["key"] == "default"
+    assert eve.get("/usage").json()["items"] == []
+
+
+def test_checkpoints_and_outputs_of_another_project_cannot_be_named(
+    team: Team, ann: httpx.Client, eve: httpx.Client, tmp_path: Path
+) -> None:
+    job = submit(team, ann).json()
+    (record,) = store_checkpoints(team.server, job["id"], [5], 4)
+    change_job(team.server, job["id"], state=JobState.CANCELLED, ended_at=1.0)
+    (link := tmp_path.parent / f"{tmp_path.name}-link").symlink_to(record.url)
+    ways = [record.url, f"file://{record.url}", str(link), f"simplecache::file://{record.url}", f"/usr/..{record.url}"]
+    assert refused(submit(team, eve, start_from={"job": job["id"]})) == ["start_from.job"]
+    assert refused(submit(team, eve, inputs={"x": {"job": job["id"], "output": "model"}})) == ["inputs.x"]
+    for path in ways:
+        assert refused(submit(team, eve, start_from={"path": path})) == ["start_from.path"], path
+        assert refused(eve.post("/jobs/plan", json=team.server.spec(start_from={"path": path}))) == ["start_from.path"], path
+    for path in (*ways, job["folder"], str(tmp_path / "storage"), str(tmp_path / "token"), "/", "/proc/1/environ"):
+        assert refused(submit(team, eve, inputs={"x": path})) == ["inputs.x"], path
+    assert refused(submit(team, eve, checkpoint={"storage": job["folder"]})) == ["checkpoint.storage"]
+    assert team.add("ops", "operator").post("/jobs", json=team.server.spec(start_from={"job": job["id"]})).status_code == 403
+    assert submit(team, ann, start_from={"job": job["id"]}).status_code == 201
+
+
+def test_a_retry_cannot_carry_secrets_into_a_foreign_project(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
+    job = submit(team, ann, secrets={"KEY": "hidden"}).json()["id"]
+    change_job(team.server, job, state=JobState.CANCELLED, ended_at=1.0)
+    assert ann.post(f"/jobs/{job}/retry", json={"set": {"project": "evil"}}).status_code == 403
+    assert ann.post(f"/jobs/{job}/retry").json()["project"] == "vision"
+
+
+def test_the_paths_of_a_project_are_its_own_and_its_only_ones(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
+    team.server.http.post("/api/v1/projects/vision", json={"paths": ["/usr/share"]}).raise_for_status()
+    asked = [(ann, "/usr/share/doc"), (ann, "/usr/lib"), (eve, "/usr/lib"), (eve, "/usr/share/doc"), (eve, "/usr")]
+    assert [submit(team, client, inputs={"x": path}).status_code for client, path in asked] == [201, 422, 201, 422, 422]
+    assert [project["paths"] for project in eve.get("/projects").json()["items"]] == [[], [], []]
+
+
+def test_knowing_the_hash_of_a_bundle_is_not_enough(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
+    code = zipped("train.py", "secret")
+    sha, mate = hashlib.sha256(code).hexdigest(), team.add("mate", "submitter", "vision")
+    ann.put(f"/bundles/{sha}", content=code).raise_for_status()
+    assert [client.head(f"/bundles/{sha}").status_code for client in (ann, mate, eve)] == [200, 404, 404]
+    assert [submit(team, client, bundle=sha).status_code for client in (ann, mate, eve)] == [201, 201, 422]
+    assert eve.put(f"/bundles/{sha}", content=b"other").status_code == 422
+    assert refused(submit(team, eve, bundle=sha, start_from={"path": "checkpoint"})) == ["bundle"]
+
+
+def test_nor_the_id_of_an_upload(team: Team, ann: httpx.Client, eve: httpx.Client, tmp_path_factory: pytest.TempPathFactory) -> None:
+    ((folder := tmp_path_factory.mktemp("data")) / "a.txt").write_text("secret")
+    upload = Client(team.server.address, team.tokens["ann"]).upload(folder)
+    assert [len(client.get("/uploads").json()["items"]) for client in (ann, eve)] == [1, 0]
+    assert refused(submit(team, eve, inputs={"x": upload["input"]})) == ["inputs.x"]
+    assert [client.delete(f"/uploads/{upload['id']}").status_code for client in (eve, ann)] == [404, 204]
+
+
+def test_a_poll_never_gets_another_users_page(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
+    job = submit(team, ann, name="classified").json()["id"]
+    own, foreign = team.browser("ann"), team.browser("eve")
+    for path in ("/jobs", f"/jobs/{job}"):
+        assert ["classified" in browser.poll(path).text for browser in (own, foreign)] == [True, False]
+    team.server.http.post("/api/v1/users/ann", json={"projects": ["evil"]}).raise_for_status()
+    assert "classified" not in own.poll("/jobs").text
+
+
+@pytest.mark.parametrize("what", ["events", "logs"])
+def test_a_stream_is_refused_to_strangers_and_ends_with_its_token(
+    team: Team, ann: httpx.Client, eve: httpx.Client, monkeypatch: pytest.MonkeyPatch, what: str
+) -> None:
+    monkeypatch.setattr(auth, "RECHECK_S", 0.05)
+    request = {"url": f"/jobs/{submit(team, ann).json()['id']}/{what}", "headers": {"Accept": "text/event-stream"}}
+    request["params"] = {"follow": True} if what == "logs" else {}
+    assert eve.get(**request).status_code == 404
+    with ann.stream("GET", **request) as stream:
+        assert stream.status_code == 200
+        team.server.http.delete("/api/v1/users/ann").raise_for_status()
+        with pytest.raises(httpx.RemoteProtocolError):
+            stream.read()

@@ -1,0 +1,119 @@
+"""The wheels of release 0.1 run a job, and this version takes over. It must end like a job that nothing has disturbed."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import KEEPSTEP, MONITORS_ON_DEMAND, Job, Server, wait_for
+from tests.cluster.moving import curve
+from tests.releases.record import HERE, train
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
+RELEASE = "955aa0db"  # the commit of 0.1
+RAY = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "0" * 64}
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The program of release 0.1, in an environment that takes all other packages from this one."""
+    folder = tmp_path_factory.mktemp("release")
+    archive = subprocess.run(["git", "archive", "--prefix=source/", RELEASE], cwd=HERE.parents[1], capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip("needs the history of the repository")
+    subprocess.run(["tar", "x"], input=archive.stdout, cwd=folder, check=True)
+    subprocess.run([sys.executable, "source/deploy/server-package/release.py", "dist"], cwd=folder, check=True, capture_output=True)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", "env"], cwd=folder, check=True)
+    install = [sys.executable, "-m", "uv", "pip", "install", "-q", "--offline", "--no-cache", "--no-deps", "--python", "env/bin/python"]
+    subprocess.run([*install, *folder.glob("dist/*.whl")], cwd=folder, check=True)
+    (next(folder.glob("env/lib/*/site-packages")) / "rest.pth").write_text("\n".join(path for path in sys.path if "site-packages" in path))
+    return str(folder / "env/bin/keepstep")
+
+
+@contextmanager
+def server_in(state: Path, **settings: str) -> Iterator[Server]:
+    state.mkdir(mode=0o700)
+    (state / "health.toml").write_text(MONITORS_ON_DEMAND)
+    server = Server(state, start_s=180, nodes=1, **settings)
+    try:
+        yield server
+    finally:
+        server.down(force=True)
+
+
+@contextmanager
+def head(program: str, port: int) -> Iterator[None]:
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("KEEPSTEP_", "RAY_"))} | RAY
+    with tempfile.TemporaryDirectory(prefix="ks-", dir="/tmp", ignore_cleanup_errors=True) as folder:
+        command = [program, "head", "--address", "127.0.0.1", "--port", str(port), "--cpus", "4", "--temp-dir", folder, "--json"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, env=env) as process:
+            try:
+                assert process.stdout is not None
+                assert process.stdout.readline()
+                yield
+            finally:
+                process.terminate()
+
+
+def stop(server: Server) -> None:
+    assert server.process is not None
+    server.process.terminate()
+    server.process.wait(60)
+
+
+def assert_undisturbed(job: Job, twin: Job) -> None:
+    for one in (job, twin):
+        wait_for("its folder", (one.home / "work").exists, 120)
+        (one.home / "work" / "hurry").touch()
+    assert [(one.wait(180)["state"], one.items("incidents")) for one in (job, twin)] == [("SUCCEEDED", [])] * 2
+    before = job.log(0, 0).splitlines()[-1].removeprefix("last loss ")  # of the last step that the old version made
+    assert (int(re.findall(r"from step (\d+)", job.log(0))[1]), pytest.approx(float(before))) in curve(job)
+    assert job.log(0).splitlines()[-1] == twin.log(0).splitlines()[-1]
+
+
+def test_up_moves_the_jobs_of_an_older_built_in_cluster(old: str, tmp_path: Path) -> None:
+    with server_in(tmp_path / "state") as server:
+        server.up((old,))
+        job, cluster = train(server, "old"), server.cluster_id()
+        stop(server)
+        server.up(with_size=False)
+        assert server.cluster_id() != cluster
+        wait_for("the next attempt", lambda: job.log(0).count("from step") == 2, 120)
+        (job.home / "work" / "hurry").touch()
+        job.wait(120)
+        assert_undisturbed(job, train(server, "twin"))
+
+
+@pytest.mark.nightly
+def test_a_new_server_takes_over_in_an_older_cluster_and_saves_its_jobs_for_the_new_one(old: str, tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with server_in(tmp_path / "state", KEEPSTEP_RAY_ADDRESS=f"127.0.0.1:{port}", **RAY) as server:
+        with head(old, port):
+            server.up((old,), with_size=False)
+            job = train(server, "old")
+            stop(server)
+            server.up(with_size=False)
+            job.wait_step(job.get()["step"] + 10)
+            assert (job.get()["attempt"], job.get()["state"]) == (1, "RUNNING")
+            waiting = server.counting(resources={"processes_per_node": 1})
+            wait_for("the reason", lambda: "older KeepStep" in waiting.get()["message"])
+            down = [KEEPSTEP, "down", "--save-jobs", "--state-dir", str(server.state_dir)]
+            subprocess.run(down, env=os.environ | server.settings, check=True)
+        with head(KEEPSTEP, port):
+            server.up(with_size=False)
+            waiting.wait_state("RUNNING", 120)
+            waiting.let_finish()
+            wait_for("the next attempt", lambda: job.log(0).count("from step") == 2, 180)
+            (job.home / "work" / "hurry").touch()
+            job.wait(120)
+            assert_undisturbed(job, train(server, "twin"))

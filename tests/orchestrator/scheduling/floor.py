@@ -1,0 +1,58 @@
+"""Nodes of 8 GPUs, with short ways to write the jobs on them and the scheduler's decision."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from orchestrator.core.node_labels import GPU_TYPE
+from orchestrator.core.projects import ANY_TYPE, Project
+from orchestrator.core.resources import Need, need_per_node, room
+from orchestrator.core.scheduling.contenders import Holder, Request, Rules
+from orchestrator.core.scheduling.pool import NodeRoom, Pool
+from orchestrator.core.scheduling.scheduler import Schedule, schedule
+from orchestrator.core.spec_sections import Resources
+
+NOW = 100_000.0
+NODE = room(64, 8, 512)
+
+
+def need(gpus: int, **resources: Any) -> Need:
+    return need_per_node(Resources(gpus_per_node=gpus, **resources))
+
+
+def wants(name: str, gpus: int = 8, nodes: int = 1, gpu_type: str | None = None, **facts: Any) -> Request:
+    """By default it can resume, and is older than the holders."""
+    return Request(id=name, need=need(gpus, gpu_type=gpu_type), nodes=nodes, **{"fewest": nodes, "preemptible": True} | facts)
+
+
+def holds(name: str, nodes: str, gpus: int = 8, **facts: Any) -> Holder:
+    """``nodes``: one digit for each."""
+    return Holder(id=name, need=need(gpus), nodes=tuple(nodes), **{"created_at": 10.0, "preemptible": True} | facts)
+
+
+def quotas(**gpus: int | Project) -> Rules:
+    return Rules(projects={name: Project(name, {ANY_TYPE: one}) if isinstance(one, int) else one for name, one in gpus.items()})
+
+
+def node_rooms(types: Sequence[str]) -> list[NodeRoom]:
+    return [NodeRoom(str(number), NODE, NODE, labels={GPU_TYPE: kind}) for number, kind in enumerate(types)]
+
+
+def decide(nodes: int | Sequence[str], *jobs: Request | Holder, rules: Rules | None = None, now: float = NOW) -> Schedule:
+    """``nodes``: how many, or the GPU type of each."""
+    rooms = node_rooms(["H100"] * nodes if isinstance(nodes, int) else nodes)
+    pool, holders = Pool(rooms), [job for job in jobs if isinstance(job, Holder)]
+    for holder in holders:
+        assert pool.take(holder.need, len(holder.nodes), among=pool.with_room(holder.need) & pool.mask(holder.nodes))
+    requests = [job for job in jobs if isinstance(job, Request)]
+    return schedule(requests, holders, pool, {one.id: one.labels[GPU_TYPE] for one in rooms}, rules or Rules(), now)
+
+
+def outcome(decided: Schedule) -> dict[str, str]:
+    """Return by job its nodes, or "later" if only a minimum run is in the way, or its victims, or its obstacle. The rest just waits."""
+    found = {name: "".join(nodes) for name, nodes in decided.placed.items()}
+    for name, claim in decided.claims.items():
+        victims = ", ".join(sorted(f"{each.remedy} {each.job_id}" for each in claim.evictions)) or "soon"
+        found[name] = victims if claim.binds else f"later {victims}"
+    return found | {name: obstacle.name for name, obstacle in decided.obstacles.items()}

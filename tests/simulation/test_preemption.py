@@ -1,0 +1,231 @@
+"""Server and coordinators together make room: no step is lost, whatever dies in between."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from orchestrator.core.model import Job
+from orchestrator.core.projects import Project
+from orchestrator.core.scheduling.contenders import Rules
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_errors import InvalidSpec
+from orchestrator.core.states import JobState
+from orchestrator.core.without_group import run_limit
+from tests.simulation.driver import ENDLESS, Run
+from tests.simulation.group import SimGroup
+from tests.simulation.scenarios import submit, training, trains_again, until
+from workers.policy.group import Stage
+
+
+@pytest.fixture
+def run() -> Iterator[Run]:
+    run = Run(seed=1, nodes=2, cuts_off=True, rules=Rules(min_run_s=5.0))
+    run.dice.faults = False
+    yield run
+    run.engine.dispose()
+
+
+def job(run: Run, number: int) -> Job:
+    return run.job(run.jobs[number])
+
+
+def messages(run: Run, number: int, reason: str) -> list[str]:
+    return [event.message for event in run.store.events(run.jobs[number], 200, None)[0] if event.reason == reason]
+
+
+def assert_lost_nothing(run: Run, group: SimGroup) -> None:
+    victim = job(run, 0)
+    assert (victim.state, victim.checkpoint_step, victim.failures) == (JobState.PENDING, victim.best_step, ())
+    assert not any(rank.exit_code is not None for rank in group.group.ranks), "the code after its loop has run"
+
+
+def test_a_victim_saves_its_last_step_waits_and_continues(run: Run) -> None:
+    group = training(run, nodes=2)
+    submit(run, nodes=1, priority=90)
+    until(run, lambda: job(run, 1).state is JobState.RUNNING)
+    assert_lost_nothing(run, group)
+    step = job(run, 0).best_step
+    why = f"{run.jobs[1]} of project default needs the room"
+    assert messages(run, 0, "Preempted") == [f"preempted, because {why}; it continues from the checkpoint of step {step}, its last step"]
+    assert messages(run, 1, "Preempting") == [f"to make room, {run.jobs[0]} of project default saves and waits"]
+    assert [entry.action for entry in run.store.audit.page({}, None, 9, None)[0]] == ["Preempted", "Preempting"]
+    run.service.cancel(run.jobs[1])
+    until(run, lambda: (run.jobs[0], 2) in run.cluster.groups and run.cluster.groups[run.jobs[0], 2].group.training)
+    assert run.cluster.groups[run.jobs[0], 2].group.restore.step == step
+
+
+@pytest.mark.parametrize("dies", ["server before", "server after", "coordinator"])
+@pytest.mark.parametrize("seconds", range(10))
+def test_a_death_in_any_phase_changes_nothing(run: Run, dies: str, seconds: int) -> None:
+    group = training(run, nodes=2)
+    submit(run, nodes=2, priority=90)
+    at = run.clock.now() + seconds
+    until(run, lambda: run.clock.now() >= at)
+    if dies == "coordinator":
+        group.coordinator_dies(run.clock.now(), back_in=2.0, forgets=False)
+    else:
+        run.store.crash = dies.removeprefix("server ")
+    until(run, lambda: job(run, 1).state is JobState.RUNNING)
+    assert_lost_nothing(run, group)
+    assert job(run, 0).attempt == 1
+
+
+def test_a_victim_that_cannot_save_keeps_running_and_another_one_goes(run: Run) -> None:
+    other, group = training(run, nodes=1), training(run, nodes=1)
+    submit(run, nodes=1, priority=90)
+    until(run, lambda: group.group.move)
+    run.cluster.storage.full = {run.jobs[1]}
+    until(run, lambda: job(run, 2).state is JobState.RUNNING)
+    assert_lost_nothing(run, other)
+    assert (job(run, 1).state, job(run, 1).attempt, job(run, 1).failures) == (JobState.RUNNING, 1, ())
+    assert any("cannot save its state, so it keeps running: step" in text for text in messages(run, 1, "NodesChanging"))
+    assert any(text.endswith("0 steps lost") for text in messages(run, 1, "Restoring"))
+
+
+def test_a_victim_whose_checkpoints_fail_is_not_even_paused(run: Run) -> None:
+    group = training(run, nodes=2)
+    run.cluster.storage.full = {run.jobs[0]}
+    until(run, lambda: group.group.checkpointing.failures)
+    submit(run, nodes=1, priority=90)
+    until(run, lambda: job(run, 0).turn.stays_until and job(run, 1).turn.claim is None)
+    assert (group.group.generation, job(run, 1).state) == (0, JobState.PENDING)
+
+
+def test_the_victim_stays_if_the_other_job_is_cancelled_in_time(run: Run) -> None:
+    group = training(run, nodes=2)
+    submit(run, nodes=1, priority=90)
+    until(run, lambda: group.group.move)
+    run.service.cancel(run.jobs[1])
+    trains_again(run, group)
+    assert (job(run, 0).attempt, group.group.outcome, group.group.roster.vacate) == (1, None, None)
+
+
+@pytest.mark.parametrize(("verb", "state"), [("cancel", JobState.CANCELLED), ("suspend", JobState.SUSPENDED)])
+def test_the_users_request_wins_over_a_preemption(run: Run, verb: str, state: JobState) -> None:
+    group = training(run, nodes=2)
+    submit(run, nodes=1, priority=90)
+    until(run, lambda: group.group.stage is Stage.SAVING or group.group.move)
+    getattr(run.service, verb)(run.jobs[0])
+    until(run, lambda: job(run, 0).state is state and job(run, 1).state is JobState.RUNNING)
+
+
+def test_a_job_is_not_preempted_before_it_has_shown_that_it_can_resume(run: Run) -> None:
+    run.cluster.storage.full = {"job-000000000000"}
+    training(run, nodes=2)
+    submit(run, nodes=1, priority=90)
+    at = run.clock.now() + 60
+    until(run, lambda: run.clock.now() > at)
+    assert (job(run, 0).preemptible, messages(run, 1, "Preempting")) == (False, [])
+
+
+def test_the_wait_of_a_victim_is_not_run_time(run: Run) -> None:
+    spec = {"name": "a", "framework": "plain", "command": ["train", str(ENDLESS)], "resources": {"nodes": 2, "cpus_per_node": 4}}
+    run.submit(spec | {"timeouts": {"run_hours": 0.05}})
+    until(run, lambda: job(run, 0).preemptible)
+    limit = run_limit(job(run, 0)) or 0.0
+    submit(run, nodes=1, priority=90)
+    until(run, lambda: run.clock.now() > limit + 30)
+    run.service.cancel(run.jobs[1])
+    until(run, lambda: job(run, 0).state is JobState.RUNNING)
+    assert (run_limit(job(run, 0)) or 0.0) > run.clock.now() + 60
+
+
+def test_an_elastic_victim_shrinks_and_grows_back(run: Run) -> None:
+    group = training(run, "elastic", nodes=2, min_nodes=1)
+    submit(run, nodes=1, priority=90)
+    until(run, lambda: job(run, 1).state is JobState.RUNNING and group.group.training)
+    assert len(group.group.spec.nodes) == 1
+    run.service.cancel(run.jobs[1])
+    until(run, lambda: len(group.group.spec.nodes) == 2 and group.group.training)
+    resumed = [text for text in messages(run, 0, "Restoring") if text.startswith("training continues")]
+    assert [text.rpartition("; ")[2] for text in resumed] == ["0 steps lost"] * 2
+
+
+def test_a_victim_moves_to_a_gap(run: Run) -> None:
+    group = training(run, nodes=1, cpus_per_node=2)
+    training(run, nodes=1, cpus_per_node=2, preemptible=False)
+    training(run, nodes=1, cpus_per_node=2, preemptible=False)
+    run.service.cancel(run.jobs[1])
+    until(run, lambda: job(run, 1).state.final)
+    submit(run, nodes=1, priority=90)
+    until(run, lambda: job(run, 3).state is JobState.RUNNING)
+    assert (job(run, 0).attempt, [place.node_id for place in group.group.spec.nodes]) == (1, ["node1"])
+
+
+@pytest.mark.parametrize(("script", "attempt"), [("elastic", 1), ("replicated", 2)])
+def test_a_job_starts_small_and_grows_unless_its_script_forbids_it(run: Run, script: str, attempt: int) -> None:
+    training(run, nodes=1, preemptible=False)
+    submit(run, script, nodes=2, min_nodes=1)
+    until(run, lambda: job(run, 1).state is JobState.RUNNING or messages(run, 1, "TooFewNodes"))
+    assert (job(run, 1).failures, job(run, 1).checkpoint_step) == ((), None)
+    run.service.cancel(run.jobs[0])
+    until(
+        run, lambda: (group := run.cluster.groups.get((run.jobs[1], attempt))) and len(group.group.spec.nodes) == 2 and group.group.training
+    )
+
+
+@pytest.mark.parametrize(("nodes", "attempt_goes_on"), [(1, True), (2, False)])
+def test_before_a_deadline_a_job_moves_or_else_saves(run: Run, nodes: int, attempt_goes_on: bool) -> None:
+    group = training(run, nodes=nodes, preemptible=False)
+    run.cluster.draining, run.cluster.deadlines = {"node0"}, {"node0": (deadline := run.clock.now() + 30)}
+    until(run, lambda: "node0" not in {agent.node_id for each in run.cluster.groups.values() for agent in each.reserved})
+    assert (run.clock.now() < deadline, group.group.outcome is None) == (True, attempt_goes_on)
+    if not attempt_goes_on:
+        until(run, lambda: messages(run, 0, "Preempted"))
+        assert_lost_nothing(run, group)
+
+
+def test_a_distant_deadline_lets_a_job_train_until_shortly_before(run: Run) -> None:
+    group = training(run, nodes=2)
+    run.cluster.draining, run.cluster.deadlines = {"node0"}, {"node0": (deadline := run.clock.now() + 280)}
+    until(run, lambda: group.group.outcome)
+    assert deadline - 170 < run.clock.now() < deadline
+
+
+@pytest.fixture
+def gpus(run: Run) -> Run:
+    """Two projects, each with a quota of one node."""
+    run.cluster.labels = {node: {"gpu_type": "H100"} for node in run.cluster.node_ids}
+    for name in "ab":
+        run.store.projects.save(Project(name, {"any": 4}, limit=8), ())
+    return run
+
+
+def asks(project: str, nodes: int = 1, **fields: Any) -> JobSpec:
+    resources = {"nodes": nodes, "gpus_per_node": 4}
+    return JobSpec.model_validate(
+        {"name": "a", "framework": "plain", "command": ["x"], "project": project, "resources": resources} | fields
+    )
+
+
+def test_a_plan_names_the_quota_the_victim_and_the_start_and_the_owner_gets_it(gpus: Run) -> None:
+    for _ in range(2):
+        training(gpus, project="a", gpus_per_node=4)
+    until(gpus, lambda: "minimum run" not in gpus.service.plan(asks("b")).message)
+    plan = gpus.service.plan(asks("b"))
+    assert (
+        f"to make room, {gpus.jobs[1]} of project a saves and waits; it fits into the quota of project b, which is 4 GPUs" in plan.message
+    )
+    assert gpus.clock.now() < plan.estimated_start_at < gpus.clock.now() + 10
+    training(gpus, project="b", gpus_per_node=4)
+    assert [job(gpus, number).state for number in range(3)] == [JobState.RUNNING, JobState.PENDING, JobState.RUNNING]
+    behind = f"project a has a quota of 4 GPUs, so the job borrows; behind {gpus.jobs[1]}; position 2 in the queue"
+    assert gpus.service.plan(asks("a")).message.endswith(behind)
+    assert "has no quota, and too few GPUs are outside" in gpus.service.plan(asks("default")).message
+
+
+@pytest.mark.parametrize(
+    ("spec", "field", "part"),
+    [
+        (asks("a", 2), "preemptible", "needs 8 GPUs, but project a has a quota of 4 GPUs"),
+        (asks("a", 3, preemptible=True), "resources", "has a limit of 8"),
+        (asks("c"), "project", "there is no project c; projects: a, b, default"),
+    ],
+)
+def test_what_can_never_run_is_refused_at_submit(gpus: Run, spec: JobSpec, field: str, part: str) -> None:
+    with pytest.raises(InvalidSpec) as refused:
+        gpus.service.submit(spec, None, "")
+    assert [(problem.field, part in problem.message) for problem in refused.value.problems] == [(field, True)]

@@ -1,0 +1,93 @@
+"""Watches a cloud's metadata service for the notice that it takes this machine away. AWS gives 2 minutes, Google and Azure 30 s."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
+from email.utils import parsedate_to_datetime
+from pathlib import Path
+
+import httpx
+
+from workers.contract.health import SpotNotice
+
+_log = logging.getLogger(__name__)
+POLL_S = 1.0
+GOOGLE_S = 30.0  # its notice names no time
+FIRMWARE = Path("/sys/class/dmi/id")
+AZURE_TAG = "7783-7084-3265-9085-8269-3286-77"  # tells Azure from other machines with Hyper-V
+Found = tuple[str, float] | None  # what the cloud does, and when, in Unix seconds
+
+
+def _aws(http: httpx.Client) -> Found:
+    token = http.put("/latest/api/token", headers={"X-aws-ec2-metadata-token-ttl-seconds": "60"}).raise_for_status().text
+    answer = http.get("/latest/meta-data/spot/instance-action", headers={"X-aws-ec2-metadata-token": token})
+    if answer.status_code == httpx.codes.NOT_FOUND:
+        return None
+    notice = answer.raise_for_status().json()
+    return f"AWS will {notice['action']} this spot instance", datetime.fromisoformat(notice["time"]).timestamp()
+
+
+def _google(http: httpx.Client) -> Found:
+    answer = http.get("/computeMetadata/v1/instance/preempted", headers={"Metadata-Flavor": "Google"}).raise_for_status()
+    return ("Google Cloud is preempting this machine", time.time() + GOOGLE_S - POLL_S) if answer.text.strip() == "TRUE" else None
+
+
+def _azure(http: httpx.Client) -> Found:
+    def get(path: str) -> httpx.Response:
+        return http.get(f"/metadata/{path}", headers={"Metadata": "true"}).raise_for_status()
+
+    listed = get("scheduledevents?api-version=2020-07-01").json()["Events"]
+    if not (events := [event for event in listed if event["EventType"] in ("Preempt", "Terminate")]):
+        return None
+    name = get("instance/compute/name?api-version=2021-02-01&format=text").text.strip()  # all machines of a scale set get each event
+    own = [event["NotBefore"] for event in events if name in event["Resources"]]
+    times = [parsedate_to_datetime(text).timestamp() if text else time.time() for text in own]  # empty: it has begun
+    return ("Azure is evicting this machine", min(times)) if times else None
+
+
+CLOUDS: dict[str, Callable[[httpx.Client], Found]] = {"aws": _aws, "google": _google, "azure": _azure}
+
+
+def detect(firmware: Path = FIRMWARE) -> str | None:
+    """Return the cloud that this machine is in. Asking its firmware needs no network."""
+    text = ""
+    for name in ("sys_vendor", "bios_version", "product_name", "chassis_asset_tag"):
+        with suppress(OSError):
+            text += (firmware / name).read_text(errors="replace").lower()
+    marks = {"aws": "amazon", "google": "google compute engine", "azure": AZURE_TAG}
+    return next((cloud for cloud, mark in marks.items() if mark in text), None)
+
+
+class SpotWatcher:
+    """Asks in a thread until ``close``. ``cloud``: a key of CLOUDS, "auto" or "none"."""
+
+    def __init__(self, cloud: str, url: str) -> None:
+        self._found: Found = None
+        self._closed = threading.Event()
+        if ask := CLOUDS.get((detect() or "") if cloud == "auto" else cloud):
+            threading.Thread(target=self._watch, args=(ask, url), name="spot", daemon=True).start()
+
+    def notice(self) -> SpotNotice | None:
+        found = self._found
+        return None if found is None else SpotNotice(found[0], found[1] - time.time())
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def _watch(self, ask: Callable[[httpx.Client], Found], url: str) -> None:
+        has_failed = False
+        with httpx.Client(base_url=url, timeout=5.0, trust_env=False, verify=False) as http:  # plain HTTP on a link-local address
+            while not self._closed.is_set():
+                try:
+                    found, has_failed = ask(http), False
+                    self._found = found and min(found, self._found or found, key=lambda one: one[1])
+                except (httpx.HTTPError, httpx.InvalidURL, ValueError, LookupError, TypeError) as error:  # a known notice stays
+                    if not has_failed:
+                        _log.warning("the cloud's metadata service gave no usable answer, so a spot notice may be missed: %r", error)
+                    has_failed = True
+                self._closed.wait(POLL_S)

@@ -1,0 +1,63 @@
+"""PURE: ends an attempt so that its job returns to the queue.
+
+    ranks pause inside run.step (``replacing``) -> SAVING -> CLOSING
+                                                     `-> the state is not in storage: STOPPING, and the ranks restart in place
+
+So the code after the script's loop never runs, and a preemption never costs a step.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.reasons import COPIES_BLOCK, EventReason, Reason
+from workers.contract.messages import Outcome
+from workers.policy.ending import close_group
+from workers.policy.final_checkpoint import save_last
+from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn
+
+
+def lacks_snapshot_memory(seen: Observation) -> bool:
+    notes = (reason for a in seen.agents if a.status for _, reason, text in a.status.notes if COPIES_BLOCK not in text)
+    return EventReason.SNAPSHOTS_DEGRADED in notes
+
+
+def refuse_early(group: Group, seen: Observation, now: float) -> Group:
+    """Refuse before the ranks are disturbed, if saving would probably fail."""
+    if group.checkpointing.failures or seen.storage_hangs:
+        return _refuse(group, now, "its last checkpoint could not be written")
+    if group.checkpointing.restores is False:
+        return _refuse(group, now, "its last checkpoint failed the restore test")
+    return _refuse(group, now, "its snapshots lack memory") if lacks_snapshot_memory(seen) else group
+
+
+def _refuse(group: Group, now: float, why: str) -> Group:
+    assert group.roster.vacate is not None
+    text = f"{group.roster.vacate.why}, but the job cannot save its state, so it keeps running: {why}"
+    return group.with_roster(refusal=why).say(now, EventReason.NODES_CHANGING, text)
+
+
+def save_and_vacate(group: Group, seen: Observation, now: float) -> Turn:
+    """End the group once its newest state is in storage. Otherwise, or if the request was withdrawn, train on."""
+    last = save_last(group, seen, now) if group.may_hold_state else None
+    if isinstance(last, tuple):
+        return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
+    if last is None and group.checkpoints and group.checkpoints[-1].url in group.damaged:
+        last = "its checkpoint was damaged when it was read back"
+    if group.roster.vacate is not None and group.roster.vacates:
+        if last is None:
+            return close_group(group, now, Outcome.STOPPED, Reason.PREEMPTED, group.roster.vacate.why)
+        group = _refuse(group, now, last)
+    state = replace(group.checkpointing, last_problem=None, last_unusable=(), last_tries=0)
+    return replace(group.go(Stage.STOPPING, now), checkpointing=state)
+
+
+def started_small(group: Group) -> bool:
+    """Return whether the attempt has fewer nodes than the job wants, and the script has not shown yet that it allows that."""
+    return group.first and len(group.spec.nodes) < group.spec.resources.nodes
+
+
+def too_few_nodes(group: Group, now: float, why: str) -> Decision:
+    """End without saving, because the full job could not restore this state."""
+    text = f"the job started on {len(group.spec.nodes)} of {group.spec.resources.nodes} nodes, but {why}"
+    return close_group(group, now, Outcome.STOPPED, Reason.TOO_FEW_NODES, text)

@@ -1,0 +1,104 @@
+"""Makes an agent or a coordinator the Unix user of its job's project, for good.
+
+Everything that it starts or opens afterward has only that user's rights, so no link or path of the job can lead it to other files. It
+keeps its connection to Ray. The job runs as the same user, but the kernel keeps it out of this process's memory and environment.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import hmac
+import os
+import pwd
+import stat
+import subprocess
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+PR_SET_DUMPABLE = 4
+NO_GROUP = 65534
+REMOVE_S = 10.0
+TOKEN, TOKEN_FILE = "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"
+_suffix = ""
+
+
+class CannotSwitch(Exception):
+    """This process cannot run as the project's user. The message has the remedy."""
+
+
+def own(folder: Path) -> Path:
+    """Return the folder that this process uses in the place of one that belongs to Ray's user."""
+    return folder.with_name(folder.name + _suffix)
+
+
+def of_other_users(folder: Path) -> dict[Path, int]:
+    """Return what ``own`` has made of this folder for the users of projects, each with its user's id. Empty unless we are root."""
+    found = {}
+    for path in folder.parent.glob(f"{folder.name}.[1-9]*") if os.geteuid() == 0 else ():
+        with contextlib.suppress(OSError):
+            if stat.S_ISDIR((info := path.lstat()).st_mode) and path.suffix == f".{info.st_uid}":
+                found[path] = info.st_uid
+    return found
+
+
+def remove_as(uid: int, paths: Iterable[Path]) -> None:
+    """Remove files and folders with the rights of a user, as far as possible."""
+    if existing := [path for path in paths if os.path.lexists(path)]:
+        with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+            rights: dict[str, Any] = {"user": uid, "group": NO_GROUP, "extra_groups": [], "env": {"PATH": os.defpath}, "cwd": "/"}
+            subprocess.run(["rm", "-rf", "--", *existing], capture_output=True, timeout=REMOVE_S, check=False, **rights)
+
+
+def find_user(name: str) -> pwd.struct_passwd:
+    """Return the account, if this process may switch to it and that would keep a job out of Ray. Raises CannotSwitch."""
+    try:
+        account = pwd.getpwnam(name)
+    except KeyError:
+        raise CannotSwitch(f"there is no user {name}; add it on the head and on every node, with the same id") from None
+    if account.pw_uid == 0:
+        raise CannotSwitch(f"{name} is root; choose a user without privileges")
+    if os.geteuid() != 0:
+        raise CannotSwitch(f"Ray does not run as root, so it cannot switch to {name}; start `keepstep head` and `keepstep worker` as root")
+    if os.environ.get("RAY_AUTH_MODE") != "token":
+        raise CannotSwitch(f"Ray has no token, so {name} could run programs as root; set RAY_AUTH_MODE=token and {TOKEN} on all machines")
+    return account
+
+
+def derived_key(purpose: str) -> bytes:
+    """Return a key that every process of this Ray cluster can compute before it switches, and no job. Raises OSError."""
+    token = os.environ.get(TOKEN) or Path(os.environ.get(TOKEN_FILE) or "~/.ray/auth_token").expanduser().read_text()
+    return hmac.digest(token.strip().encode(), purpose.encode(), "sha256")
+
+
+def hand_over(folder: Path, account: pwd.struct_passwd) -> None:
+    """Create a folder for the user, or make it the owner of all in it. Only call this where users cannot write above. Raises OSError."""
+    above = folder.parent.stat().st_mode
+    shared = above & 0o022 == 0o020  # with the server's group, which must be able to read and delete
+    if shared:
+        os.umask(0o007)
+    folder.mkdir(mode=0o770 if shared else 0o700, exist_ok=True)
+    if folder.lstat().st_uid != account.pw_uid:
+        for _, folders, files, at in os.fwalk(folder, topdown=False):
+            for name in (*folders, *files):
+                with contextlib.suppress(FileNotFoundError):
+                    os.chown(name, account.pw_uid, -1, dir_fd=at, follow_symlinks=False)
+        os.chown(folder, account.pw_uid, -1, follow_symlinks=False)  # last, because it says that the rest is done
+
+
+def switch_to(account: pwd.struct_passwd) -> None:
+    """Give up root in all threads. Raises OSError."""
+    global _suffix
+    uid, gid = account.pw_uid, account.pw_gid
+    os.chdir("/")
+    os.initgroups(account.pw_name, gid)
+    os.setresgid(gid, gid, gid)
+    os.setresuid(uid, uid, 0)  # while the saved id differs, the user cannot attach, whatever fs.suid_dumpable says
+    if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0):
+        raise OSError(ctypes.get_errno(), "cannot close this process to debuggers")
+    os.setresuid(uid, uid, uid)
+    _suffix = f".{uid}"
+    for name in [name for name in os.environ if name in (TOKEN, TOKEN_FILE, "MAIL") or name.startswith(("XDG_", "SUDO_", "SSH_"))]:
+        del os.environ[name]  # the job can read the environment of all that we start
+    os.environ.update(HOME=account.pw_dir, USER=account.pw_name, LOGNAME=account.pw_name)
