@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -75,8 +74,8 @@ def assert_undisturbed(job: Job, twin: Job) -> None:
         wait_for("its folder", (one.home / "work").exists, 120)
         (one.home / "work" / "hurry").touch()
     assert [(one.wait(180)["state"], one.items("incidents")) for one in (job, twin)] == [("SUCCEEDED", [])] * 2
-    before = job.log(0, 0).splitlines()[-1].removeprefix("last loss ")  # of the last step that the old version made
-    assert (int(re.findall(r"from step (\d+)", job.log(0))[1]), pytest.approx(float(before))) in curve(job)
+    assert job.messages("Resumed", "its last step")
+    assert curve(job) == curve(twin)
     assert job.log(0).splitlines()[-1] == twin.log(0).splitlines()[-1]
 
 
