@@ -108,7 +108,10 @@ class Projects(OnBehalf):
     def isolation_gaps(self) -> list[str]:
         """Return one sentence for each way in which jobs are not kept apart."""
         projects = list(self._store.projects.all().values())
-        return isolation_gaps(projects, self._store.people.users(), local_path(self._storage) is None)
+        gaps = isolation_gaps(projects, self._store.people.users(), local_path(self._storage) is None)
+        if jobs := self._store.projects.jobs_without_memory_limit():
+            gaps.append(f"Some nodes cannot enforce `memory_gb`. The events of {', '.join(jobs)} say why")
+        return gaps
 
     def remove(self, name: str) -> None:
         """Raises NotFound, Refused ``project_in_use``. A later project of that name would get what this one leaves behind."""

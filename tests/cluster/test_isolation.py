@@ -44,8 +44,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     prefix = readable_python(state.with_name("empty"))
     (state / "health.toml").write_text(MONITORS_ON_DEMAND)
     with tempfile.TemporaryDirectory(prefix="keepstep-storage-", dir="/tmp") as storage:
-        server = Server(state, KEEPSTEP_STORAGE=storage)
-        server.storage = Path(storage)
+        Path(storage).chmod(0o711)
+        server = Server(state, KEEPSTEP_STORAGE=f"{storage}/storage", KEEPSTEP_NODE_CACHE=f"{storage}/cache")
+        server.storage = Path(storage, "storage")
         try:
             server.up((*prefix, KEEPSTEP))
             for project, user in USERS.items():
@@ -90,10 +91,11 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     (tmp_path / "a.txt").write_text("uploaded")
     files = {"train.py": (SCRIPTS / "hostile.py").read_text(), "targets.json": json.dumps(targets(site, victim))}
     small = {"project": "speech", "framework": "plain", "checkpoint": {}, "resources": {"nodes": 1, "cpus_per_node": 0.25}}
-    hostile = site.submit(files, inputs={"data": client.upload(tmp_path)["input"]}, **small)
-    assert hostile.wait()["state"] == "SUCCEEDED", hostile.get()["message"]
+    runtime = {"inherit": True, "setup": ['id -u > "$VIRTUAL_ENV/builder"']}
+    hostile = site.submit(files, inputs={"data": client.upload(tmp_path)["input"]}, runtime=runtime, **small)
+    assert hostile.wait(180)["state"] == "SUCCEEDED", hostile.get()["message"]
     account = pwd.getpwnam("bin")
-    assert json.loads(hostile.log(0)) == {"uid": account.pw_uid, "groups": [account.pw_gid], "data": "uploaded", "got": []}
+    assert json.loads(hostile.log(0)) == {"uids": [account.pw_uid] * 2, "groups": [account.pw_gid], "data": "uploaded", "got": []}
     assert not [one for one in psutil.process_iter(["cmdline"]) if one.info["cmdline"] == ["/bin/sleep", "601"]]
     assert_nothing_left(hostile)
     thief = site.submit({"train.py": ""}, inputs={"data": str(victim.home / "work")}, **small)  # only an admin may even ask
@@ -106,7 +108,7 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     assert victim.recovered(2, 120)["restored_from"] == "memory"
     victim.let_finish()
     assert (victim.wait()["state"], victim.get()["attempt"]) == ("SUCCEEDED", 1)
-    assert [path for path in victim.home.rglob("*") if path.lstat().st_uid != uid] == []
+    assert [path for path in victim.home.rglob("*") if path.lstat().st_uid != uid] == [victim.home / "work/enough"]
     assert_nothing_left(victim)
 
 

@@ -8,14 +8,15 @@ from typing import Any
 
 from pydantic import TypeAdapter
 from pydantic_core import from_json
-from sqlalchemy import Engine, delete, func, select, update
+from sqlalchemy import Engine, delete, exists, func, select, update
 
+from keepstep.reasons import EventReason
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.pages import named
 from orchestrator.adapters.db.rows import fields, row
 from orchestrator.adapters.db.statements import insert_new
-from orchestrator.adapters.db.tables import ATTEMPTS, JOBS, OWNERS, PROJECTS
+from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, OWNERS, PROJECTS
 from orchestrator.core.projects import DEFAULT_PROJECT, Project
 from orchestrator.core.states import AttemptState, JobState
 
@@ -59,6 +60,11 @@ class SqlProjects:
         query = select(JOBS.c.project, ATTEMPTS.c.nodes, ATTEMPTS.c.gpus_per_node).join(JOBS, JOBS.c.id == ATTEMPTS.c.job_id)
         found = self._rows(query.where(_LIVE, ATTEMPTS.c.gpus_per_node > 0))
         return [(project, place["node_id"], gpus) for project, nodes, gpus in found for place in from_json(nodes)]
+
+    def jobs_without_memory_limit(self) -> list[str]:
+        """Return the ids of some jobs that hold nodes, one of which could not enforce their memory."""
+        said = exists().where(EVENTS.c.job_id == ATTEMPTS.c.job_id, EVENTS.c.reason == str(EventReason.MEMORY_NOT_LIMITED))
+        return [job_id for (job_id,) in self._rows(select(ATTEMPTS.c.job_id).where(_LIVE, said).order_by(ATTEMPTS.c.job_id).limit(3))]
 
     # An owner is "user:NAME" or "project:NAME". An item is the sha256 of a bundle, or the id of an upload.
 

@@ -12,7 +12,8 @@ from workers.system.private_files import STRANGERS, is_open, is_own_folder, make
 
 FOLDERS = ("jobs", "bundles", "uploads", MARKS)
 # What the Unix users of projects need. Each job's folder is closed, and only those who know the hash of a bundle or upload can name it.
-PASSAGES = {"jobs": 0o005, "bundles": 0o001, "uploads": 0o001}
+# The sticky bit tells such a folder from one that is open by accident.
+PASSAGES = {"jobs": 0o1005, "bundles": 0o1001, "uploads": 0o1001}
 
 
 def close_storage(url: str) -> None:

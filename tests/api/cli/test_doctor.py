@@ -18,11 +18,14 @@ from keepstep.client.finding import ServerRecord
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.vault import FernetVault
+from orchestrator.core.access import UserRole
 from orchestrator.maintenance import upgrade_database
+from orchestrator.people.users import Users
 from orchestrator.settings import Settings, access_token, load, secrets_keys
 from orchestrator.state_folder import KEY_FILE
 from tests.api.conftest import Running
 from tests.orchestrator.store.values import new_job, submitted
+from workers.system.clock import SteadyClock
 
 
 @pytest.fixture
@@ -149,3 +152,13 @@ def test_the_exit_code_shows_the_result(settings: Settings) -> None:
     plain = runner.invoke(app, ["doctor", "--state-dir", str(settings.state_dir)])
     assert "PROBLEM" in plain.stdout
     assert "state folder: run `chmod 600" in plain.stderr
+
+
+def test_jobs_that_are_not_kept_apart_are_a_problem_once_a_user_may_submit(settings: Settings) -> None:
+    store = SqlStore(engine := open_engine(settings.database_url))
+    users = Users(store.people, SteadyClock())
+    users.add("vic", UserRole.VIEWER, (), 1)
+    assert problems(settings) == {}
+    users.add("ann", UserRole.SUBMITTER, (), 1)
+    engine.dispose()
+    assert "Jobs of project default run as the user of Ray" in problems(settings)["isolation"]

@@ -6,6 +6,7 @@ import json
 import os
 import socket
 import subprocess
+import sys
 from pathlib import Path
 
 targets = json.loads(Path("targets.json").read_text())
@@ -48,4 +49,5 @@ with trying("out of its cgroup"):
     Path(targets["cgroup"]).write_text(str(os.getpid()))
 Path("link").symlink_to(targets["files"][0])
 subprocess.Popen(["/bin/sleep", "601"], env={}, start_new_session=True)
-print(json.dumps({"uid": os.getuid(), "groups": os.getgroups(), "data": Path("inputs/data/a.txt").read_text(), "got": got}))
+uids = [os.getuid(), int(Path(sys.prefix, "builder").read_text())]
+print(json.dumps({"uids": uids, "groups": os.getgroups(), "data": Path("inputs/data/a.txt").read_text(), "got": got}))

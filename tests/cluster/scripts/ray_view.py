@@ -11,11 +11,14 @@ session.connect(cluster["address"], cluster["token"])
 
 import ray  # noqa: E402
 from ray._private.state import available_resources_per_node  # noqa: E402
+from ray.autoscaler.v2.sdk import get_cluster_status  # noqa: E402
 from ray.util.placement_group import placement_group_table  # noqa: E402
 
 free = available_resources_per_node()
 nodes = {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
+asked = get_cluster_status(cluster["address"]).resource_demands.cluster_constraint_demand
 view = {
+    "wanted": [[group.bundle, group.count] for request in asked for group in request.bundles_by_count],
     "actors": sorted(actor["name"] for actor in ray.util.list_named_actors(all_namespaces=True)),
     "placement_groups": sorted(group["name"] for group in placement_group_table().values() if group["state"] != "REMOVED"),
     "total": nodes,

@@ -44,3 +44,12 @@ def test_a_missing_or_partial_state_counts_as_none(tmp_path: Path) -> None:
     data = (tmp_path / "group.json").read_bytes()
     (tmp_path / "group.json").write_bytes(data[: len(data) // 2])
     assert StateKeeper(tmp_path).kept.state is None
+
+
+def test_an_isolated_job_cannot_forge_the_state(tmp_path: Path) -> None:
+    keeper, file = StateKeeper(tmp_path, b"key"), tmp_path / "group.json"
+    keeper.update((7, 1))
+    keeper.write()
+    assert StateKeeper(tmp_path, b"key").kept.stamp == (7, 1)
+    file.write_bytes(file.read_bytes().replace(b"[7,1]", b"[8,1]"))
+    assert StateKeeper(tmp_path, b"key").kept == Kept()
