@@ -171,58 +171,70 @@ def replace_old_cluster(settings: Settings) -> None:
     cluster = embedded_cluster.find(settings.state_dir)
     if cluster is not None and cluster.version != embedded_cluster.own_version():
         log.warning("the built-in cluster runs another version of KeepStep; its jobs save their state and continue in a new one")
+        with database(settings.database_url) as engine:
+            if (problem := _save_all(settings, engine, lambda _: None)[1]) is not None:
+                remedy = "try again, use `keepstep down` of the old version, or accept lost steps with `keepstep down --force`"
+                raise SettingsError(
+                    f"the built-in cluster runs another version of KeepStep, and its jobs are not saved: {problem}; {remedy}"
+                )
         end_cluster(settings, say=lambda _: None)
 
 
 def save_jobs(settings: Settings, say: Callable[[str], None]) -> list[Job]:
-    """Save and stop the jobs in an existing Ray cluster, and return them. Raises SettingsError if a server still leads, Unavailable."""
+    """Save and stop the jobs in an existing Ray cluster, and return them. Raises SettingsError, Unavailable."""
+    upgrade_database(settings)
+    with database(settings.database_url) as engine:
+        jobs, problem = _save_all(settings, engine, say)
+    if problem is not None:
+        raise SettingsError(f"not all jobs are saved: {problem}; run this again before you restart the cluster")
+    return jobs
+
+
+def _save_all(settings: Settings, engine: Engine, say: Callable[[str], None]) -> tuple[list[Job], str | None]:
+    """Take down all jobs, and return them. If one is not saved, mark none, and return why. Raises SettingsError if a server leads."""
     from orchestrator.adapters.db.leases import SqlLeases
     from orchestrator.adapters.db.store import SqlStore
 
-    upgrade_database(settings)
-    with database(settings.database_url) as engine:
-        leases = SqlLeases(engine)
-        if foreign(known := leases.lease(), cluster_name(settings)):
-            raise SettingsError(
-                f"ray_address: the jobs of this database run in {known.cluster}; set KEEPSTEP_RAY_ADDRESS as for the server"
-            )
-        time.sleep(LEASE_S * (known.holder is not None))  # a living holder renews it meanwhile
-        if (lease := leases.take(known, "keepstep down", cluster_name(settings))) is None:
-            raise SettingsError(f"the server {known.holder} would start the jobs again; stop all servers and reconcilers first")
-        try:
-            return _take_down(settings, SqlStore(engine), lease.fence, True, say)
-        finally:
-            leases.release(lease.fence)
+    leases, store = SqlLeases(engine), SqlStore(engine)
+    if foreign(known := leases.lease(), cluster_name(settings)):
+        raise SettingsError(f"ray_address: the jobs of this database run in {known.cluster}; set KEEPSTEP_RAY_ADDRESS as for the server")
+    time.sleep(LEASE_S * (known.holder is not None))  # a living holder renews it meanwhile
+    if (lease := leases.take(known, "keepstep down", cluster_name(settings))) is None:
+        raise SettingsError(f"the server {known.holder} would start the jobs again; stop all servers and reconcilers first")
+    try:
+        problem = _stop_jobs(settings, store, lease.fence, True, say)
+        return [] if problem else takedown.mark(store, lease.fence, SteadyClock()), problem
+    finally:
+        leases.release(lease.fence)
 
 
 def _take_down(settings: Settings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]) -> list[Job]:
     """Stop running jobs and mark them as taken down, so that the next server does not blame their nodes. Return these jobs."""
-    if running := len(takedown.live(store)[0]):  # connecting to the cluster takes seconds
-        if save:
-            say(f"saving {running} running job{'s' * (running > 1)} ... To skip that, press Ctrl-C and run `keepstep down --force`")
-        _stop_jobs(settings, store, fence, save)
+    if (problem := _stop_jobs(settings, store, fence, save, say)) is not None:
+        log.warning("%s; after the next `keepstep up`, unfinished jobs continue from their newest checkpoints", problem)
     return takedown.mark(store, fence, SteadyClock())
 
 
-def _stop_jobs(settings: Settings, store: SqlStore, fence: int, save: bool) -> None:
-    """Connect to the cluster for ``takedown.stop_jobs``."""
+def _stop_jobs(settings: Settings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]) -> str | None:
+    """Connect to the cluster for ``takedown.stop_jobs``. Return why that was incomplete."""
     from orchestrator.adapters.ray.connection import RayCluster
     from orchestrator.adapters.ray.embedded_cluster import EmbeddedCluster
     from orchestrator.adapters.ray.existing import Existing
 
-    log_file = settings.state_dir / "driver-down.log"
+    if not (running := len(takedown.live(store)[0])):  # connecting to the cluster takes seconds
+        return None
+    if save:
+        say(f"saving {running} running job{'s' * (running > 1)} ... To skip that, press Ctrl-C and run `keepstep down --force`")
     home = Existing(settings.ray_address) if settings.ray_address else EmbeddedCluster(settings.state_dir)
-    cluster = RayCluster(home, f"ks-{store.installation()}", log_file, threading.Event())
+    cluster = RayCluster(home, f"ks-{store.installation()}", settings.state_dir / "driver-down.log", threading.Event())
     try:
         cluster.open()
         complete = takedown.stop_jobs(store, cluster, fence, SteadyClock(), roots(settings.storage), save, time.sleep)
-        why = "some jobs did not respond or stop in time"
+        return None if complete else "some jobs did not respond or stop in time"
     except Unavailable as error:
-        complete, why = False, str(error)
+        return str(error)
     finally:
         cluster.stop()
-    if not complete:
-        log.warning("%s; after the next `keepstep up`, unfinished jobs continue from their newest checkpoints", why)
 
 
 def database_exists(settings: Settings) -> bool:

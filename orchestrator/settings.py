@@ -93,6 +93,7 @@ class Settings(BaseSettings):
     oidc_issuer: str | None = Field(None, pattern=r"^https?://\S+$", description="URL of an OpenID Connect provider for the pages")
     oidc_client_id: str | None = Field(None, description="KeepStep's client id at that provider")
     oidc_client_secret: SecretStr | None = Field(None, description="its client secret")
+    oidc_trust_email: bool = Field(False, description="accept addresses about which the provider does not say whether it has verified them")
     public_url: str | None = Field(
         None, pattern=r"^https?://[^\s/]+/?$", description="where browsers reach the server; default: as they ask"
     )

@@ -77,5 +77,5 @@ def needs(method: str, path: str) -> Needs:
     for listed, pattern, (permission, action) in _COMPILED:
         confirms = is_page and (method, listed) == ("GET", "POST") and CONFIRMATIONS.match(below)
         if (listed == method or confirms or (listed, method) == ("GET", "HEAD")) and (match := pattern.match(below)):
-            return Needs(permission, "" if confirms else action, match.groupdict().get("target", ""))
+            return Needs(permission, "" if confirms else action, (named := match.groupdict()).get("target") or named.get("ref", ""))
     return Needs(ADMINISTER, is_listed=False)

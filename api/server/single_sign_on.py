@@ -30,7 +30,7 @@ class Provider:
 
         assert settings.oidc_issuer
         assert settings.oidc_client_secret
-        self._public_url = settings.public_url
+        self._public_url, self._trusts_email = settings.public_url, settings.oidc_trust_email
         self._client = OAuth().register(
             "provider",
             client_id=settings.oidc_client_id,
@@ -59,7 +59,7 @@ class Provider:
             raise NotSignedIn(f"the provider's answer was not accepted: {str(error)[:200] or type(error).__name__}") from error
         if not isinstance(email := claims.get("email"), str) or not email.isascii() or "@" not in email:
             raise NotSignedIn("the provider named no email address")
-        if claims.get("email_verified", True) not in (True, "true"):  # some providers of companies leave it out
+        if claims.get("email_verified", self._trusts_email) not in (True, "true"):
             raise NotSignedIn(f"the provider has not verified the address {email[:200]}")
         return email.lower()
 

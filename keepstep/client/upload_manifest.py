@@ -13,8 +13,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
-import xxhash
-
 SCHEME = "upload://"
 UPLOAD_ID = r"[A-Za-z0-9][A-Za-z0-9_-]{0,39}-[0-9a-f]{16}"
 CHECKSUM = r"[0-9a-f]{32}"
@@ -86,7 +84,7 @@ def cut(files: dict[str, int], part_bytes: int) -> Iterator[list[Span]]:
 
 
 def checksum(part: bytes) -> str:
-    return xxhash.xxh3_128_hexdigest(part)
+    return hashlib.sha256(part).hexdigest()[:32]  # users share equal parts, so none must be able to forge one
 
 
 def upload_id(name: str, manifest: bytes) -> str:

@@ -48,5 +48,5 @@ class Turn:
     save_s: float = 0.0  # for its newest checkpoint
     restore_s: float = 0.0  # from the newest launch of its ranks to their first step
     trains_since: float | None = None  # on its current nodes
-    lineup: int = 0  # hash of those nodes
+    lineup: tuple[int, int] = (0, 0)  # number and hash of those nodes
     stays_until: float | None = None  # it could not make room, and is not asked again before this

@@ -18,7 +18,7 @@ from orchestrator.core.group_spec import Roots, group_spec
 from orchestrator.core.model import Attempt, Event, Job, Node, Wish, World
 from orchestrator.core.scheduling.explanations import making_room
 from orchestrator.core.scheduling.queue import Decided
-from orchestrator.core.scheduling.requests import node_report, unacknowledged
+from orchestrator.core.scheduling.requests import can_vacate, node_report, unacknowledged
 from workers.contract.messages import Grant, NodeReport, Vacate
 
 MOVE_S = 300.0  # a victim that has neither moved nor shrunk by then saves and waits instead
@@ -39,7 +39,7 @@ def grant_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, no
         grant = _grant(step.attempt, report, nodes, world.sick)
         if job_id in evictions:
             grant = _evicted(grant, step.attempt, *evictions[job_id], now)
-        if (late := _before_deadline(step.job, step.attempt, report, nodes, now)) is not None:
+        if can_vacate(before.job, world) and (late := _before_deadline(step.job, step.attempt, report, nodes, now)) is not None:
             grant = replace(grant, vacate=late)
         if grant != Grant(draining=report.draining, sick=report.sick, vacate=report.vacate):
             step = replace(step, actions=(*step.actions, GrantNodes(group_spec(step.job, step.attempt, roots), grant)))
@@ -106,13 +106,13 @@ def _evicted(grant: Grant, attempt: Attempt, eviction: Eviction, claimant: Job, 
 
 def _before_deadline(job: Job, attempt: Attempt, report: NodeReport, nodes: Mapping[str, Node], now: float) -> Vacate | None:
     """Return the request to save and end, if a node goes away before the job can have moved."""
-    training = {rank.node_index for rank in attempt.ranks} - report.gone
+    training = ({rank.node_index for rank in attempt.ranks} or report.held - report.idle) - report.gone
     ending = [(nodes[p.node_id].deadline, p.label) for p in attempt.nodes if p.index in training and p.node_id in nodes]
     deadline, name = min(((at, name) for at, name in ending if at is not None), default=(None, ""))
     if deadline is None:
         return None
-    vacate = Vacate(f"node {name} goes away {datetime.fromtimestamp(deadline, UTC):%b %-d at %H:%M:%S} UTC", whole=True)
-    needed_s = DEADLINE_MARGIN_S + 2 * job.turn.save_s + 3 * max(rank.step_seconds or 0.0 for rank in attempt.ranks)
+    vacate = Vacate(f"node {name} goes away {datetime.fromtimestamp(deadline, UTC):%b %-d at %H:%M:%S} UTC", whole=True, urgent=True)
+    needed_s = DEADLINE_MARGIN_S + 2 * job.turn.save_s + 3 * max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0)
     lacking = report.missing - len(unacknowledged(attempt, report))
     can_shrink = job.turn.elastic and job.spec.resources.nodes - lacking >= (job.spec.resources.min_nodes or job.spec.resources.nodes)
     is_hopeless = lacking > 0 and not can_shrink and job.turn.claim is None

@@ -205,7 +205,7 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
         return False
     wanted = "suspend requested" if d.job.desired is Desired.SUSPEND else "resume requested, which takes effect once it is suspended"
     if (reason := _why_suspending(d)) is Reason.TAKEN_DOWN:
-        wanted = "`keepstep down` stops its cluster"
+        wanted = "`keepstep down` or an upgrade stops its cluster"
     d.job_is(d.job.state, reason, _ending_text(f"{wanted}; saving its state and ending its ranks", seen))
     d.learn_attempt(reason=str(reason))
     if d.attempt.state is AttemptState.PLANNED and seen.presence is Presence.ABSENT:

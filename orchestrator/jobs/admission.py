@@ -11,6 +11,7 @@ from urllib.parse import unquote
 from keepstep.client.upload_manifest import SCHEME
 from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.core.access import ALL_PROJECTS, Permission
+from orchestrator.core.group_spec import roots, storage_url
 from orchestrator.core.node_labels import names_gpu
 from orchestrator.core.projects import ANY_TYPE, DEFAULT_PROJECT, Project
 from orchestrator.core.resources import counted
@@ -19,16 +20,19 @@ from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.principal import Principal
 from workers.checkpoint.storage import local_path
 
-PLAIN_URL = re.compile(r"(s3a?|gc?s|az|abfss?|hf|https?)://(?!.*::).*")  # other protocols of fsspec can wrap a local path
+PLAIN_URL = re.compile(r"(s3a?|gc?s|az|abfss?|hf)://[^?#]*")  # other protocols of fsspec can wrap a local path
+WEB = ("http://", "https://")  # only for inputs, which the nodes fetch. The server must not: it could be sent to its own network
 
 
 def admit(spec: JobSpec, projects: Mapping[str, Project], queries: JobQueries, closed: Sequence[str]) -> JobSpec:
-    """Return the spec with its project. ``closed``: the server's own folders. Raises InvalidSpec, Forbidden."""
+    """Return the spec with its project. ``closed``: the server's own folders, its storage first. Raises InvalidSpec, Forbidden."""
     project = _project(spec.project, projects, queries.principal)
     problems = [*_beyond_quota(spec, project)]
     if not queries.principal.may(Permission.ADMINISTER):
         foreign = [path for other in projects.values() if other is not project for path in other.paths]
         for field, url in _places(spec):
+            if field.startswith("inputs.") and url.startswith(WEB) and "::" not in url and not project.paths:
+                continue
             if problem := _out_of_bounds(url, project, closed, foreign, queries):
                 problems.append(FieldError(field, problem))
     if problems:
@@ -51,7 +55,7 @@ def _project(wanted: str | None, projects: Mapping[str, Project], principal: Pri
 
 def _beyond_quota(spec: JobSpec, project: Project) -> Iterator[FieldError]:
     resources = spec.resources
-    gpus = resources.gpus_per_node * (resources.min_nodes or resources.nodes)
+    gpus = resources.gpus_per_node * (resources.nodes if spec.start_from else resources.min_nodes or resources.nodes)
     needs = f"the job needs {counted(gpus, 'GPU')}"
     if project.limit is not None and gpus > project.limit:
         yield FieldError("resources", f"{needs}, but project {project.name} has a limit of {project.limit}; ask for fewer, or ask an admin")
@@ -80,10 +84,11 @@ def _places(spec: JobSpec) -> Iterator[tuple[str, str]]:
 
 def _out_of_bounds(url: str, project: Project, closed: Sequence[str], foreign: Sequence[str], queries: JobQueries) -> str | None:
     if ".." in re.split(r"[/\\]", unquote(url)) or "::" in url or (local_path(url) is None and not PLAIN_URL.fullmatch(url)):
-        return "must be a plain path or a URL of a bucket, without `..`; only an admin may name other places"
+        return "must be a plain path or a URL of a bucket, without `..` or `?`; only an admin may name other places"
     place = _canonical(url)
     if owners := [part for part in place.split("/") if JOB_ID.fullmatch(part)]:
-        is_own = all((job := queries.job(job_id)) is not None and job.project == project.name for job_id in owners)
+        job = queries.job(owners[0]) if len(owners) == 1 else None
+        is_own = job and job.project == project.name and _within(place, _canonical(storage_url(job.id, job.spec, roots(closed[0]))))
         return None if is_own else f"{url} is not in the folder of a job of project {project.name}; `keepstep ls` lists them"
     if any(_overlaps(place, _canonical(other)) for other in closed):
         return f"{url} contains or is part of KeepStep's own files; choose another place"

@@ -50,6 +50,9 @@ class Live:
         what = f"ran a command beside rank {rank}: {masked[:RECORDED]}" if command else f"opened a shell beside rank {rank}"
         text = f"{self._service.principal.who} {what}" + (f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else "")
         self._service.note(job, Event(job.id, self._clock.now(), str(EventReason.EXEC_STARTED), text, attempt=job.attempt, rank=rank))
+        self._service.principal.audit(
+            detail=f"{self._service.principal.who} ran a command beside rank {rank}: {masked}" if command else text
+        )
         return job, f"{job.attempt}-{node}-{token}"
 
     def write(self, ref: str, exec_id: str, given: ExecInput) -> int:

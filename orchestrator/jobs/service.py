@@ -137,6 +137,7 @@ class Service(OnBehalf):
         unfit = self._known_nodes.never_fit(job.spec.resources)
         try:
             saved, created = self._store.add_job(job, event, key, asked, sealed)
+            self.principal.require(saved.project)  # the user may have left it since the key's first use
             same = created or self._secrets.same(saved.id, sealed)
         except Locked as error:
             text = f"an earlier request created this job, but its secrets cannot be compared with yours: {error}"

@@ -22,6 +22,7 @@ from workers.system import memory_limits
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400), needs_root]
 USERS = {"vision": "daemon", "speech": "bin"}
 SECRET = "the-secret-of-project-vision"
+OF_ROOT = "a-login-of-the-node"
 SHOWS_VARIABLES = "import json, os; open('variables-' + os.environ['RANK'], 'w').write(json.dumps(dict(os.environ)))\n"
 OPEN_UP = 'while [ "$1" != -- ]; do mount -t overlay overlay -o "lowerdir=$0:$1" "$1" || exit; shift; done; shift; exec "$@"'
 
@@ -45,7 +46,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     (state / "health.toml").write_text(MONITORS_ON_DEMAND)
     with tempfile.TemporaryDirectory(prefix="keepstep-storage-", dir="/tmp") as storage:
         Path(storage).chmod(0o711)
-        server = Server(state, KEEPSTEP_STORAGE=f"{storage}/storage", KEEPSTEP_NODE_CACHE=f"{storage}/cache")
+        server = Server(state, KEEPSTEP_STORAGE=f"{storage}/storage", KEEPSTEP_NODE_CACHE=f"{storage}/cache", HF_TOKEN=OF_ROOT)
         server.storage = Path(storage, "storage")
         try:
             server.up((*prefix, KEEPSTEP))
@@ -65,7 +66,7 @@ def targets(site: Server, victim: Job) -> dict[str, object]:
     own = [site.state_dir / "token", site.state_dir / "cluster.json", cluster["temp_dir"], site.storage / "bundles"]
     return {
         "files": [str(path) for path in (*own, victim.home, checkpoint, env["KEEPSTEP_SHM"], env["TMPDIR"])],
-        "secrets": [SECRET, cluster["token"], (site.state_dir / "token").read_text().strip(), env["KEEPSTEP_STORE_SECRET"]],
+        "secrets": [SECRET, OF_ROOT, cluster["token"], (site.state_dir / "token").read_text().strip(), env["KEEPSTEP_STORE_SECRET"]],
         "pids": [rank.pid, agent_of(rank.pid).pid, *victim.actors("Coordinator")],
         "store": [env["MASTER_ADDR"], int(env["MASTER_PORT"])],
         "cgroup": f"{memory_limits.parent()}/cgroup.procs",

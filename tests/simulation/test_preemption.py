@@ -229,3 +229,37 @@ def test_what_can_never_run_is_refused_at_submit(gpus: Run, spec: JobSpec, field
     with pytest.raises(InvalidSpec) as refused:
         gpus.service.submit(spec, None, "")
     assert [(problem.field, part in problem.message) for problem in refused.value.problems] == [(field, True)]
+
+
+def test_a_job_that_waits_for_a_replacement_saves_before_its_other_node_goes(run: Run) -> None:
+    group = training(run, nodes=2)
+    run.cluster.down = {"node0"}
+    until(run, lambda: group.group.stage is Stage.REPLACING)
+    run.cluster.draining, run.cluster.deadlines = {"node1"}, {"node1": (deadline := run.clock.now() + 120)}
+    until(run, lambda: job(run, 0).state is JobState.PENDING)
+    assert run.clock.now() < deadline
+    assert job(run, 0).checkpoint_step >= job(run, 0).best_step - 1
+
+
+def test_a_drain_does_not_let_a_job_grow_beyond_its_limit() -> None:
+    run = Run(seed=1, nodes=5, cuts_off=True, rules=Rules(min_run_s=5.0))
+    run.dice.faults, run.cluster.labels = False, {node: {"gpu_type": "H100"} for node in run.cluster.node_ids}
+    run.store.projects.save(Project("a", {"any": 4}, limit=4), ())
+    group = training(run, "elastic", project="a", gpus_per_node=4, nodes=4, min_nodes=1, preemptible=False)
+    run.cluster.draining, began = {"node0"}, run.clock.now()
+    until(run, lambda: run.clock.now() > began + 60)
+    assert [place.node_id != "node0" for place in group.group.members] == [True]
+    run.engine.dispose()
+
+
+def test_a_measured_switch_lengthens_the_minimum_run_and_a_victim_keeps_its_age(run: Run) -> None:
+    training(run, nodes=2)
+    until(run, lambda: job(run, 0).turn.can_resume)
+    turn, created_at = job(run, 0).turn, job(run, 0).created_at
+    assert min(turn.save_s, turn.restore_s) > 0
+    assert run.rules.min_run_for(60.0) == 4 * run.rules.min_run_s
+    submit(run, nodes=2, priority=90)
+    until(run, lambda: job(run, 1).state is JobState.RUNNING)
+    submit(run, nodes=2)
+    until(run, lambda: f"behind {run.jobs[0]}" in job(run, 2).message)
+    assert job(run, 0).created_at == created_at

@@ -18,6 +18,7 @@ from workers.contract.agent_messages import LaunchOrder
 from workers.contract.group_spec import GroupSpec
 from workers.preparation.runtime import NODE_RUNTIME, Runtime
 from workers.system.processes import CLUSTER_MARK, MARK
+from workers.system.unix_users import JOBS_HOME
 
 # With Ray's variables, a script's ray.init() would join our cluster. The others are Ray's defaults for workers, not the user's choice.
 _REMOVED_PREFIXES = ("RAY_", "PYTHONBREAKPOINT", "OMP_NUM_THREADS", "KEEPSTEP_")
@@ -33,6 +34,8 @@ def node_environment(base: Mapping[str, str], runtime: Runtime = NODE_RUNTIME) -
     env = {k: v for k, v in base.items() if not k.startswith(_REMOVED_PREFIXES)}
     if CLUSTER_MARK in base:
         env[CLUSTER_MARK] = base[CLUSTER_MARK]
+    if JOBS_HOME in base:
+        env["HOME"] = base[JOBS_HOME]
     env["PYTHONUNBUFFERED"] = "1"  # the log shows what a rank printed just before a crash
     env["PYTHONFAULTHANDLER"] = "1"  # and the Python stack when a signal such as SIGSEGV ends it
     env.setdefault("PYTHONHASHSEED", "0")  # so that a set of strings has the same order on every node and after every restart

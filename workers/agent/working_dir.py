@@ -16,10 +16,11 @@ from workers.checkpoint.storage import LocalFolder, local_path
 from workers.files.tree import walk
 from workers.preparation.bundle import unpack
 from workers.preparation.context import CannotPrepare, UnusableJob
-from workers.system.private_files import make_private, make_storage_folder
+from workers.system.private_files import make_private, make_storage_folder, owner
 from workers.system.processes import USERS_TMP
 from workers.system.unix_users import own
 
+SQUASHED_ROOT = 65534  # whom NFS makes the owner of root's files
 PLACEHOLDERS = (".gitkeep", ".gitignore", ".keep")  # they only make git keep a folder
 
 
@@ -35,8 +36,9 @@ def prepare(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iter
     try:
         if local_path(storage_url) is None:
             make_private(home.parent)
+        make_storage_folder(home)
+        _refuse_planted(home)
         if not work.is_dir():
-            make_storage_folder(home)
             new = home / f".work.{uuid.uuid4().hex}"
             new.mkdir()
             try:
@@ -55,6 +57,14 @@ def prepare(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iter
         if (work / name).exists():
             raise UnusableJob(f"the bundle holds {name!r}, which would hide the package that scripts import; rename it")
     return work
+
+
+def _refuse_planted(home: Path) -> None:
+    """Where all users can write, another one may have made the job's folder first, with code of their own."""
+    trusted = (os.geteuid(), 0, SQUASHED_ROOT) if os.geteuid() == 0 else (os.geteuid(), 0)
+    if home.parent.stat().st_mode & 0o002:
+        for folder in (folder for folder in (home.parent.resolve(), home) if folder.lstat().st_uid not in trusted):
+            raise UnusableJob(f"all users can write in {home.parent}, and {folder} belongs to {owner(folder)}; choose another storage")
 
 
 def _clear_outputs(code: Path, outputs: Iterable[str]) -> None:

@@ -98,10 +98,13 @@ class NodePlace:
 
 @dataclass(frozen=True)
 class Vacate:
-    """Why a group gives up healthy nodes. ``whole``: it saves and ends, unless it cannot save. Else it leaves the draining nodes."""
+    """Why a group gives up healthy nodes. ``whole``: it saves and ends, unless it cannot save. Else it leaves the draining nodes.
+
+    ``urgent``: the nodes go away in any case, so it tries to save even if that will probably fail."""
 
     why: str
     whole: bool
+    urgent: bool = False
 
 
 @dataclass(frozen=True)

@@ -24,6 +24,8 @@ def lacks_snapshot_memory(seen: Observation) -> bool:
 
 def refuse_early(group: Group, seen: Observation, now: float) -> Group:
     """Refuse before the ranks are disturbed, if saving would probably fail."""
+    if group.roster.vacate is not None and group.roster.vacate.urgent:
+        return group
     if group.checkpointing.failures or seen.storage_hangs:
         return _refuse(group, now, "its last checkpoint could not be written")
     if group.checkpointing.restores is False:

@@ -13,14 +13,23 @@ import os
 import pwd
 import stat
 import subprocess
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
+
+from keepstep.client.exposed_secrets import exposed
 
 PR_SET_DUMPABLE = 4
 NO_GROUP = 65534
 REMOVE_S = 10.0
 TOKEN, TOKEN_FILE = "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"
+JOBS_HOME = "KEEPSTEP_JOBS_HOME"  # HOME of the job's processes
+OF_ROOT = (
+    TOKEN_FILE, "MAIL", "XDG_", "SUDO_", "SSH_", "KRB5", "KUBECONFIG", "NETRC", "FSSPEC_", "AZURE_", "GOOGLE_APPLICATION_CREDENTIALS",
+    "AWS_ACCESS_KEY_ID", "AWS_PROFILE", "AWS_ROLE_", "AWS_WEB_IDENTITY", "AWS_CONTAINER_", "HF_HOME",
+)  # fmt: skip
+LOGINS = {"AWS_CONFIG_FILE": ".aws/config", "AWS_SHARED_CREDENTIALS_FILE": ".aws/credentials", "CLOUDSDK_CONFIG": ".config/gcloud"}
 _suffix = ""
 
 
@@ -99,6 +108,16 @@ def switch_to(account: pwd.struct_passwd) -> None:
         raise OSError(ctypes.get_errno(), "cannot close this process to debuggers")
     os.setresuid(uid, uid, uid)
     _suffix = f".{uid}"
-    for name in [name for name in os.environ if name in (TOKEN, TOKEN_FILE, "MAIL") or name.startswith(("XDG_", "SUDO_", "SSH_"))]:
+    _replace_logins(account)
+
+
+def _replace_logins(account: pwd.struct_passwd) -> None:
+    """Forget root's logins, and use the user's.
+
+    Libraries run code from files in the home folder, such as the pickle of gcsfs. So this process gets none, only those that it starts."""
+    for name in {*exposed(os.environ), *(name for name in os.environ if name.startswith(OF_ROOT))}:
         del os.environ[name]  # the job can read the environment of all that we start
-    os.environ.update(HOME=account.pw_dir, USER=account.pw_name, LOGNAME=account.pw_name)
+    os.environ.update({name: os.path.join(account.pw_dir, path) for name, path in LOGINS.items()})
+    os.environ.update({"HOME": "/nonexistent", JOBS_HOME: account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name})
+    if (config := sys.modules.get("fsspec.config")) is not None:
+        config.conf.clear()

@@ -37,10 +37,13 @@ async def home() -> Response:
 async def login_form(request: Request, next: str = HOME, code: str = "") -> Response:
     """Show the form, or exchange the ``code`` of a login link for a session."""
     known, wanted = credentials.of(request), destination(next)
-    link_id = known.links.id_of(code)
-    if link_id is not None and (principal := await known.by_ticket(request, link_id)) and await known.sessions.use_link(link_id):
+    link_id, present = known.links.id_of(code), await known.by_session(request)
+    principal = None if link_id is None else await known.by_ticket(request, link_id)
+    if principal and present and present.user != principal.user:  # else another site could swap the session
+        raise ApiProblem(403, "cross_origin", f"this link is for {principal.user}, but you are {present.user}; sign out first")
+    if link_id is not None and principal and await known.sessions.use_link(link_id):
         return await _signed_in(request, principal, wanted, "with a login link")
-    if await known.by_session(request):
+    if present:
         return redirect(wanted)
     if code or known.sessions.cookie in request.cookies:
         await known.refuse(request, "the login link is wrong, used or expired" if code else "")

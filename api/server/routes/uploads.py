@@ -28,7 +28,7 @@ UploadId = Annotated[
         description="A name of 1 to 40 letters, digits, _ and -, then a dash and the first 16 hex digits of the manifest's SHA-256.",
     ),
 ]
-Checksum = Annotated[str, Path(pattern=f"^{CHECKSUM}$", description="XXH3-128 of the part, 32 lowercase hex digits.")]
+Checksum = Annotated[str, Path(pattern=f"^{CHECKSUM}$", description="The first 32 lowercase hex digits of the part's SHA-256.")]
 BYTES: dict[str, Any] = {
     "requestBody": {"required": True, "content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}
 }

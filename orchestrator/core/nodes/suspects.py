@@ -44,7 +44,7 @@ def add_strikes(change: NodeChange, incidents: Iterable[tuple[int, Incident]], b
             program = bundles.get(incident.job_id) or incident.job_id
             new.append(Strike(min(incident.at, now), incident.job_id, incident.attempt, incident.cause, program))
             change.set(incidents_seen=number)
-            change.log(NodeReason.STRIKE, f"{incident.job_id}: {incident.evidence}")
+            change.log(NodeReason.STRIKE, f"{incident.job_id} failed here ({incident.cause})")  # all users read this, so no error text
     strikes = tuple(strike for strike in (*change.record.strikes, *new) if now - strike.at < STRIKE_LIFE_S)
     change.set(strikes=strikes[-MAX_STRIKES:], losses=tuple(at for at in change.record.losses if now - at < FLAP_WINDOW_S))
     return new

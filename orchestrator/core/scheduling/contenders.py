@@ -36,7 +36,7 @@ class Rules:
 
     order: Order = "fifo"
     min_run_s: float = 300.0
-    max_wait_s: float = 168 * 3600.0
+    max_wait_s: float = 240 * 3600.0
     projects: Mapping[str, Project] = field(default_factory=dict)
 
     def project(self, name: str) -> Project:
@@ -89,7 +89,17 @@ class Request(Contender):
     @cached_property
     def shape(self) -> tuple[object, ...]:
         """If a request gets nothing, neither does one of the same shape behind it."""
-        return self.project, self.need, self.nodes, self.fewest, self.preemptible, self.barred, self.replaces, self.only_spares
+        return (
+            self.project,
+            self.need,
+            self.nodes,
+            self.fewest,
+            self.preemptible,
+            self.barred,
+            self.replaces,
+            self.only_spares,
+            self.overdue,
+        )
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -113,6 +123,15 @@ class Holder(Contender):
     @cached_property
     def gpus(self) -> float:
         return self.need.gpus * len(self.nodes)
+
+    @cached_property
+    def training(self) -> tuple[str, ...]:
+        return tuple(node for node in self.nodes if node not in self.idle) if self.idle else self.nodes
+
+    @property
+    def surplus(self) -> int:
+        """How many nodes it can give up by shrinking."""
+        return max(0, len(self.training) - self.fewest) if self.moves and self.fewest is not None else 0
 
     @cached_property
     def cost(self) -> float:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable
 
 from orchestrator.core.resources import Need
 from orchestrator.core.scheduling.contenders import Holder
-from orchestrator.core.scheduling.scheduler import Obstacle, Schedule
+from orchestrator.core.scheduling.scheduler import Schedule
 
 Demand = tuple[tuple[Need, int], ...]  # how many times each need; empty: no job waits for nodes
 MOST_WANTED = 2048  # a longer queue would add nothing to any real cluster, but slow its autoscaler down
@@ -18,13 +19,17 @@ def demand(decided: Schedule, holders: Iterable[Holder]) -> Demand:
 
     More nodes do not help a job at its project's limit or quota, so such a job does not count."""
     wanted: Counter[Need] = Counter()
-    left = MOST_WANTED
+    left, accounts = MOST_WANTED, decided.shares.accounts
+    below_limit = {name: max(0.0, account.below_limit) for name, account in accounts.items()}
+    in_quota = {name: max(0.0, sum(one.firm_left().values())) if one.project.quota else math.inf for name, one in accounts.items()}
     for request in decided.queue:
-        project = decided.shares.of(request.project).project
-        obstacle = decided.obstacles.get(request.id)
-        if left > 0 and obstacle is not Obstacle.LIMIT and not (obstacle is Obstacle.QUOTA and project.quota):
+        gpus = 0 if request.id in decided.claims else request.need.gpus * request.nodes  # the accounts count claims already
+        bounds = (below_limit,) if request.preemptible else (below_limit, in_quota)
+        if left > 0 and all(gpus <= bound.get(request.project, math.inf) for bound in bounds):
             wanted[request.need] += request.nodes
             left -= request.nodes
+            for bound in bounds:
+                bound[request.project] = bound.get(request.project, math.inf) - gpus
     if not wanted:
         return ()
     for holder in holders:

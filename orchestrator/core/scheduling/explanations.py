@@ -48,11 +48,11 @@ def explain(decided: Schedule, jobs: Mapping[str, Job], pending: Collection[str]
 
 def making_room(claim: Claim, jobs: Mapping[str, Job]) -> str:
     """Name the victims of a claim."""
+    later = "" if claim.binds else f" after the minimum run, which ends {datetime.fromtimestamp(claim.due_at, UTC):%b %-d at %H:%M:%S} UTC"
     if not claim.evictions:
-        return "jobs that are ending free that room"
+        return "jobs that are ending free that room" if claim.binds else f"a job ahead of it frees that room{later}"
     victims = [f"{each.job_id}{_owner(jobs.get(each.job_id))} {REMEDIES[each.remedy]}" for each in claim.evictions[:NAMED]]
-    later = f" after the minimum run, which ends {datetime.fromtimestamp(claim.due_at, UTC):%b %-d at %H:%M:%S} UTC"
-    return f"to make room, {_listed(victims, len(claim.evictions))}{'' if claim.binds else later}"
+    return f"to make room, {_listed(victims, len(claim.evictions))}{later}"
 
 
 def _owner(job: Job | None) -> str:

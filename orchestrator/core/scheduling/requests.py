@@ -58,6 +58,12 @@ def node_report(job: Job, attempt: Attempt | None, world: World) -> NodeReport |
     return view.report.nodes if view.report.version == attempt.report_version else None
 
 
+def can_vacate(job: Job, world: World) -> bool:
+    """Return whether the job's coordinator is new enough to read such a request."""
+    view = world.groups.get((job.id, job.attempt))
+    return view is not None and view.report is not None and view.report.schema >= VACATES_SINCE
+
+
 def unacknowledged(attempt: Attempt, report: NodeReport) -> tuple[NodePlace, ...]:
     return tuple(place for place in attempt.nodes if place.index >= report.next_index)
 
@@ -70,30 +76,31 @@ def running_request(job: Job, attempt: Attempt, world: World, nodes: Nodes, now:
     missing, wanted = report.missing - coming, report.wanted - coming
     if wanted <= 0:
         return None
+    never_had = job.spec.resources.nodes - len({rank.node_index for rank in attempt.ranks}) if attempt.ranks else 0
+    to_replace = missing - never_had if report.gone or report.draining else 0  # only these may pass quota and limit
     need, labels = need_per_node(job.spec.resources), _labels(attempt, nodes)
     may_mix = need.selector.gpu_types and GPU_TYPE not in need.selector.same
     own_types = {label(one, GPU_TYPE) for one in labels}
     return Request(
         **_standing(job, world.rules, job.waits.queued_s, now),
         need=need.on(need.selector.beside(labels)),
-        nodes=missing if missing > 0 else wanted,
+        nodes=next(count for count in (to_replace, missing, wanted) if count > 0),
         barred=report.shunned | {place.node_id for place in attempt.nodes},
         avoided=frozenset(node.id for node in nodes.values() if may_mix and label(node.labels, GPU_TYPE) not in own_types),
         longest_run_s=_longest_run_s(job, now),
         claim=job.turn.claim,
-        replaces=missing > 0 and bool(report.gone or report.draining),
+        replaces=to_replace > 0,
         only_spares=missing <= 0,
     )
 
 
 def holder(job: Job, attempt: Attempt, world: World, nodes: Nodes, now: float) -> Holder:
     """Return what the scheduler knows about an attempt that has not ended. Nodes that it must replace do not count."""
-    report, turn, view = node_report(job, attempt, world), job.turn, world.groups.get((job.id, job.attempt))
+    report, turn = node_report(job, attempt, world), job.turn
     gone, idle = (report.gone, report.idle) if report else ((), ())
     held = [p for p in attempt.nodes if p.node_id in nodes and nodes[p.node_id].wish is not Wish.DRAINING]
     is_stuck = job.unreachable_since is not None or job.reason == Reason.NOT_REMOVED
     trains = job.state is JobState.RUNNING and job.desired is Desired.RUN and turn.trains_since is not None and not attempt.all_left
-    understands = view is not None and view.report is not None and view.report.schema >= VACATES_SINCE
     refused, switch_s = (turn.stays_until or 0.0) > now, turn.save_s + turn.restore_s
     moves = bool(attempt.ranks) and all(rank.restored_at for rank in attempt.ranks if not rank.serves)
     return Holder(
@@ -106,7 +113,7 @@ def holder(job: Job, attempt: Attempt, world: World, nodes: Nodes, now: float) -
         barred=report.shunned if report else frozenset(),
         labels=_labels(attempt, nodes),
         leaving=attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and not is_stuck,
-        stays=report is None or refused or not (trains and understands),
+        stays=report is None or refused or not (trains and can_vacate(job, world)),
         refused=refused,
         protected_until=(turn.trains_since or now) + world.rules.min_run_for(switch_s),
         switch_s=switch_s,

@@ -28,7 +28,7 @@ from orchestrator.core.scheduling.victims import Bid
 
 CONFIRM_S = 2.0  # before victims are asked: Ray may not list room yet that has just become free
 CLAIM_S = 1200.0  # for victims to leave; more than a final checkpoint may take
-# These two limit the time of a pass. The next pass follows at once after a start or a claim.
+# These two limit the time of a pass. The next pass does the rest.
 MOST_STARTS = 500
 MOST_SEATS = 20_000  # that the searches for victims look at
 SEARCH_SEATS = 50  # what a search costs besides its seats
@@ -76,6 +76,8 @@ class _Pass:
         self._ending = [holder for holder in self.holders.values() if holder.ends_at < math.inf]
         self._claimants: dict[str, Holder] = {}
         self._on_node: dict[str, list[Holder]] = {}  # holders and claimants, to check saved claims
+        self._held: dict[str, Obstacle] = {}
+        self._promised: dict[str, float] = {}  # node: when the minimum run of its victim ends
         self._gone: dict[str, set[str]] = {}  # victim: the nodes that it leaves
         self._full: set[tuple[Need, int]] = set()
         self._searched: set[tuple[object, ...]] = set()
@@ -93,6 +95,11 @@ class _Pass:
         for request in ordered:
             if not (request.replaces and self._start(Bid(request, request.need, request.nodes, True), ())):
                 queues.setdefault(request.project, []).append(request)
+        for name, queue in queues.items():
+            if self.shares.has_quotas or self.rules.project(name).limit is not None:
+                self._held |= {
+                    job_id: Obstacle.LIMIT if limit else Obstacle.QUOTA for job_id, limit in self.shares.held_back(queue).items()
+                }
         borrowers = self._serve_quotas(queues) if self.shares.has_quotas else queues
         self._searched, self._stuck = set(), set()
         for request in self._by_share(borrowers):
@@ -110,7 +117,7 @@ class _Pass:
         fitting = [self._may_fit(queue, rest[name]) for name, queue in queues.items() if not rest[name]]
         for request in heapq.merge(*fitting, key=lambda one: one.key[1:]):
             account, claimant = self.shares.of(request.project), self._claimants.get(request.id)
-            if account.untyped and request.shape in self._stuck and request.claim is None:
+            if account.untyped and request.shape in self._stuck and request.claim is None and request.id not in self._held:
                 self.result.in_quota.add(request.id)
                 self.result.queue.append(request)
                 continue
@@ -158,6 +165,8 @@ class _Pass:
         need, nodes, allowed = request.need, request.nodes, in_quota
         if request.id in self._claimants:  # the account counts it already
             return Bid(request, need, len(self._claimants[request.id].nodes), in_quota is not None)
+        if request.id in self._held:
+            return self._held[request.id]
         if allowed is None and need.gpus and self.shares.has_quotas and not (request.preemptible or request.replaces):
             allowed = self.shares.firm_left(self.shares.of(request.project))
         if allowed is not None:
@@ -270,12 +279,15 @@ class _Pass:
     def _claim(self, bid: Bid, choice: victims.Choice, ending: Sequence[Holder]) -> Claim:
         chosen = [*victims.evictions(self.pool, choice), *((holder, victims.suspension(holder)) for holder in ending)]
         interrupted = [holder for holder, eviction in chosen if eviction.remedy is not Remedy.SPARE]
-        protected_until = max((holder.protected_until for holder in interrupted), default=0.0)
+        protected_until = max(
+            *(holder.protected_until for holder in interrupted), *(self._promised.get(node, 0.0) for node in choice.nodes), 0
+        )
         binds = protected_until <= self.now
         due_at = self.now + CONFIRM_S * bool(interrupted) if binds else protected_until
         claim = Claim(choice.nodes, tuple(eviction for _, eviction in chosen), due_at, binds)
         for holder, eviction in chosen:
             self._evict(holder, eviction)
+            self._promised |= {} if binds else dict.fromkeys(eviction.nodes, due_at)
         self._grant_claim(bid.request, claim)
         return claim
 
@@ -324,7 +336,18 @@ class _Pass:
         staying = list(self._staying(claim))
         if any(holder.id in self._gone or _cannot_leave(holder, eviction) for holder, eviction in staying):
             return False
-        return self._has_room(request, claim, {holder.id: set(eviction.nodes) for holder, eviction in staying})
+        return self._is_entitled(request, claim, staying) and self._has_room(
+            request, claim, {holder.id: set(eviction.nodes) for holder, eviction in staying}
+        )
+
+    def _is_entitled(self, request: Request, claim: Claim, staying: Sequence[tuple[Holder, Eviction]]) -> bool:
+        """Return whether the claim still follows from the projects' quotas and limits, which may have changed."""
+        freed = sum(holder.gpus for holder, _ in staying if holder.project == request.project)
+        account, gpus = self.shares.of(request.project), request.need.gpus * len(claim.nodes)
+        if gpus and account.project.limit is not None and account.used - freed + gpus > account.project.limit:
+            return False
+        others = (holder for holder, eviction in staying if holder.project != request.project and eviction.remedy is not Remedy.SPARE)
+        return all(self.shares.of(holder.project).borrows(holder) for holder in others)
 
     def _has_room(self, request: Request, claim: Claim, leaving: Mapping[str, set[str]]) -> bool:
         """Judge by our own books, because Ray lists the room of a victim a moment after it has left."""

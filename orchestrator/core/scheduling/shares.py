@@ -11,14 +11,14 @@ from __future__ import annotations
 import math
 from bisect import bisect_right, insort
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from operator import attrgetter
 from typing import NamedTuple
 
 from orchestrator.core.projects import ANY_TYPE, Project
-from orchestrator.core.scheduling.contenders import Holder, Key, Rules
+from orchestrator.core.scheduling.contenders import Holder, Key, Request, Rules
 
 Gpus = Mapping[str, float]  # by GPU type, or by the name of a quota
 _KEY = attrgetter("key")
@@ -26,7 +26,7 @@ _KEY = attrgetter("key")
 
 class _Walk(NamedTuple):
     left: list[Gpus]  # of the quota, before each job and after the last
-    borrowed: frozenset[str]  # ids of jobs
+    borrowed: dict[str, int]  # by job that borrows: its nodes within the quota, if it can shrink to them
 
 
 class Account:
@@ -47,7 +47,7 @@ class Account:
         self.used += holder.gpus
         self._walked = None
         if self._firm is not None and not holder.preemptible:
-            self._firm.update(self._by_type(holder))
+            self._firm.update(self._by_type(holder, holder.nodes))
 
     def remove(self, holder: Holder, nodes: Collection[str]) -> None:
         """Stop counting these nodes of a holder. It is not asked for more until it has left them."""
@@ -75,13 +75,17 @@ class Account:
         """Return whether the quota does not cover a job. It covers none without GPUs."""
         return not self.project.quota or holder.id in self._walk().borrowed
 
+    def borrowed_nodes(self, holder: Holder) -> tuple[str, ...]:
+        """Return the training nodes of a borrower that others may take."""
+        return holder.training[self._walk().borrowed.get(holder.id, 0) :]
+
     @property
     def firm(self) -> Counter[str]:
         """The GPUs of the jobs that cannot be preempted, by type."""
         if self._firm is None:
             self._firm = Counter()
             for holder in (holder for holder in self.holders if not holder.preemptible):
-                self._firm.update(self._by_type(holder))
+                self._firm.update(self._by_type(holder, holder.nodes))
         return self._firm
 
     def firm_left(self) -> Gpus:
@@ -91,27 +95,32 @@ class Account:
     def _walk(self) -> _Walk:
         if self._walked is None:
             left: Gpus = _less(self.project.quota, self._by_quota(self.firm))
-            lefts, borrowed = [left], set[str]()
+            lefts, borrowed = [left], dict[str, int]()
             for holder in self.holders:
                 if holder.preemptible:
-                    if holder.gpus and (after := self._after(left, holder)):
-                        left = after
-                    else:
-                        borrowed.add(holder.id)
+                    covered, left = self._cover(left, holder)
+                    if covered < len(holder.training) or not holder.gpus:
+                        borrowed[holder.id] = covered
                 lefts.append(left)
-            self._walked = _Walk(lefts, frozenset(borrowed))
+            self._walked = _Walk(lefts, borrowed)
         return self._walked
 
-    def _after(self, left: Gpus, holder: Holder) -> Gpus | None:
-        """Return what is left of the quotas if they cover this job too."""
-        if self.untyped:
-            return {ANY_TYPE: rest} if (rest := left.get(ANY_TYPE, 0.0) - holder.gpus) >= 0 else None
-        used = self._by_quota(self._by_type(holder))
-        return _less(left, used) if all(left.get(name, 0.0) >= gpus for name, gpus in used.items()) else None
+    def _cover(self, left: Gpus, holder: Holder) -> tuple[int, Gpus]:
+        """Return how many training nodes of a job the quotas cover, and what is left of them. Idle spares never displace a job."""
+        size = len(holder.training)
+        for count in range(size, size - holder.surplus - 1, -1) if holder.gpus else ():
+            if self.untyped:
+                if (rest := left.get(ANY_TYPE, 0.0) - holder.need.gpus * count) >= 0:
+                    return count, {ANY_TYPE: rest}
+                continue
+            used = self._by_quota(self._by_type(holder, holder.training[:count]))
+            if all(left.get(name, 0.0) >= gpus for name, gpus in used.items()):
+                return count, _less(left, used)
+        return 0, left
 
-    def _by_type(self, holder: Holder) -> Gpus:
+    def _by_type(self, holder: Holder, nodes: Iterable[str]) -> Gpus:
         gpus: dict[str, float] = {}
-        for node in holder.nodes:
+        for node in nodes:
             kind = self._types.get(node, "")
             gpus[kind] = gpus.get(kind, 0.0) + holder.need.gpus
         return gpus
@@ -154,6 +163,26 @@ class Shares:
         used: Counter[str] = sum((other.firm for other in self.accounts.values() if not other.project.quota), Counter())
         in_all, by_type = self.unassigned
         return {kind: min(in_all - used.total(), gpus - used[kind]) for kind, gpus in by_type.items()}
+
+    def held_back(self, queue: Sequence[Request]) -> dict[str, bool]:
+        """Return the requests of one project that must not start, or a larger one ahead of them would never get its turn.
+
+        They are those that cannot be preempted. Each comes with whether the limit is in the way, and not the quota."""
+        account, held = self.of(queue[0].project), dict[str, bool]()
+        limit, left = account.project.limit, self.firm_left(account) if self.has_quotas else {}
+        below_limit = math.inf if limit is None else limit - account.firm.total()
+        most = self.by_type(account, account.project.quota) if account.project.quota else self.unassigned[1]
+        at_limit, awaited = False, set[str]()  # GPU types
+        for request in (one for one in queue if one.need.gpus and not (one.replaces or one.only_spares or one.claim)):
+            gpus = request.need.gpus * request.fewest
+            if not request.preemptible:
+                kinds = {kind for kind in left if request.need.selector.allows_gpu(kind)}
+                if at_limit or (kinds and kinds <= awaited):
+                    held[request.id] = at_limit
+                elif all(gpus > left[kind] for kind in kinds):
+                    awaited |= {kind for kind in kinds if gpus <= min(most[kind], self.capacity[kind])}
+            at_limit = at_limit or (limit is not None and below_limit < gpus <= limit)
+        return held
 
     @cached_property
     def unassigned(self) -> tuple[float, Gpus]:

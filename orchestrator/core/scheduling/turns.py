@@ -27,8 +27,8 @@ def next_turn(job: Job, attempt: Attempt, report: GroupReport, now: float) -> Tu
     if turn.can_resume is None and job.checkpoint_step is not None and all(rank.restored_at for rank in ranks):
         turn = replace(turn, can_resume=True)
     turn = replace(turn, elastic=all(rank.elastic for rank in ranks))
-    lineup = hash(tuple(dict.fromkeys(rank.node_index for rank in ranks)))
-    if turn.trains_since is not None and lineup == turn.lineup:  # a restart in place does not renew the minimum run
-        return turn
+    lineup = len(nodes := tuple(dict.fromkeys(rank.node_index for rank in ranks))), hash(nodes)
+    if turn.trains_since is not None and (lineup == turn.lineup or lineup[0] < turn.lineup[0]):
+        return replace(turn, lineup=lineup)  # neither a restart in place nor shrinking renews the minimum run
     restore_s = max((rank.first_step_at - rank.started_at for rank in ranks if rank.first_step_at and rank.started_at), default=0.0)
     return replace(turn, trains_since=now, lineup=lineup, restore_s=max(0.0, restore_s))

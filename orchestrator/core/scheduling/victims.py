@@ -53,19 +53,28 @@ def offers(bid: Bid, shares: Shares, now: float) -> list[list[Seat]]:
     tiers: dict[tuple[int, ...], list[Seat]] = {}
     own = shares.of(bid.request.project)
     for account in shares.accounts.values():
-        for holder in _behind_in_project(bid, own) if account is own else _borrowers(bid, own, account):
-            if holder.idle and not bid.request.replaces:
-                tiers.setdefault((0,), []).extend(Seat(holder, node, 0.0, 0.0) for node in sorted(holder.idle))
-            if not holder.preemptible or holder.stays:
-                continue
-            free_at = holder.protected_until if holder.protected_until > now else 0.0
-            priority = holder.priority if account is own else bid.request.priority  # it means nothing in another project
-            tier = tiers.setdefault((3,) if free_at else (1 if account.borrows(holder) else 2, priority, -holder.level), [])
-            cost = holder.cost
-            tier += [Seat(holder, node, cost, free_at) for node in holder.nodes if node not in holder.idle]
-    if bid.request.replaces:
-        tiers[0,] = list(_spares_for_replacing(bid.request, shares))
+        behind = [(holder, holder.training) for holder in _behind_in_project(bid, own)] if account is own else _borrowers(bid, own, account)
+        for holder, nodes in behind:
+            if holder.preemptible and not holder.stays:
+                free_at = holder.protected_until if holder.protected_until > now else 0.0
+                priority = holder.priority if account is own else bid.request.priority  # it means nothing in another project
+                tier = tiers.setdefault((3,) if free_at else (1 if account.borrows(holder) else 2, priority, -holder.level), [])
+                cost = holder.cost
+                tier += [Seat(holder, node, cost, free_at) for node in nodes]
+        for holder in (holder for holder in account.holders if holder.idle and _gives_spares(bid, own, account, holder)):
+            tiers.setdefault((0,), []).extend(Seat(holder, node, 0.0, 0.0) for node in sorted(holder.idle))
     return [seats for _, seats in sorted(tiers.items())]
+
+
+def _gives_spares(bid: Bid, own: Account, account: Account, holder: Holder) -> bool:
+    request = bid.request
+    if request.replaces:  # it keeps all its other nodes waiting
+        return account is not own or holder.priority <= request.priority
+    if account is own:
+        return holder.key > request.key
+    if bid.in_quota or request.overdue:
+        return account.share() > 0 or not holder.gpus
+    return 0 < own.share(bid.need.gpus * bid.nodes) < account.share()
 
 
 def _behind_in_project(bid: Bid, account: Account) -> Iterator[Holder]:
@@ -76,31 +85,28 @@ def _behind_in_project(bid: Bid, account: Account) -> Iterator[Holder]:
     return reversed(behind if bid.in_quota or not account.project.quota else [*filter(account.borrows, behind)])
 
 
-def _borrowers(bid: Bid, own: Account, other: Account) -> Iterator[Holder]:
-    """Yield the borrowers of another project that must make room, the last first."""
+def _borrowers(bid: Bid, own: Account, other: Account) -> Iterator[tuple[Holder, tuple[str, ...]]]:
+    """Yield the borrowers of another project that must make room, the last first, each with the nodes that it may lose."""
     request, share, taken = bid.request, own.share(bid.need.gpus * bid.nodes), 0.0
     if not (bid.in_quota or request.overdue or 0 < share <= other.share()):
         return
     for holder in filter(other.borrows, reversed(other.holders)):
+        nodes = other.borrowed_nodes(holder)
         if bid.in_quota or (request.overdue and (not holder.overdue or holder.key[2:] > request.key[2:])):
-            yield holder
-        elif holder.preemptible and holder.gpus and not holder.overdue and share <= other.share(-taken - holder.gpus):
-            taken += holder.gpus
-            yield holder
-
-
-def _spares_for_replacing(request: Request, shares: Shares) -> Iterator[Seat]:
-    """A job that lacks a node keeps all its others waiting, so only a higher priority in its own project can keep a spare from it."""
-    for holder in (holder for account in shares.accounts.values() for holder in account.holders if holder.idle):
-        if holder.project != request.project or holder.priority <= request.priority:
-            yield from (Seat(holder, node, 0.0, 0.0) for node in sorted(holder.idle))
+            yield holder, nodes
+        elif holder.preemptible and holder.gpus and not holder.overdue:
+            sizes = dict.fromkeys((len(nodes), *range(min(holder.surplus, len(nodes), bid.nodes), 0, -1)))
+            if count := next((size for size in sizes if share <= other.share(-taken - holder.need.gpus * size)), 0):
+                taken += holder.need.gpus * count
+                yield holder, nodes[-count:]
 
 
 def over_limit(bid: Bid, account: Account) -> list[Holder] | None:
     """Return the project's jobs that must end so that ``bid`` stays within the limit. None: too few are behind it."""
     assert account.project.limit is not None
     excess, chosen = account.used + bid.need.gpus * bid.nodes - account.project.limit, list[Holder]()
-    for holder in _behind_in_project(bid, account):
+    borrowers = filter(account.borrows, reversed(account.holders)) if bid.in_quota else ()  # those ahead borrow other GPU types
+    for holder in dict.fromkeys((*borrowers, *_behind_in_project(bid, account))):
         if excess > 0 and holder.preemptible and not holder.stays and holder.need.gpus:
             excess -= holder.gpus
             chosen.append(holder)

@@ -132,3 +132,27 @@ def test_a_stream_is_refused_to_strangers_and_ends_with_its_token(
         team.server.http.delete("/api/v1/users/ann").raise_for_status()
         with pytest.raises(httpx.RemoteProtocolError):
             stream.read()
+
+
+def test_an_own_jobs_id_opens_only_its_folder_and_the_server_fetches_no_web_address(team: Team, ann: httpx.Client) -> None:
+    job = submit(team, ann).json()["id"]
+    for place in (f"s3://theirs/{job}", f"/usr/share/{job}", "http://169.254.169.254/latest", "s3://theirs/data?versionId=1"):
+        assert refused(submit(team, ann, checkpoint={"storage": place})) == ["checkpoint.storage"], place
+    (work := Path(team.server.control.roots.jobs, job, "work")).mkdir(parents=True)
+    (work / "a.txt").touch()
+    assert submit(team, ann, inputs={"x": str(work)}).status_code == 201
+
+
+def test_a_link_does_not_replace_the_session_of_another_user(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
+    browser = team.browser("ann")
+    assert browser.get(eve.post("/login-links", json={}).json()["path"]).status_code == 403
+    assert browser.get("/api/v1/me").json()["name"] == "ann"
+
+
+def test_a_key_does_not_show_a_job_of_a_project_that_its_user_has_left(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
+    request = {"json": team.server.spec(), "headers": {"Idempotency-Key": "once"}}
+    job = ann.post("/jobs", **request).json()["id"]
+    team.server.http.post("/api/v1/users/ann", json={"projects": ["default"]}).raise_for_status()
+    assert ann.post("/jobs", **request).status_code == 403
+    assert eve.post(f"/jobs/{job}/cancel").status_code == 404
+    assert [entry["user"] for entry in team.audit(target=job, action="JobCancel")] == ["eve"]

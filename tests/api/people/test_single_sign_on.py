@@ -31,7 +31,8 @@ def issuer() -> Iterator[str]:
     claims = {
         "ann": {"email": "Ann@example.com", "email_verified": True},
         "forger": {"email": "ann@example.com", "email_verified": False},
-        "stranger": {"email": "stranger@example.com"},
+        "silent": {"email": "ann@example.com"},
+        "stranger": {"email": "stranger@example.com", "email_verified": True},
         "admin": {"email": "admin"},
     }
     with pytest.MonkeyPatch.context() as patch:
@@ -67,7 +68,8 @@ def test_a_known_user_signs_in_and_can_be_revoked(team: Team) -> None:
 
 
 @pytest.mark.parametrize(
-    ("sub", "why"), [("forger", "has not verified"), ("stranger", "has no user stranger@"), ("admin", "no email address")]
+    ("sub", "why"),
+    [("forger", "has not verified"), ("silent", "has not verified"), ("stranger", "has no user stranger@"), ("admin", "no email address")],
 )
 def test_others_learn_why_not(team: Team, sub: str, why: str) -> None:
     browser = team.browser()

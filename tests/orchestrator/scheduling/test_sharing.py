@@ -154,7 +154,7 @@ def test_the_minimum_run_grows_with_the_switch(switch_s: float, seconds: float) 
     assert Rules().min_run_for(switch_s) == seconds
 
 
-@pytest.mark.parametrize(("run_h", "waited_h", "level"), [(0.2, 0, 1), (0.3, 0, 2), (20, 0, 5), (20, 84, 3), (0.2, 84, 1), (20, 168, 0)])
+@pytest.mark.parametrize(("run_h", "waited_h", "level"), [(0.2, 0, 1), (0.3, 0, 2), (20, 0, 5), (20, 120, 3), (0.2, 120, 1), (20, 240, 0)])
 def test_levels_rise_with_run_time_and_fall_with_a_long_wait(run_h: float, waited_h: float, level: int) -> None:
     assert (Rules("least_run_time").level(3600 * run_h, 3600 * waited_h), Rules().level(3600 * run_h, 3600 * waited_h)) == (level, 0)
 
@@ -191,3 +191,40 @@ def test_the_autoscaler_hears_of_jobs_that_more_nodes_would_help() -> None:
     assert demand(decide(1, *running), running) == ()
     assert demand(decide(1, *running, wants("w", **A), rules=LIMITED), running) == ()
     assert dict(demand(decide(1, *running, wants("v", nodes=2), wants("w", 4)), running)) == {need(8): 3, need(4): 1}
+
+
+@pytest.mark.parametrize(("rules", "obstacle"), [(quotas(a=16), "QUOTA"), (quotas(a=Project("a", limit=16)), "LIMIT")])
+def test_small_jobs_do_not_starve_a_large_one_of_their_project(rules: Rules, obstacle: str) -> None:
+    jobs = [holds("x", "0", **A, **FIRM), wants("big", nodes=2, **A, **FIRM), wants("small", **A, **FIRM, **YOUNG)]
+    assert outcome(decide(4, *jobs, rules=rules)) == {"big": obstacle, "small": obstacle}
+    assert outcome(decide(4, jobs[0], wants("never", nodes=3, **A, **FIRM), jobs[2], rules=rules))["small"] == "1"
+
+
+def test_a_job_within_its_quota_loses_only_what_it_borrows() -> None:
+    others = [holds("z", "2", switch_s=10, project="c"), wants("w", nodes=2, **B)]
+    rules = quotas(a=8, b=16)
+    assert outcome(decide(3, holds("x", "01", idle=frozenset("1"), **A), *others, rules=rules)) == {"w": "spare x, suspend z"}
+    assert outcome(decide(3, holds("x", "01", moves=True, fewest=1, **A), *others, rules=rules)) == {"w": "shrink x, suspend z"}
+
+
+def test_a_large_borrower_shares_node_by_node() -> None:
+    assert outcome(decide(8, holds("x", "01234567", moves=True, fewest=1, **A), wants("w", **B))) == {"w": "shrink x"}
+    assert outcome(decide(3, holds("x", "012", idle=frozenset("12"), **A), wants("w", **B))) == {"w": "spare x"}
+
+
+def test_a_claim_on_room_that_a_minimum_run_delays_does_not_bind() -> None:
+    running = [holds("x", "01", protected_until=NOW + 3000), holds("y", "2", 4), holds("f", "2", 4, **FIRM)]
+    decided = decide(3, *running, wants("v", priority=90), wants("w", 4, 2, priority=80))
+    assert outcome(decided) == {"v": "later suspend x", "w": "later suspend y"}
+
+
+@pytest.mark.parametrize("rules", [quotas(a=8), quotas(b=Project("b", limit=0))])
+def test_a_claim_ends_with_the_quota_or_limit_that_it_came_from(rules: Rules) -> None:
+    claim = decide(1, victim := holds("x", "0", **A), wants("w", **B), rules=quotas(b=8)).claims["w"]
+    assert decide(1, victim, wants("w", **B, claim=claim), rules=rules).claims == {}
+
+
+@pytest.mark.parametrize(("rules", "facts"), [(quotas(a=Project("a", limit=16)), {}), (quotas(a=16), FIRM)])
+def test_the_autoscaler_hears_of_no_more_than_a_project_may_use(rules: Rules, facts: dict[str, bool]) -> None:
+    running, waiting = [holds("x", "0", **A, **FIRM)], [wants(f"w{number}", **A, **facts) for number in range(9)]
+    assert dict(demand(decide(1, *running, *waiting, rules=rules), running)) == {need(8): 2}

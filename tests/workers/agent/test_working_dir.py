@@ -10,6 +10,7 @@ from pathlib import Path
 import fsspec
 import pytest
 
+from tests.users import needs_root
 from workers.agent import working_dir
 from workers.agent.working_dir import prepare, saved_folder
 from workers.checkpoint.storage import local_path, open_folder
@@ -183,3 +184,12 @@ def test_a_bundle_with_a_flipped_byte(tmp_path: Path) -> None:
     path.write_bytes(data)
     with pytest.raises(CannotPrepare):
         prepare(str(tmp_path / "job"), "job-x", str(path))
+
+
+@needs_root
+def test_a_folder_that_another_user_has_planted_is_refused(tmp_path: Path) -> None:
+    tmp_path.chmod(0o1777)
+    (planted := tmp_path / "job-aaaaaaaaaaaa" / "work").mkdir(parents=True)
+    os.chown(planted.parent, 1, 1)
+    with pytest.raises(UnusableJob, match="all users can write"):
+        working_dir.prepare(str(planted.parent), planted.parent.name, None)
