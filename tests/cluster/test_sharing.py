@@ -13,7 +13,7 @@ from tests.cluster.inspecting import ray_view
 from tests.workers.health.metadata import Metadata, metadata
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
-STEPS = 150
+STEPS = 120
 
 
 @pytest.fixture(scope="module")

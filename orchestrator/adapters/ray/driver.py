@@ -62,7 +62,7 @@ def main() -> None:
         from orchestrator.adapters.ray.nodes import RayNodes
 
         groups = RayGroups(responses.wake, cluster.namespace, here=bool(cluster.here), warm=cluster.warm)
-        nodes = RayNodes(SteadyClock())
+        nodes = RayNodes(SteadyClock(), here=bool(cluster.here))
         calls: dict[str, Callable[..., Any]] = {"nodes": partial(_nodes, nodes), "ask_for": nodes.ask_for}
         calls |= {name: getattr(groups, name) for name in LIMITS_S if name not in calls}
         monitors = RayMonitors(here=bool(cluster.here), warm=cluster.warm)

@@ -26,8 +26,9 @@ _RAY_NAMES = {CPUS: "CPU", GPUS: "GPU", MEMORY: "memory"}
 class RayNodes:
     """Needs ``session.connect``."""
 
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(self, clock: Clock, here: bool) -> None:
+        """``here``: the cluster is embedded, so it has this server's version."""
+        self._clock, self._here = clock, here
         self._lost_at: dict[str, float] = {}
         self._head_version = HeadVersion()
 
@@ -43,7 +44,8 @@ class RayNodes:
             elif now - self._lost_at.setdefault(raw["NodeID"], now) > SHOW_LOST_S or raw["NodeName"] in names:
                 continue  # lost for too long, or back under the same name
             node = _node(raw, free.get(raw["NodeID"], {}))
-            nodes.append(replace(node, outdated=True) if node.head and raw["Alive"] and self._head_version.is_old(node.id) else node)
+            is_old = node.head and raw["Alive"] and not self._here and self._head_version.is_old(node.id)
+            nodes.append(replace(node, outdated=True) if is_old else node)
         return tuple(sorted(nodes, key=lambda node: (not node.head, node.name, node.id)))
 
     def ask_for(self, demand: Demand) -> None:
