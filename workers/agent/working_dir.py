@@ -62,9 +62,10 @@ def prepare(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iter
 def _refuse_planted(home: Path) -> None:
     """Where all users can write, another one may have made the job's folder first, with code of their own."""
     trusted = (os.geteuid(), 0, SQUASHED_ROOT) if os.geteuid() == 0 else (os.geteuid(), 0)
-    if home.parent.stat().st_mode & 0o002:
-        for folder in (folder for folder in (home.parent.resolve(), home) if folder.lstat().st_uid not in trusted):
-            raise UnusableJob(f"all users can write in {home.parent}, and {folder} belongs to {owner(folder)}; choose another storage")
+    above = home.parent.resolve()
+    if opened := [folder for folder in (above, *above.parents) if folder.stat().st_mode & 0o002]:
+        for folder in (folder for folder in (home, *[above] * (above in opened)) if folder.lstat().st_uid not in trusted):
+            raise UnusableJob(f"all users can write in {opened[0]}, and {folder} belongs to {owner(folder)}; choose another storage")
 
 
 def _clear_outputs(code: Path, outputs: Iterable[str]) -> None:

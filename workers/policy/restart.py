@@ -86,7 +86,8 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
         group = replace(group, end=seen.end)
     if group.end is not None and (group.stage in _ENDS_AT_ONCE or ranks_wait(group, seen)):
         group = end_idle(group, now)
-    if group.roster.vacates and group.stage in _BETWEEN_GENERATIONS and not group.roster.untried:  # else its state is still on the way
+    is_settled = not group.roster.untried and group.roll_back is None  # else its state is on the way, or storage has a poisoned one
+    if group.roster.vacates and group.stage in _BETWEEN_GENERATIONS and is_settled:
         group = group.go(Stage.SAVING, now)
     if group.roster.lost and group.stage in _BETWEEN_GENERATIONS:
         return after_loss(group, seen, now)

@@ -29,6 +29,7 @@ OF_ROOT = (
     TOKEN_FILE, "MAIL", "XDG_", "SUDO_", "SSH_", "KRB5", "KUBECONFIG", "NETRC", "FSSPEC_", "AZURE_", "GOOGLE_APPLICATION_CREDENTIALS",
     "AWS_ACCESS_KEY_ID", "AWS_PROFILE", "AWS_ROLE_", "AWS_WEB_IDENTITY", "AWS_CONTAINER_", "HF_HOME",
 )  # fmt: skip
+OF_INDEXES = ("UV_", "PIP_")  # they stay, or builds would take packages of the same names from the public index
 LOGINS = {"AWS_CONFIG_FILE": ".aws/config", "AWS_SHARED_CREDENTIALS_FILE": ".aws/credentials", "CLOUDSDK_CONFIG": ".config/gcloud"}
 _suffix = ""
 
@@ -115,7 +116,8 @@ def _replace_logins(account: pwd.struct_passwd) -> None:
     """Forget root's logins, and use the user's.
 
     Libraries run code from files in the home folder, such as the pickle of gcsfs. So this process gets none, only those that it starts."""
-    for name in {*exposed(os.environ), *(name for name in os.environ if name.startswith(OF_ROOT))}:
+    secrets = (name for name in exposed(os.environ) if not name.startswith(OF_INDEXES))
+    for name in {*secrets, *(name for name in os.environ if name.startswith(OF_ROOT))}:
         del os.environ[name]  # the job can read the environment of all that we start
     os.environ.update({name: os.path.join(account.pw_dir, path) for name, path in LOGINS.items()})
     os.environ.update({"HOME": "/nonexistent", JOBS_HOME: account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name})

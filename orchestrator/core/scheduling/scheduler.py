@@ -136,7 +136,8 @@ class _Pass:
             gpus = request.need.gpus * request.fewest
             if gpus <= most:
                 most = max(account.quota_left(request.key).values())
-            if request.id in self._claimants or (0 < gpus <= most and not request.only_spares):
+            borrows = request.id in self.holders and not request.replaces and account.borrows(self.holders[request.id])
+            if not borrows and (request.id in self._claimants or (0 < gpus <= most and not request.only_spares)):
                 yield request
             else:
                 rest.append(request)

@@ -26,7 +26,7 @@ _KEY = attrgetter("key")
 
 class _Walk(NamedTuple):
     left: list[Gpus]  # of the quota, before each job and after the last
-    borrowed: dict[str, int]  # by job that borrows: its nodes within the quota, if it can shrink to them
+    borrowed: dict[Holder, int]  # by job that borrows: its nodes within the quota, if it can shrink to them
 
 
 class Account:
@@ -73,11 +73,15 @@ class Account:
 
     def borrows(self, holder: Holder) -> bool:
         """Return whether the quota does not cover a job. It covers none without GPUs."""
-        return not self.project.quota or holder.id in self._walk().borrowed
+        return not self.project.quota or holder in self._walk().borrowed
 
-    def borrowed_nodes(self, holder: Holder) -> tuple[str, ...]:
-        """Return the training nodes of a borrower that others may take."""
-        return holder.training[self._walk().borrowed.get(holder.id, 0) :]
+    def has_no_quota_for(self, holder: Holder) -> bool:
+        """Return whether all GPUs of a job are of types that the project can only borrow."""
+        return not any(self.project.quota.get(name) for name in self._by_quota(self._by_type(holder, holder.nodes)))
+
+    def covered(self, holder: Holder) -> int:
+        """Return how many nodes of a borrower are within the quota."""
+        return self._walk().borrowed.get(holder, 0)
 
     @property
     def firm(self) -> Counter[str]:
@@ -95,12 +99,12 @@ class Account:
     def _walk(self) -> _Walk:
         if self._walked is None:
             left: Gpus = _less(self.project.quota, self._by_quota(self.firm))
-            lefts, borrowed = [left], dict[str, int]()
+            lefts, borrowed = [left], dict[Holder, int]()
             for holder in self.holders:
                 if holder.preemptible:
                     covered, left = self._cover(left, holder)
                     if covered < len(holder.training) or not holder.gpus:
-                        borrowed[holder.id] = covered
+                        borrowed[holder] = covered
                 lefts.append(left)
             self._walked = _Walk(lefts, borrowed)
         return self._walked
@@ -172,17 +176,24 @@ class Shares:
         limit, left = account.project.limit, self.firm_left(account) if self.has_quotas else {}
         below_limit = math.inf if limit is None else limit - account.firm.total()
         most = self.by_type(account, account.project.quota) if account.project.quota else self.unassigned[1]
-        at_limit, awaited = False, set[str]()  # GPU types
+        at_most = math.inf if account.project.quota else self.unassigned[0]
+        at_limit, awaited, has = False, set[str](), {holder.id: holder.gpus for holder in account.holders}  # awaited: GPU types
         for request in (one for one in queue if one.need.gpus and not (one.replaces or one.only_spares or one.claim)):
             gpus = request.need.gpus * request.fewest
+            in_all = gpus + has.get(request.id, 0.0)
             if not request.preemptible:
                 kinds = {kind for kind in left if request.need.selector.allows_gpu(kind)}
                 if at_limit or (kinds and kinds <= awaited):
                     held[request.id] = at_limit
                 elif all(gpus > left[kind] for kind in kinds):
-                    awaited |= {kind for kind in kinds if gpus <= min(most[kind], self.capacity[kind])}
-            at_limit = at_limit or (limit is not None and below_limit < gpus <= limit)
+                    awaited |= {kind for kind in kinds if in_all <= min(most[kind], self.capacity[kind], at_most)}
+            at_limit = at_limit or (limit is not None and below_limit < gpus and in_all <= limit)
         return held
+
+    @cached_property
+    def jobs_on(self) -> Counter[str]:
+        """How many jobs each node has."""
+        return Counter(node for account in self.accounts.values() for holder in account.holders for node in holder.nodes)
 
     @cached_property
     def unassigned(self) -> tuple[float, Gpus]:

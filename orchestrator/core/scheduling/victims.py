@@ -53,7 +53,7 @@ def offers(bid: Bid, shares: Shares, now: float) -> list[list[Seat]]:
     tiers: dict[tuple[int, ...], list[Seat]] = {}
     own = shares.of(bid.request.project)
     for account in shares.accounts.values():
-        behind = [(holder, holder.training) for holder in _behind_in_project(bid, own)] if account is own else _borrowers(bid, own, account)
+        behind = [(one, one.training) for one in _behind_in_project(bid, own)] if account is own else _borrowers(bid, shares, account)
         for holder, nodes in behind:
             if holder.preemptible and not holder.stays:
                 free_at = holder.protected_until if holder.protected_until > now else 0.0
@@ -85,13 +85,15 @@ def _behind_in_project(bid: Bid, account: Account) -> Iterator[Holder]:
     return reversed(behind if bid.in_quota or not account.project.quota else [*filter(account.borrows, behind)])
 
 
-def _borrowers(bid: Bid, own: Account, other: Account) -> Iterator[tuple[Holder, tuple[str, ...]]]:
+def _borrowers(bid: Bid, shares: Shares, other: Account) -> Iterator[tuple[Holder, tuple[str, ...]]]:
     """Yield the borrowers of another project that must make room, the last first, each with the nodes that it may lose."""
-    request, share, taken = bid.request, own.share(bid.need.gpus * bid.nodes), 0.0
+    request, share, taken = bid.request, shares.of(bid.request.project).share(bid.need.gpus * bid.nodes), 0.0
     if not (bid.in_quota or request.overdue or 0 < share <= other.share()):
         return
     for holder in filter(other.borrows, reversed(other.holders)):
-        nodes = other.borrowed_nodes(holder)
+        nodes = holder.training
+        if holder.surplus:  # it may lose only some, and those that it has alone are of most use
+            nodes = tuple(sorted(nodes, key=lambda node: -shares.jobs_on[node]))[other.covered(holder) :]
         if bid.in_quota or (request.overdue and (not holder.overdue or holder.key[2:] > request.key[2:])):
             yield holder, nodes
         elif holder.preemptible and holder.gpus and not holder.overdue:
@@ -105,7 +107,7 @@ def over_limit(bid: Bid, account: Account) -> list[Holder] | None:
     """Return the project's jobs that must end so that ``bid`` stays within the limit. None: too few are behind it."""
     assert account.project.limit is not None
     excess, chosen = account.used + bid.need.gpus * bid.nodes - account.project.limit, list[Holder]()
-    borrowers = filter(account.borrows, reversed(account.holders)) if bid.in_quota else ()  # those ahead borrow other GPU types
+    borrowers = filter(account.has_no_quota_for, reversed(account.holders)) if bid.in_quota else ()  # also those ahead
     for holder in dict.fromkeys((*borrowers, *_behind_in_project(bid, account))):
         if excess > 0 and holder.preemptible and not holder.stays and holder.need.gpus:
             excess -= holder.gpus

@@ -23,7 +23,7 @@ EXAMPLES = settings(max_examples=120, deadline=None, derandomize=True, database=
 @st.composite
 def clusters(draw: st.DrawFn) -> tuple[list[str], Rules]:
     """The quotas promise no more than there is."""
-    types = draw(st.lists(st.sampled_from(["H100", "H100", "A100"]), min_size=1, max_size=5))
+    types = draw(st.lists(st.sampled_from(["H100", "H100", "A100"]), min_size=1, max_size=7))
     left, projects = Counter(types) if draw(st.booleans()) else Counter({ANY_TYPE: len(types)}), {}
     for name in NAMES:
         quota = {kind: draw(st.integers(0, nodes)) for kind, nodes in left.items()} if draw(st.booleans()) else {}
@@ -37,9 +37,10 @@ def clusters(draw: st.DrawFn) -> tuple[list[str], Rules]:
 def jobs(draw: st.DrawFn, seconds: st.SearchStrategy[float], span_s: float) -> list[Job]:
     made = []
     for number in range(draw(st.integers(2, 14))):
-        nodes = draw(st.sampled_from([1, 1, 1, 2, 3]))
+        nodes = draw(st.sampled_from([1, 1, 1, 2, 3, 5]))
+        fewest = draw(st.sampled_from([nodes, nodes, max(1, nodes - 1), 1]))
         request = wants(
-            f"{number:02}", draw(st.sampled_from([0, 1, 2, 4, 8, 8])), nodes, fewest=draw(st.sampled_from([nodes, nodes, 1])),
+            f"{number:02}", draw(st.sampled_from([0, 1, 2, 4, 8, 8])), nodes, fewest=fewest,
             project=draw(st.sampled_from(NAMES)), priority=draw(st.sampled_from([50, 50, 70])),
             preemptible=draw(st.sampled_from([True, True, True, False])), created_at=draw(st.floats(0, span_s)),
         )  # fmt: skip

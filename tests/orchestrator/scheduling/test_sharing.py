@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
+from orchestrator.core.claims import Claim, Eviction, Remedy
 from orchestrator.core.projects import Project
-from orchestrator.core.scheduling.contenders import Rules
+from orchestrator.core.scheduling.contenders import Holder, Request, Rules
 from orchestrator.core.scheduling.demand import demand
 from orchestrator.core.scheduling.scheduler import CLAIM_S, CONFIRM_S
 from tests.orchestrator.scheduling.floor import NOW, decide, holds, need, outcome, quotas, wants
@@ -228,3 +229,37 @@ def test_a_claim_ends_with_the_quota_or_limit_that_it_came_from(rules: Rules) ->
 def test_the_autoscaler_hears_of_no_more_than_a_project_may_use(rules: Rules, facts: dict[str, bool]) -> None:
     running, waiting = [holds("x", "0", **A, **FIRM)], [wants(f"w{number}", **A, **facts) for number in range(9)]
     assert dict(demand(decide(1, *running, *waiting, rules=rules), running)) == {need(8): 2}
+
+
+def grows(name: str, nodes: str, **facts: Any) -> Request:
+    return wants(name, barred=frozenset(nodes), **{"created_at": 10.0} | facts)
+
+
+ELASTIC: dict[str, Any] = {"moves": True, "fewest": 1}
+C: dict[str, Any] = {"project": "c"}
+
+
+@pytest.mark.parametrize(
+    ("nodes", "jobs", "rules", "expected"),
+    [
+        (5, [holds("e", "0123", **B, moves=True, fewest=4), holds("x", "4", **A), grows("e", "0123", **B)], quotas(b=16), {}),
+        (4, [wants("never", nodes=2, **FIRM), wants("small", 1, **FIRM, **YOUNG)], quotas(a=24), {"never": "QUOTA", "small": "0"}),
+        (2, [holds("e", "0", **A, **FIRM), grows("e", "0", **A, **FIRM), wants("small", 4, **A, **FIRM, created_at=20.0)], quotas(a=12),
+         {"e": "QUOTA", "small": "1"}),
+        (4, [holds("high", "01", **A, priority=90), wants("low", 1, **A)], quotas(a=Project("a", {"any": 8}, limit=16)), {"low": "LIMIT"}),
+        (2, [holds("e", "01", 4, **A, **ELASTIC), holds("f", "1", 4, **C, **FIRM), wants("w", **B)], quotas(a=4, b=8), {"w": "shrink e"}),
+    ],
+    ids=["a borrower grows as one", "no wait behind what never fits", "nor behind own GPUs", "priority at the limit", "the useful node"],
+)  # fmt: skip
+def test_corners(nodes: int, jobs: list[Request | Holder], rules: Rules, expected: dict[str, str]) -> None:
+    assert outcome(decide(nodes, *jobs, rules=rules)) == expected
+
+
+def test_a_claim_to_grow_does_not_turn_the_whole_job_into_a_borrower() -> None:
+    claim = Claim(("1",), (Eviction("x", 1, Remedy.SUSPEND, ("1",)),), NOW)
+    running = [holds("e", "0", **A, **ELASTIC), holds("x", "1", **C)]
+    assert "w" not in decide(2, *running, grows("e", "0", **A, claim=claim), wants("w", **B), rules=quotas(a=8, b=8)).claims
+
+
+def test_the_autoscaler_hears_of_as_much_of_an_elastic_job_as_may_run() -> None:
+    assert demand(decide(0, wants("e", nodes=4, fewest=1, **A), rules=quotas(a=Project("a", limit=16))), []) == ((need(8), 2),)
