@@ -190,6 +190,7 @@ def own_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("again", [False, pytest.param(True, marks=pytest.mark.soak)], ids=["once", "and again while no server runs"])
+@pytest.mark.nightly
 def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own_server: Server, again: bool) -> None:
     job, cancelled = alone(own_server), own_server.counting(timeouts={"grace_s": 1})
     before = sorted(node["cpus"] for node in own_server.get("/nodes")["items"])

@@ -28,6 +28,7 @@ def make_steps(job: Job, count: int) -> None:
     ("strategy", "resources"),
     [("multi_worker_mirrored", {"nodes": 2}), pytest.param("mirrored", {"nodes": 1, "devices_per_node": 2}, marks=pytest.mark.soak)],
 )
+@pytest.mark.nightly
 def test_the_example_survives_the_loss_of_a_rank_an_agent_and_a_node(server: Server, strategy: str, resources: dict[str, int]) -> None:
     command = ["python", "with_tensorflow/train.py", "--steps", "200", "--layers", "1", "--sample", "2"]
     spec = WORKERS | {"strategy": strategy, "resources": resources, "checkpoint": {"every_steps": 20, "snapshot_every_steps": 1}}
