@@ -96,7 +96,7 @@ class _Pass:
             if not (request.replaces and self._start(Bid(request, request.need, request.nodes, True), ())):
                 queues.setdefault(request.project, []).append(request)
         for name, queue in queues.items():
-            if self.shares.has_quotas or self.rules.project(name).limit is not None:
+            if (self.shares.has_quotas or self.rules.project(name).limit is not None) and not all(one.preemptible for one in queue):
                 self._held |= {
                     job_id: Obstacle.LIMIT if limit else Obstacle.QUOTA for job_id, limit in self.shares.held_back(queue).items()
                 }

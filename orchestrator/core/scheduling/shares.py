@@ -149,6 +149,7 @@ class Shares:
         for holder in holders:
             owned[holder.project].append(holder)
         self.accounts = {name: Account(rules.project(name), own, types) for name, own in owned.items()}
+        self.with_spares = [holder for own in owned.values() for holder in own if holder.idle]
         self.has_quotas = any(project.quota for project in rules.projects.values())
 
     def of(self, project: str) -> Account:

@@ -61,7 +61,8 @@ def offers(bid: Bid, shares: Shares, now: float) -> list[list[Seat]]:
                 tier = tiers.setdefault((3,) if free_at else (1 if account.borrows(holder) else 2, priority, -holder.level), [])
                 cost = holder.cost
                 tier += [Seat(holder, node, cost, free_at) for node in nodes]
-        for holder in (holder for holder in account.holders if holder.idle and _gives_spares(bid, own, account, holder)):
+    for holder in shares.with_spares:
+        if holder in (account := shares.of(holder.project)).holders and _gives_spares(bid, own, account, holder):
             tiers.setdefault((0,), []).extend(Seat(holder, node, 0.0, 0.0) for node in sorted(holder.idle))
     return [seats for _, seats in sorted(tiers.items())]
 
@@ -87,7 +88,8 @@ def _behind_in_project(bid: Bid, account: Account) -> Iterator[Holder]:
 
 def _borrowers(bid: Bid, shares: Shares, other: Account) -> Iterator[tuple[Holder, tuple[str, ...]]]:
     """Yield the borrowers of another project that must make room, the last first, each with the nodes that it may lose."""
-    request, share, taken = bid.request, shares.of(bid.request.project).share(bid.need.gpus * bid.nodes), 0.0
+    request, share = bid.request, shares.of(bid.request.project).share(bid.need.gpus * bid.nodes)
+    excess = (other.share() - share) * other.project.weight + ROUNDING  # GPUs that it can lose, and still have no lower share
     if not (bid.in_quota or request.overdue or 0 < share <= other.share()):
         return
     for holder in filter(other.borrows, reversed(other.holders)):
@@ -96,10 +98,12 @@ def _borrowers(bid: Bid, shares: Shares, other: Account) -> Iterator[tuple[Holde
             nodes = tuple(sorted(nodes, key=lambda node: -shares.jobs_on[node]))[other.covered(holder) :]
         if bid.in_quota or (request.overdue and (not holder.overdue or holder.key[2:] > request.key[2:])):
             yield holder, nodes
+        elif excess < 1:
+            return
         elif holder.preemptible and holder.gpus and not holder.overdue:
-            sizes = dict.fromkeys((len(nodes), *range(min(holder.surplus, len(nodes), bid.nodes), 0, -1)))
-            if count := next((size for size in sizes if share <= other.share(-taken - holder.need.gpus * size)), 0):
-                taken += holder.need.gpus * count
+            most = int(excess // holder.need.gpus)
+            if count := len(nodes) if most >= len(nodes) else min(most, holder.surplus, bid.nodes):
+                excess -= holder.need.gpus * count
                 yield holder, nodes[-count:]
 
 
