@@ -86,7 +86,10 @@ class NodeService(OnBehalf):
     def cordon(self, ref: str, reason: str, wish: Wish = Wish.CORDONED, deadline_s: float | None = None) -> NodeView:
         """``deadline_s``: in how many seconds the machine goes away."""
         deadline = None if deadline_s is None else self._clock.now() + deadline_s
-        return self._change(ref, lambda change, _: verbs.cordon(change, reason, wish, deadline))
+        view = self._change(ref, lambda change, _: verbs.cordon(change, reason, wish, deadline))
+        if deadline_s is not None:
+            self.principal.audit(detail=f"with a deadline in {deadline_s:g} s")
+        return view
 
     def uncordon(self, ref: str, reason: str, force: bool = False) -> NodeView:
         return self._change(ref, lambda change, _: verbs.uncordon(change, reason, force))

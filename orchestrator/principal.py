@@ -47,6 +47,8 @@ class Principal:
     def require(self, project: str | None = None) -> None:
         """Raises Forbidden unless the user has the request's permission in a project, or (None) in any."""
         if not self.may(self.permission, project):
+            if project and self.may(self.permission):
+                raise Forbidden(f"user {self.user} is not in project {project}; an admin can change that with `keepstep user set`")
             where = f" in project {project}" if project else ""
             raise Forbidden(f"user {self.user} has the role {self.role}, and may not {self.permission}{where}; ask an admin")
 

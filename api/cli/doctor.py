@@ -207,6 +207,8 @@ def _shared_memory(_: Settings) -> str:
 
 
 def _isolation(settings: Settings) -> str:
+    if not maintenance.database_exists(settings):
+        return "unknown: this state folder has no server's database. Run this on the server"
     try:
         projects, users = maintenance.people(settings)
     except Unavailable:

@@ -100,7 +100,8 @@ async def _identify(request: Request) -> Principal | Response:
         return _to_login(request)
     await known.refuse(request, "the token is unknown, revoked or expired" if scheme else "")
     what = "that token is unknown, revoked or expired" if scheme else "the request has no token"
-    detail = f"{what}: send `Authorization: Bearer <token>`. Get one from an admin, or from the file `token` of the server's state folder"
+    remedy = "run `keepstep login`, or send `Authorization: Bearer <token>`"
+    detail = f"{what}: {remedy}. Get one from an admin, or from the file `token` of the server's state folder"
     return errors.answer(401, "not_authenticated", detail, headers={"WWW-Authenticate": "Bearer"})
 
 
@@ -110,6 +111,11 @@ async def _session(request: Request) -> Principal | None:
     session = known.sessions.read(request)
     request.scope[sessions.CSRF] = session or ""
     return await known.by_ticket(request, session) if session and request.scope["path"] == LOGOUT else await known.by_session(request)
+
+
+def _facts(request: Request, entry: AuditEntry, principal: Principal) -> dict[str, str]:
+    facts, code = principal.facts or {}, request.scope.get(errors.CODE)
+    return facts if code is None else facts | {"detail": f"{facts.get('detail', entry.detail)}: {code}"}
 
 
 async def _audited(request: Request, principal: Principal, needs: permissions.Needs, send: Send) -> Send:
@@ -130,7 +136,7 @@ async def _audited(request: Request, principal: Principal, needs: permissions.Ne
     async def with_outcome(message: Message) -> None:
         if message["type"] == "http.response.start":
             try:
-                await _AUDIT.run(known.audit.finish, entry_id, message["status"], principal.facts or {})
+                await _AUDIT.run(known.audit.finish, entry_id, message["status"], _facts(request, entry, principal))
             except Unavailable as error:
                 log.warning("entry %d of the audit log lacks its outcome, %s: %s", entry_id, message["status"], error)
         await send(message)

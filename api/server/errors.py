@@ -6,6 +6,7 @@ unexpected errors reveal no details to the client.
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Mapping, Sequence
 from typing import Any, get_args
@@ -31,6 +32,7 @@ TITLES = {
     409: "Conflict", 413: "Content too large", 416: "Range not satisfiable", 422: "Invalid input",
     500: "Internal error", 503: "Not available now",
 }  # fmt: skip
+CODE = "keepstep.refusal"  # in the scope of a refused request, for the audit log
 CODES = {401: "not_authenticated", 404: "no_such_route", 405: "method_not_allowed"}
 
 
@@ -65,7 +67,7 @@ def documented(*statuses: int) -> dict[int | str, dict[str, object]]:
     }
 
 
-# One case of ``_expected`` answers each of these. Every other exception is a bug.
+# One case of ``_answer_to`` answers each of these. Every other exception is a bug.
 Expected = (
     ApiProblem | HTTPException | RequestValidationError | ClientDisconnect | InvalidSpec | BadCursor | BadBundle
     | NotFound | Forbidden | Refused | KeyReused | Conflict | Unavailable | Unreadable
@@ -73,19 +75,25 @@ Expected = (
 
 
 async def _expected(request: Request, error: Expected) -> JSONResponse:
+    response = _answer_to(request, error)
+    request.scope[CODE] = json.loads(bytes(response.body))["code"]
+    return response
+
+
+def _answer_to(request: Request, error: Expected) -> JSONResponse:
     match error:
         case ApiProblem():
             return answer(error.status, error.code, error.detail, error.errors)
         case HTTPException():
             return answer(error.status_code, CODES.get(error.status_code, "refused"), str(error.detail), headers=error.headers)
         case RequestValidationError():
-            return await _expected(request, invalid(_bad_parameters(request, error)))
+            return _answer_to(request, invalid(_bad_parameters(request, error)))
         case ClientDisconnect():  # the client is gone, and the server did not fail
             return answer(400, "refused", "the client disconnected before it had sent the whole body")
         case InvalidSpec():
-            return await _expected(request, invalid([FieldProblem(field=each.field, message=each.message) for each in error.problems]))
+            return _answer_to(request, invalid([FieldProblem(field=each.field, message=each.message) for each in error.problems]))
         case BadCursor():
-            return await _expected(request, invalid([FieldProblem(field="cursor", message=str(error))]))
+            return _answer_to(request, invalid([FieldProblem(field="cursor", message=str(error))]))
         case BundleTooLarge():
             return answer(413, "bundle_too_large", str(error))
         case BadBundle():

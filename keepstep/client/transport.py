@@ -194,6 +194,9 @@ class Transport:
             yield
         except httpx.RequestError as error:  # of the line, or of an answer that cannot be decoded
             refused = isinstance(error, httpx.ConnectError)
+            if "CERTIFICATE_VERIFY_FAILED" in str(error):
+                remedy = "if your own authority signed it, set SSL_CERT_FILE to that authority's certificate"
+                raise SettingsError(f"the certificate of {self.address} is not trusted ({error}); {remedy}") from error
             through = f" through the proxy that {' or '.join(self._proxies)} names" if self._proxies else ""
             raise ServerDown(f"the server at {self.address} does not answer{through} ({error})", nothing_listens=refused) from error
 

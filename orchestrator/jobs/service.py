@@ -27,7 +27,7 @@ from orchestrator.core.plan import waits
 from orchestrator.core.projects import DEFAULT_PROJECT
 from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.scheduling.contenders import Rules
-from orchestrator.core.scheduling.queue import decide_queue
+from orchestrator.core.scheduling.queue import as_reported, decide_queue
 from orchestrator.core.spec import JOB_ID, JobSpec, dump, without_values
 from orchestrator.core.spec_changes import with_changes
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -165,7 +165,7 @@ class Service(OnBehalf):
         """
         spec = self._admitted(spec)
         world, now = self._observer.world(None), self._clock.now()
-        world = apply_cordons(world, self._store.nodes.records(), now)
+        world = apply_cordons(as_reported(world), self._store.nodes.records(), now)
         new = _new_job("job-planned", without_values(spec)[0], now, project=spec.project)
         with self._planning:  # this only computes, so several at once would just slow other requests
             return decide_queue(world, [*filter(waits, world.jobs), new], now).answers[new.id]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from collections import Counter
 from collections.abc import Mapping
@@ -76,7 +77,7 @@ class Projects(OnBehalf):
     def set(self, name: str, changes: Mapping[str, Any]) -> ProjectView:
         """Create a project or change some of its fields. Raises Refused ``limit_below_quota``, ``cannot_isolate``."""
         project = replace(self._store.projects.all().get(name) or Project(name), **changes)
-        self.principal.audit(project=name, detail=", ".join(f"{field} = {value}" for field, value in changes.items()))
+        self.principal.audit(project=name, detail=", ".join(f"{field} = {json.dumps(value)}" for field, value in changes.items()))
         if project.limit is not None and project.limit < sum(project.quota.values()):
             text = f"{project.limit} is below the quota of {project.quota_in_words()}; raise the limit or lower the quota"
             raise Refused("limit_below_quota", text, "limit")

@@ -55,6 +55,8 @@ def test_a_project_gets_its_quota_back_and_its_victims_lose_nothing_although_the
     for job in borrowers[:4]:
         job.wait_step(3, 240)
     assert used(site) == {"speech": 0, "vision": 4}
+    plan = site.post("/jobs/plan", borrowers[0].get()["spec"] | {"project": "speech"}).json()
+    assert "of project vision saves and waits" in plan["message"], plan
     owners = [submit(site, "speech", 0.1)]
     kill_server_once(site, "the claim", lambda: owners[0].messages("Preempting"))
     kill_server_once(site, "the victim's checkpoint", lambda: any(job.items("checkpoints") for job in borrowers[2:4]))

@@ -213,7 +213,7 @@ def test_a_plan_names_the_quota_the_victim_and_the_start_and_the_owner_gets_it(g
     training(gpus, project="b", gpus_per_node=4)
     assert [job(gpus, number).state for number in range(3)] == [JobState.RUNNING, JobState.PENDING, JobState.RUNNING]
     behind = f"project a has a quota of 4 GPUs, so the job borrows; behind {gpus.jobs[1]}; position 2 in the queue"
-    assert gpus.service.plan(asks("a")).message.endswith(behind)
+    assert gpus.service.plan(asks("a", preemptible=True)).message.endswith(behind)
     assert "has no quota, and too few GPUs are outside" in gpus.service.plan(asks("default")).message
 
 

@@ -41,7 +41,7 @@ def ledger(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> 
 
 
 def usage(
-    group_by: Annotated[str, typer.Option(help="`job`, `day` or `label:NAME`, such as `label:team`.")] = "job",
+    group_by: Annotated[str, typer.Option(help="`job`, `project`, `day` or `label:NAME`, such as `label:team`.")] = "job",
     since: Annotated[str | None, typer.Option("--from", help="First day or full hour in UTC, such as 2026-03-01.")] = None,
     until: Annotated[str | None, typer.Option("--to", help="First day or full hour that no longer counts.")] = None,
     limit: Annotated[int | None, typer.Option(min=1, help=f"Rows to show: {ROWS} by default, all with --csv. Totals cover all.")] = None,

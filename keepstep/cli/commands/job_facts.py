@@ -20,6 +20,7 @@ Facts = Iterator[tuple[str, Any]]
 def job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str, Any]]:
     """Return names and values, the most urgent first and without empty ones."""
     spec, origin = job["spec"], job["origin"]
+    may_become = not job["preemptible"] and spec.get("preemptible") == "auto"
     facts = [
         ("job", f"{job['name']} ({job['id']})"),
         ("state", job["state"]),
@@ -35,7 +36,7 @@ def job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str
         ("command", f"`{shlex.join(spec['command'])}`"),
         ("framework", ", ".join(filter(None, (spec["framework"], spec["strategy"])))),
         ("project", job["project"] + (f", submitted by {job['user']}" if job["user"] else "")),
-        ("priority", f"{job['priority']}, {'can' if job['preemptible'] else 'cannot'} be preempted"),
+        ("priority", f"{job['priority']}, {'can' if job['preemptible'] else 'cannot'} be preempted{' yet' * may_become}"),
         ("labels", job["labels"]),
         ("secrets", ", ".join(spec["secrets"])),
         ("folder", job["folder"]),

@@ -168,8 +168,9 @@ def plan(file: SpecFile, settings: Settings = None, as_json: AsJson = False, sta
     if as_json:
         show.as_json(answer | upload)
     else:
+        origin = answer["origin"]
         show.facts([("fits now", "yes" if answer["fits"] else "no"), ("reason", answer["reason"]), ("message", answer["message"]),
-                    ("nodes", [node["name"] for node in answer["nodes"]]), ("starts from", answer["origin"]),
+                    ("nodes", [node["name"] for node in answer["nodes"]]), ("starts from", origin and f"step {origin['step']:,}"),
                     ("estimated start", show.when(answer["estimated_start_at"]))])  # fmt: skip
 
 

@@ -79,7 +79,10 @@ def add_user(
 ) -> None:
     """Add a user and print their first token, this one time. Without --project, they are in the project `default`."""
     client = connect(state_dir, reason)
+    new = set(projects or ()) - {"*", *(project["name"] for project in client.projects())}
     added = client.add_user(name, role, projects or (), days)
+    for project in sorted(new):
+        show.remark(f"project {project} is new, and has no quota yet; see `keepstep project set`")
     if as_json:
         show.as_json(added)
         return

@@ -26,7 +26,9 @@ def set_project(
     name: Name,
     quota: Annotated[
         list[str] | None,
-        typer.Option(metavar="[TYPE:]GPUS", help="Guaranteed GPUs, such as 32 or H100:16, or none. Repeat it for more types."),
+        typer.Option(
+            metavar="[TYPE:]GPUS", help="Guaranteed GPUs, such as 32 or H100:16, or none. Repeat it for more types. It replaces all."
+        ),
     ] = None,
     limit: Annotated[str | None, typer.Option(metavar="GPUS", help="The most GPUs at a time, including borrowed ones, or none.")] = None,
     weight: Annotated[float | None, typer.Option(help="Its share of idle GPUs, relative to other projects. At first: 1.")] = None,

@@ -73,8 +73,8 @@ def _why(decided: Schedule, request: Request, job: Job) -> tuple[Reason, str]:
             f"{wanted}; project {project.name} uses {counted(account.used, 'GPU')}, and its limit is {project.limit}",
         )
     if project.quota:
-        firm = counted(account.firm.total(), "GPU")
-        text = f"project {project.name} has a quota of {project.quota_in_words()}, and uses {firm} for jobs that cannot be preempted"
+        text = f"project {project.name} has a quota of {project.quota_in_words()}, which has no room left for this job"
+        text += "" if account.untyped else " on the types of GPU that it can get"
     else:
         text = f"project {project.name} has no quota, and too few GPUs are outside the quotas of other projects"
     return Reason.WAITING_FOR_QUOTA, f"{wanted}; {text}; {NO_BORROWING[job.spec.preemptible]}"

@@ -67,6 +67,13 @@ def decide_queue(world: World, waiting: Iterable[Job], now: float) -> Decided:
     return Decided(answers | name_closed_nodes(found, queue, world), decided, jobs, demand(decided, holders))
 
 
+def as_reported(world: World) -> World:
+    """Return the world as if the groups' newest reports were saved. The scheduler asks no job to make room whose report is not."""
+    views = ((attempt, world.groups.get((attempt.job_id, attempt.number))) for attempt in world.attempts.values())
+    newer = {one.job_id: replace(one, report_version=view.report.version) for one, view in views if view and view.report}
+    return replace(world, attempts=world.attempts | newer)
+
+
 def _with_estimates(
     answers: dict[str, Placement | Waiting], decided: Schedule, jobs: dict[str, Job], running: Sequence[tuple[Job, Attempt]], now: float
 ) -> dict[str, Placement | Waiting]:

@@ -202,8 +202,11 @@ class _Pass:
             if below_limit < request.fewest:
                 ending = None if request.only_spares else victims.over_limit(bid, account)
                 return None if ending is not None and self._search(bid, ending) else Obstacle.LIMIT
-        if not self._start(bid, self.result.reservations) and not request.only_spares:
-            self._search(bid, ())
+        if self._start(bid, self.result.reservations) or request.only_spares:
+            return None
+        if account.project.quota and bid.need.gpus and not (bid.in_quota or request.preemptible or request.replaces):
+            return Obstacle.QUOTA  # it would push jobs ahead of it out of the quota, which only idle GPUs are worth
+        self._search(bid, ())
         return None
 
     def _start(self, bid: Bid, reservations: Sequence[Reservation]) -> bool:

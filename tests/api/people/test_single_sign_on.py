@@ -18,7 +18,7 @@ from api.server import connections
 from api.server.serve import Server, _listening, _tls
 from api.server.single_sign_on import Provider
 from keepstep.client import Client
-from keepstep.client.errors import ServerDown, SettingsError
+from keepstep.client.errors import SettingsError
 from orchestrator.settings import load
 from tests.api.conftest import NoCluster, serving
 from tests.api.people.conftest import Team
@@ -98,7 +98,7 @@ def test_the_server_serves_tls_and_clients_check_it(tmp_path: Path, monkeypatch:
         (thread := threading.Thread(target=lambda: asyncio.run(server.serve(sockets=[listener])))).start()
         try:
             assert up.wait(20)
-            with pytest.raises(ServerDown, match="CERTIFICATE_VERIFY_FAILED"):
+            with pytest.raises(SettingsError, match="set SSL_CERT_FILE"):
                 Client(f"https://localhost:{port}", "token").me()
             with server_record.announced(tmp_path, f"https://127.0.0.1:{port}", "token", certificate=str(tmp_path / "server.pem")):
                 assert Client(state_dir=tmp_path).me()["name"] == "ann"

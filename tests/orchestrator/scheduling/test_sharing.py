@@ -263,3 +263,8 @@ def test_a_claim_to_grow_does_not_turn_the_whole_job_into_a_borrower() -> None:
 
 def test_the_autoscaler_hears_of_as_much_of_an_elastic_job_as_may_run() -> None:
     assert demand(decide(0, wants("e", nodes=4, fewest=1, **A), rules=quotas(a=Project("a", limit=16))), []) == ((need(8), 2),)
+
+
+def test_a_job_that_cannot_be_preempted_pushes_older_ones_out_of_the_quota_only_for_idle_gpus() -> None:
+    jobs = [holds("old", "0", **A), holds("young", "1", **A, created_at=30.0), wants("w", **A, **FIRM, **YOUNG)]
+    assert [outcome(decide(nodes, *jobs, rules=quotas(a=8))) for nodes in (2, 3)] == [{"w": "QUOTA"}, {"w": "2"}]
