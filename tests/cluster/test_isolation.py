@@ -92,7 +92,7 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     (tmp_path / "a.txt").write_text("uploaded")
     files = {"train.py": (SCRIPTS / "hostile.py").read_text(), "targets.json": json.dumps(targets(site, victim))}
     small = {"project": "speech", "framework": "plain", "checkpoint": {}, "resources": {"nodes": 1, "cpus_per_node": 0.25}}
-    runtime = {"inherit": True, "setup": ['id -u > "$VIRTUAL_ENV/builder"']}
+    runtime = {"inherit": True, "setup": ["sh", "-c", 'id -u > "$VIRTUAL_ENV/builder"']}
     hostile = site.submit(files, inputs={"data": client.upload(tmp_path)["input"]}, runtime=runtime, **small)
     assert hostile.wait(180)["state"] == "SUCCEEDED", hostile.get()["message"]
     account = pwd.getpwnam("bin")

@@ -19,6 +19,7 @@ from tests.releases.record import HERE, train
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 RELEASE = "955aa0db"  # the commit of 0.1
+SLOW = {"STEP_S": "0.4"}  # so that the job outlasts the upgrade
 RAY = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "0" * 64}
 
 
@@ -69,11 +70,12 @@ def stop(server: Server) -> None:
     server.process.wait(60)
 
 
-def assert_undisturbed(job: Job, twin: Job) -> None:
+def assert_undisturbed(job: Job, twin: Job, kills: int = 0) -> None:
     for one in (job, twin):
         wait_for("its folder", (one.home / "work").exists, 120)
         (one.home / "work" / "hurry").touch()
-    assert [(one.wait(180)["state"], one.items("incidents")) for one in (job, twin)] == [("SUCCEEDED", [])] * 2
+    assert [(one.wait(180)["state"], len(one.items("incidents"))) for one in (job, twin)] == [("SUCCEEDED", kills), ("SUCCEEDED", 0)]
+    assert job.messages("Ending", "all ranks exited within the grace period")  # so the old coordinator has saved them
     assert job.messages("Resumed", "its last step")
     assert curve(job) == curve(twin)
     assert job.log(0).splitlines()[-1] == twin.log(0).splitlines()[-1]
@@ -82,7 +84,7 @@ def assert_undisturbed(job: Job, twin: Job) -> None:
 def test_up_moves_the_jobs_of_an_older_built_in_cluster(old: str, tmp_path: Path) -> None:
     with server_in(tmp_path / "state") as server:
         server.up((old,))
-        job, cluster = train(server, "old"), server.cluster_id()
+        job, cluster = train(server, "old", SLOW), server.cluster_id()
         stop(server)
         server.up(with_size=False)
         assert server.cluster_id() != cluster
@@ -99,11 +101,14 @@ def test_a_new_server_takes_over_in_an_older_cluster_and_saves_its_jobs_for_the_
     with server_in(tmp_path / "state", KEEPSTEP_RAY_ADDRESS=f"127.0.0.1:{port}", **RAY) as server:
         with head(old, port):
             server.up((old,), with_size=False)
-            job = train(server, "old")
+            job = train(server, "old", SLOW)
             stop(server)
             server.up(with_size=False)
             job.wait_step(job.get()["step"] + 10)
             assert (job.get()["attempt"], job.get()["state"]) == (1, "RUNNING")
+            server.start_monitor(server.get("/nodes")["items"][0]["name"])
+            server.post(f"/jobs/{job.id}/drills", {"fault": "kill", "rank": 1}).raise_for_status()
+            job.recovered(1)
             waiting = server.counting(resources={"processes_per_node": 1})
             wait_for("the reason", lambda: "older KeepStep" in waiting.get()["message"])
             down = [KEEPSTEP, "down", "--save-jobs", "--state-dir", str(server.state_dir)]
@@ -112,7 +117,7 @@ def test_a_new_server_takes_over_in_an_older_cluster_and_saves_its_jobs_for_the_
             server.up(with_size=False)
             waiting.wait_state("RUNNING", 120)
             waiting.let_finish()
-            wait_for("the next attempt", lambda: job.log(0).count("from step") == 2, 180)
+            wait_for("the next attempt", lambda: job.log(0).count("from step") == 3, 180)
             (job.home / "work" / "hurry").touch()
             job.wait(120)
-            assert_undisturbed(job, train(server, "twin"))
+            assert_undisturbed(job, train(server, "twin"), kills=1)

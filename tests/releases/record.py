@@ -28,12 +28,12 @@ def checksum(file: Path) -> str:
     return sha256(file.read_bytes()).hexdigest()
 
 
-def train(server: Server, name: str) -> Job:
+def train(server: Server, name: str, env: dict[str, str] | None = None) -> Job:
     """Submit the training, and wait until it pauses."""
     resources = {"nodes": 1, "processes_per_node": 2}
     spec: dict[str, Any] = {"checkpoint": {"every_steps": 20, "keep_last": 2, "snapshot_every_steps": 1}, "resources": resources}
     files = {"train.py": (HERE / "train.py").read_text()}
-    job = server.submit(files, name=name, labels={"team": "vision"}, secrets={"PASSWORD": "open sesame"}, **spec)
+    job = server.submit(files, name=name, labels={"team": "vision"}, secrets={"PASSWORD": "open sesame"}, env=env or {}, **spec)
     job.wait_step(30, 120)
     return job
 

@@ -27,6 +27,6 @@ while run.steps < 400 and not run.should_stop:
     loss.backward()
     optimizer.step()
     schedule.step()
-    time.sleep(0 if os.path.exists("hurry") else 0.1)
+    time.sleep(0 if os.path.exists("hurry") else float(os.environ.get("STEP_S", "0.1")))
     run.step(loss=loss)
 print(f"last loss {loss.item()}")

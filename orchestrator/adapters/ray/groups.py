@@ -57,7 +57,9 @@ _GROUP = re.compile(rf"({JOB})\.(\d+)\.")
 
 
 class RayGroups:
-    """Implements orchestrator.ports.Groups; needs ``session.connect``. Calls ``wake`` when an observed group has news."""
+    """Implements orchestrator.ports.Groups; needs ``session.connect``. Calls ``wake`` when an observed group has news.
+
+    Calls to coordinators name their arguments. Ray cannot load the class of an older one, and then refuses positional ones."""
 
     def __init__(self, wake: Callable[[], None], namespace: str, here: bool, warm: tuple[str, ...]) -> None:
         """``here``: the whole cluster runs on this machine, so orphans can be cleaned up without Ray tasks."""
@@ -83,7 +85,7 @@ class RayGroups:
         for key in keys:
             coordinator = answered.get(key) or (_coordinator(group_key(*key)) if key in exists else None)
             if coordinator is not None:
-                asked[coordinator.report.remote(fence)] = key
+                asked[coordinator.report.remote(fence=fence)] = key
                 coordinators[key] = coordinator
             else:
                 placed = key in exists and reserved(group_key(*key))
@@ -109,7 +111,7 @@ class RayGroups:
                 seen = seen if ref is None else ray.get(ref)
             except ray.exceptions.RayError:
                 continue  # a restarted coordinator counts from zero; the next ``observe`` calls it
-            ref = coordinator.news.remote(seen)
+            ref = coordinator.news.remote(seen=seen)
             ref.future().add_done_callback(lambda _: self._wake())
             awaited[key] = (ref, seen)
         self._awaited = awaited
@@ -153,7 +155,7 @@ class RayGroups:
                 for place in grant.nodes:
                     reserve(spec, place)
                 with contextlib.suppress(ray.exceptions.RayError), _fenced():
-                    ray.get(coordinator.grant.remote(grant, fence), timeout=REPORT_S)
+                    ray.get(coordinator.grant.remote(grant=grant, fence=fence), timeout=REPORT_S)
 
         answer(ask, 10.0)
 
@@ -162,21 +164,21 @@ class RayGroups:
             coordinator = _coordinator(group_key(job_id, attempt))
             if coordinator is not None:
                 with contextlib.suppress(ray.exceptions.RayError), _fenced():
-                    ray.get(coordinator.end.remote(grace_s, save, fence), timeout=REPORT_S)
+                    ray.get(coordinator.end.remote(grace_s=grace_s, save=save, fence=fence), timeout=REPORT_S)
 
         answer(ask, REPORT_S + 2.0)
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
-        return str(self._request(job_id, attempt, "drill", fault, rank))
+        return str(self._request(job_id, attempt, "drill", fault=fault, rank=rank))
 
     def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
-        self._request(job_id, attempt, "profile", profile)
+        self._request(job_id, attempt, "profile", profile=profile)
 
     def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
         return dict(self._request(job_id, attempt, "stacks"))
 
     def open_exec(self, job_id: str, attempt: int, order: ExecOrder) -> tuple[int, str]:
-        node, command = self._request(job_id, attempt, "open_exec", order)
+        node, command = self._request(job_id, attempt, "open_exec", order=order)
         return node, command
 
     def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
@@ -194,15 +196,17 @@ class RayGroups:
 
         return answer(ask, EXEC_S + 2.0)
 
-    def _request(self, job_id: str, attempt: int, method: str, *args: object) -> Any:
+    def _request(self, job_id: str, attempt: int, method: str, **arguments: object) -> Any:
         """Pass a user's request to the coordinator. Raises ValueError with its refusal."""
 
         def ask() -> Any:
             coordinator = _coordinator(group_key(job_id, attempt))
             if coordinator is None:
                 raise ValueError("the job has no running processes at the moment; try again when it trains")
+            if not hasattr(coordinator, method):
+                raise ValueError("the job still runs an older KeepStep, which cannot do this")
             try:
-                return ray.get(getattr(coordinator, method).remote(*args), timeout=DRILL_S)
+                return ray.get(getattr(coordinator, method).remote(**arguments), timeout=DRILL_S)
             except ray.exceptions.RayTaskError as error:
                 raise ValueError(str(error.cause)) from None
             except ray.exceptions.RayError as error:
@@ -218,7 +222,7 @@ class RayGroups:
         clean = False
         if coordinator is not None and _has_started(coordinator):
             with contextlib.suppress(ray.exceptions.RayError), _fenced():
-                clean = ray.get(coordinator.close.remote(fence), timeout=CLOSE_S)
+                clean = ray.get(coordinator.close.remote(fence=fence), timeout=CLOSE_S)
         places = reserved(key)
         self._placed.setdefault(key, set()).update(place.node_id for place in places)
         if coordinator is not None:

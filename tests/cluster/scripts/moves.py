@@ -39,7 +39,7 @@ run.restore(model=model, optimizer=optimizer, data=data, elastic="ELASTIC" in os
 
 with open("samples", "a", buffering=1) as notes:
     for samples in data.forever():
-        time.sleep(float(os.environ.get("STEP_S", "0.1")))
+        time.sleep(0 if Path("hurry").exists() else float(os.environ.get("STEP_S", "0.1")))
         if broken_gpu.exists():
             raise RuntimeError("CUDA error: unspecified launch failure")
         optimizer.zero_grad()
