@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+import trustme
 
 from tests.cluster.conftest import KEEPSTEP, MONITORS_ON_DEMAND, Job, Server, wait_for
 from tests.cluster.moving import curve
@@ -20,7 +21,7 @@ from tests.releases.record import HERE, train
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 RELEASE = "955aa0db"  # the commit of 0.1
 SLOW = {"STEP_S": "0.4"}  # so that the job outlasts the upgrade
-RAY = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "0" * 64}
+RAY = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "0" * 64, "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # the last one: stay on loopback
 
 
 @pytest.fixture(scope="module")
@@ -51,8 +52,8 @@ def server_in(state: Path, **settings: str) -> Iterator[Server]:
 
 
 @contextmanager
-def head(program: str, port: int) -> Iterator[None]:
-    env = {name: value for name, value in os.environ.items() if not name.startswith(("KEEPSTEP_", "RAY_"))} | RAY
+def head(program: str, port: int, **settings: str) -> Iterator[None]:
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("KEEPSTEP_", "RAY_"))} | RAY | settings
     with tempfile.TemporaryDirectory(prefix="ks-", dir="/tmp", ignore_cleanup_errors=True) as folder:
         command = [program, "head", "--address", "127.0.0.1", "--port", str(port), "--cpus", "4", "--temp-dir", folder, "--json"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, env=env) as process:
@@ -62,6 +63,16 @@ def head(program: str, port: int) -> Iterator[None]:
                 yield
             finally:
                 process.terminate()
+
+
+def ray_tls(folder: Path) -> dict[str, str]:
+    """Return the variables that deploy/systemd/README.md names. The new cluster uses them, which saves that recipe a test of its own."""
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(folder / "ca.pem")
+    (machine := authority.issue_cert("127.0.0.1", "localhost")).cert_chain_pems[0].write_to_path(folder / "machine.pem")
+    machine.private_key_pem.write_to_path(folder / "machine.key")
+    files = {"RAY_TLS_CA_CERT": "ca.pem", "RAY_TLS_SERVER_CERT": "machine.pem", "RAY_TLS_SERVER_KEY": "machine.key"}
+    return {"RAY_USE_TLS": "1"} | {name: str(folder / file) for name, file in files.items()}
 
 
 def stop(server: Server) -> None:
@@ -113,7 +124,8 @@ def test_a_new_server_takes_over_in_an_older_cluster_and_saves_its_jobs_for_the_
             wait_for("the reason", lambda: "older KeepStep" in waiting.get()["message"])
             down = [KEEPSTEP, "down", "--save-jobs", "--state-dir", str(server.state_dir)]
             subprocess.run(down, env=os.environ | server.settings, check=True)
-        with head(KEEPSTEP, port):
+        server.settings |= (tls := ray_tls(tmp_path))
+        with head(KEEPSTEP, port, **tls):
             server.up(with_size=False)
             waiting.wait_state("RUNNING", 120)
             waiting.let_finish()
