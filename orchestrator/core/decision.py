@@ -19,7 +19,7 @@ class JobDecision:
     """A decision in progress. ``step`` returns the result."""
 
     def __init__(self, job: Job, attempt: Attempt | None, now: float) -> None:
-        self._before = (replace(job, look_again_at=None), attempt)
+        self._before = (_with(job, look_again_at=None), attempt)
         self.job = job
         self.now = now
         self._attempt = attempt
@@ -43,7 +43,7 @@ class JobDecision:
             raise AssertionError(f"{self.job.id}: {old} must not become {state} ({reason}: {message})")
         if (self.job.state, self.job.reason) != (state, str(reason)):
             self.tell(str(reason), message)
-        self.job = replace(self.job, state=state, reason=str(reason), message=message, **facts)
+        self.job = _with(self.job, state=state, reason=str(reason), message=message, **facts)
 
     def attempt_is(self, state: AttemptState, **facts: Any) -> None:
         old = self.attempt.state
@@ -57,7 +57,7 @@ class JobDecision:
 
     def learn(self, **facts: Any) -> None:
         """Update fields of the job other than its state."""
-        self.job = replace(self.job, **facts)
+        self.job = _with(self.job, **facts)
 
     def learn_attempt(self, **facts: Any) -> None:
         self._attempt = replace(self.attempt, **facts)
@@ -90,10 +90,10 @@ class JobDecision:
 
     def step(self) -> JobStep:
         recorded = self._events or self._incidents or self._checkpoints or self._pruned or self._checks
-        after = (replace(self.job, look_again_at=None), self._attempt)
+        after = (_with(self.job, look_again_at=None), self._attempt)
         old, new = self._before[1], self._attempt
         return JobStep(
-            job=replace(self.job, look_again_at=min(self._deadlines, default=None)),
+            job=_with(self.job, look_again_at=min(self._deadlines, default=None)),
             attempt=self._attempt,
             events=tuple(self._events),
             incidents=tuple(self._incidents),
@@ -104,3 +104,8 @@ class JobDecision:
             changed=bool(recorded) or after != self._before,
             same_ranks=bool(old and new and old.ranks and old.ranks is new.ranks and old.number == new.number),
         )
+
+
+def _with(job: Job, **facts: Any) -> Job:
+    """Like ``replace``, but cheap if nothing changes, as for most jobs in most passes."""
+    return job if all(getattr(job, name) == value for name, value in facts.items()) else replace(job, **facts)
