@@ -84,5 +84,5 @@ def test_a_spot_notice_saves_a_job_that_has_nowhere_to_go_and_asks_for_a_node(si
     assert (waiting["checkpoint_step"], job.items("incidents")) == (waiting["step"], [])
     assert job.messages("Preempted", "goes away")
     assert not (job.home / "work" / "weights").exists()  # the code after its loop has not run
-    wanted = [[{"CPU": 0.5, "GPU": 1, "memory": 2**30}, 1]]
+    wanted = [{"CPU": 0.5, "GPU": 1, "memory": 2**30}]
     wait_for("the autoscaler knows", lambda: ray_view(site.state_dir / "cluster.json")["wanted"] == wanted)
