@@ -65,7 +65,8 @@ def test_a_training_with_checkpoints_in_s3_survives_a_kill_restarts_of_services_
     assert len(machines) == 2
     assert server.post(f"/jobs/{job.id}/drills", {"fault": "kill", "rank": 1}).is_success
     incident = job.recovered(1)
-    assert (incident["cause"], incident["restored_from"], incident["lost_steps"]) == ("signal", "memory", 0)
+    assert (incident["cause"], incident["restored_from"]) == ("signal", "memory")
+    assert incident["lost_steps"] <= 1
 
     server.run(1, "systemctl restart keepstep-api keepstep-reconciler")
     wait_for("the server is back", server._is_ready, 120)

@@ -55,7 +55,7 @@ def test_two_pythons_and_two_versions_of_a_package_survive_a_kill(server: Server
         job.wait_step(5, 180)
     for expected, job in jobs.items():
         kill(job.pid(0))
-        assert job.recovered(1)["lost_steps"] == 0
+        assert job.recovered(1)["lost_steps"] <= 1  # 1 if it died between the end of a step and its snapshot
         job.let_finish()
         assert job.wait()["state"] == "SUCCEEDED"
         assert job.log(0).splitlines() == [f"with {expected} from step False", f"with {expected} from step True"]

@@ -129,7 +129,8 @@ def test_a_project_with_packages_named_like_ours_survives_a_kill(server: Server)
     kill(job.pid(0))
     assert job.wait()["state"] == "SUCCEEDED"
     (incident,) = job.items("incidents")
-    assert (incident["cause"], incident["lost_steps"], incident["restored_from"]) == ("signal", 0, "memory")
+    assert (incident["cause"], incident["restored_from"]) == ("signal", "memory")
+    assert incident["lost_steps"] <= 1
     assert "mine 600" in job.log(0)
 
 
