@@ -128,6 +128,11 @@ class Holder(Contender):
     def training(self) -> tuple[str, ...]:
         return tuple(node for node in self.nodes if node not in self.idle) if self.idle else self.nodes
 
+    @cached_property
+    def lendable(self) -> float:
+        """The GPUs that it borrows unless a quota covers them."""
+        return self.need.gpus * len(self.training) if self.preemptible else 0.0
+
     @property
     def surplus(self) -> int:
         """How many nodes it can give up by shrinking."""

@@ -23,11 +23,13 @@ def demand(decided: Schedule, holders: Iterable[Holder]) -> Demand:
     below_limit = {name: max(0.0, account.below_limit) for name, account in accounts.items()}
     in_quota = {name: max(0.0, sum(one.firm_left().values())) if one.project.quota else math.inf for name, one in accounts.items()}
     for request in decided.queue:
+        if left <= 0:
+            break
         each = 0 if request.id in decided.claims else request.need.gpus  # the accounts count claims already
         bounds = (below_limit,) if request.preemptible else (below_limit, in_quota)
         allowed = min(bound.get(request.project, math.inf) for bound in bounds)
         nodes = int(min(request.nodes, allowed / each)) if each else request.nodes
-        if left > 0 and nodes >= request.fewest:
+        if nodes >= request.fewest:
             wanted[request.need] += nodes
             left -= nodes
             for bound in bounds:

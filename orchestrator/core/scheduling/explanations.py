@@ -17,6 +17,7 @@ from orchestrator.core.scheduling.scheduler import Obstacle, Schedule
 from orchestrator.core.spec_sections import Resources
 
 NAMED = 3  # jobs in a message
+EXACT = 100  # positions
 REMEDIES = {Remedy.SPARE: "gives up a spare", Remedy.MOVE: "moves", Remedy.SHRINK: "shrinks", Remedy.SUSPEND: "saves and waits"}
 NO_BORROWING = {
     "auto": "a job borrows GPUs only after it has shown that it can resume. If it can, set `preemptible: true`",
@@ -40,10 +41,16 @@ def explain(decided: Schedule, jobs: Mapping[str, Job], pending: Collection[str]
             text += _quota(decided, request)
         else:
             reason, text = known.get(key) or known.setdefault(key, _why(decided, request, job))
-        behind = f"; behind {_listed(first[:ahead], ahead)}" if ahead else ""
         saved = claim if claim is not None and claim.evictions else None
-        answers[request.id] = Waiting(reason, f"{text}{behind}; position {ahead + 1} in the queue", None, saved)
+        answers[request.id] = Waiting(reason, f"{text}; {_position(first, ahead)}", None, saved)
     return answers
+
+
+def _position(first: Sequence[str], ahead: int) -> str:
+    """Far back, round the position. Otherwise each start would change the message of every job in a long queue."""
+    if ahead >= EXACT:
+        return f"at least {ahead - ahead % 10 ** (len(str(ahead)) - 1):,} jobs are ahead of it in the queue"
+    return (f"behind {_listed(first[:ahead], ahead)}; " if ahead else "") + f"position {ahead + 1} in the queue"
 
 
 def making_room(claim: Claim, jobs: Mapping[str, Job]) -> str:

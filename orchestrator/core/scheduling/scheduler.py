@@ -30,7 +30,7 @@ CONFIRM_S = 2.0  # before victims are asked: Ray may not list room yet that has 
 CLAIM_S = 1200.0  # for victims to leave; more than a final checkpoint may take
 # These two limit the time of a pass. The next pass does the rest.
 MOST_STARTS = 500
-MOST_SEATS = 20_000  # that the searches for victims look at
+MOST_SEATS = 10_000  # that the searches for victims look at
 SEARCH_SEATS = 50  # what a search costs besides its seats
 _COMMON = [one.name for one in fields(Contender)]
 
@@ -86,11 +86,13 @@ class _Pass:
 
     def run(self, requests: Sequence[Request]) -> Schedule:
         ordered = sorted(requests, key=attrgetter("key"))
-        for holder in self.holders.values() if any(request.claim for request in ordered) else ():
+        claims = [(request, request.claim) for request in ordered if request.claim is not None and request.claim.binds]
+        claimed = {node for _, claim in claims for node in claim.nodes}
+        for holder in [holder for holder in self.holders.values() if not claimed.isdisjoint(holder.nodes)] if claimed else ():
             self._index(holder)
-        for request in ordered:
-            if request.claim is not None and self._is_binding(request, request.claim):
-                self._book(request, request.claim)
+        for request, claim in claims:
+            if self._is_binding(request, claim):
+                self._book(request, claim)
         queues: dict[str, list[Request]] = {}
         for request in ordered:
             if not (request.replaces and self._start(Bid(request, request.need, request.nodes, True), ())):
@@ -136,6 +138,9 @@ class _Pass:
             gpus = request.need.gpus * request.fewest
             if gpus <= most:
                 most = max(account.quota_left(request.key).values())
+            elif request.claim is None:
+                rest.append(request)
+                continue
             borrows = request.id in self.holders and not request.replaces and account.borrows(self.holders[request.id])
             if not borrows and (request.id in self._claimants or (0 < gpus <= most and not request.only_spares)):
                 yield request
@@ -333,7 +338,7 @@ class _Pass:
 
     def _is_binding(self, request: Request, claim: Claim) -> bool:
         """Return whether a saved claim still holds."""
-        if not claim.binds or self.now - claim.due_at > CLAIM_S or not claim.evictions:
+        if self.now - claim.due_at > CLAIM_S or not claim.evictions:
             return False
         if not request.fewest <= len(claim.nodes) <= request.nodes or not all(node in self.pool for node in claim.nodes):
             return False

@@ -11,10 +11,11 @@ from __future__ import annotations
 import math
 from bisect import bisect_right, insort
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
-from operator import attrgetter
+from itertools import accumulate, filterfalse
+from operator import attrgetter, neg, sub
 from typing import NamedTuple
 
 from orchestrator.core.projects import ANY_TYPE, Project
@@ -25,7 +26,7 @@ _KEY = attrgetter("key")
 
 
 class _Walk(NamedTuple):
-    left: list[Gpus]  # of the quota, before each job and after the last
+    left: Callable[[int], Gpus]  # of the quota, after so many jobs
     borrowed: dict[Holder, int]  # by job that borrows: its nodes within the quota, if it can shrink to them
 
 
@@ -69,11 +70,11 @@ class Account:
 
     def quota_left(self, key: Key) -> Gpus:
         """Return by quota what the jobs up to ``key`` leave."""
-        return self._walk().left[bisect_right(self.holders, key, key=_KEY)]
+        return self._walk().left(bisect_right(self.holders, key, key=_KEY))
 
     def borrows(self, holder: Holder) -> bool:
         """Return whether the quota does not cover a job. It covers none without GPUs."""
-        return not self.project.quota or holder in self._walk().borrowed
+        return not self.project.quota or (holder.preemptible and not holder.gpus) or holder in self._walk().borrowed
 
     def has_no_quota_for(self, holder: Holder) -> bool:
         """Return whether all GPUs of a job are of types that the project can only borrow."""
@@ -88,35 +89,34 @@ class Account:
         """The GPUs of the jobs that cannot be preempted, by type."""
         if self._firm is None:
             self._firm = Counter()
-            for holder in (holder for holder in self.holders if not holder.preemptible):
+            for holder in filterfalse(attrgetter("preemptible"), self.holders):
                 self._firm.update(self._by_type(holder, holder.nodes))
         return self._firm
 
     def firm_left(self) -> Gpus:
         """Return by quota what is left for more jobs that cannot be preempted."""
-        return self._walk().left[0]
+        return self._walk().left(0)
 
     def _walk(self) -> _Walk:
         if self._walked is None:
-            left: Gpus = _less(self.project.quota, self._by_quota(self.firm))
-            lefts, borrowed = [left], dict[Holder, int]()
-            for holder in self.holders:
-                if holder.preemptible:
-                    covered, left = self._cover(left, holder)
-                    if covered < len(holder.training) or not holder.gpus:
-                        borrowed[holder] = covered
-                lefts.append(left)
-            self._walked = _Walk(lefts, borrowed)
+            left = _less(self.project.quota, self._by_quota(self.firm))
+            self._walked = _walk_one_quota(self.holders, left.get(ANY_TYPE, 0.0)) if self.untyped else self._walk_by_type(left)
         return self._walked
+
+    def _walk_by_type(self, left: Gpus) -> _Walk:
+        lefts, borrowed = [left], dict[Holder, int]()
+        for holder in self.holders:
+            if holder.preemptible:
+                covered, left = self._cover(left, holder)
+                if covered < len(holder.training):
+                    borrowed[holder] = covered
+            lefts.append(left)
+        return _Walk(lefts.__getitem__, borrowed)
 
     def _cover(self, left: Gpus, holder: Holder) -> tuple[int, Gpus]:
         """Return how many training nodes of a job the quotas cover, and what is left of them. Idle spares never displace a job."""
         size = len(holder.training)
         for count in range(size, size - holder.surplus - 1, -1) if holder.gpus else ():
-            if self.untyped:
-                if (rest := left.get(ANY_TYPE, 0.0) - holder.need.gpus * count) >= 0:
-                    return count, {ANY_TYPE: rest}
-                continue
             used = self._by_quota(self._by_type(holder, holder.training[:count]))
             if all(left.get(name, 0.0) >= gpus for name, gpus in used.items()):
                 return count, _less(left, used)
@@ -134,6 +134,24 @@ class Account:
         for kind, count in by_type.items():
             gpus.update({self.project.quota_name(kind): count})
         return gpus
+
+
+def _walk_one_quota(holders: Sequence[Holder], left: float) -> _Walk:
+    """Like ``Account._walk_by_type``. It runs after each change, so it loops only from the first borrower until nothing is left."""
+    lefts = list(accumulate(map(attrgetter("lendable"), holders), sub, initial=left))
+    del lefts[max(1, bisect_right(lefts, 0.0, key=neg)) :]
+    borrowed = dict.fromkeys(filter(attrgetter("lendable"), holders[len(lefts) - 1 :]), 0)
+    for holder in holders[len(lefts) - 1 :]:
+        if (left := lefts[-1]) <= 0:
+            break
+        if holder.lendable <= left:
+            borrowed.pop(holder, None)
+            left -= holder.lendable
+        elif holder.surplus and (count := int(left // holder.need.gpus)) >= len(holder.training) - holder.surplus:
+            borrowed[holder] = count
+            left -= holder.need.gpus * count
+        lefts.append(left)
+    return _Walk(lambda count: {ANY_TYPE: lefts[min(count, len(lefts) - 1)]}, borrowed)
 
 
 def _less(have: Gpus, used: Gpus) -> Gpus:

@@ -173,3 +173,11 @@ def test_many_jobs_on_many_nodes_are_placed_as_one_by_one_would_be() -> None:
         for place in answer.nodes:
             free[place.node_id] -= need
     assert 10 < placed < 60
+
+
+def test_far_back_in_the_queue_a_start_changes_few_messages() -> None:
+    jobs = [want(f"j{number:03}", cpus=9, created_at=float(number)) for number in range(250)]
+    before, after = answers_on(jobs, TWO), answers_on(jobs[1:], TWO)
+    assert before["j099"].message.endswith("position 100 in the queue")
+    assert before["j249"].message.endswith("at least 200 jobs are ahead of it in the queue")
+    assert [job.id for job in jobs[101:] if before[job.id] != after[job.id]] == ["j200"]
