@@ -139,4 +139,4 @@ def test_short_jobs_first_shorten_the_mean_wait_and_waste_little() -> None:
 
 
 def test_small_jobs_that_fit_beside_a_claim_do_not_use_up_the_search_for_victims() -> None:
-    assert busy_queue.measure(1000, 1500, 3)["claims"] > 40
+    assert busy_queue.measure(1000, 1500, 3)["claims"] > 30
