@@ -4,7 +4,7 @@
 SHELL := /bin/bash
 PYTHON ?= $(firstword $(foreach name,python3.11 python3.12 python3.13 python3,$(shell command -v $(name) 2>/dev/null)))
 VENV := .venv
-FOR_TESTS := torch,lightning,transformers,tensorflow,jax,postgres,s3,tensorboard,dev,docs
+FOR_TESTS := torch,lightning,transformers,tensorflow,jax,postgres,s3,notices,tensorboard,dev,docs
 SERVER := ./deploy/server-package
 CUDA_VENV := $(VENV)-cuda
 # The second package has headers that the stand-in needs.

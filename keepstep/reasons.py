@@ -15,6 +15,7 @@ class Reason(StrEnum):
     WAITING_FOR_NODES = "WaitingForNodes"  # too few nodes are ready, large enough, and have the right GPU type and labels
     WAITING_FOR_QUOTA = "WaitingForQuota"  # its project is at its limit, or has used its quota and the job may not borrow
     SECRETS_LOCKED = "SecretsLocked"  # the server cannot decrypt the job's secrets. The message says what to do
+    WAITING_FOR_JOB = "WaitingForJob"  # a job in its `after` has not ended yet
     RESUMED = "Resumed"  # you resumed it
 
     # STARTING, RUNNING, RECOVERING
@@ -36,6 +37,11 @@ class Reason(StrEnum):
     CANCELLED = "Cancelled"  # the job ended on request
     STOPPED = "Stopped"  # the attempt of a cancelled job
     TAKEN_DOWN = "TakenDown"  # `keepstep down` saved the job and ended the cluster. It continues after the next `keepstep up`
+
+    # Stopped by KeepStep
+    AT_RUNG = "AtRung"  # a member of a sweep with halving is suspended until all members have reached this step
+    COST_LIMIT_REACHED = "CostLimitReached"  # the job, its sweep or its project has reached `max_cost`. Raise that to resume it
+    PARENT_ENDED = "ParentEnded"  # the job is cancelled, because a job in its `after` ended in another way
 
     # Back into the queue, at no cost to the restart budget
     PREEMPTED = "Preempted"  # the job made room for another one, or left a node before its deadline. The message says which
@@ -63,6 +69,8 @@ class Reason(StrEnum):
     UNSUITED_CHECKPOINT = "UnsuitedCheckpoint"  # the newest one needs another number of ranks or a newer KeepStep
     STORAGE_REFUSED = "StorageRefused"  # the storage folder belongs to another job
     RUN_TIMEOUT = "RunTimeout"  # ran longer than `timeouts.run_hours`
+    MEMBERS_FAILED = "MembersFailed"  # members of a sweep did not succeed. With `sweep.metric`: none has a result
+    INCONCLUSIVE = "Inconclusive"  # the trials of a study do not answer its question. The message says why
 
 
 class EventReason(StrEnum):
@@ -106,13 +114,19 @@ class EventReason(StrEnum):
     RANKS_NOT_JOINED = "RanksNotJoined"  # each JAX rank seems to train its own model
     WORK_SKIPPED = "WorkSkipped"  # the failure interrupted work after `run.step()`, which is not repeated
     CURVE_JUMPED = "CurveJumped"  # a loss or a learning rate did not continue where it was before a restart
-    LONG_PAUSE = "LongPause"  # no step for a while. The message says which rank is busy and where, or which GPU is not free
+    LONG_PAUSE = "LongPause"  # no step for a while. The message says which rank is busy and where, which GPU is not free, or for how long
     STAGE_STARTED = "StageStarted"  # the script begins another training
     COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one, or must import a library itself
     VARIABLE_IGNORED = "VariableIgnored"  # KeepStep preloaded a library before the script set a variable for it. Set that in `env`
     UNTESTED_VERSION = "UntestedVersion"  # KeepStep is not tested with this version of the framework, so the effect is unknown
     FP32_NOT_FORCED = "Fp32NotForced"  # `keepstep study precision` could not switch the script to fp32
     FINISHED_WITHOUT_PROGRESS = "FinishedWithoutProgress"  # every rank exited with 0, but nothing shows that it trained
+
+    # Sweeps and costs
+    PROMOTED = "Promoted"  # the best members of a sweep go on to the next rung
+    COST_WARNING = "CostWarning"  # the job has spent 80 % of its `max_cost`
+    COST_UNKNOWN = "CostUnknown"  # the job has a `max_cost`, but its nodes have no price
+    COST_LIMIT_CHANGED = "CostLimitChanged"  # you changed `max_cost`
 
     # Other
     ENDING = "Ending"  # how KeepStep ended the ranks, and which of them did not save
@@ -147,4 +161,5 @@ WARNINGS: dict[str, Affects] = {
     EventReason.STRANGER_CONNECTED: Affects.NO_RESUME,
     EventReason.VARIABLE_IGNORED: Affects.NO_RESUME,
     EventReason.UNTESTED_VERSION: Affects.NO_RESUME,
+    EventReason.COST_UNKNOWN: Affects.NO_RESUME,
 }

@@ -25,7 +25,6 @@ from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.storage.home import require_home
 from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.adapters.vault import FernetVault
-from orchestrator.adapters.webhook import Webhook
 from orchestrator.core.group_spec import Roots, bundle_url, roots, storage_url
 from orchestrator.core.lease import Lease, foreign
 from orchestrator.core.model import Job
@@ -34,16 +33,22 @@ from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.inputs import InputChecks
 from orchestrator.jobs.live import Live
+from orchestrator.jobs.measurements import Measurements
 from orchestrator.jobs.profiles import Profiles
 from orchestrator.jobs.retention import Retention
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
+from orchestrator.jobs.sets import Reports
+from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler, Work
+from orchestrator.loop.set_loop import SetLoop
 from orchestrator.loop.stopwatch import RemoteClock
 from orchestrator.maintenance import replace_old_cluster, require_schema, upgrade_database
 from orchestrator.node_service import NodeService
+from orchestrator.notices.courier import Courier
+from orchestrator.notices.targets import Targets
 from orchestrator.people.ownership import Ownership
 from orchestrator.people.projects import Projects
 from orchestrator.people.users import Users
@@ -75,6 +80,9 @@ class Control:
     groups: Groups
     users: Users
     projects: Projects
+    reports: Reports
+    set_loop: SetLoop
+    targets: Targets
     cluster_problem: Callable[[], str | None] = lambda: None  # why this server is not connected to Ray; None: it is
     _leader_clock: RemoteClock = field(default_factory=RemoteClock)
 
@@ -85,7 +93,7 @@ class Control:
             self.costs.acting_for(principal), self.profiles.acting_for(principal), self.bundles, self.roots, self.clock, self,
             self.store.use_ticket, Live(self.service.acting_for(principal), self.groups, self.clock),
             self.users.acting_for(principal), self.projects.acting_for(principal), Ownership(self.store.projects).acting_for(principal),
-            self.store.audit.page,
+            self.store.audit.page, self.reports, self.targets.acting_for(principal),
         )  # fmt: skip
 
     def pass_age_s(self) -> float | None:
@@ -126,6 +134,7 @@ def assemble(
     costs: Costs | None = None,
     rules: Rules | None = None,
     closed: Sequence[str] = (),
+    webhook_url: str | None = None,
 ) -> Control:
     """Create a server's parts without starting them. ``wake``: starts the next reconciler pass. ``cluster``: name of the Ray cluster.
     ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer. ``closed``: see Service."""
@@ -136,25 +145,28 @@ def assemble(
     def folder_of(job: Job) -> str:
         return storage_url(job.id, job.spec, places)
 
-    stored = StoredCheckpoints()
+    stored, costs = StoredCheckpoints(), costs or Costs(store, clock)
     inventory = Inventory(store, stored, folder_of)
     service = Service(
         store, groups, nodes, clock, wake,
         secrets=secrets, bundle_exists=bundles.exists, stored=stored, inventory=inventory, folder_of=folder_of,
         bundle_url=lambda sha256: bundle_url(sha256, places),
-        inputs=InputChecks(places, one_machine=not ranks_may_outlive_ray), rules=rules, closed=(storage, *closed),
+        inputs=InputChecks(places, one_machine=not ranks_may_outlive_ray), rules=rules, closed=(storage, *closed), costs=costs,
     )  # fmt: skip
     leadership = Leadership(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)
     projects = Projects(store, wake, places)
     reconciler = Reconciler(
         store, groups, nodes, clock, places, wake, leadership, secrets, inventory.settle,
         ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake), rules=rules,
-        with_user=projects.with_user,
+        with_user=projects.with_user, cost_pass=CostPass(store.limits, costs),
     )  # fmt: skip
-    costs = costs or Costs(store, clock)
+    measurements = Measurements(store, costs, folder_of)
+    sets = Reports(store, costs, measurements), SetLoop(store, service, measurements, costs, clock, lambda: leadership.fence, wake)
     profiles, node_service = Profiles(groups, clock, folder_of), NodeService(store.nodes, nodes, clock, wake)
-    people = Users(store.people, clock), projects
-    return Control(service, node_service, reconciler, leadership, leases, store, bundles, places, clock, costs, profiles, groups, *people)
+    return Control(
+        service, node_service, reconciler, leadership, leases, store, bundles, places, clock, costs, profiles, groups,
+        Users(store.people, clock), projects, *sets, Targets(store.outbox, FernetVault(keys), clock, webhook_url),
+    )  # fmt: skip
 
 
 @contextmanager
@@ -200,6 +212,7 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
             sole=sole, ranks_may_outlive_ray=settings.ray_address is not None, monitors=monitors_of(cluster, settings),
             costs=Costs(store, clock, settings.prices, settings.currency), rules=settings.rules,
             closed=[str(settings.state_dir), "/proc", "/dev"],
+            webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
         )  # fmt: skip
         control = replace(control, cluster_problem=lambda: cluster.problem)
         if role is Role.API:
@@ -207,14 +220,13 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
             return
         stack.enter_context(listening(engine, wake))
         stack.enter_context(at_work(control, settings.keep_days))
-        url = settings.webhook_url.get_secret_value() if settings.webhook_url else None
-        stack.enter_context(Webhook(store.outbox, url, clock, lambda: control.leadership.fence).sending())
+        stack.enter_context(Courier(store.outbox, control.targets, clock, lambda: control.leadership.fence).sending())
         yield control
 
 
 @contextmanager
 def at_work(control: Control, keep_days: float | None) -> Iterator[None]:
-    """Run the threads for the lease, the control loop and retention until the context ends."""
+    """Run the threads for the lease, the control loops and retention until the context ends."""
     assert control.reconciler is not None
 
     def leads() -> bool:
@@ -229,6 +241,7 @@ def at_work(control: Control, keep_days: float | None) -> Iterator[None]:
         stack.enter_context(retention.running(STOP_S))
         stack.callback(control.reconciler.stop, STOP_S)
         control.reconciler.start()
+        stack.enter_context(control.set_loop.running(STOP_S))
         yield
 
 

@@ -8,7 +8,8 @@ from typing import Any, Protocol
 
 from orchestrator.core.actions import JobStep
 from orchestrator.core.lease import Lease
-from orchestrator.core.model import Attempt, GroupView, Job, Node
+from orchestrator.core.ledger.idle import Hours
+from orchestrator.core.model import Attempt, GroupView, Job, Node, Parent
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord
 from orchestrator.core.projects import Project
@@ -147,6 +148,10 @@ class NodeStore(Protocol):
         """Replace the samples of these nodes. Raises LeaseLost."""
         ...
 
+    def add_capacity(self, hours: Hours, fence: int) -> None:
+        """Add GPU seconds to the record of these hours. Raises LeaseLost."""
+        ...
+
     def save(self, plan: NodePlan, fence: int | None) -> None:
         """Save all of a plan or nothing. ``fence``: None for a person's request. Raises Conflict if a record has changed, LeaseLost."""
         ...
@@ -155,6 +160,16 @@ class NodeStore(Protocol):
 class ProjectStore(Protocol):
     def all(self) -> dict[str, Project]:
         """Return all projects by name. Raises Unavailable."""
+        ...
+
+
+class SetStore(Protocol):
+    def open(self) -> list[Job]:
+        """Return the sweeps and studies that have not ended."""
+        ...
+
+    def parents(self, jobs: Sequence[Job]) -> dict[str, Parent]:
+        """Return by id the jobs that these jobs await."""
         ...
 
 
@@ -167,6 +182,9 @@ class Store(Protocol):
 
     @property
     def projects(self) -> ProjectStore: ...
+
+    @property
+    def sets(self) -> SetStore: ...
 
     def save_step(self, step: JobStep, fence: int) -> Job:
         """Save one decision with all its records, and return the job with its new version. Raises Conflict, LeaseLost."""

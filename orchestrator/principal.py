@@ -33,7 +33,7 @@ class Principal:
     @property
     def who(self) -> str:
         """The subject of a sentence in a job's history."""
-        return "a user" if self.token is None else f"user {self.user}"
+        return "KeepStep" if self.user == KEEPSTEP else "a user" if self.token is None else f"user {self.user}"
 
     def reach(self, permission: Permission) -> frozenset[str] | None:
         """Return the projects in which the user has a permission; None: in all."""

@@ -19,8 +19,10 @@ from orchestrator.jobs.live import Live
 from orchestrator.jobs.metric_history import MetricHistory
 from orchestrator.jobs.profiles import Profiles
 from orchestrator.jobs.service import Service
+from orchestrator.jobs.sets import Reports
 from orchestrator.loop.reconciler import Work
 from orchestrator.node_service import NodeService
+from orchestrator.notices.targets import Targets
 from orchestrator.people.ownership import Ownership
 from orchestrator.people.projects import Projects
 from orchestrator.people.users import Users
@@ -62,13 +64,16 @@ class UseCases:
     projects: Projects
     ownership: Ownership
     audit: Callable[[Mapping[str, str], float | None, int, str | None], tuple[list[AuditEntry], str | None]]
+    reports: Reports
+    targets: Targets
 
     @property
     def uploads(self) -> Uploads:
         return Uploads(self.roots.uploads)
 
     def folder_of(self, job: Job) -> str:
-        return storage_url(job.id, job.spec, self.roots)
+        """For a sweep, return the folder of its best member."""
+        return storage_url(job.results_id, job.spec, self.roots)
 
     def metrics_of(self, job: Job) -> MetricHistory:
         return MetricHistory(self.folder_of(job))

@@ -87,7 +87,7 @@ def test_the_light_package_stays_light(wheels: Path) -> None:
 def test_the_light_package_trains_and_has_the_commands_of_the_client(wheels: Path, light: Path) -> None:
     path = [wheels / "keepstep", light]
     script = "import keepstep; run = keepstep.start(); run.restore(data=keepstep.data.Batches(8, 2)); run.step(); print(run.steps)"
-    assert python(path, f"{script}; import keepstep.client.job_file, keepstep.client.resume, keepstep.cli.changes") == "1\n"
+    assert python(path, f"{script}; import keepstep.client.job_file, keepstep.cli.changes") == "1\n"
     assert "submit" in python(path, MAIN, "--help")
     assert "Install keepstep[server]" in python(path, MAIN, "up", code=2)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fastapi import APIRouter, Depends, FastAPI
 
 from api.pages import assets, error_pages, forms, polling, rendering, time_zone
-from api.pages.routes import files, job, job_actions, job_list, log, login, nodes, submit, teams
+from api.pages.routes import curves, feed, files, job, job_actions, job_list, log, login, nodes, submit, teams, usage
 
 ROUTERS: tuple[APIRouter, ...] = (
     job.router,
@@ -17,6 +17,9 @@ ROUTERS: tuple[APIRouter, ...] = (
     log.router,
     submit.router,
     teams.router,
+    usage.router,
+    feed.router,
+    curves.router,
 )  # fmt: skip
 
 

@@ -21,7 +21,7 @@ from pydantic import TypeAdapter
 
 from api.server import threads
 from api.server.answers.openapi import describe_fields, with_names
-from api.server.routes import jobs, live, nodes, profiles, projects, users
+from api.server.routes import jobs, live, nodes, profiles, projects, targets, users
 from keepstep.client.answers import Problem
 
 SCRIPT = 'SwaggerUIBundle({url: "openapi.json", dom_id: "#page", deepLinking: true, validatorUrl: null});'
@@ -79,6 +79,7 @@ def described(app: FastAPI) -> dict[str, Any]:
         *nodes.BODIES,
         *live.BODIES,
         *users.BODIES,
+        *targets.BODIES,
         projects.ProjectRequest,
         profiles.ProfileRequest,
         Problem,

@@ -19,6 +19,7 @@ API = "/api/v1"
 TABLE: dict[str, tuple[Permission, str]] = {
     "POST /jobs": (RUN, "JobSubmit"),
     "POST /jobs/plan": (RUN, ""),
+    "POST /jobs/{ref}": (RUN, "JobSet"),
     "POST /submit": (RUN, "JobSubmit"),
     "POST /jobs/{ref}/retry": (RUN, "JobRetry"),
     "POST /jobs/{ref}/cancel": (STOP, "JobCancel"),
@@ -45,6 +46,11 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "GET /nodes/{target}/act": (OPERATE, ""),
     "POST /cluster/reset-breaker": (OPERATE, "BreakerReset"),
     "POST /nodes/-/breaker/reset": (OPERATE, "BreakerReset"),
+    "GET /targets": (OPERATE, ""),
+    "POST /targets": (OPERATE, "TargetAdd"),
+    "POST /targets/{target}": (OPERATE, "TargetSet"),
+    "POST /targets/{target}/test": (OPERATE, "TargetTest"),
+    "DELETE /targets/{target}": (OPERATE, "TargetRemove"),
     "POST /users": (ADMINISTER, "UserAdd"),
     "POST /users/{target}": (ADMINISTER, "UserSet"),
     "DELETE /users/{target}": (ADMINISTER, "UserRemove"),
@@ -57,6 +63,7 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "GET /metrics": (MONITOR, ""),
     **{f"GET /{path}": (ADMINISTER, "") for path in ("users", "audit", "audit/export", "admin")},
     **{f"GET /{path}": (VIEW, "") for path in ("", "version", "me", "tokens", "usage", "cluster", "uploads", "preemptions")},
+    **{f"GET /{path}": (VIEW, "") for path in ("feed", "curves")},
     **{f"GET /{name}{below}": (VIEW, "") for name in ("jobs", "nodes", "projects") for below in ("", "/{rest:path}")},
 }
 CONFIRMATIONS = re.compile(r"/submit|/(jobs|nodes)/[^/]+/")

@@ -11,7 +11,7 @@ RUN pip wheel --no-deps --wheel-dir /dist /src /src/deploy/server-package
 
 FROM base AS server
 RUN --mount=type=bind,from=package,source=/dist,target=/dist \
-    pip install -c /opt/keepstep/constraints.txt "$(ls /dist/keepstep-*.whl)[postgres,s3]" /dist/keepstep_server-*.whl
+    pip install -c /opt/keepstep/constraints.txt "$(ls /dist/keepstep-*.whl)[postgres,s3,notices]" /dist/keepstep_server-*.whl
 USER 1000
 WORKDIR /home/keepstep
 CMD ["keepstep", "api"]
@@ -23,7 +23,7 @@ RUN pip install -c /opt/keepstep/constraints.txt torch
 
 FROM torch AS worker
 RUN --mount=type=bind,from=package,source=/dist,target=/dist \
-    pip install -c /opt/keepstep/constraints.txt "$(ls /dist/keepstep-*.whl)[torch,postgres,s3]" /dist/keepstep_server-*.whl
+    pip install -c /opt/keepstep/constraints.txt "$(ls /dist/keepstep-*.whl)[torch,postgres,s3,notices]" /dist/keepstep_server-*.whl
 USER 1000
 WORKDIR /home/keepstep
 CMD ["keepstep", "up"]

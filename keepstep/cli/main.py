@@ -26,9 +26,11 @@ from keepstep.cli.commands import (
     people,
     profiles,
     projects,
+    reports,
     run,
     show,
     study,
+    targets,
     top,
     uploads,
     watch,
@@ -51,17 +53,19 @@ COMMANDS: list[Callable[..., None]] = [
     jobs.submit, jobs.plan, jobs.ls, jobs.get, costs.ledger, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile,
     watch.incidents, checkpoints.checkpoints, watch.attempts, watch.ranks, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,
     jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top, run.run, live.stacks, uploads.upload, files.files, files.download,
-    people.login, people.logout, people.audit,
+    people.login, people.logout, people.audit, reports.report,
 ]  # fmt: skip
 SERVER_COMMANDS = ("up", "down", "api", "reconciler", "head", "worker", "doctor", "record", "demo", "db")
 for command in COMMANDS:
     app.command()(command)
 app.command("exec")(live.exec_command)
+app.command("set")(jobs.set_job)
 app.command("open")(browser.open_pages)
 app.add_typer(nodes.node, name="node")
 app.add_typer(people.user, name="user")
 app.add_typer(people.token, name="token")
 app.add_typer(projects.project, name="project")
+app.add_typer(targets.target, name="target")
 app.add_typer(study.study, name="study")
 
 

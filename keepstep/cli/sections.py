@@ -7,13 +7,14 @@ from typing import Any
 from typer.core import TyperGroup
 
 SECTIONS = {
-    "Jobs": ("run", "submit", "plan", "ls", "wait", "cancel", "suspend", "resume", "retry", "delete", "usage", "study", "open"),
+    "Jobs": ("run", "submit", "plan", "ls", "wait", "cancel", "suspend", "resume", "set", "retry", "delete", "open"),
+    "Decide with numbers": ("study", "report", "usage"),
     "Look inside a job": (
         "get", "logs", "events", "metrics", "incidents", "checkpoints", "attempts", "ranks", "ledger", "profile", "stacks", "exec", "drill",
     ),
     "Data and results": ("upload", "files", "download"),
     "Nodes": ("nodes", "node", "top", "head", "worker", "record"),
-    "Team": ("login", "logout", "project", "user", "token", "audit"),
+    "Team": ("login", "logout", "project", "user", "token", "target", "audit"),
     "Server": ("up", "down", "demo", "doctor", "api", "reconciler", "db"),
 }  # fmt: skip
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Self
+from urllib.parse import quote
 
+from keepstep.client.errors import BadInput
 from keepstep.client.finding import Found, find
 from keepstep.client.transport import Transport
 
@@ -47,3 +49,10 @@ class BaseClient:
             self.close()
             self._found, self._transport = found, Transport(*found, reason=self._reason)
         return self._transport
+
+
+def path_of(kind: str, name: str) -> str:
+    """Return the path of a named object. Raises BadInput for a name that would lead to another route."""
+    if name in ("", ".", "..") or "/" in name:
+        raise BadInput(f"name: {name!r} is not a valid name; use lowercase letters, digits and . _ -")
+    return f"/{kind}/{quote(name, safe='')}"

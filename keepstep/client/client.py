@@ -9,6 +9,7 @@ import os
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, cast
@@ -19,6 +20,7 @@ from keepstep.client.errors import ApiError, BadInput, ServerDown, StillRunning
 from keepstep.client.execs import Exec
 from keepstep.client.nodes import NodeClient
 from keepstep.client.people import PeopleClient
+from keepstep.client.targets import TargetClient
 from keepstep.client.transport import StreamEvent
 from keepstep.client.uploads import UploadClient
 
@@ -39,6 +41,7 @@ if TYPE_CHECKING:
         Plan,
         Profile,
         Rank,
+        Report,
         Stack,
         UsageReport,
     )
@@ -51,7 +54,7 @@ POLL_S = 0.5
 RECONNECT_S = 1.0
 
 
-class Client(NodeClient, PeopleClient, UploadClient):
+class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
     """Talks to a KeepStep server.
 
     ``Client()`` takes the server that KEEPSTEP_SERVER and KEEPSTEP_TOKEN name, else the one that runs on this machine.
@@ -131,10 +134,18 @@ class Client(NodeClient, PeopleClient, UploadClient):
     # What is there
 
     def list(
-        self, state: JobState | None = None, labels: Sequence[str] = (), limit: int | None = None, project: str | None = None
+        self,
+        state: JobState | None = None,
+        labels: Sequence[str] = (),
+        limit: int | None = None,
+        project: str | None = None,
+        member_of: str | None = None,
     ) -> Sequence[Job]:
-        """Return jobs, newest first. ``labels``: texts ``name=value`` that must all match. ``limit``: how many at most."""
-        jobs = self._server.every("/jobs", state=state, project=project, label=[*labels] or None, limit=min(limit or PAGE, PAGE))
+        """Return jobs, newest first. ``labels``: texts ``name=value`` that must all match. ``limit``: how many at most.
+
+        A sweep or study is one item. ``member_of``: return its members instead."""
+        wanted = {"state": state, "project": project, "member_of": member_of, "label": [*labels] or None}
+        jobs = self._server.every("/jobs", limit=min(limit or PAGE, PAGE), **wanted)
         return [*islice(jobs, limit)]
 
     def get(self, job: str) -> Job:
@@ -288,6 +299,10 @@ class Client(NodeClient, PeopleClient, UploadClient):
         """Put a suspended job back into the queue. It continues from its newest checkpoint."""
         return self._ask(job, "resume")
 
+    def set_max_cost(self, job: str, amount: float | None) -> Job:
+        """Change the cost limit of a job or a sweep; None removes it. If the old limit has suspended the job, it resumes."""
+        return cast("Job", self._server.post(_path(job), {"max_cost": amount}))
+
     def _ask(self, job: str, verb: str, body: dict[str, Any] | None = None) -> Job:
         return cast("Job", self._server.post(_path(job, verb), body, idempotent=True))
 
@@ -380,6 +395,36 @@ class Client(NodeClient, PeopleClient, UploadClient):
         from keepstep.client.exporting import Choice, export_job
 
         return export_job(self, job, step, Path(target), Choice(part, format, stage, rank))
+
+    # Sweeps and studies
+
+    def study(self, jobs: Sequence[Mapping[str, Any] | Path | str], kind: str, **options: Any) -> JobFile:
+        """Return a study as a job that you can ``plan`` and ``submit``. ``options``: more fields of the spec's section ``study``.
+
+        Only the kind "compare" takes several jobs. It uploads the code of all but the first now. Raises BadInput."""
+        from keepstep.client.packing import packed
+
+        first, *others = map(_read, jobs)
+        specs, secrets = [], dict(first.spec.get("secrets") or {})
+        for other in others:
+            specs.append(spec := dict(other.spec))
+            for name, value in (spec.pop("secrets", None) or {}).items():
+                if secrets.setdefault(name, value) != value:
+                    raise BadInput(f"secrets.{name}: has different values in the jobs, but all trials get the same; rename one")
+            if other.upload is not None:
+                with (bundle := packed(other.upload)).file:
+                    self._server.upload(bundle.sha256, bundle.file)
+                spec |= {"bundle": bundle.sha256, "left_out": other.upload.rules()}
+        study = {"kind": kind, **options} | ({"others": specs} if specs else {})
+        return replace(first, spec={**first.spec, "secrets": secrets, "sweep": None, "study": study})
+
+    def report(self, job: str, limit: int | None = None) -> Report:
+        """Return what a sweep or a study has found so far. ``limit``: the most members of a sweep, by default 100."""
+        return cast("Report", self._server.get(_path(job, "report"), limit=limit))
+
+    def download_report(self, job: str, target: Path | str | None = None) -> Path:
+        """Write the report as one HTML page that needs no server, and return the file. ``target``: a file or a folder."""
+        return self._download(_path(job, "report", "html"), f"{job.replace('/', '_')}.html", target)
 
     # Costs
 

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, cast
-from urllib.parse import quote
 
-from keepstep.client.base import PAGE, BaseClient
-from keepstep.client.errors import BadInput
+from keepstep.client.base import PAGE, BaseClient, path_of
 
 if TYPE_CHECKING:
     from keepstep.client.answers import AuditEntry, NewToken, NewUser, Preemption, Project, Token, User
@@ -29,10 +27,10 @@ class PeopleClient(BaseClient):
 
     def change_user(self, name: str, role: str | None = None, projects: Sequence[str] = ()) -> User:
         """Change a user's role, or replace their projects."""
-        return cast("User", self._server.post(_path("users", name), {"role": role, "projects": [*projects]}))
+        return cast("User", self._server.post(path_of("users", name), {"role": role, "projects": [*projects]}))
 
     def remove_user(self, name: str) -> None:
-        self._server.delete(_path("users", name))
+        self._server.delete(path_of("users", name))
 
     def tokens(self) -> Sequence[Token]:
         """Return your tokens, or those of all users if you are an admin."""
@@ -42,7 +40,7 @@ class PeopleClient(BaseClient):
         return cast("NewToken", self._server.post("/tokens", {"name": name, "user": user, "days": days}))
 
     def revoke_token(self, token_id: str) -> None:
-        self._server.delete(_path("tokens", token_id))
+        self._server.delete(path_of("tokens", token_id))
 
     def projects(self) -> Sequence[Project]:
         """Return all projects with their quota, use and queue."""
@@ -50,10 +48,10 @@ class PeopleClient(BaseClient):
 
     def set_project(self, name: str, **changes: Any) -> Project:
         """Create a project, or change its ``quota``, ``limit``, ``weight``, ``paths`` or ``unix_user``."""
-        return cast("Project", self._server.post(_path("projects", name), changes, idempotent=True))
+        return cast("Project", self._server.post(path_of("projects", name), changes, idempotent=True))
 
     def remove_project(self, name: str) -> None:
-        self._server.delete(_path("projects", name))
+        self._server.delete(path_of("projects", name))
 
     def preemptions(self) -> Iterator[Preemption]:
         """Yield who preempted whom, newest first."""
@@ -62,9 +60,3 @@ class PeopleClient(BaseClient):
     def audit(self, since: str | None = None, **filters: str | None) -> Iterator[AuditEntry]:
         """Yield the audit log, newest first. ``filters``: user, action, target, project. ``since``: a date or a full hour in UTC."""
         return self._server.every("/audit", limit=PAGE, **{"from": since}, **filters)
-
-
-def _path(kind: str, name: str) -> str:
-    if name in ("", ".", "..") or "/" in name:
-        raise BadInput(f"name: {name!r} is not a valid name; use lowercase letters, digits and . _ -")
-    return f"/{kind}/{quote(name, safe='')}"

@@ -26,6 +26,7 @@ from keepstep.launcher.translation import rank_command
 from keepstep.protocol.messages import LauncherConfig, StartRank
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
+from keepstep.protocol.rank_config import STOP_VARIABLE
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.claim import has_joined
@@ -50,7 +51,8 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     files = NodeFiles(Path(config.shm))
     error_file = files.error(order.rank)
     try:
-        StatusPage.create(files.status_page(order.rank), order.generation, os.getpid()).close()
+        with contextlib.closing(StatusPage.create(files.status_page(order.rank), order.generation, os.getpid())) as board:
+            board.pause_request = int(order.env.get(STOP_VARIABLE, 0))
         os.chdir(config.cwd)
     except OSError as error:  # not the user's fault: no user code has run
         message = f"KeepStep cannot use the rank's folders: {error}"

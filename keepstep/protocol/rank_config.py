@@ -50,6 +50,7 @@ class RankConfig:
     master: tuple[str, int] | None = None  # host and port of the store, from torchrun's variables
     role: str | None = None  # a key of ROLES
     unprotected: bool = False  # the job asks for no checkpoints, so it may train without room for a snapshot
+    stop_at: int | None = None  # the launcher asks the rank to pause after this step
 
     @property
     def launched(self) -> bool:
@@ -123,6 +124,7 @@ class _Variable(NamedTuple):
 
 
 BACKGROUND_VARIABLE, BACKGROUND_MB = "KEEPSTEP_BACKGROUND_MB", 32
+STOP_VARIABLE, ARRAY_VARIABLE = "KEEPSTEP_STOP_AT", "KEEPSTEP_ARRAY_INDEX"
 _WHOLE = "a whole number, 0 or more"
 _VARIABLES = {  # by field of RankConfig
     "framework": _Variable("KEEPSTEP_FRAMEWORK"),
@@ -137,5 +139,6 @@ _VARIABLES = {  # by field of RankConfig
     "neighbor": _Variable("KEEPSTEP_NEIGHBOR", lambda text: InboxAddress(**json.loads(text))),
     "full_world_size": _Variable("KEEPSTEP_FULL_WORLD_SIZE", _whole, _WHOLE, default=0),
     "role": _Variable("KEEPSTEP_ROLE"),
+    "stop_at": _Variable(STOP_VARIABLE, _whole, _WHOLE),
     "unprotected": _Variable("KEEPSTEP_UNPROTECTED", lambda text: text == "True", default=False),
 }

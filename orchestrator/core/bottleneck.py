@@ -104,16 +104,16 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> Bottleneck:
     if found := [loss for loss in losses if (loss.share or 0.0) >= THRESHOLDS[loss.kind]]:
         return max(found, key=lambda loss: loss.share or 0.0)
     if any(one.data_wait is None for one in times):
-        return _missing("data", _advice(MEASURE_DATA, spec))
+        return _missing("data", advice_for(MEASURE_DATA, spec))
     if not sees_waits:
-        return _missing("communication", _advice(MEASURE_COMMUNICATION, spec))
+        return _missing("communication", advice_for(MEASURE_COMMUNICATION, spec))
     share = min(1.0, median(step.compute for step in steps) / seconds)
     message = f"Computing takes {_percent(share)} of each step. Little time is lost to waiting."
     return Bottleneck(BottleneckKind.COMPUTE, message, "To go faster, try mixed precision or more GPUs.", share)
 
 
 def _data(share: float, spec: JobSpec) -> Bottleneck:
-    return _loss(BottleneckKind.DATA, "Waiting for data", share, _advice(FASTER_DATA, spec))
+    return _loss(BottleneckKind.DATA, "Waiting for data", share, advice_for(FASTER_DATA, spec))
 
 
 def _communication(share: float) -> Bottleneck:
@@ -161,7 +161,7 @@ def _missing(signal: str, advice: str) -> Bottleneck:
     return Bottleneck(BottleneckKind.UNKNOWN, message, advice)
 
 
-def _advice(table: dict[str | None, str], spec: JobSpec) -> str:
+def advice_for(table: dict[str | None, str], spec: JobSpec) -> str:
     return table.get(base_of(spec.framework), table[None])
 
 

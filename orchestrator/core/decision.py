@@ -10,6 +10,7 @@ from typing import Any
 
 from keepstep.reasons import Reason
 from orchestrator.core.actions import Action, JobStep
+from orchestrator.core.holds import Hold
 from orchestrator.core.model import Attempt, Event, Job
 from orchestrator.core.states import ATTEMPT_TRANSITIONS, AttemptState, JobState, allowed
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
@@ -18,10 +19,11 @@ from workers.contract.messages import CheckpointCheck, CheckpointRecord, Inciden
 class JobDecision:
     """A decision in progress. ``step`` returns the result."""
 
-    def __init__(self, job: Job, attempt: Attempt | None, now: float) -> None:
+    def __init__(self, job: Job, attempt: Attempt | None, now: float, hold: Hold | None = None) -> None:
         self._before = (_with(job, look_again_at=None), attempt)
         self.job = job
         self.now = now
+        self.hold = hold
         self._attempt = attempt
         self._deadlines: list[float] = []
         self._events: list[Event] = []

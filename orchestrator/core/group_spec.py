@@ -8,7 +8,7 @@ from typing import TypeVar
 from keepstep.client.upload_manifest import SCHEME
 from keepstep.frameworks.trials import Trial
 from orchestrator.core.actions import CreateGroup
-from orchestrator.core.model import Attempt, Job
+from orchestrator.core.model import Attempt, Chain, Job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_inputs import JobOutput
 from orchestrator.core.spec_sections import Section
@@ -73,6 +73,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         success=_section(Success, spec.success),
         outputs=dict(spec.outputs),
         trial=_trial(spec, first_step),
+        stop_at=job.stop_at,
         first_generation=attempt.first_generation,
         prior_failures=job.failures,
         prior_best_step=job.best_step,
@@ -83,14 +84,15 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         follows_failure=bool(job.open_incidents),
         roles=spec.roles.by_rank if spec.roles else (),
         runtime=None if spec.runtime is None else _section(RuntimeSpec, spec.runtime),
-        inputs=tuple(_input(name, source, roots) for name, source in spec.inputs.items()),
+        inputs=tuple(_input(name, source, job.chain, roots) for name, source in spec.inputs.items()),
         parent_url=None if job.parent is None else storage_url(job.parent, spec, roots),
     )
 
 
-def _input(name: str, source: str | JobOutput, roots: Roots) -> InputSpec:
+def _input(name: str, source: str | JobOutput, chain: Chain, roots: Roots) -> InputSpec:
     if isinstance(source, JobOutput):
-        return InputSpec(name, f"{(source.storage or roots.jobs).rstrip('/')}/{source.job}/outputs/{source.output}", "output")
+        producer = chain.winners.get(source.job, source.job)
+        return InputSpec(name, f"{(source.storage or roots.jobs).rstrip('/')}/{producer}/outputs/{source.output}", "output")
     if source.startswith(SCHEME):
         return InputSpec(name, f"{roots.uploads}/{source.removeprefix(SCHEME)}", "upload")
     return InputSpec(name, source)

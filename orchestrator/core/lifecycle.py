@@ -20,13 +20,14 @@ from orchestrator.core.absence import Missing
 from orchestrator.core.actions import EndGroup, JobStep, RemoveGroup
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.group_spec import Roots, creation, group_spec
+from orchestrator.core.holds import Hold, at_rung
 from orchestrator.core.lost_attempts import ON_PURPOSE, REQUEUED, gained, give_up, lose
 from orchestrator.core.missing_files import explained
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
 from orchestrator.core.reports import learn
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.unsaved_work import unsaved_remark
-from orchestrator.core.without_group import continues_from, requeue, resume, run_limit, run_timeout_text, suspend, without_group
+from orchestrator.core.without_group import continues_from, keep_held, requeue, resume, run_limit, run_timeout_text, suspend, without_group
 from workers.contract.group_spec import grace_period
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
 from workers.policy.final_checkpoint import FINAL_SAVE_S
@@ -68,11 +69,18 @@ class ObservedGroup:
 
 
 def decide_job(
-    job: Job, attempt: Attempt | None, view: GroupView | None, removed: bool, now: float, roots: Roots, problem: str | None = None
+    job: Job,
+    attempt: Attempt | None,
+    view: GroupView | None,
+    removed: bool,
+    now: float,
+    roots: Roots,
+    problem: str | None = None,
+    hold: Hold | None = None,
 ) -> JobStep:
     """Decide about one job. ``view``: required unless the attempt is ENDED or missing; ``removed``: whether the removal had finished before
     this observation; ``problem``: why the removal failed."""
-    d = JobDecision(job, attempt, now)
+    d = JobDecision(job, attempt, now, hold)
     if attempt is None or attempt.state is AttemptState.ENDED:
         without_group(d)
         return d.step()
@@ -377,6 +385,8 @@ def _settle(d: JobDecision) -> None:
         d.job_is(JobState.FAILED, verdict[0], verdict[1] + unsaved_remark(job, attempt), ended_at=attempt.ended_at)
     elif job.desired is Desired.SUSPEND:
         suspend(d, "suspended; all its processes have ended")
+    elif hold := (at_rung(job) if attempt.reason == Reason.AT_RUNG else d.hold):
+        keep_held(d, hold)
     elif attempt.reason == Reason.SUSPEND_REQUESTED:
         resume(d, "resumed while it was being suspended; waiting for nodes")
     elif attempt.reason in REQUEUED:

@@ -15,7 +15,7 @@ from workers.contract.messages import Failure, FailureClass, FollowUp, Incident,
 from workers.policy.budget import TABLE
 
 STALLED_LOSSES = 2  # attempts lost in a row without a new best step
-REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES)  # the coordinator ends these attempts itself
+REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES, Reason.AT_RUNG)  # the coordinator ends these attempts itself
 ON_PURPOSE = (Reason.TAKEN_DOWN, Reason.SUSPEND_REQUESTED, *REQUEUED)  # such ends do not count as lack of progress
 MIN_RELAUNCHES = 3  # before lack of progress may end a job
 

@@ -4,23 +4,52 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Literal
 
 from orchestrator.core.absence import Absence
 from orchestrator.core.claims import Turn
+from orchestrator.core.cost_limits import CostLimit
 from orchestrator.core.ledger.periods import Meter, Waits
 from orchestrator.core.node_labels import GPU_TYPE, label
 from orchestrator.core.pace import Pace
 from orchestrator.core.projects import DEFAULT_PROJECT
 from orchestrator.core.scheduling.contenders import Rules
+from orchestrator.core.sets.state import SetState
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
 from workers.contract.messages import CheckpointRecord, Failure, GroupReport, Incident, NodePlace, Origin, Outcome, RankReport, SaveProgress
 
 
 @dataclass(frozen=True)
+class Chain:
+    """``awaits``: ids of the jobs in ``after`` that have not ended. ``winners``: for each sweep among the others, its best member."""
+
+    awaits: tuple[str, ...] = ()
+    winners: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Parent:
+    """A job that another one awaits. ``winner``: id of a sweep's best member."""
+
+    name: str
+    state: JobState
+    winner: str | None = None
+
+
+@dataclass(frozen=True)
+class Pause:
+    """Since when a job has stood at ``step``; None: it does not pause. ``reported_at``: of its last long pause. See ``pauses``."""
+
+    since: float | None = None
+    step: int | None = None
+    reported_at: float | None = None
+
+
+@dataclass(frozen=True)
 class Job:
-    """A job. After creation, the service writes ``desired``, ``grace_s``, ``forced`` and ``deleting_at``, and the reconciler everything
-    else. ``version`` detects conflicts.
+    """A job, or a set of jobs. After creation, the service writes ``desired``, ``grace_s``, ``forced`` and ``deleting_at``, a member's set
+    ``stop_at``, and the reconciler the status. ``version`` detects conflicts, except for ``cost_limit``, which guards itself.
 
     Times are Unix seconds. ``attempt`` is the number of the newest attempt, 0 before the first.
     """
@@ -54,6 +83,7 @@ class Job:
     stalled: int = 0  # attempts lost in a row without a new best step
     open_incidents: tuple[Incident, ...] = ()  # oldest first; the next attempt that trains closes them
     unreachable_since: float | None = None
+    pause: Pause = Pause()
     started_at: float | None = None  # first time RUNNING, or when its ranks began if they ended before
     ended_at: float | None = None
     saving: SaveProgress | None = None  # the checkpoint that is being written
@@ -64,6 +94,20 @@ class Job:
     project: str = DEFAULT_PROJECT
     user: str = "admin"  # who submitted it
     turn: Turn = field(default_factory=Turn)
+    chain: Chain = field(default_factory=Chain)
+    cost_limit: CostLimit | None = None
+    set_state: SetState | None = None  # None unless it is a sweep or a study
+    member_of: str = ""  # id of its set
+    stop_at: int | None = None  # the step of its next rung
+
+    @property
+    def kind(self) -> Literal["job", "sweep", "study"]:
+        return "sweep" if self.spec.sweep else "study" if self.spec.study else "job"
+
+    @property
+    def results_id(self) -> str:
+        """Id of the job that has its outputs, curves and checkpoints. For a sweep, that is its best member."""
+        return self.set_state.best.job_id if self.set_state and self.set_state.best else self.id
 
     @property
     def preemptible(self) -> bool:
@@ -213,3 +257,5 @@ class World:
     in_check: frozenset[str] = frozenset()  # ids of nodes whose health check new jobs wait for
     sick: dict[str, str] = field(default_factory=dict)  # id of a node that KeepStep drains -> its fault
     rules: Rules = field(default_factory=Rules)
+    sets: dict[str, Job] = field(default_factory=dict)  # sweeps and studies that have not ended; they are not in ``jobs``
+    parents: dict[str, Parent] = field(default_factory=dict)  # that ``jobs`` await

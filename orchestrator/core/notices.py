@@ -1,4 +1,4 @@
-"""Decides what the webhook reports, and which of KeepStep's own changes go into the audit log. PURE.
+"""Decides what notices report, and which of KeepStep's own changes go into the audit log. PURE.
 
 A notice is saved together with the change that it reports, and sent afterwards.
 """
@@ -7,14 +7,36 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from enum import StrEnum
 
 from keepstep.reasons import EventReason, Reason
 from orchestrator.core.access import AuditEntry
 from orchestrator.core.actions import JobStep
-from orchestrator.core.nodes.records import KEEPSTEP, NodeEvent, NodeReason
+from orchestrator.core.nodes.records import DAY, KEEPSTEP, NodeEvent, NodeReason
+from orchestrator.core.pauses import is_long_pause
 from orchestrator.core.states import JobState
 
-JOB_FAILED = "JobFailed"
+
+class NoticeEvent(StrEnum):
+    """The events that a target can choose. The values are public API."""
+
+    JOB_SUCCEEDED = "JobSucceeded"
+    JOB_FAILED = "JobFailed"
+    LONG_PAUSE = "LongPause"
+    CURVE_JUMPED = "CurveJumped"
+    COST_WARNING = "CostWarning"
+    COST_LIMIT_REACHED = "CostLimitReached"
+    NODE_CORDONED = "NodeCordoned"
+    NODE_DRAINING = "NodeDraining"
+    NODE_UNCORDONED = "NodeUncordoned"
+    NODE_LOST = "NodeLost"
+    BREAKER_TRIPPED = "BreakerTripped"
+    BREAKER_RESET = "BreakerReset"
+    NO_NODE_LEFT = "NoNodeLeft"
+
+
+TEST = "Test"  # the event of a test notice, which no target can refuse
+AFFECTED_S = DAY  # news about a node concerns the projects whose jobs ran on it within this time
 TEXTS: dict[str, str] = {
     NodeReason.CORDONED: "Node {node} was cordoned by {actor}: {message}",
     NodeReason.DRAINING: "Node {node} is being drained by {actor}: {message}",
@@ -28,14 +50,21 @@ TEXTS: dict[str, str] = {
 
 @dataclass(frozen=True)
 class Notice:
-    """One call of the webhook. ``at``: Unix seconds."""
+    """One message for all targets that want it. ``at``: Unix seconds. Without a project, only targets for all projects get it."""
 
     at: float
     event: str
     text: str
     node: str | None = None
     job_id: str | None = None
+    project: str | None = None
+    affected: tuple[str, ...] = ()  # the projects that have used ``node``; the store fills it in
     id: int | None = None  # assigned by the store, increasing
+
+    @property
+    def message_id(self) -> str:
+        """The same in every retry. It includes the time, because ids repeat after a backup is restored."""
+        return f"msg_{self.id or 0}_{round(self.at * 1000)}"
 
 
 def about_nodes(events: Iterable[NodeEvent]) -> list[Notice]:
@@ -43,14 +72,29 @@ def about_nodes(events: Iterable[NodeEvent]) -> list[Notice]:
 
 
 def about_job(step: JobStep) -> list[Notice]:
-    """Return notices if a curve has jumped or the job fails. They leave out the job's message, which may quote the script's output."""
+    """Return notices if a curve has jumped, a pause has become long, or the job succeeds or fails.
+
+    They leave out the job's message, which may quote the script's output. A sweep or study speaks for its members."""
     job = step.job
-    jumps = [event for event in step.events if event.reason == EventReason.CURVE_JUMPED]
-    notices = [Notice(event.at, event.reason, f"Job {job.name}: {event.message}.", job_id=job.id) for event in jumps]
-    if job.state is not JobState.FAILED:
-        return notices
-    text = f"Job {job.name} failed with the reason {job.reason}. See `keepstep get {job.id}`."
-    return notices + [Notice(event.at, JOB_FAILED, text, job_id=job.id) for event in step.events if event.reason == job.reason][-1:]
+    if job.member_of:
+        return []
+    notices: list[Notice] = []
+
+    def add(at: float, event: NoticeEvent, text: str) -> None:
+        notices.append(Notice(at, event, text, job_id=job.id, project=job.project))
+
+    for event in step.events:
+        if event.reason == EventReason.CURVE_JUMPED:
+            add(event.at, NoticeEvent.CURVE_JUMPED, f"Job {job.name}: {event.message}.")
+        elif is_long_pause(event):
+            add(event.at, NoticeEvent.LONG_PAUSE, f"Job {job.name} is not training. {event.message}. See `keepstep events {job.id}`.")
+    subject, command = f"{job.kind.capitalize()} {job.name}", "report" if job.set_state else "get"
+    for event in [event for event in step.events if event.reason == job.reason][-1:]:
+        if job.state is JobState.FAILED:
+            add(event.at, NoticeEvent.JOB_FAILED, f"{subject} failed with the reason {job.reason}. See `keepstep get {job.id}`.")
+        elif job.state is JobState.SUCCEEDED:
+            add(event.at, NoticeEvent.JOB_SUCCEEDED, f"{subject} succeeded. See `keepstep {command} {job.id}`.")
+    return notices
 
 
 def preemptions(step: JobStep) -> list[AuditEntry]:

@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from orchestrator.core import lifecycle, without_group
+from orchestrator.core import chains, lifecycle, without_group
 from orchestrator.core.actions import JobStep, Plan, RemoveGroup
 from orchestrator.core.grants import grant_nodes, with_claim_event
 from orchestrator.core.group_spec import Roots
+from orchestrator.core.holds import hold
 from orchestrator.core.ledger.booking import book
 from orchestrator.core.model import Job, World
+from orchestrator.core.pauses import watch_pause
 from orchestrator.core.scheduling.answers import Placement
 from orchestrator.core.scheduling.queue import Decided, decide_queue
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -42,7 +44,7 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> P
     steps |= _share_nodes(steps, world, decided, now, roots)
     broken |= _add_bookings(steps, world, now, book_all)
     return Plan(
-        steps=tuple(steps.values()),
+        steps=tuple(watch_pause(step, now) for step in steps.values()),
         look_again_at=min((step.job.look_again_at for step in steps.values() if step.job.look_again_at is not None), default=None),
         sweep=tuple(RemoveGroup(*key) for key in sorted(world.orphaned_groups)),
         broken=broken,
@@ -64,9 +66,13 @@ def _add_bookings(steps: dict[str, JobStep], world: World, now: float, at_once: 
 
 def _decide(job: Job, world: World, now: float, roots: Roots) -> JobStep:
     key, attempt = (job.id, job.attempt), world.attempts.get(job.id)
-    if waits(job) and (attempt is None or attempt.state is AttemptState.ENDED) and without_group.run_limit(job) is None:
+    if job.chain.awaits and job.state is JobState.PENDING and job.desired is Desired.RUN:
+        return chains.follow(job, world.parents, now)
+    held = hold(job, world.sets, world.rules.projects, now)
+    if waits(job) and not held and (attempt is None or attempt.state is AttemptState.ENDED) and without_group.run_limit(job) is None:
         return JobStep(job, attempt, changed=False)  # the rules would change nothing, and a queue may be long
-    return lifecycle.decide_job(job, attempt, world.groups.get(key), key in world.removed, now, roots, world.removal_problems.get(key))
+    view, problem = world.groups.get(key), world.removal_problems.get(key)
+    return lifecycle.decide_job(job, attempt, view, key in world.removed, now, roots, problem, held)
 
 
 def _after(world: World, steps: Mapping[str, JobStep], broken: Collection[str]) -> World:
@@ -91,4 +97,4 @@ def _share_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, n
 
 def waits(job: Job) -> bool:
     """Return whether the job waits for nodes."""
-    return job.state is JobState.PENDING and job.desired is Desired.RUN
+    return job.state is JobState.PENDING and job.desired is Desired.RUN and not job.chain.awaits

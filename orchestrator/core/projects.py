@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from orchestrator.core.cost_limits import CostLimit
 from orchestrator.core.node_labels import names_gpu
 
 DEFAULT_PROJECT = "default"  # always exists
@@ -23,6 +24,7 @@ class Project:
     weight: float = 1.0
     paths: tuple[str, ...] = ()
     unix_user: str | None = None
+    cost_limit: CostLimit | None = None  # per month
 
     def quota_name(self, gpu_type: str) -> str:
         """Return the key of ``quota`` that a node's GPUs count against: the longest name that matches."""

@@ -18,6 +18,7 @@ from orchestrator.core.spec_inputs import InputName, Source
 from orchestrator.core.spec_outputs import OutputName, OutputPath
 from orchestrator.core.spec_runtime import Runtime
 from orchestrator.core.spec_sections import Checkpoint, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
+from orchestrator.core.spec_sets import After, Study, Sweep
 from orchestrator.core.spec_values import (
     NAME_RULE,
     STORED,
@@ -83,7 +84,7 @@ class JobSpec(Section):
         default_factory=dict, max_length=1000,
         description="Environment of each rank: at most 1000 names of letters, digits and _, strings or numbers without NUL, 128 KiB in all."
         " Not the names that KeepStep sets, such as `RANK`, `MASTER_*`, `TORCHELASTIC_*`, `KEEPSTEP_*`, `RAY_*` and `TF_CONFIG`."
-        " You may set `KEEPSTEP_BACKGROUND_MB`.",
+        " You may set `KEEPSTEP_BACKGROUND_MB` and `KEEPSTEP_ARRAY_INDEX`.",
     )  # fmt: skip
     secrets: dict[EnvName, Secret] = Field(
         default_factory=dict, max_length=64,
@@ -118,6 +119,18 @@ class JobSpec(Section):
         " digits, _ and -, each with a file or folder inside the working directory. A missing one is the error `Incomplete`.",
     )  # fmt: skip
     trial: Trial | None = Field(default=None, description="{steps, ...}: run only the first steps, for a study; null: run the whole job.")
+    after: tuple[After, ...] = Field(
+        default=(), strict=False, max_length=64,
+        description="At most 64 jobs that must end first, each {job: id or name, state: succeeded, failed or ended}. `inputs` may name"
+        " their outputs.",
+    )  # fmt: skip
+    sweep: Sweep | None = Field(default=None, description="{parameters, ...}: run many jobs that differ in variables; null: one job.")
+    study: Study | None = Field(default=None, description="{kind, ...}: run trials instead of the job; null: run the job.")
+    max_cost: float | None = Field(
+        default=None, gt=0, le=1e12,
+        description="KeepStep suspends the job, or the whole sweep, at this cost in the server's currency; above 0, up to 10^12; null: no"
+        " limit. `keepstep set` changes the limit later.",
+    )  # fmt: skip
     project: ProjectName | None = Field(
         default=None, description=f"The project that owns the job: {NAME_RULE}; null: your only project, or else `default`."
     )
@@ -267,6 +280,20 @@ class JobSpec(Section):
             raise refuse(f"{self.success.steps} is more than trial.steps = {self.trial.steps}; lower it or leave it out", "success.steps")
         return self
 
+    @model_validator(mode="after")
+    def _the_set_can_run(self) -> JobSpec:
+        if self.study and (self.sweep or self.trial):
+            raise refuse("a study runs trials of one job; remove it", "sweep" if self.sweep else "trial")
+        if self.sweep is None:
+            return self
+        if both := sorted(self.sweep.parameters.keys() & self.secrets.keys()):
+            raise refuse(f"{', '.join(both)[:200]}: also in secrets; remove it from one of the two", "sweep.parameters")
+        if (halving := self.sweep.halving) and self.success.steps is None:
+            raise refuse("is required for halving; set it to the step at which the script ends", "success.steps")
+        if halving and halving.min_steps >= (self.success.steps or 0):
+            raise refuse(f"must be below success.steps = {self.success.steps}; try a ninth of that", "sweep.halving.min_steps")
+        return self
+
     @property
     def caveat(self) -> str:
         """A limit of the strategy or the resources that the submitter should know; empty if there is none."""
@@ -293,4 +320,6 @@ def dump(spec: JobSpec) -> dict[str, Any]:
 def shown(spec: JobSpec) -> dict[str, Any]:
     """Return ``dump`` for people, with null for ``exposed`` variables too, since output ends up in tickets and chats."""
     whole = dump(spec)
-    return whole | {"env": whole["env"] | dict.fromkeys(exposed(spec.env))}
+    for each in (whole, *(whole["study"]["others"] if spec.study else ())):
+        each["env"] = each["env"] | dict.fromkeys(exposed(each["env"]))
+    return whole

@@ -9,6 +9,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
 from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_sets import After
 from orchestrator.core.spec_values import is_env_name
 
 MAX_PROBLEMS = 100  # problems to report
@@ -24,7 +25,7 @@ WHAT: dict[str, str] = {  # by pydantic's error type; the field's description ad
     "finite_number": "must be a finite number",
     "string_type": "must be a string; put it in quotes",
     "string_unicode": "must be valid Unicode without lone surrogates",
-    "tuple_type": "must be a list of strings",
+    "tuple_type": "must be a list",
     "dict_type": "must be a mapping of names to strings",
     "model_type": "must be a mapping; leave it out for the defaults",
     "model_attributes_type": "must be a mapping; leave it out for the defaults",
@@ -60,7 +61,7 @@ class InvalidSpec(ValueError):
 
 def section_of(info: FieldInfo) -> type[BaseModel] | None:
     """Return the model of a field that is a section of the spec, even if it may be null. None for any other field."""
-    kinds = (info.annotation, *get_args(info.annotation))
+    kinds = () if get_origin(info.annotation) is tuple else (info.annotation, *get_args(info.annotation))
     return next((kind for kind in kinds if isinstance(kind, type) and issubclass(kind, BaseModel)), None)
 
 
@@ -89,6 +90,9 @@ def _locate(loc: tuple[int | str, ...], section: type[BaseModel]) -> tuple[list[
         info = section.model_fields.get(str(part))
         if info is None:
             return path, None, section
+        if get_origin(info.annotation) is tuple and (entry := get_args(info.annotation)[0]) is After and len(loc) > depth + 1:
+            below, inner_info, section = _locate(loc[depth + 2 :], entry)
+            return [*path, str(loc[depth + 1]), *below], inner_info or (None if below else info), section
         if (inner := section_of(info)) is not None:
             if depth + 1 == len(loc):
                 return path, info, section

@@ -11,7 +11,7 @@ from pydantic_core import PydanticCustomError
 from keepstep.client.commands import words
 from keepstep.client.invisible_characters import is_hidden
 from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.protocol.rank_config import BACKGROUND_VARIABLE
+from keepstep.protocol.rank_config import ARRAY_VARIABLE, BACKGROUND_VARIABLE
 
 # Validation contexts: a submitted spec must have values for its secrets; a stored one may be older than some rules.
 SUBMITTED, STORED = {"submitted": True}, {"stored": True}
@@ -45,7 +45,7 @@ LabelValue = Annotated[str, StringConstraints(pattern=r"^[^\x00-\x1f\x7f]*$", ma
 
 
 def _not_reserved(name: str) -> str:
-    if name in RESERVED_ENV or (name.startswith(RESERVED_ENV_PREFIXES) and name != BACKGROUND_VARIABLE):
+    if name in RESERVED_ENV or (name.startswith(RESERVED_ENV_PREFIXES) and name not in (BACKGROUND_VARIABLE, ARRAY_VARIABLE)):
         raise refuse("is set by KeepStep for each rank; remove it")
     return name
 

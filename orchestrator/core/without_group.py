@@ -11,6 +11,7 @@ from keepstep.reasons import Reason
 from orchestrator.core.actions import JobStep
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.group_spec import Roots, creation
+from orchestrator.core.holds import Hold, rests
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -24,10 +25,15 @@ def without_group(d: JobDecision) -> None:
         return
     if d.job.desired is Desired.CANCEL:
         when = "while it was suspended" if suspended else "while it waited"
+        when = f"at its rung, step {d.job.stop_at}; `keepstep retry {d.job.id}` continues it" if rests(d.job) else when
         d.job_is(JobState.CANCELLED, Reason.CANCELLED, f"cancelled {when}", ended_at=d.now, suspended_at=None)
     elif d.job.desired is Desired.SUSPEND:
         if not suspended:
             suspend(d, "suspended while it waited")
+        elif d.job.reason != Reason.SUSPENDED:  # it was held, and the end of that hold will not resume it now
+            d.job_is(JobState.SUSPENDED, Reason.SUSPENDED, "suspended until you resume it")
+    elif d.hold is not None:
+        keep_held(d, d.hold)
     elif suspended:
         resume(d, "resumed; waiting for nodes")
     elif limit is not None and d.now >= limit:
@@ -88,6 +94,16 @@ def suspend(d: JobDecision, text: str) -> None:
         text = "; ".join(filter(None, (text, added, continues_from(d.job))))
     _start_clock(d)
     d.job_is(JobState.SUSPENDED, Reason.SUSPENDED, text, suspended_at=d.now, turn=replace(d.job.turn, claim=None))
+
+
+def keep_held(d: JobDecision, hold: Hold) -> None:
+    """Suspend the job, or keep it suspended, and say what would resume it."""
+    if d.job.state is not JobState.SUSPENDED:
+        _start_clock(d)
+        d.learn(suspended_at=d.now, turn=replace(d.job.turn, claim=None))
+    unsaved = d.attempt.message if d.job.attempt and d.attempt.reason == Reason.AT_RUNG else ""
+    parts = (f"suspended, because {hold.why}", unsaved, continues_from(d.job) if d.job.attempt else "", hold.remedy)
+    d.job_is(JobState.SUSPENDED, hold.reason, "; ".join(filter(None, parts)))
 
 
 def requeue(d: JobDecision) -> None:

@@ -13,10 +13,12 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access import Permission
 from orchestrator.core.bottleneck import Bottleneck, BottleneckKind, find_bottleneck
 from orchestrator.core.ledger.booking import waits_until
-from orchestrator.core.ledger.periods import HOUR, Waits, overlap
+from orchestrator.core.ledger.idle import Capacity, IdleReport, idle_total
+from orchestrator.core.ledger.periods import HOUR, Share, Waits, overlap
 from orchestrator.core.ledger.prices import Price, Rate, rate
 from orchestrator.core.ledger.totals import Entry, Selection, Totals, Waste, total
 from orchestrator.core.model import Attempt, Job
+from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.ports import Clock
 from orchestrator.principal import OnBehalf, Principal
 from workers.contract.messages import Incident
@@ -31,6 +33,7 @@ WASTE_OF = {
     BottleneckKind.SLOW_RANK: "communication",
     BottleneckKind.CHECKPOINT: "checkpoint",
 }
+OF_MEMBERS = Bottleneck(BottleneckKind.UNKNOWN, "Only members have steps.", "Look at the ledger of a member.")
 Priced = list[tuple[Entry, Rate]]
 
 
@@ -75,6 +78,9 @@ class Costs(OnBehalf):
         self._overall: dict[Principal, tuple[float, Totals]] = {}  # with the time until which it is reused
 
     def ledger(self, job: Job) -> Ledger:
+        if job.set_state is not None:
+            verdict = find_bottleneck(self._store.last_timed_attempt(job.results_id), job.spec) if job.set_state.best else OF_MEMBERS
+            return Ledger(self.sum(Selection(set_ids=[job.id])), [], Waits(), verdict, None)
         priced = self._priced(Selection("attempt", job_ids=[job.id]))
         attempts, groups = self._store.attempts(job.id, brief=True), _grouped(priced)
         newest = self._store.attempt(job.id, attempts[-1].number) if attempts else None
@@ -85,9 +91,21 @@ class Costs(OnBehalf):
         return Ledger(total(priced), [(a, total(groups[a.number])) for a in attempts], waits, find_bottleneck(trained, job.spec), newest)
 
     def of_jobs(self, job_ids: Collection[str]) -> dict[str, Totals]:
-        """Return the totals of several jobs with one query."""
-        groups = _grouped(self._priced(Selection("job", job_ids=job_ids)))
+        """Return the totals of several jobs or sets."""
+        groups = _grouped(self._priced(Selection("member", job_ids=job_ids)) + self._priced(Selection("job", set_ids=job_ids)))
         return {job_id: total(groups[job_id]) for job_id in job_ids}
+
+    def require_prices(self) -> None:
+        """Raises InvalidSpec if no cost limit could ever be reached."""
+        if self.currency is None:
+            raise InvalidSpec(FieldError("max_cost", "needs prices, but this server has none; an operator must set `prices`"))
+
+    def sum(self, selection: Selection) -> Totals:
+        return total(self._priced(selection))
+
+    def rate(self, shares: tuple[Share, ...], at: float) -> Rate:
+        """Return the price of an hour at ``at`` (Unix seconds)."""
+        return self._rate(shares, [float("-inf"), *self._changes][bisect_right(self._changes, at)])
 
     def of_incidents(self, job_id: str, incidents: Sequence[Incident]) -> list[Totals]:
         """Return what the job held from each failure until its next new step, or until the next failure. ``incidents``: oldest first."""
@@ -118,6 +136,18 @@ class Costs(OnBehalf):
             groups.sort(key=lambda g: [-sum(amounts.values()) for amounts in (g.totals.costs, g.totals.gpu_hours, g.totals.cpu_hours)])
         return groups, total(priced)
 
+    def idle(self, since: float | None = None, until: float | None = None) -> IdleReport | None:
+        """Return the GPU time that no job held. None unless the principal may view all projects, because it reveals their usage."""
+        if not self.principal.may(Permission.MONITOR):
+            return None
+        now, days = self._clock.now(), defaultdict[str, list[tuple[Capacity, Rate]]](list)
+        start, end = (self._store.capacity.first_record() or now) if since is None else since, now if until is None else min(until, now)
+        for at, labels, seconds in self._store.capacity.sums(start, end, self._changes):
+            valid_since = max((change for change in self._changes if change <= at), default=float("-inf"))
+            days[_key_text(at) or ""].append((seconds, self._rate((Share(1, 0, labels),), valid_since)))
+        whole = idle_total(pair for pairs in days.values() for pair in pairs)
+        return IdleReport(whole, max(0.0, end - start - whole.watched_s), {day: idle_total(pairs) for day, pairs in days.items()})
+
     def overall(self) -> Totals:
         """Return the sum over all jobs ever. With a long history, it may be ``REUSE_S`` old."""
         began, (until, totals) = self._clock.now(), self._overall.get(self.principal, (0.0, Totals()))
@@ -127,9 +157,10 @@ class Costs(OnBehalf):
         return totals
 
     def _priced(self, selection: Selection) -> Priced:
-        valid_since = [float("-inf"), *self._changes]
-        entries = self._store.ledger.entries(replace(selection, projects=self.principal.reach(Permission.VIEW)), self._changes)
-        return [(entry, self._rate(entry.shares, valid_since[bisect_right(self._changes, entry.start)])) for entry in entries]
+        visible = self.principal.reach(Permission.VIEW)
+        projects = selection.projects if visible is None else visible.intersection(selection.projects or visible)
+        entries = self._store.ledger.entries(replace(selection, projects=projects), self._changes)
+        return [(entry, self.rate(entry.shares, entry.start)) for entry in entries]
 
 
 def _grouped(priced: Priced) -> defaultdict[str | float | None, Priced]:

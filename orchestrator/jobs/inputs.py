@@ -9,9 +9,11 @@ from keepstep.client.upload_manifest import SCHEME
 from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.core.group_spec import Roots, storage_url
+from orchestrator.core.model import Job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.spec_inputs import JobOutput
+from orchestrator.core.spec_sets import After
 from orchestrator.errors import NotFound, Unavailable
 from orchestrator.people.ownership import Ownership
 from workers.checkpoint.storage import local_path, open_folder, unusable
@@ -37,7 +39,7 @@ class InputChecks:
         for name, source in spec.inputs.items():
             try:
                 if isinstance(source, JobOutput):
-                    inputs[name] = self._output(source, queries)
+                    inputs[name] = self._output(source, spec, queries)
                 elif source.startswith(SCHEME):
                     self._upload(source.removeprefix(SCHEME), ownership)
                 else:
@@ -48,11 +50,14 @@ class InputChecks:
             raise InvalidSpec(*problems)
         return spec.model_copy(update={"inputs": inputs})
 
-    def _output(self, wanted: JobOutput, queries: JobQueries) -> JobOutput:
+    def _output(self, wanted: JobOutput, spec: JobSpec, queries: JobQueries) -> JobOutput:
         if (job := queries.job(wanted.job)) is None:
             raise _Unusable(f"no job has the id or name {wanted.job!r}; `keepstep ls` lists them")
+        if job.set_state is not None and not (job.spec.sweep and job.spec.sweep.metric):
+            raise _Unusable(f"{job.kind} {job.id} has no best member, because it has no sweep.metric; name one of its members")
         if not job.state.final:  # another attempt could store its outputs again
-            raise _Unusable(f"job {job.id} is {job.state}, so its outputs are not final; run `keepstep wait {job.id}` first")
+            return _awaited(wanted, job, spec)
+        job = queries.results_of(job)
 
         def check() -> None:
             files = open_folder(storage_url(job.id, job.spec, self._roots)).child("outputs").files()
@@ -100,6 +105,15 @@ class InputChecks:
         storage = local_path(self._roots.jobs)
         on_shared_disk = storage is not None and _disk(path) == _disk(storage) != _disk(Path("/"))
         return not path.exists() and (self._one_machine or on_shared_disk)
+
+
+def _awaited(wanted: JobOutput, job: Job, spec: JobSpec) -> JobOutput:
+    if After(job=job.id) not in spec.after:
+        remedy = f"add `after: [{{job: {job.id}, state: succeeded}}]`, or run `keepstep wait {job.id}` first"
+        raise _Unusable(f"job {job.id} is {job.state}, so its outputs are not final; {remedy}")
+    if wanted.output not in job.spec.outputs:
+        raise _Unusable(f"job {job.id} will store no output {wanted.output!r}; it has {', '.join(job.spec.outputs) or 'none'}")
+    return JobOutput(job=job.id, output=wanted.output, storage=job.spec.checkpoint.storage)
 
 
 def _disk(path: Path) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.resources import need_per_node
 from orchestrator.core.scheduling.answers import Waiting
 from orchestrator.core.scheduling.explanations import never_fits
 from orchestrator.core.scheduling.pool import Pool
@@ -17,6 +18,11 @@ class KnownNodes:
     def __init__(self, store: SqlStore, clock: Clock) -> None:
         self._store, self._clock = store, clock
         self._read: tuple[float, Pool] = 0.0, Pool(())
+
+    def labels(self, resources: Resources) -> set[tuple[tuple[str, str], ...]]:
+        """Return the labels of each kind of node that could run a job."""
+        pool = idle_pool(record.seen for record in self._store.nodes.records().values())
+        return {tuple(sorted(pool.node(node).labels.items())) for node in pool.usable(need_per_node(resources), 1)}
 
     def never_fit(self, resources: Resources) -> Waiting | None:
         """Return why the nodes cannot run a job; None if they can, or if the server has not seen any yet. Raises Unavailable."""

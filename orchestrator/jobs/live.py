@@ -15,7 +15,7 @@ from keepstep.reasons import EventReason
 from orchestrator.core.model import Event, Job
 from orchestrator.core.states import JobState
 from orchestrator.errors import NotFound, Refused
-from orchestrator.jobs.service import Service
+from orchestrator.jobs.service import Service, with_ranks
 from orchestrator.ports import Clock, Groups
 from workers.contract.execs import ExecInput, ExecOrder, ExecOutput, Terminal
 
@@ -75,7 +75,7 @@ class Live:
             return self._groups.call_exec(job.id, int(place[1]), int(place[2]), method, place[3], *arguments)
 
     def _running(self, ref: str) -> Job:
-        job = self._service.one(ref)
+        job = with_ranks(self._service.one(ref))
         if job.state not in _WITH_RANKS:
             raise Refused("job_not_running", f"job {job.id} is {job.state}, so it has no running ranks; `keepstep get {job.id}` says why")
         return job

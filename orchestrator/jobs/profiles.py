@@ -14,6 +14,7 @@ from keepstep.snapshot.tree import StateError
 from orchestrator.core.model import Job
 from orchestrator.core.states import Desired, JobState
 from orchestrator.errors import NotFound, Refused
+from orchestrator.jobs.service import with_ranks
 from orchestrator.ports import Archive, Clock, Groups
 from orchestrator.principal import OnBehalf
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, open_folder, read_small
@@ -32,7 +33,7 @@ class Profiles(OnBehalf):
 
     def start(self, job: Job, rank: int) -> Profile:
         """Ask a rank for a trace of its next steps. Raises Refused ``job_not_running``, ``rank_out_of_range``, ``profile_not_possible``."""
-        if job.state is not JobState.RUNNING or job.desired is not Desired.RUN:
+        if with_ranks(job).state is not JobState.RUNNING or job.desired is not Desired.RUN:
             raise Refused("job_not_running", f"job {job.id} is {job.state}; a profile needs a job that is RUNNING and not being stopped")
         if not 0 <= rank < job.spec.resources.world_size:
             raise Refused("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {job.spec.resources.world_size - 1}, not {rank}")

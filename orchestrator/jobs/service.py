@@ -9,8 +9,9 @@ import hashlib
 import json
 import threading
 from base64 import b32encode
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from secrets import token_bytes
 from typing import Any, TypeVar
 
@@ -19,7 +20,10 @@ from keepstep.reasons import EventReason, Reason
 from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from orchestrator.core import chains
 from orchestrator.core.access import AuditEntry
+from orchestrator.core.cost_limits import CostLimit, money
+from orchestrator.core.holds import hold
 from orchestrator.core.lifecycle import grace_of
 from orchestrator.core.model import Checkpoint, Event, Job
 from orchestrator.core.nodes.waiting import apply_cordons
@@ -31,14 +35,18 @@ from orchestrator.core.scheduling.queue import as_reported, decide_queue
 from orchestrator.core.spec import JOB_ID, JobSpec, dump, without_values
 from orchestrator.core.spec_changes import with_changes
 from orchestrator.core.states import AttemptState, Desired, JobState
+from orchestrator.core.studies.compare import rivals
 from orchestrator.core.verbs import REFUSALS, Effect, Verb, effect
 from orchestrator.errors import Conflict, Gone, KeyReused, Locked, NotFound, Refused, Unavailable
 from orchestrator.jobs.admission import admit
 from orchestrator.jobs.checkpoint_inventory import Inventory
+from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.inputs import InputChecks
 from orchestrator.jobs.known_nodes import KnownNodes
 from orchestrator.jobs.secrets import JobSecrets
+from orchestrator.jobs.set_admission import equipped, with_members_checked, with_parents
+from orchestrator.jobs.sets import most_cost
 from orchestrator.jobs.start_from import Origins, at_path, no_checkpoint
 from orchestrator.loop.observer import Observer
 from orchestrator.people.ownership import Ownership
@@ -69,6 +77,7 @@ class Service(OnBehalf):
         inventory: Inventory,
         folder_of: Callable[[Job], str],
         inputs: InputChecks,
+        costs: Costs | None = None,
         rules: Rules | None = None,
         closed: Sequence[str] = (),
         new_id: Callable[[], str] | None = None,
@@ -81,7 +90,7 @@ class Service(OnBehalf):
         self._folder_of, self._inputs = folder_of, inputs
         self._new_id = new_id or new_job_id
         self._planning = threading.Lock()
-        self._known_nodes = KnownNodes(store, clock)
+        self._known_nodes, self._costs = KnownNodes(store, clock), costs or Costs(store, clock)
 
     @property
     def _queries(self) -> JobQueries:
@@ -96,11 +105,21 @@ class Service(OnBehalf):
         return Ownership(self._store.projects).acting_for(self.principal)
 
     def _admitted(self, spec: JobSpec, *, new_storage: bool = True) -> JobSpec:
-        """Return the spec with its project, and with the ids of the jobs whose outputs it reads."""
+        """Return the spec with its project, and with the ids of the jobs whose outputs it reads or that it awaits."""
+        if spec.max_cost is not None and spec.study is None:
+            self._costs.require_prices()
         spec = admit(spec, self._store.projects.all(), self._queries, self._closed)
         if new_storage and spec.checkpoint.storage is not None and (problem := self._stored.unusable(spec.checkpoint.storage)):
             raise Refused("storage_unusable", problem, "checkpoint.storage")
-        return self._inputs.resolved(spec, self._queries, self._ownership)
+        spec = self._inputs.resolved(with_parents(spec, self._queries), self._queries, self._ownership)
+        return with_members_checked(spec, partial(self._admitted, new_storage=False), self._known_nodes)
+
+    def caveat(self, spec: JobSpec) -> str:
+        """Return what the submitter should know, such as what a study may cost. Raises like ``plan``."""
+        if spec.study is None:
+            return spec.caveat
+        cost = most_cost(without_values(self._admitted(spec))[0], self._known_nodes, self._costs, self._clock.now())
+        return ". ".join(filter(None, (cost, spec.caveat)))
 
     def submit(self, spec: JobSpec, idempotency_key: str | None, body_hash: str) -> tuple[Job, bool]:
         """Create a job, or find the one that the same key created before. Return it and whether it is new. ``body_hash``: of the spec
@@ -111,10 +130,9 @@ class Service(OnBehalf):
         spec, values = without_values(spec)
         job = _new_job(self._new_id(), spec, now, origin=origin)
         where = "" if origin is None else f"; starts {_from(origin)}"
-        event = Event(
-            job.id, now, str(Reason.SUBMITTED), f"submitted as {spec.name!r}{where}" + (f". {spec.caveat}" if spec.caveat else "")
-        )
-        return self._add(job, event, idempotency_key, body_hash, self._secrets.seal(values))
+        caveat = self.caveat(spec)
+        event = Event(job.id, now, str(Reason.SUBMITTED), f"submitted as {spec.name!r}{where}" + (f". {caveat}" if caveat else ""))
+        return self._add(equipped(job, None), event, idempotency_key, body_hash, self._secrets.seal(values))
 
     def starts_from(self, spec: JobSpec, planning: bool = True) -> Origin | None:
         """Return the checkpoint that ``start_from`` refers to; None if the job starts from zero, or if we are ``planning`` and it is in
@@ -133,7 +151,8 @@ class Service(OnBehalf):
         """Save a new job. ``asked``: hash of the request, without the values of secrets."""
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
         key = key and (key if self.principal.token is None else f"{self.principal.user} {key}")  # keys have no spaces
-        self._ownership.used_by(job.spec, job.project)
+        for spec in _with_rivals(job.spec):
+            self._ownership.used_by(spec, job.project)
         unfit = self._known_nodes.never_fit(job.spec.resources)
         try:
             saved, created = self._store.add_job(job, event, key, asked, sealed)
@@ -166,7 +185,11 @@ class Service(OnBehalf):
         spec = self._admitted(spec)
         world, now = self._observer.world(None), self._clock.now()
         world = apply_cordons(as_reported(world), self._store.nodes.records(), now)
-        new = _new_job("job-planned", without_values(spec)[0], now, project=spec.project)
+        new = equipped(_new_job("job-planned", without_values(spec)[0], now, project=spec.project), None)
+        if spec.after and (new := chains.follow(new, self._store.sets.parents([new]), now).job).chain.awaits:
+            return Waiting(Reason(new.reason), new.message)
+        if held := hold(new, {}, self._store.projects.all(), now):
+            return Waiting(held.reason, f"it would be suspended, because {held.why}; {held.remedy}")
         with self._planning:  # this only computes, so several at once would just slow other requests
             return decide_queue(world, [*filter(waits, world.jobs), new], now).answers[new.id]
 
@@ -207,9 +230,39 @@ class Service(OnBehalf):
         return self._intend(ref, Verb.SUSPEND, Reason.SUSPEND_REQUESTED, lambda job: (replace(job, desired=Desired.SUSPEND), text))
 
     def resume(self, ref: str) -> Job:
-        """Put a suspended job back into the queue. One that is still being suspended follows when that is done. Raises like ``suspend``."""
-        text = f"{self.principal.who} resumed the job"
-        return self._intend(ref, Verb.RESUME, EventReason.RESUME_REQUESTED, lambda job: (replace(job, desired=Desired.RUN), text))
+        """Put a suspended job back into the queue. One that is still being suspended follows when that is done. Raises like ``suspend``,
+        and Refused ``job_is_held``."""
+
+        def wanted(job: Job) -> tuple[Job, str]:
+            if job.state is JobState.SUSPENDED and job.desired is Desired.RUN and self._is_held(job):
+                raise Refused("job_is_held", f"job {job.id} cannot resume: it is {job.message}")
+            return replace(job, desired=Desired.RUN), f"{self.principal.who} resumed the job"
+
+        return self._intend(ref, Verb.RESUME, EventReason.RESUME_REQUESTED, wanted)
+
+    def _is_held(self, job: Job) -> bool:
+        return hold(job, {one.id: one for one in self._store.sets.open()}, self._store.projects.all(), self._clock.now()) is not None
+
+    def set_max_cost(self, ref: str, amount: float | None) -> Job:
+        """Change or remove the cost limit of a job or set. A job that the old one has stopped then resumes.
+
+        Raises NotFound, InvalidSpec, Refused ``job_is_final``, ``job_is_cancelling``, ``limit_already_spent``, ``ambiguous_name``."""
+        for _ in range(_TRIES):
+            check(Verb.SUSPEND, job := self.one(ref))
+            if amount is not None:
+                self._costs.require_prices()
+                spent, old = self._costs.of_jobs([job.id])[job.id].cost() or 0.0, job.cost_limit
+                if old is not None and old.reached and amount <= max(spent, old.amount):
+                    text = f"job {job.id} has reached its limit of {old.amount:g}, and has cost {money(spent, self._costs.currency)}"
+                    raise Refused("limit_already_spent", f"{text}; give more than both", "max_cost")
+            text = f"{self.principal.who} set max_cost to {'none' if amount is None else money(amount, self._costs.currency)}"
+            event = Event(job.id, self._clock.now(), str(EventReason.COST_LIMIT_CHANGED), text)
+            if saved := self._store.limits.save(job, None if amount is None else CostLimit(amount), [event]):
+                self.principal.audit(detail=text)
+                log_events(event)
+                self._wake.set()
+                return saved
+        raise Conflict(f"job {ref} kept changing")
 
     def retry(
         self, ref: str, step: int | None = None, idempotency_key: str | None = None, changes: Mapping[str, Any] | None = None
@@ -224,12 +277,16 @@ class Service(OnBehalf):
         check(Verb.RETRY, parent)
         spec, new = without_values(with_changes(parent.spec, changes)) if changes else (parent.spec, {})
         spec = spec.model_copy(update={"project": spec.project or parent.project})
+        if not parent.chain.awaits and spec.after == parent.spec.after:  # they have ended, and may be deleted by now
+            spec = spec.model_copy(update={"after": ()})
         spec = self._admitted(spec, new_storage=spec.checkpoint.storage != parent.spec.checkpoint.storage)
         origin, now = self._origins.of_retry(parent, step), self._clock.now()
-        if spec.bundle != parent.spec.bundle:
+        if spec.bundle != parent.spec.bundle or spec.study:
             self._check_bundle(spec)
-        job = _new_job(self._new_id(), spec, now, parent=parent.id, origin=origin)
+        job = equipped(_new_job(self._new_id(), spec, now, parent=parent.id, origin=origin), parent)
         where = "from zero" if origin is None else _from(origin)
+        if job.set_state is not None and job.set_state.started:
+            where = "the members that have no result, each from its checkpoint"
         if step is None and (ruined := self._origins.skipped_by_retry(parent)) is not None:
             where += f", because NaN has ruined the newest state, of step {ruined}"
         changed = f"; changed: {', '.join(sorted(changes))[:300]}" if changes else ""
@@ -271,7 +328,7 @@ class Service(OnBehalf):
         ``why`` goes to the audit log and the server's log.
 
         Raises NotFound, Refused ``id_needed``, ``job_not_final``, ``job_not_removed``, ``checkpoint_pinned``, ``checkpoint_in_use``,
-        ``input_in_use``.
+        ``input_in_use``, ``member_in_use``.
         """
         if not JOB_ID.fullmatch(job_id):
             raise Refused("id_needed", f"{job_id!r} is not a job id; deletion is final, so it needs the id; run `keepstep ls` to see it")
@@ -285,9 +342,15 @@ class Service(OnBehalf):
             raise Refused(
                 "checkpoint_pinned", f"job {job.id} has pinned checkpoints (steps {', '.join(map(str, steps))}); unpin them first"
             )
+        if pinned := self._queries.pinned_members(job.id):
+            raise Refused("checkpoint_pinned", f"its member {pinned[0]} has a pinned checkpoint; unpin it first")
         if users := self._store.begin_delete(job.id, self._clock.now()):
             text = f"{', '.join(users)} started from a checkpoint of job {job.id} and still needs it"
             raise Refused("checkpoint_in_use", f"{text}; try again when {users[0]} has saved a checkpoint or ended")
+        while job.set_state and (members := self._queries.jobs(None, {}, 100, None, member_of=job.id)[0]):
+            for member in members:
+                self.delete(member.id, why)
+        self.principal.audit(target=job.id)
         try:
             self._stored.remove_folder(self._folder_of(job))
         except Unavailable as error:
@@ -357,7 +420,7 @@ class Service(OnBehalf):
 
         Raises NotFound, Refused ``job_not_running``, ``rank_out_of_range``, ``drill_not_possible``, ``ambiguous_name``.
         """
-        job = self.one(ref)
+        job = with_ranks(self.one(ref))
         if job.state is not JobState.RUNNING or job.desired is not Desired.RUN:
             raise Refused("job_not_running", f"job {job.id} is {job.state}; a drill needs a job that is RUNNING")
         world_size = job.spec.resources.world_size
@@ -387,8 +450,8 @@ class Service(OnBehalf):
         return self._ownership.may_use(sha256) and self._bundle_exists(sha256)
 
     def _check_bundle(self, spec: JobSpec) -> None:
-        if spec.bundle is not None and not self._has_bundle(spec.bundle):
-            text = f"{spec.bundle} was not uploaded; PUT /api/v1/bundles/{spec.bundle} first"
+        for bundle in (each.bundle for each in _with_rivals(spec) if each.bundle and not self._has_bundle(each.bundle)):
+            text = f"{bundle} was not uploaded; PUT /api/v1/bundles/{bundle} first"
             raise Refused("bundle_not_found", text, "bundle")
 
     def one(self, ref: str) -> Job:
@@ -404,6 +467,17 @@ def check(verb: Verb, job: Job) -> None:
     found = effect(verb, job)
     if not isinstance(found, Effect):
         raise Refused(found, f"job {job.id} is {job.state}, so {verb} is refused: {REFUSALS[found]}")
+
+
+def with_ranks(job: Job) -> Job:
+    """Raises Refused ``job_not_running`` for a set."""
+    if job.set_state is not None:
+        raise Refused("job_not_running", f"{job.kind} {job.id} has no ranks; choose a member from `keepstep ls --member-of {job.id}`")
+    return job
+
+
+def _with_rivals(spec: JobSpec) -> Iterable[JobSpec]:
+    return rivals(spec, spec.study).values() if spec.study else (spec,)
 
 
 def _ask_storage(checkpoint: Checkpoint, ask: Callable[[str], T]) -> T:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+from collections.abc import Sequence
 
 from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
@@ -40,7 +41,7 @@ class Origins:
         if not intact and (found or parent.checkpoint_step is not None):
             text = f"all checkpoints of job {parent.id} are damaged or unreadable; to start from step 0, submit the job as a new one"
             raise Refused("no_sound_checkpoint", text)
-        return next((_origin(checkpoint) for checkpoint in intact if not _ruined(parent, checkpoint)), parent.origin)
+        return newest_sound(parent, intact) or parent.origin
 
     def skipped_by_retry(self, parent: Job) -> int | None:
         """Return the step of the newest intact checkpoint if a retry skips it because of NaN."""
@@ -52,6 +53,7 @@ class Origins:
         source = self._queries.job(wanted.job or "")
         if source is None:
             raise _refusal("job", f"no job has the id or name {wanted.job!r}; `keepstep ls` lists them")
+        source = self._queries.results_of(source)
         self._inventory.refresh(source)
         if wanted.step is not None:
             known = self._queries.checkpoint(source.id, wanted.step)
@@ -73,6 +75,11 @@ class Origins:
 
     def _newest(self, job: Job) -> list[Checkpoint]:
         return self._queries.checkpoints(job.id, NEWEST, None)[0]
+
+
+def newest_sound(job: Job, checkpoints: Sequence[Checkpoint]) -> Origin | None:
+    """Return the first of a job's checkpoints that is neither damaged nor ruined by NaN."""
+    return next((_origin(each) for each in checkpoints if each.problem is None and not _ruined(job, each)), None)
 
 
 def at_path(spec: JobSpec, bundle_url: str | None, stored: StoredCheckpoints) -> Origin:

@@ -21,6 +21,7 @@ from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.event_log import log_node_events
+from orchestrator.loop.capacity_meter import CapacityMeter
 from orchestrator.ports import Clock, Monitors, NodeStore
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
 from workers.system.background import start_thread
@@ -50,6 +51,7 @@ class NodePass:
         self._reports: dict[str, HealthReport] = {}
         self._reports_at = self._usage_at = 0.0
         self._incidents_seen = 0
+        self._capacity = CapacityMeter(store)
 
     def run(self, world: World, fence: int) -> World:
         """Apply the node rules, and return ``world`` with their result. Raises Conflict, LeaseLost, Unavailable."""
@@ -68,7 +70,9 @@ class NodePass:
         self._incidents_seen = max((number for number, _ in settled), default=self._incidents_seen)
         records |= {change.record.name: change.record for change in plan.changes}
         self._start_calls(records, busy)
-        return apply_cordons(world, records, now, monitored=self._monitors is not None)
+        world = apply_cordons(world, records, now, monitored=self._monitors is not None)
+        self._capacity.look(world, fence, now)
+        return world
 
     def _read_reports(self, records: Mapping[str, NodeRecord], now: float) -> None:
         if self._monitors is None or abs(now - self._reports_at) < REPORTS_S:

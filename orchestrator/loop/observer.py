@@ -50,6 +50,8 @@ class Observer:
         nodes = None if silent else self._seen_nodes()  # Ray does not respond: mark jobs now instead of waiting for more calls
         views = self._stopwatch.time({key: self._placed(view, attempts[key[0]], nodes) for key, view in views.items()}, attempts, fence)
         orphaned_groups = frozenset[Key]() if nodes is None else self._orphaned_groups({job.id: job for job in jobs}, attempts)
+        sets = {one.id: one for one in self._store.sets.open()}
+        clocks = {one.id: one.set_state.run_s for one in sets.values() if one.set_state}
         return World(
             tuple(jobs),
             attempts,
@@ -59,7 +61,9 @@ class Observer:
             removal_problems=problems or {},
             locked=self._secrets.locked([job for job in jobs if job.state is JobState.PENDING]),
             orphaned_groups=orphaned_groups,
-            rules=replace(self._rules, projects=self._store.projects.all()) if jobs else self._rules,
+            rules=replace(self._rules, projects=self._store.projects.all(), sets_run_s=clocks) if jobs or sets else self._rules,
+            sets=sets,
+            parents=self._store.sets.parents(jobs),
         )
 
     def _views(self, keys: list[Key], fence: int | None) -> dict[Key, GroupView]:

@@ -26,6 +26,7 @@ from orchestrator.errors import Conflict, LeaseLost, Unavailable
 from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.loop.autoscaling import Autoscaling
+from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.executor import Executor, Submit, WithUser
 from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
@@ -80,6 +81,7 @@ class Reconciler:
         node_pass: NodePass | None = None,
         rules: Rules | None = None,
         with_user: WithUser = lambda spec, _: spec,
+        cost_pass: CostPass | None = None,
     ) -> None:
         """``settle``, ``submit``, ``with_user``: see Executor. ``ranks_may_outlive_ray``: see Observer. ``node_pass``: None: no rules."""
         self._store, self._clock, self._roots, self._wake, self._lease = store, clock, roots, wake, lease
@@ -89,6 +91,7 @@ class Reconciler:
         )
         self._executor = Executor(groups, lease.require, submit or self._pool.submit, wake, secrets, settle, with_user)
         self._node_pass, self._autoscaling = node_pass, Autoscaling(nodes, self._pool.submit)
+        self._cost_pass = cost_pass
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._errors = 0
@@ -142,6 +145,7 @@ class Reconciler:
         world = self._observer.world(fence, *self._executor.collect())
         world = self._judge_nodes(world, fence)
         now = self._clock.now()
+        world = self._judge_costs(world, fence, now)
         decided = plan(world, now, self._roots)
         for job_id, error in decided.broken.items():
             self._errors += 1
@@ -170,6 +174,17 @@ class Reconciler:
             self._errors += 1
             _log.exception("KeepStep cannot decide about the nodes and leaves them as they are")
         return apply_cordons(world, self._store.nodes.records(), self._clock.now())
+
+    def _judge_costs(self, world: World, fence: int, now: float) -> World:
+        """Check the cost limits. If that fails, jobs go on with the limits as they are saved."""
+        try:
+            return world if self._cost_pass is None else self._cost_pass.run(world, fence, now)
+        except (Unavailable, LeaseLost):
+            raise
+        except Exception:
+            self._errors += 1
+            _log.exception("KeepStep cannot check the cost limits")
+            return world
 
     def _save(self, decided: Plan, fence: int) -> tuple[list[JobStep], int]:
         """Save the decisions. Return those whose actions may start, and the number of conflicts."""

@@ -14,6 +14,7 @@ from keepstep.reasons import EventReason
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.access import open_passages, share_by_name
 from orchestrator.core.access import AuditEntry
+from orchestrator.core.cost_limits import CostLimit
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.isolation import isolation_gaps
 from orchestrator.core.projects import DEFAULT_PROJECT, Project
@@ -76,8 +77,11 @@ class Projects(OnBehalf):
 
     def set(self, name: str, changes: Mapping[str, Any]) -> ProjectView:
         """Create a project or change some of its fields. Raises Refused ``limit_below_quota``, ``cannot_isolate``."""
-        project = replace(self._store.projects.all().get(name) or Project(name), **changes)
         self.principal.audit(project=name, detail=", ".join(f"{field} = {json.dumps(value)}" for field, value in changes.items()))
+        changes = dict(changes)
+        if "max_cost" in changes:
+            changes["cost_limit"] = CostLimit(amount) if (amount := changes.pop("max_cost")) else None
+        project = replace(self._store.projects.all().get(name) or Project(name), **changes)
         if project.limit is not None and project.limit < sum(project.quota.values()):
             text = f"{project.limit} is below the quota of {project.quota_in_words()}; raise the limit or lower the quota"
             raise Refused("limit_below_quota", text, "limit")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Iterator
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 
@@ -23,21 +24,33 @@ def scrape(server: Running) -> dict[tuple[str, tuple[tuple[str, str], ...]], flo
 
 
 class Receiver(HTTPServer):
+    """``requests``: the body and the headers of each."""
+
     status = 200
-    received: list[dict[str, Any]]
+    requests: list[tuple[bytes, dict[str, str]]]
+
+    @property
+    def received(self) -> list[dict[str, Any]]:
+        return [json.loads(body) for body, _ in self.requests]
 
 
 class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
-        self.server.received.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+        self.server.requests.append((self.rfile.read(int(self.headers["Content-Length"])), dict(self.headers)))
         self.send_response_only(self.server.status)
         self.end_headers()
 
 
-@pytest.fixture(scope="module")
-def receiver() -> Iterator[Receiver]:
+@contextmanager
+def receiving() -> Iterator[Receiver]:
     with Receiver(("127.0.0.1", 0), Handler) as receiver:
-        receiver.received = []
-        threading.Thread(target=receiver.serve_forever, args=(0.02,)).start()
+        receiver.requests = []
+        threading.Thread(target=receiver.serve_forever, args=(0.02,), daemon=True).start()
         yield receiver
         receiver.shutdown()
+
+
+@pytest.fixture(scope="module")
+def receiver() -> Iterator[Receiver]:
+    with receiving() as receiver:
+        yield receiver

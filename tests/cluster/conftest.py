@@ -342,8 +342,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """For fixtures that outlive a test. Tests use ``server``."""
-    with running(tmp_path_factory.mktemp("server"), nodes=3) as server:
+    """For fixtures that outlive a test. Tests use ``server``. A core costs 1 per second."""
+    with running(tmp_path_factory.mktemp("server"), nodes=3, KEEPSTEP_PRICES='[{"cpu_hour": 3600}]') as server:
         yield server
 
 

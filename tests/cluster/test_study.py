@@ -57,23 +57,28 @@ def test_a_script_without_steps_is_cancelled(server: Server, tmp_path: Path) -> 
     spec = {"name": "silent", "framework": "plain", "command": ["sleep", "900"], "timeouts": {"start_s": 10}}
     (tmp_path / "job.json").write_text(json.dumps(spec))
     assert "no step within timeouts.start_s" in subprocess.run(call, capture_output=True, text=True, check=False).stdout
-    assert [Job(server, job["id"]).wait()["state"] for job in server.get("/jobs", limit=2)["items"]] == ["CANCELLED"] * 2
+    assert [job["state"] for job in server.get("/jobs", member_of="silent")["items"]] == ["CANCELLED"]
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 @pytest.mark.nightly
-def test_a_signal_cancels_both_runs(server: Server, tmp_path: Path, number: int) -> None:
+def test_only_a_closed_terminal_leaves_a_study_running(server: Server, tmp_path: Path, number: int) -> None:
     with subprocess.Popen(
         command(server, tmp_path, "bfloat16", "--steps=100000"),
         stderr=subprocess.PIPE,
         preexec_fn=lambda: signal.signal(number, signal.SIG_DFL),  # a shell's background jobs ignore it
     ) as process:
-        process.stderr.readline()
+        while b"trials: 1 " not in process.stderr.readline():
+            assert process.poll() is None
         process.send_signal(number)
         time.sleep(0.01)
         process.send_signal(number)
         process.communicate()
-    assert [Job(server, job["id"]).wait()["state"] for job in server.get("/jobs", limit=2)["items"]] == ["CANCELLED"] * 2
+    study = Job(server, server.get("/jobs", limit=1)["items"][0]["id"])
+    if number == signal.SIGHUP:
+        study.wait_state("RUNNING")
+    else:
+        assert study.wait()["members"]["states"] == {"CANCELLED": 1}
 
 
 # Steps take a millisecond, and the script ends before the trial does. It sets a seed for its data only if asked to.

@@ -55,7 +55,7 @@ def needed(extras: set[str]) -> Iterator[str]:
 
 def test_only_workers_have_a_framework() -> None:
     extras = {target: set(re.findall(r"whl\)\[(.*?)\]", instructions(target))[0].split(",")) for target in ("server", "worker")}
-    assert extras == {"server": {"postgres", "s3"}, "worker": {"torch", "postgres", "s3"}}
+    assert extras == {"server": {"postgres", "s3", "notices"}, "worker": {"torch", "postgres", "s3", "notices"}}
     assert "torch" in set(needed(extras["worker"]))
     assert not {"torch", "tensorflow", "jax"} & set(needed(extras["server"]))
     assert "torch" not in instructions("server")

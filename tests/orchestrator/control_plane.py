@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +13,17 @@ from orchestrator.adapters.db.leases import SqlLeases
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.vault import FernetVault
+from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model import Job
 from orchestrator.jobs.checkpoint_inventory import Inventory
+from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.inputs import InputChecks
+from orchestrator.jobs.measurements import Measurements
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
+from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.reconciler import Reconciler
+from orchestrator.loop.set_loop import SetLoop
 from tests.orchestrator.make import ROOTS, spec
 from tests.simulation.clock import Dice, SimClock, at_once
 from tests.simulation.cluster import SimCluster
@@ -30,11 +36,12 @@ TRAIN = {"command": ["train", "20"]}
 class Place:
     """A control plane without the thread: each ``look`` is one pass."""
 
-    def __init__(self, store: SqlStore, folder: Path) -> None:
+    def __init__(self, store: SqlStore, folder: Path, prices: Sequence[Price] = ()) -> None:
         self.store, self.clock, self.wake = store, SimClock(), threading.Event()
         self.cluster = SimCluster(self.clock, Dice(1, faults=False), nodes=1)
         self.secrets = JobSecrets(store, FernetVault(lambda make: (KEY,)))
         self.inventory = Inventory(store, self.cluster.storage, lambda job: job.id)
+        self.costs, self.folder = Costs(store, self.clock, prices), folder
         self.service = Service(
             store,
             self.cluster,
@@ -48,13 +55,21 @@ class Place:
             inventory=self.inventory,
             folder_of=lambda job: str(folder / job.id),
             inputs=InputChecks(ROOTS, one_machine=True),
+            costs=self.costs,
         )
         self.lease = leading(SqlLeases(store._engine), self.wake)
+        self.measurements = Measurements(store, self.costs, lambda job: str(folder / job.id))
+        self.restart()
+
+    def restart(self) -> None:
+        """Forget what the loops keep in memory."""
         self.loop = self.reconciler()
+        self.sets = SetLoop(self.store, self.service, self.measurements, self.costs, self.clock, lambda: self.lease.fence, self.wake)
 
     def reconciler(self, **changes: Any) -> Reconciler:
         """Another one beside ``loop``, for the same lease."""
         parts = {"store": self.store, "secrets": self.secrets, "submit": at_once, "settle": self.inventory.settle} | changes
+        parts["cost_pass"] = CostPass(self.store.limits, self.costs)
         return Reconciler(groups=self.cluster, nodes=self.cluster, clock=self.clock, roots=ROOTS, wake=self.wake, lease=self.lease, **parts)
 
     def submit(self, **changes: Any) -> Job:

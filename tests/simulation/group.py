@@ -10,7 +10,7 @@ from functools import partial
 from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank, lacks_old_ranks
 from tests.simulation.checkpoint_tasks import SimTasks, Storage
 from tests.simulation.clock import Dice
-from workers.contract.agent_messages import CheckpointFound, FetchStatus
+from workers.contract.agent_messages import CheckpointFound, FetchStatus, OutputsResult
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import FailureClass, GroupReport, NodePlace
 from workers.coordinator.shell import KEEPERS, FollowsState, Shell, patience
@@ -133,6 +133,8 @@ class SimGroup:
             return
         before = min(rank.step for rank in ranks)
         after = min(self.total, before + max(1, int(seconds * self.rate)))
+        stop_at = self.group.spec.stop_at or math.inf
+        after = int(min(after, max(before + 1, stop_at)))
         for rank in ranks:
             rank.reach(after, now)
         for agent in self.agents:
@@ -146,7 +148,7 @@ class SimGroup:
         if after >= self.total:
             for rank in ranks:
                 rank.end(now, exit_code=0)
-        elif self.pause[0] in generations and after >= self.pause[1]:
+        elif after >= stop_at or (self.pause[0] in generations and after >= self.pause[1]):
             for rank in ranks:
                 rank.paused_at = now
             for agent in self.agents:
@@ -323,8 +325,8 @@ class SimGroup:
         agents = tuple(agent.seen(now) for agent in self.agents)
         others = tuple(self.everyone[place.index].seen(now) for place in self.group.members[len(self.group.spec.nodes) :])
         released = frozenset(index for index, agent in self.everyone.items() if agent.released)
-        tasks = frozenset(self.tasks.running)
-        return Observation(agents, self.catalog, tasks=tasks, others=others, released=released)
+        tasks, stored = frozenset(self.tasks.running), OutputsResult(self.group.generation)
+        return Observation(agents, self.catalog, tasks=tasks, others=others, released=released, outputs=stored)
 
     def _publish(self, now: float) -> None:
         new = self.shell.report(self._seen(now), now, stored=True)

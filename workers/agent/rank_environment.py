@@ -122,6 +122,7 @@ def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder
         restore=None if restore.source == Source.NONE else RestoreFrom(restore.step, str(restore.source), staged, restore.world_size),
         store_secret=order.store_secret,
         trial=spec.trial,
+        stop_at=spec.stop_at,
         neighbor=order.neighbors[0] if order.neighbors else None,
         full_world_size=size if role else spec.resources.nodes * per_node,
         role=role,

@@ -425,7 +425,7 @@ class Ranks:
     def request_pause(self, step: int) -> None:
         for rank in self._ranks.values():
             if rank.board is not None:
-                rank.board.pause_request = step
+                rank.board.pause_request = min(step, self.spec.stop_at or step)
 
     def close(self) -> list[int]:
         """End the launcher and everything below it. Returns the pids that did not end."""

@@ -130,6 +130,7 @@ class GroupSpec:
     success: Success = Success()
     outputs: dict[str, str] = field(default_factory=dict)  # name -> path in the working directory
     trial: Trial | None = None
+    stop_at: int | None = None  # the ranks pause after this step; the group then saves and ends
     first_generation: int = 0  # generations are numbered across all attempts of a job
     prior_failures: tuple[Failure, ...] = ()  # failures of earlier attempts, which count towards budgets
     prior_best_step: int | None = None

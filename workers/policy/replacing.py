@@ -27,7 +27,7 @@ from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, R
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lineup import Lineup, best_lineup, shun, sizes
 from workers.policy.lost_nodes import losses
-from workers.policy.vacating import lacks_snapshot_memory, refuse_early, started_small, too_few_nodes
+from workers.policy.vacating import at_rung, lacks_snapshot_memory, refuse_early, started_small, too_few_nodes
 from workers.policy.verdict import Verdict
 
 PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
@@ -210,7 +210,7 @@ def finish_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], 
         return None
     elif move is not None and move.save and (busy(seen) or common_pin([a.status for a in seen.agents if a.status], len(ranks))[0]):
         return Decision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
-    if group.roster.vacates:
+    if group.roster.vacates or at_rung(group):
         return replace(group.go(Stage.SAVING, now), training=False, stacks_asked_at=None)
     group = _blame_sick_nodes(group, move.at if move is not None and move.step is None else now, now)
     return replace(group.go(Stage.STOPPING, now), training=False, stacks_asked_at=None)

@@ -1,4 +1,4 @@
-"""PURE: ends an attempt so that its job returns to the queue.
+"""PURE: ends an attempt so that its job returns to the queue, or waits at a rung of its sweep.
 
     ranks pause inside run.step (``replacing``) -> SAVING -> CLOSING
                                                      `-> the state is not in storage: STOPPING, and the ranks restart in place
@@ -20,6 +20,12 @@ from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, 
 def lacks_snapshot_memory(seen: Observation) -> bool:
     notes = (reason for a in seen.agents if a.status for _, reason, text in a.status.notes if COPIES_BLOCK not in text)
     return EventReason.SNAPSHOTS_DEGRADED in notes
+
+
+def at_rung(group: Group) -> bool:
+    """Return whether the ranks have reached the step at which their sweep compares them."""
+    stop_at = group.spec.stop_at
+    return stop_at is not None and max((rank.step or 0 for rank in group.ranks), default=0) >= stop_at
 
 
 def refuse_early(group: Group, seen: Observation, now: float) -> Group:
@@ -46,6 +52,9 @@ def save_and_vacate(group: Group, seen: Observation, now: float) -> Turn:
         return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
     if last is None and group.checkpoints and group.checkpoints[-1].url in group.damaged:
         last = "its checkpoint was damaged when it was read back"
+    if at_rung(group):  # also without a checkpoint, because it would pause again after each step
+        unsaved = f"its newest state could not be saved: {last}" if last else ""
+        return close_group(group, now, Outcome.STOPPED, Reason.AT_RUNG, unsaved)
     if group.roster.vacate is not None and group.roster.vacates:
         if last is None:
             return close_group(group, now, Outcome.STOPPED, Reason.PREEMPTED, group.roster.vacate.why)

@@ -7,14 +7,12 @@ from collections.abc import Iterable, Mapping
 
 from markupsafe import Markup
 
-from api.pages.views.performance import Use
-
 MAX_BARS = 128
 LEAST_RANGE = 0.1  # of the median, so that noise between equal ranks stays flat
 
 
-def stacked(uses: Iterable[Use]) -> Markup:
-    """Draw the shares of time from left to right."""
+def stacked(uses: Iterable[tuple[str, str, str, float, float]]) -> Markup:
+    """Draw shares from left to right. Each tuple starts with a color and ends with a share."""
     shapes, x = Markup(), 0.0
     for kind, *_, share in uses:
         shapes += Markup('<rect class="b-{}" x="{:.2%}" width="{:.2%}" height="30"/>').format(kind, x, share)

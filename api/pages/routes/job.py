@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 from fastapi import APIRouter, Query, Request, Response
 
-from api.pages import rendering
+from api.pages import rendering, reports
 from api.pages.charts import bars, strips
 from api.pages.charts.axes import Scale
 from api.pages.charts.timeline import SHAPES, Point, draw
@@ -35,6 +35,7 @@ from orchestrator.use_cases import UseCases
 from workers.contract.messages import Incident
 
 FEW, PAGE = 5, 50  # rows on the job's page, and on the page of a list
+MEMBERS = 100  # on the page of a set
 POINTS, CHECKPOINTS = 400, 200  # on the timeline
 FIRST_WAIT_S, POLL_WAIT_S = 0.5, 3.0  # for storage; a poll adds the curve that was too slow for the first paint
 router = APIRouter(prefix="/jobs/{ref}", route_class=threads.Route)
@@ -44,10 +45,19 @@ _page = partial(rendering.page, few=FEW, bars=bars, shapes=SHAPES, performance=p
 
 @router.get("")
 async def job_page(
-    request: Request, here: ServerContext, ref: Ref, metric: str = "", span: Annotated[str, Query(alias="range")] = "all"
+    request: Request,
+    here: ServerContext,
+    ref: Ref,
+    metric: str = "",
+    span: Annotated[str, Query(alias="range")] = "all",
+    sort: Annotated[int | None, Query(ge=0, le=100)] = None,
+    descending: bool = False,
 ) -> Response:
     """An unknown metric or range shows the default, because both come and go while a job runs."""
-    job, ledger, incidents = await _THREADS.run(_records, here, ref)
+    job = await _THREADS.run(here.service.job, ref)
+    if job.set_state is not None:
+        return await threads.metrics(job.spec.checkpoint.storage).run(_set_page, request, here, job, sort, descending)
+    ledger, incidents = await _THREADS.run(_records, here, job)
     attempts = [attempt for attempt, _ in ledger.attempts]
     offered = ranges(job, attempts, incidents, here.clock.now()) if attempts else {}
     span, curve = span if span in offered else "all", Curve()
@@ -59,6 +69,17 @@ async def job_page(
         except Unavailable as error:
             curve = Curve(problem=str(error))
     return await _THREADS.run(_overview, request, here, job, ledger, incidents, curve, offered, span, await _outputs(here, job))
+
+
+def _set_page(request: Request, here: UseCases, job: Job, sort: int | None, descending: bool) -> Response:
+    """``sort``: the number of a column of a sweep's table."""
+    report, is_sweep = here.reports.report(job, MEMBERS), job.spec.sweep is not None
+    return _page(
+        request, "report/page.html", job=job, **reports.values(report), sort=sort, descending=descending,
+        members=reports.sorted_members(report, sort, descending) if is_sweep else [],
+        trials=[] if is_sweep else here.queries.jobs(None, {}, MEMBERS, None, member_of=job.id)[0][::-1],
+        warnings=job_warnings.distinct(_warnings(here, job)), events=here.queries.events(job.id, FEW + 1, None, newest_first=True)[0],
+    )  # fmt: skip
 
 
 async def _outputs(here: UseCases, job: Job) -> list[JobFile]:
@@ -112,9 +133,8 @@ def incident_page(
     return _page(request, "job/incident.html", job=job, incident=incident, view=view, currency=here.costs.currency)
 
 
-def _records(here: UseCases, ref: str) -> tuple[Job, Ledger, list[Incident]]:
-    job = here.service.job(ref)
-    return job, here.costs.ledger(job), here.queries.brief_incidents(job.id)
+def _records(here: UseCases, job: Job) -> tuple[Ledger, list[Incident]]:
+    return here.costs.ledger(job), here.queries.brief_incidents(job.id)
 
 
 def _warnings(here: UseCases, job: Job) -> list[Event]:

@@ -21,5 +21,5 @@ ORDER = (Verb.SUSPEND, Verb.RESUME, Verb.RETRY, Verb.CANCEL, Verb.DELETE)  # the
 
 def offered(job: Job) -> list[str]:
     """Return the actions that would change the job now."""
-    trains = job.state is JobState.RUNNING and job.desired is Desired.RUN
+    trains = job.state is JobState.RUNNING and job.desired is Desired.RUN and job.set_state is None
     return ["drill"] * trains + [str(verb) for verb in ORDER if effect(verb, job) is Effect.DOES]

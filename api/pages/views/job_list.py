@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from api.pages.charts.strips import rail
 from api.pages.formats import ago, count, plural
 from keepstep.client.speed import speed
+from keepstep.reasons import Reason
 from orchestrator.core.estimates import estimated_end, estimated_start, steps_per_second
 from orchestrator.core.ledger.totals import Totals
 from orchestrator.core.model import Job
@@ -36,7 +37,8 @@ def row(job: Job, totals: Totals, incident_steps: Sequence[int], now: float) -> 
     goal = job.spec.success.steps
     picture = rail(job.step, goal, incident_steps) if goal and job.step is not None and not job.state.final else ""
     pace = speed(steps_per_second(job))
-    return Row(job, totals, size(job.spec.resources), picture, progress(job), pace, why(job, now), estimated_end(job, now))
+    kind = f"{job.kind.capitalize()}, each job " * (job.set_state is not None)
+    return Row(job, totals, kind + size(job.spec.resources), picture, progress(job), pace, why(job, now), estimated_end(job, now))
 
 
 def size(resources: Resources) -> str:
@@ -57,9 +59,9 @@ def progress(job: Job) -> str:
 
 def why(job: Job, now: float) -> str:
     """Explain the job's state, unless state and progress say it all."""
-    if job.state in (JobState.SUCCEEDED, JobState.CANCELLED):
+    if job.state in (JobState.SUCCEEDED, JobState.CANCELLED) and job.set_state is None and job.reason != Reason.PARENT_ENDED:
         return ""
-    if job.state is JobState.RUNNING and job.desired is Desired.RUN and job.unreachable_since is None:
+    if job.set_state is None and job.state is JobState.RUNNING and job.desired is Desired.RUN and job.unreachable_since is None:
         return "It has reported no steps." if job.step is None else ""
     parts = job.message.split("; ")
     if (start := estimated_start(job, now)) is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from api.server.answers.times import utc
 from keepstep.client import answers
 from orchestrator.core.bottleneck import Bottleneck
+from orchestrator.core.ledger.idle import Idle, IdleReport
 from orchestrator.core.ledger.periods import Buckets
 from orchestrator.core.ledger.totals import FAILURES, Totals, Waste
 from orchestrator.core.model import Attempt
@@ -47,6 +48,23 @@ def ledger_answer(ledger: Ledger, currency: str | None) -> answers.Ledger:
         "verdict": _verdict(ledger.verdict),
         "attempts": [_attempt(attempt, totals_answer(totals, currency)) for attempt, totals in ledger.attempts],
     }
+
+
+def idle_answer(report: IdleReport) -> answers.IdleReport:
+    days: list[answers.IdleDay] = [{**_idle(idle), "day": day} for day, idle in report.days.items()]
+    return {**_idle(report.total), "unknown_seconds": round(report.unknown_s, DIGITS), "days": days}
+
+
+def _idle(idle: Idle) -> answers.Idle:
+    return answers.Idle(
+        gpu_hours=idle.gpu_hours,
+        cordoned_gpu_hours=idle.cordoned_gpu_hours,
+        capacity_gpu_hours=idle.capacity_gpu_hours,
+        share=idle.share,
+        cost=idle.cost,
+        missing_prices=sorted(idle.missing_prices),
+        recorded_seconds=round(idle.watched_s, DIGITS),
+    )
 
 
 def _attempt(attempt: Attempt, totals: answers.Totals) -> answers.AttemptTotals:

@@ -17,6 +17,7 @@ from orchestrator.core.lost_attempts import budgets
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.recovery_advice import recovery_advice
 from orchestrator.core.scheduling.answers import Placement, Waiting
+from orchestrator.core.sets.state import SetState
 from orchestrator.core.spec import shown
 from orchestrator.core.states import JobState
 from workers.contract.messages import Incident, NodePlace, Origin, RankReport
@@ -28,7 +29,8 @@ def job_answer(job: Job, warnings: Sequence[Event], folder: str, now: float) -> 
     rank_loss, node_loss = map(_loss, at_risk(job) or (None, None))
     suspended_at = job.suspended_at if job.state is JobState.SUSPENDED else None
     return answers.Job(
-        project=job.project, user=job.user, preemptible=job.preemptible,
+        project=job.project, user=job.user, preemptible=job.preemptible, kind=job.kind, members=_members(job.set_state),
+        member_of=job.member_of or None, max_cost=job.cost_limit.amount if job.cost_limit else None,
         id=job.id, name=job.name, state=job.state.value, reason=job.reason, message=job.message, spec=shown(job.spec),
         priority=job.spec.priority, labels=job.spec.labels, attempt=job.attempt, generation=job.generation, step=job.step,
         best_step=job.best_step, metrics={name: _number(value) for name, value in job.metrics.items()}, restarts=job.restarts,
@@ -116,6 +118,13 @@ def profile_answer(profile: Profile) -> answers.Profile:
         id=profile.id, rank=profile.rank, generation=profile.generation, requested_at=utc(profile.requested_at),
         state=profile.state.value, steps=profile.steps, file=profile.file, bytes=profile.bytes, problem=profile.problem,
     )  # fmt: skip
+
+
+def _members(state: SetState | None) -> answers.Members | None:
+    if state is None:
+        return None
+    states = {each.value: count for each, count in state.counts.items()}
+    return answers.Members(total=state.total, started=state.started, states=states, best=state.best.job_id if state.best else None)
 
 
 def _number(value: float) -> float | str:

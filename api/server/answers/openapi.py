@@ -46,7 +46,7 @@ def with_names(document: dict[str, Any]) -> dict[str, Any]:
 def describe_fields(schemas: dict[str, Any]) -> None:
     """Add the docstrings of the answers' fields. pydantic could, but it skips inherited fields, and would parse at every start."""
     for name, kind in _TYPES.items():
-        for field, text in _docstrings(kind):
+        for field, text in _docstrings(kind) if _public(name) in schemas else ():  # some types are only bases
             schemas[_public(name)]["properties"][field]["description"] = text
 
 

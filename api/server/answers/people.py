@@ -25,6 +25,7 @@ def project_answer(view: ProjectView, principal: Principal, warning: str) -> ans
     return answers.Project(
         name=project.name, quota=project.quota, limit=project.limit, weight=project.weight, unix_user=project.unix_user,
         paths=list(project.paths) if principal.may(Permission.VIEW, project.name) else [],
+        max_cost=project.cost_limit.amount if project.cost_limit and principal.may(Permission.VIEW, project.name) else None,
         used=dict(view.used), borrowed=view.borrowed, running=view.running, waiting=view.waiting, warning=warning,
     )  # fmt: skip
 

@@ -8,7 +8,7 @@ from typing import Annotated
 from fastapi import APIRouter, Query
 
 from api.server import threads
-from api.server.answers.costs import ledger_answer, totals_answer
+from api.server.answers.costs import idle_answer, ledger_answer, totals_answer
 from api.server.context import Cursor, Limit, Ref, ServerContext
 from api.server.errors import documented, invalid
 from api.server.pagination import page_of
@@ -39,12 +39,18 @@ def usage(
     start, end = time_of("from", since), time_of("to", until)
     if start is not None and end is not None and end <= start:
         raise invalid([answers.FieldProblem(field="to", message="must be later than `from`; for a single day, name the day after it")])
-    if not re.fullmatch(r"job|day|project|label:[A-Za-z0-9._/-]{1,63}", group_by):
-        raise invalid([answers.FieldProblem(field="group_by", message="must be job, day, project or label:NAME, such as label:team")])
+    check_grouping(group_by)
     groups, totals = here.costs.usage(group_by, start, end)
     page, following = page_of(groups, limit, cursor)
     items: list[answers.UsageGroup] = [{**totals_answer(g.totals, here.costs.currency), "key": g.key, "name": g.name} for g in page]
-    return answers.UsageReport(items=items, next_cursor=following, total=totals_answer(totals, here.costs.currency))
+    idle = here.costs.idle(start, end)
+    total = totals_answer(totals, here.costs.currency)
+    return answers.UsageReport(items=items, next_cursor=following, total=total, idle=idle_answer(idle) if idle else None)
+
+
+def check_grouping(group_by: str) -> None:
+    if not re.fullmatch(r"job|day|project|label:[A-Za-z0-9._/-]{1,63}", group_by):
+        raise invalid([answers.FieldProblem(field="group_by", message="must be job, day, project or label:NAME, such as label:team")])
 
 
 def time_of(field: str, text: str | None) -> float | None:

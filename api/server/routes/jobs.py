@@ -75,6 +75,13 @@ class RetryRequest(BaseModel):
         return self
 
 
+class ChangeRequest(BaseModel):
+    """What to change while the job is active."""
+
+    model_config = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
+    max_cost: float | None = Field(gt=0, le=1e12, description="The new cost limit, above 0, up to 10^12; null: no limit.")
+
+
 class DrillRequest(BaseModel):
     """The fault to inject."""
 
@@ -91,7 +98,8 @@ Submitted = Annotated[JobSpec, Depends(json_body(JobSpec))]
 
 
 async def _with_bundle(here: ServerContext, spec: Submitted) -> JobSpec:
-    await _keep_bundle(here, spec.bundle)
+    for bundle in (spec.bundle, *(other.get("bundle") for other in (spec.study.others if spec.study else ()))):
+        await _keep_bundle(here, bundle)
     return spec
 
 
@@ -158,10 +166,10 @@ def fingerprint(spec: JobSpec) -> str:
 @router.post("/plan", summary="Plan a job", responses=documented(413, 422), openapi_extra=body(JobSpec))
 def plan(here: ServerContext, spec: Submitted) -> answers.Plan:
     """Validates the job spec, and returns where the job would run if you submitted it now, or why it would wait. Changes nothing."""
-    return plan_answer(here.service.plan(spec), here.service.starts_from(spec), spec.caveat)
+    return plan_answer(here.service.plan(spec), here.service.starts_from(spec), here.service.caveat(spec))
 
 
-@router.get("", summary="List jobs", responses=documented(422))
+@router.get("", summary="List jobs", responses=documented(404, 422))
 def jobs(
     here: ServerContext,
     limit: Limit = 50,
@@ -174,9 +182,13 @@ def jobs(
     q: Annotated[str, Query(max_length=200, description="Only jobs with this text in their name or id, up to 200 characters.")] = "",
     project: Annotated[str, Query(max_length=63, description="Only jobs of this project, up to 63 characters.")] = "",
     active_first: Annotated[bool, Query(description="true or false. true lists active jobs by state, then those that ended last.")] = False,
+    member_of: Annotated[
+        str, Query(max_length=200, description="The members of this sweep or study: its id or name, up to 200 characters.")
+    ] = "",
 ) -> Page[answers.Job]:
-    """Newest first, unless you set `active_first`."""
-    page, following = here.queries.jobs(state, parse_labels(label or []), limit, cursor, q, active_first, project)
+    """Newest first, unless you set `active_first`. A sweep or study is one item. Its members appear only with `member_of`."""
+    owner = member_of and here.service.job(member_of).id
+    page, following = here.queries.jobs(state, parse_labels(label or []), limit, cursor, q, active_first, project, owner)
     return Page[answers.Job](items=_all_out(here, page), next_cursor=following)
 
 
@@ -205,6 +217,12 @@ def job(here: ServerContext, ref: Ref) -> answers.Job:
     return _out(here, here.service.job(ref))
 
 
+@router.post("/{ref}", summary="Change a job's cost limit", responses=documented(404, 409, 413, 422), openapi_extra=body(ChangeRequest))
+def change(here: ServerContext, ref: Ref, asked: Annotated[ChangeRequest, Depends(json_body(ChangeRequest))]) -> answers.Job:
+    """A job or sweep that its old limit has suspended resumes by itself. Returns 409 if it has ended, or has spent the new limit too."""
+    return _out(here, here.service.set_max_cost(ref, asked.max_cost))
+
+
 @router.post(
     "/{ref}/cancel", summary="Cancel a job", responses=documented(404, 409, 413, 422), openapi_extra=body(CancelRequest, required=False)
 )
@@ -227,7 +245,7 @@ def suspend(here: ServerContext, ref: Ref) -> answers.Job:
 @router.post("/{ref}/resume", summary="Resume a suspended job", dependencies=[no_fields], responses=documented(404, 409, 413, 422))
 def resume(here: ServerContext, ref: Ref) -> answers.Job:
     """Puts a suspended job back into the queue. It continues from its newest checkpoint. Does nothing if the job is not suspended. Returns
-    409 if the job has ended or is being cancelled."""
+    409 if the job has ended or is being cancelled, or if a cost limit or its sweep holds it."""
     return _out(here, here.service.resume(ref))
 
 
@@ -266,4 +284,4 @@ def drill(here: ServerContext, ref: Ref, asked: Annotated[DrillRequest, Depends(
 
 def component_models() -> list[type[Any]]:
     """Return the models of request bodies, which FastAPI does not see because the routes parse the bodies themselves."""
-    return [JobSpec, CancelRequest, RetryRequest, DrillRequest]
+    return [JobSpec, CancelRequest, RetryRequest, ChangeRequest, DrillRequest]

@@ -42,6 +42,9 @@ class ProjectRequest(BaseModel):
     unix_user: Annotated[str, StringConstraints(pattern=r"^[a-z_][a-z0-9_.-]*$", max_length=32)] | None = Field(
         None, description="The Unix user that its jobs run as: up to 32 lowercase letters, digits and . _ -; null: the user of Ray."
     )
+    max_cost: float | None = Field(
+        None, gt=0, le=1e12, description="The most that its jobs may cost in a calendar month (UTC), above 0, up to 10^12; null: no limit."
+    )
 
     @field_validator("quota", mode="before", json_schema_input_type=Gpus | Annotated[dict[GpuName, Gpus], Field(max_length=32)] | None)
     @classmethod
@@ -74,12 +77,14 @@ def set_project(
     here: ServerContext, name: Name, asked: Annotated[ProjectRequest, Depends(json_body(ProjectRequest, required=False))]
 ) -> answers.Project:
     """A lower quota or limit stops no job by itself. GPUs beyond the quota count as borrowed from then on."""
+    if asked.max_cost is not None:
+        here.costs.require_prices()
     return project_answer(here.projects.set(name, asked.changes), here.principal, here.projects.overbooked())
 
 
 @router.delete("/projects/{name}", summary="Remove a project", status_code=204, responses=documented(404, 409))
 def remove_project(here: ServerContext, name: Name) -> None:
-    """Returns 409 while it has jobs or members."""
+    """Returns 409 while it has jobs or members. Its targets are removed with it."""
     here.projects.remove(name)
 
 

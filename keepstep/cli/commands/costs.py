@@ -15,7 +15,7 @@ from keepstep.client.buckets import BUCKETS
 from keepstep.client.errors import BadInput
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Ledger, Totals, UsageGroup
+    from keepstep.client.answers import Idle, Ledger, Totals, UsageGroup, UsageReport
 
 FAILURES = ("recovery", "repeated_steps")
 ROWS = 50
@@ -49,7 +49,7 @@ def usage(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Show what all jobs cost, by job, day or label. Includes deleted jobs."""
+    """Show what all jobs cost, by job, project, day or label, and how many GPUs sat idle. Includes deleted jobs."""
     if as_csv and as_json:
         raise BadInput("--csv: cannot be combined with --json; choose one")
     limit = limit or (sys.maxsize if as_csv else ROWS)
@@ -61,13 +61,36 @@ def usage(
         show.as_csv([*CSV_FIELDS, *(f"{name}_seconds" for name in BUCKETS), "missing_prices"], map(_csv_row, report["items"]))
     elif not report["items"]:
         show.line("No job held any nodes in this time.")
+        if facts := [*_idle_facts(report)]:
+            show.facts(facts)
     else:
-        show.facts([("time", f"from {since or 'the first job'} until {until or 'now'}"), *_summary(report["total"])])
+        show.facts([("time", f"from {since or 'the first job'} until {until or 'now'}"), *_summary(report["total"]), *_idle_facts(report)])
         print()
         _groups(report["items"], group_by, _unit(report["total"]))
         if report["next_cursor"] is not None:
             show.remark(f"only the first {limit} rows are shown; raise --limit to see more")
         _buckets(report["total"], _unit(report["total"]))
+    if group_by == "day" and not (as_json or as_csv) and (idle := report.get("idle")) and idle["capacity_gpu_hours"]:
+        print()
+        rows = [(day["day"], _idle_text(day, report["total"]["currency"]), _duration(day["recorded_seconds"])) for day in idle["days"]]
+        show.table(["DAY", "IDLE GPUS", "RECORDED"], rows)
+
+
+def _idle_facts(report: UsageReport) -> Iterator[tuple[str, str]]:
+    idle = report.get("idle")  # older servers do not send it
+    if idle and not idle["recorded_seconds"] and report["total"]["gpu_hours"]:
+        yield "idle GPUs", "unknown, because the server has no record of the nodes for this time"
+    elif idle and idle["capacity_gpu_hours"]:
+        gaps = idle["unknown_seconds"] > 0.01 * idle["recorded_seconds"]
+        unknown = f"; unknown for {_duration(idle['unknown_seconds'])} without a record" if gaps else ""
+        yield "idle GPUs", _idle_text(idle, report["total"]["currency"]) + unknown
+
+
+def _idle_text(idle: Idle, currency: str | None) -> str:
+    if idle["share"] is None:
+        return "no GPUs"
+    cost = "" if idle["cost"] is None else f"{'at least ' * bool(idle['missing_prices'])}{_number(idle['cost'])} {currency} for "
+    return f"{cost}{_number(idle['gpu_hours'])} GPU hours ({_percent(idle['share'])} of the cluster)"
 
 
 def _groups(groups: Sequence[UsageGroup], group_by: str, unit: str) -> None:

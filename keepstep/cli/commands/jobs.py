@@ -5,17 +5,19 @@ Modules that read and pack job files are imported where they are used, so that t
 
 from __future__ import annotations
 
+import re
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
-from keepstep.cli.commands import show
+from keepstep.cli.commands import reports, show
 from keepstep.cli.commands.follow import follow
 from keepstep.cli.commands.job_facts import job_facts
-from keepstep.cli.commands.options import AsJson, JobRef, Reason, SpecFile, StateDir, connect
+from keepstep.cli.commands.options import AsJson, JobRef, Reason, SpecFile, StateDir, amount, connect
 from keepstep.client import commands
-from keepstep.client.client import Client
+from keepstep.client.client import FINAL, Client
 from keepstep.client.drills import FAULTS
 from keepstep.client.errors import BadInput
 from keepstep.client.exposed_secrets import exposed
@@ -38,21 +40,31 @@ Settings = Annotated[
         "env.NAME=null removes a variable. secrets.NAME without a value takes the value from your environment.",
     ),
 ]  # fmt: skip
+Array = Annotated[
+    str | None,
+    typer.Option(metavar="FIRST-LAST[%AT_ONCE]", help="Run one job for each number, such as 0-99%8. Each gets it in KEEPSTEP_ARRAY_INDEX."),
+]
+After = Annotated[
+    list[str] | None,
+    typer.Option(metavar="JOB[:STATE]", help="Start after this job has succeeded, or with :failed or :ended. Repeat it for more jobs."),
+]
 
 
 def submit(
     file: SpecFile,
     settings: Settings = None,
+    array: Array = None,
+    after: After = None,
     detach: Detach = False,
     wait_for: WaitFor = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Submit a job, print its id and follow its logs. Ctrl-C stops following; the job keeps running.
+    """Submit a job or a sweep, print its id and follow it. Ctrl-C stops following; the job keeps running.
 
     Exit codes: 0 SUCCEEDED, or submitted with -d; 1 FAILED; 3 CANCELLED; 2 not accepted.
     """
-    send(_read(file, settings), detach, wait_for, as_json, state_dir)
+    send(with_others(_read(file, settings), array, after), detach, wait_for, as_json, state_dir)
 
 
 def _read(file: Path, settings: list[str] | None) -> JobFile:
@@ -60,6 +72,22 @@ def _read(file: Path, settings: list[str] | None) -> JobFile:
     from keepstep.client import job_file
 
     return job_file.read(file, changes.read(settings or ()))
+
+
+def with_others(read: JobFile, array: str | None, after: list[str] | None) -> JobFile:
+    """Return the job with what --array and --after say."""
+    spec = dict(read.spec)
+    if array is not None:
+        if not (found := re.fullmatch(r"(\d{1,15})-(\d{1,15})(?:%(\d{1,9}))?", array)):
+            raise BadInput(f"--array: {array!r} must be FIRST-LAST or FIRST-LAST%AT_ONCE, such as 0-99%8")
+        if spec.get("sweep") is not None:
+            raise BadInput("--array: the job has a `sweep` already; add a parameter with {range: [first, last]} to it instead")
+        spec["sweep"] = {"parameters": {"KEEPSTEP_ARRAY_INDEX": {"range": [int(found[1]), int(found[2])]}}}
+        spec["sweep"] |= {"max_parallel": int(found[3])} if found[3] else {}
+    if after and isinstance(given := spec.get("after", []), list):
+        parts = (re.fullmatch(r"(.*?)(?::(succeeded|failed|ended))?", text, re.DOTALL) for text in after)
+        spec["after"] = [*given, *({"job": part[1], "state": part[2] or "succeeded"} for part in parts if part)]
+    return replace(read, spec=spec)
 
 
 def send(read: JobFile, detach: bool, wait_for: bool, as_json: bool, state_dir: Path | None) -> None:
@@ -109,7 +137,7 @@ def _advise(read: JobFile) -> None:
     """Point out settings that are valid but usually mistakes."""
     spec, given = read.spec, read.spec["command"]
     command = commands.words(given) if isinstance(given, str) else given
-    if tuple(command[:-1]) == commands.SHELL:
+    if tuple(command[:-1]) == commands.SHELL and not spec.get("sweep"):  # its variables need no shell
         show.remark("command: has shell syntax, so bash runs it, and each restart repeats the script's imports. A plain command is faster")
     if names := exposed(spec.get("env", {})):
         show.remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
@@ -155,6 +183,8 @@ def _print_and_follow(client: Client, job: Job, upload: dict[str, Any], detach: 
         )
     if wait_for:
         _wait(client, job, None, as_json, quiet=True)
+    elif not detach and job.get("members"):
+        raise typer.Exit(show.EXIT_CODES[reports.follow_set(client, job, as_json)["state"]])
     elif not detach:
         raise typer.Exit(show.EXIT_CODES[follow(client, job, as_json=as_json)])
 
@@ -179,6 +209,7 @@ def ls(
     label: Annotated[list[str] | None, typer.Option(help="Show only jobs with the label NAME=VALUE. If repeated, all must match.")] = None,
     limit: Annotated[int | None, typer.Option(min=1, help="Show at most this many jobs. Default: all.")] = None,
     project: Annotated[str | None, typer.Option(help="Show only jobs of this project.")] = None,
+    member_of: Annotated[str | None, typer.Option(metavar="JOB", help="Show the members of this sweep or study.")] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -186,12 +217,12 @@ def ls(
 
     A narrow terminal leaves out columns. To see all of them, pipe the output: `keepstep ls | cat`.
     """
-    jobs = connect(state_dir).list(cast("JobState | None", state and state.upper()), label or (), limit, project)
+    jobs = connect(state_dir).list(cast("JobState | None", state and state.upper()), label or (), limit, project, member_of)
     if as_json:
         show.items_as_json(jobs)
         return
     rows = [
-        [j["id"], j["name"], j["state"], j["reason"], j["step"], speed(j["steps_per_second"]), j["restarts"], show.age(j["created_at"]),
+        [j["id"], j["name"], j["state"], j["reason"], _step(j), speed(j["steps_per_second"]), j["restarts"], show.age(j["created_at"]),
          _eta(j)]
         for j in jobs
     ]  # fmt: skip
@@ -205,6 +236,14 @@ def ls(
             (*first, "PROJECT"),
         )
     show.listing(columns, rows, (*first, "RESTARTS", "AGE", "REASON"))
+
+
+def _step(job: Job) -> int | str | None:
+    """For a set, return how many members have ended."""
+    if not (members := job.get("members")):  # an older server has no such field
+        return job["step"]
+    active = sum(count for state, count in members["states"].items() if state not in FINAL)
+    return f"{members['started'] - active}/{members['total']} jobs"
 
 
 def _eta(job: Job) -> str | None:
@@ -245,6 +284,17 @@ def suspend(job: JobRef, reason: Reason = "", as_json: AsJson = False, state_dir
 def resume(job: JobRef, reason: Reason = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Put a suspended job back into the queue. It continues from its newest checkpoint."""
     _report(connect(state_dir, reason).resume(job), "resume requested, which takes a moment; the job is", None, as_json)
+
+
+def set_job(
+    job: JobRef,
+    max_cost: Annotated[str, typer.Option(metavar="AMOUNT", help="The new cost limit, or none.")],
+    reason: Reason = "",
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Change the cost limit of a job or a sweep. If the old limit has suspended it, it resumes."""
+    _report(connect(state_dir, reason).set_max_cost(job, amount(max_cost)), f"max_cost is {max_cost}; the job is", None, as_json)
 
 
 def _report(found: Job, done: str, already: str | None, as_json: bool) -> None:
@@ -296,7 +346,9 @@ def _wait(client: Client, job: str | Job, timeout: float | None, as_json: bool, 
 
 
 def _remark_suspended(job: Job) -> None:
-    if job["state"] == "SUSPENDED":
+    if job["state"] == "SUSPENDED" and job["reason"] != "Suspended":
+        show.remark(f"{job['id']} is {job['message']}; still waiting")
+    elif job["state"] == "SUSPENDED":
         show.remark(f"{job['id']} is suspended; still waiting. Continue it with `keepstep resume`, or end it with `keepstep cancel`")
 
 

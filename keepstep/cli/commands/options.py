@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -11,6 +12,7 @@ import typer
 
 from keepstep.cli.commands import show
 from keepstep.client.client import Client
+from keepstep.client.errors import BadInput
 from keepstep.client.finding import LOOPBACK
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, as the REST API returns it.")]
@@ -30,3 +32,10 @@ def connect(state_dir: Path | None, reason: str = "") -> Client:
     if sys.stderr.isatty() and url.scheme == "http" and url.hostname not in LOOPBACK:
         show.remark(f"warning: your token is sent to {client.address} unencrypted. Anyone who reads it can run programs there; use https")
     return client
+
+
+def amount(text: str) -> float | None:
+    """Parse the value of --max-cost. Raises BadInput."""
+    if text != "none" and not re.fullmatch(r"\d{1,13}(\.\d{1,12})?", text):
+        raise BadInput(f"--max-cost: {text!r} is not an amount; use a number such as 500 or 12.50, or none")
+    return None if text == "none" else float(text)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keepstep.cli.commands import show
-from keepstep.cli.commands.options import AsJson, Reason, StateDir, connect
+from keepstep.cli.commands.options import AsJson, Reason, StateDir, amount, connect
 from keepstep.client.errors import BadInput
 
 if TYPE_CHECKING:
@@ -36,6 +36,9 @@ def set_project(
         list[str] | None, typer.Option(help="A folder or bucket that only its jobs may name, or none. Repeat it for more.")
     ] = None,
     unix_user: Annotated[str | None, typer.Option(help="The Unix user that its jobs run as on every node, or none.")] = None,
+    max_cost: Annotated[
+        str | None, typer.Option(metavar="AMOUNT", help="The most that its jobs may cost in a month, or none. Then they are suspended.")
+    ] = None,
     reason: Reason = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -51,6 +54,8 @@ def set_project(
         changes["paths"] = [one for one in path if one != NONE]
     if unix_user is not None:
         changes["unix_user"] = None if unix_user == NONE else unix_user
+    if max_cost is not None:
+        changes["max_cost"] = amount(max_cost)
     changed = connect(state_dir, reason).set_project(name, **changes)
     if as_json:
         show.as_json(changed)
@@ -90,10 +95,11 @@ def remove_project(name: Name, reason: Reason = "", as_json: AsJson = False, sta
 def _table(projects: Sequence[Project]) -> None:
     rows = [
         [p["name"], _by_type(p["quota"]), _by_type(p["used"]) or 0, p["borrowed"], p["limit"], p["weight"], p["running"], p["waiting"],
-         p["unix_user"], ", ".join(p["paths"]) or None]
+         p["max_cost"] and f"{p['max_cost']:,.10g}", p["unix_user"], ", ".join(p["paths"]) or None]
         for p in projects
     ]  # fmt: skip
-    show.table(["NAME", "QUOTA", "USED", "BORROWED", "LIMIT", "WEIGHT", "RUNNING", "WAITING", "UNIX USER", "PATHS"], rows, cut=["PATHS"])
+    columns = ["NAME", "QUOTA", "USED", "BORROWED", "LIMIT", "WEIGHT", "RUNNING", "WAITING", "MAX COST", "UNIX USER", "PATHS"]
+    show.table(columns, rows, cut=["PATHS"])
     if warning := projects[0]["warning"]:
         show.remark(f"warning: {warning}")
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from keepstep.cli.commands import show
-from keepstep.cli.commands.jobs import Detach, Settings, WaitFor, send
+from keepstep.cli.commands.jobs import After, Array, Detach, Settings, WaitFor, send, with_others
 from keepstep.cli.commands.options import AsJson, StateDir
 from keepstep.client.errors import BadInput
 
@@ -23,6 +23,8 @@ def run(
     name: Annotated[str | None, typer.Option(help="Name of the job. Default: the script's.")] = None,
     framework: Annotated[str | None, typer.Option(help="As in the job spec. Default: the one that the script imports.")] = None,
     settings: Settings = None,
+    array: Array = None,
+    after: After = None,
     detach: Detach = False,
     wait_for: WaitFor = False,
     as_json: AsJson = False,
@@ -54,4 +56,4 @@ def run(
     chosen |= guesses.layout(spec | chosen, command)
     if chosen and not as_json:
         show.remark(f"chose {', '.join(f'{field}={value}' for field, value in chosen.items())}; change that with --set FIELD=VALUE")
-    send(job_file.read(spec, chosen), detach, wait_for, as_json, state_dir)
+    send(with_others(job_file.read(spec, chosen), array, after), detach, wait_for, as_json, state_dir)

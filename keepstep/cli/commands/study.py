@@ -1,9 +1,179 @@
-"""study: short trials that answer one question about a job."""
+"""study: short trials that answer one question about a job. The server runs them, and these commands only wait."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import typer
 
-from keepstep.cli.commands import precision, resume
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson, SpecFile, StateDir, connect
+from keepstep.cli.commands.reports import Html, print_report, progress
+from keepstep.client.errors import ApiError, BadInput
 
-study = typer.Typer(help="Answer a question about a job with short trials.", no_args_is_help=True, rich_markup_mode=None)
-study.command()(resume.resume)
-study.command()(precision.precision)
+HELP = """Answer a question about a job with short trials.
+
+A study first says what it may cost. It runs in the server, so it goes on if you close the terminal, and `keepstep report` shows its result
+later. Ctrl-C cancels it."""
+study = typer.Typer(help=HELP, no_args_is_help=True, rich_markup_mode=None)
+T = TypeVar("T")
+EXIT_CODES = {"differs": 1, "differ": 1, "problem": 1, "unknown": 3}
+
+Steps = Annotated[int, typer.Option(min=20, max=10**6, help="Steps of each trial.")]
+Minutes = Annotated[float, typer.Option(help="The longest run of each trial. It bounds the cost.")]
+Seed = Annotated[int, typer.Option(min=0, max=2**32 - 1, help="The seed of the trials, unless your script sets one.")]
+Repeats = Annotated[int, typer.Option(min=1, max=10, help="How often each variant runs. That shows the noise.")]
+Metric = Annotated[str, typer.Option(help="The metric of `run.step` to compare.")]
+TotalSteps = Annotated[int | None, typer.Option(min=1, help="Steps of the full run. Default: success.steps.")]
+Detach = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what the study may cost.")]
+
+
+class _Output(NamedTuple):
+    html: Path | None
+    detach: bool
+    dry_run: bool
+    as_json: bool
+    state_dir: Path | None
+
+
+@study.command()
+def resume(
+    file: SpecFile,
+    steps: Annotated[int, typer.Option(min=3, max=2000, help="Steps of each trial, 3 to 2000.")] = 100,
+    seed: Seed = 0, minutes: Minutes = 30,
+    html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
+) -> None:  # fmt: skip
+    """Check that a job resumes exactly.
+
+    Runs the first steps of the job undisturbed, and again with a kill and a suspend. If they differ, a second undisturbed trial shows how
+    much of that is noise.
+
+    Exit codes: 0 exact, or as close as two undisturbed runs; 1 it differs; 3 the trials cannot be compared; 2 not accepted.
+    """
+    _run([file], _Output(html, detach, dry_run, as_json, state_dir), "resume", steps=steps, seed=seed, minutes=minutes)
+
+
+@study.command()
+def precision(
+    file: SpecFile,
+    steps: Annotated[int, typer.Option(min=1, max=100_000, help="Steps of each run.")] = 200,
+    tolerance: Annotated[float, typer.Option(help="Largest allowed difference between means of 10 steps, in percent.")] = 2.0,
+    metric: Metric = "loss", seed: Seed = 0, minutes: Minutes = 30,
+    html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
+) -> None:  # fmt: skip
+    """Check that a job learns as well in mixed precision as in fp32.
+
+    Runs the first steps of the job twice: as it is, and without autocast or Keras's mixed policies.
+
+    Exit codes: 0 the curves agree; 1 they differ; 3 they cannot be compared; 2 not accepted.
+    """
+    if not 0 < tolerance <= 100:
+        raise BadInput(f"--tolerance: {tolerance:g} must be a percentage above 0, up to 100; try 2")
+    output = _Output(html, detach, dry_run, as_json, state_dir)
+    _run([file], output, "precision", steps=steps, tolerance=tolerance / 100, metric=metric, seed=seed, minutes=minutes)
+
+
+@study.command()
+def scaling(
+    file: SpecFile,
+    nodes: Annotated[str, typer.Option(metavar="N,N,...", help="The numbers of nodes to try, such as 1,2,4,8.")],
+    batch: Annotated[str | None, typer.Option(metavar="fixed|grows", help="The global batch, if KeepStep cannot see it.")] = None,
+    steps: Steps = 100, repeats: Repeats = 3, total_steps: TotalSteps = None, minutes: Minutes = 30,
+    html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
+) -> None:  # fmt: skip
+    """Find out how many nodes pay off.
+
+    Shows throughput, speed-up, efficiency, time to finish and cost for each size, and recommends one.
+
+    Exit codes: 0 it has an answer; 3 it has none; 2 not accepted.
+    """
+    options = {"nodes": _numbers("--nodes", nodes, int), "batch": batch, "steps": steps, "repeats": repeats, "total_steps": total_steps}
+    _run([file], _Output(html, detach, dry_run, as_json, state_dir), "scaling", minutes=minutes, **options)
+
+
+@study.command()
+def compare(
+    files: Annotated[list[Path], typer.Argument(help="2 to 8 job files that solve the same task.")],
+    until: Annotated[str | None, typer.Option(metavar="METRIC=VALUE", help="The target, such as loss=2.0. Default: only speed.")] = None,
+    steps: Annotated[int | None, typer.Option(min=20, help="The most steps of each trial. Default: 100, or 10000 with --until.")] = None,
+    hours: Annotated[str | None, typer.Option(metavar="H,H,...", help="Hours of people's work that each job would need.")] = None,
+    wage: Annotated[float | None, typer.Option(help="The cost of one such hour.")] = None,
+    repeats: Repeats = 3, total_steps: TotalSteps = None, seed: Seed = 0, minutes: Minutes = 30,
+    html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
+) -> None:  # fmt: skip
+    """Compare frameworks or settings on one task.
+
+    Measures each job's start, speed, communication, time and cost to the target, and recovery from a real kill. Then projects the total
+    cost of the full run.
+
+    Exit codes: 0 it has an answer, which may be a tie; 3 it has none; 2 not accepted.
+    """
+    if not 2 <= len(files) <= 8:
+        raise BadInput(f"FILES: give 2 to 8 job files, not {len(files)}")
+    options: dict[str, Any] = {"steps": steps or (10_000 if until else 100), "repeats": repeats, "total_steps": total_steps, "wage": wage}
+    if until is not None:
+        metric, _, value = until.rpartition("=")
+        if not metric or "," in value:
+            raise BadInput(f"--until: {until!r} must be METRIC=VALUE, such as loss=2.0")
+        options |= {"metric": metric, "until": _numbers("--until", value, float)[0]}
+    options["hours"] = _numbers("--hours", hours, float) if hours else []
+    _run(files, _Output(html, detach, dry_run, as_json, state_dir), "compare", seed=seed, minutes=minutes, **options)
+
+
+@study.command()
+def preflight(
+    file: SpecFile,
+    steps: Steps = 100, metric: Metric = "loss", total_steps: TotalSteps = None, minutes: Minutes = 30,
+    html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
+) -> None:  # fmt: skip
+    """Go through the checklist before a long run.
+
+    Checks data loading, small files, bandwidth, latency, the checkpoint interval, resume, mixed precision and memory for snapshots, and
+    estimates time and cost.
+
+    Exit codes: 0 ready, or only warnings; 1 a problem; 3 the job did not run; 2 not accepted.
+    """
+    output = _Output(html, detach, dry_run, as_json, state_dir)
+    _run([file], output, "preflight", steps=steps, metric=metric, total_steps=total_steps, minutes=minutes)
+
+
+def _numbers(option: str, text: str, kind: Callable[[str], T]) -> list[T]:
+    with suppress(ValueError):
+        if all(abs(float(part)) < 1e300 for part in text.split(",")):
+            return [kind(part) for part in text.split(",")]
+    raise BadInput(f"{option}: {text!r} must have {'whole ' * (kind is int)}numbers, with commas between them")
+
+
+def _run(files: Sequence[Path], output: _Output, kind: str, **options: Any) -> None:
+    client = connect(output.state_dir)
+    wanted = client.study(files, kind, **options)
+    plan = client.plan(wanted)
+    if output.dry_run:
+        show.as_json(plan) if output.as_json else show.line(f"{plan['caveat']}.")
+        return
+    show.remark(f"{plan['caveat']}.")
+    asked: list[int] = []  # to cancel. That must wait until we know the study's id
+    handled = [number for number in (signal.SIGINT, signal.SIGTERM) if signal.getsignal(number) is not signal.SIG_IGN]
+    before = {number: signal.signal(number, lambda number, _: asked.append(number)) for number in handled}
+    try:
+        job = client.submit(wanted)
+        if not output.detach:
+            job = progress(client, job, until=lambda: bool(asked))
+        if asked:
+            with suppress(ApiError):  # it has just ended
+                client.cancel(job["id"], force=True)
+            show.remark(f"\ncancelled study {job['id']}")
+            raise typer.Exit(show.INTERRUPTED)
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+    if output.detach:
+        show.as_json(job) if output.as_json else print(job["id"])
+        return
+    print_report(client, found := client.report(job["id"]), output.html, output.as_json)
+    raise typer.Exit(EXIT_CODES.get(found["verdict"], 0))

@@ -4,7 +4,7 @@ The server uses these types too, and their docstrings become its OpenAPI documen
 Fields may be added, but never renamed or removed. On Python 3.11, pydantic accepts only the ``TypedDict`` of typing_extensions.
 """
 
-from keepstep.client.answers.costs import AttemptTotals, Ledger, Totals, UsageGroup, UsageReport, Verdict
+from keepstep.client.answers.costs import AttemptTotals, Idle, IdleDay, IdleReport, Ledger, Totals, UsageGroup, UsageReport, Verdict
 from keepstep.client.answers.history import (
     Checkpoint,
     File,
@@ -28,6 +28,7 @@ from keepstep.client.answers.jobs import (
     Job,
     JobState,
     Loss,
+    Members,
     NodeRef,
     Origin,
     Outcome,
@@ -58,6 +59,8 @@ from keepstep.client.answers.nodes import (
 )
 from keepstep.client.answers.people import AuditEntry, NewToken, NewUser, Preemption, Project, Token, User, UserRole
 from keepstep.client.answers.problems import FieldProblem, Problem
+from keepstep.client.answers.reports import Chart, Findings, Line, Report, Table
+from keepstep.client.answers.targets import NewTarget, Target, TargetTest
 from keepstep.client.answers.uploads import Upload, UploadProgress
 
 __all__ = [
@@ -67,6 +70,7 @@ __all__ = [
     "AttemptTotals",
     "AuditEntry",
     "Budget",
+    "Chart",
     "Check",
     "CheckLevel",
     "CheckResult",
@@ -84,17 +88,24 @@ __all__ = [
     "FailureClass",
     "FieldProblem",
     "File",
+    "Findings",
     "GpuUsage",
+    "Idle",
+    "IdleDay",
+    "IdleReport",
     "Incident",
     "IncidentCost",
     "Job",
     "JobState",
     "Ledger",
+    "Line",
     "LogLine",
     "LogSearch",
     "Loss",
+    "Members",
     "Metric",
     "MetricPoint",
+    "NewTarget",
     "NewToken",
     "NewUser",
     "Node",
@@ -112,9 +123,13 @@ __all__ = [
     "Rank",
     "RankPhase",
     "RankState",
+    "Report",
     "Source",
     "Stack",
     "StepShares",
+    "Table",
+    "Target",
+    "TargetTest",
     "Token",
     "Totals",
     "Upload",

@@ -91,6 +91,41 @@ class UsageGroup(Totals):
     """The job's name. null unless grouped by job."""
 
 
+class Idle(TypedDict):
+    """GPUs of reachable nodes that no job held. All figures cover only `recorded_seconds`."""
+
+    gpu_hours: float
+    """Idle GPUs times hours."""
+    cordoned_gpu_hours: float
+    """The part of `gpu_hours` on nodes that were cordoned or draining."""
+    capacity_gpu_hours: float
+    """All GPUs times hours, idle or not."""
+    share: float | None
+    """`gpu_hours` divided by `capacity_gpu_hours`, 0 to 1. null without GPUs or without a record."""
+    cost: float | None
+    """Of the idle GPUs that have a price. null if none has."""
+    missing_prices: list[str]
+    """Prices that the server lacks. Unless this is empty, `cost` is too low."""
+    recorded_seconds: float
+    """How long a server watched the nodes."""
+
+
+class IdleDay(Idle):
+    """The idle GPUs of one day."""
+
+    day: str
+    """The date in UTC."""
+
+
+class IdleReport(Idle):
+    """The idle GPUs of the whole period."""
+
+    unknown_seconds: float
+    """The rest of the period up to now, in which no server watched the nodes. Includes up to a minute that is not saved yet."""
+    days: list[IdleDay]
+    """Oldest first. Days without a record are left out."""
+
+
 class UsageReport(TypedDict):
     """One page of groups, and the sum of all pages."""
 
@@ -100,3 +135,5 @@ class UsageReport(TypedDict):
     """Pass this as `cursor` to get the next page. null on the last page."""
     total: Totals
     """The sum of all groups, including those on other pages."""
+    idle: IdleReport | None
+    """The cluster's idle GPUs, which are not part of `total`. null unless you may view all projects."""

@@ -68,11 +68,30 @@ class Event(TypedDict):
     rank: int | None
 
 
+class Members(TypedDict):
+    """The members of a sweep or a study."""
+
+    total: int
+    """For a study: the most trials that it may need."""
+    started: int
+    states: dict[str, int]
+    """How many are in each state. A retry does not count those that it took over."""
+    best: str | None
+    """Id of the best member so far. The sweep's files, metrics and outputs are those of this member."""
+
+
 class Job(TypedDict):
-    """A job."""
+    """A job, or a sweep or study that runs jobs as its members."""
 
     id: str
     name: str
+    kind: Literal["job", "sweep", "study"]
+    members: Members | None
+    """null for the kind `job`."""
+    member_of: str | None
+    """Id of the sweep or study that runs this job."""
+    max_cost: float | None
+    """The cost limit as it is now. `spec` has the first one."""
     state: JobState
     reason: str
     """Why the job is in this state, as a stable code for programs."""
@@ -220,7 +239,7 @@ class Plan(TypedDict):
     origin: Origin | None
     """The checkpoint that `start_from` refers to. null if the job would start from scratch, or from a path that is not uploaded yet."""
     caveat: str
-    """A limit of the job's strategy or resources that your script must respect. Empty if there is none."""
+    """A limit of the job's strategy or resources that your script must respect, and what a study may cost. May be empty."""
     estimated_start_at: Time | None
     """null if the job fits now, or if KeepStep cannot tell."""
     victims: list[str]

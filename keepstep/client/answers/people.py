@@ -56,6 +56,8 @@ class Project(TypedDict):
     """Guaranteed GPUs by type. `any` covers all types without an entry. Empty if the project has no quota."""
     limit: int | None
     """The most GPUs at a time, including borrowed ones. null if there is no limit."""
+    max_cost: float | None
+    """The most that its jobs may cost in a month. null if it has no limit, or you are not in the project."""
     weight: float
     """Its share of idle GPUs, relative to other projects that borrow."""
     paths: list[str]

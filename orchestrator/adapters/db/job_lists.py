@@ -30,9 +30,9 @@ _ACTIVE_FIRST = (
 )
 
 
-def matching(state: str | None, labels: Mapping[str, str], text: str, project: str) -> list[ColumnElement[bool]]:
+def matching(state: str | None, labels: Mapping[str, str], text: str, project: str, member_of: str = "") -> list[ColumnElement[bool]]:
     """Return the conditions for jobs in ``state`` and ``project``, with all ``labels``, and with ``text`` in their name or id."""
-    conditions = [] if state is None else [JOBS.c.state == clean(state)]
+    conditions = [JOBS.c.member_of == clean(member_of), *([] if state is None else [JOBS.c.state == clean(state)])]
     if project:
         conditions.append(JOBS.c.project == clean(project))
     for key, label in labels.items():

@@ -7,31 +7,34 @@ from functools import lru_cache
 from typing import Any
 
 from pydantic import TypeAdapter
-from sqlalchemy import Connection, Engine, case, delete, func, insert, null, select, union_all
+from sqlalchemy import Connection, Double, Engine, case, delete, func, insert, literal_column, null, select, union_all
 
 from orchestrator.adapters.db.engine import reading
 from orchestrator.adapters.db.pages import readable
 from orchestrator.adapters.db.rows import clean, row
 from orchestrator.adapters.db.statements import upsert
-from orchestrator.adapters.db.tables import ATTEMPTS, LABELS, PAST_LABELS, PERIODS
+from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, LABELS, PAST_LABELS, PERIODS
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.booking import book_late
-from orchestrator.core.ledger.periods import Period, Share, write_off
+from orchestrator.core.ledger.periods import HOUR, Period, Share, write_off
 from orchestrator.core.ledger.totals import Entry, Selection
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.nodes.records import DAY
+from workers.contract.messages import FailureClass
 from workers.contract.timesheet import Bucket
 
 TINY_STEPS = 1e-6  # above the rounding error of steps that are spread over periods
 _SHARES = TypeAdapter(tuple[Share, ...])
 _BUCKETS = tuple(Bucket)
 _KEYS = {
-    "job": PERIODS.c.job_id,
+    "job": case((PERIODS.c.member_of == literal_column("''"), PERIODS.c.job_id), else_=PERIODS.c.member_of),
+    "member": PERIODS.c.job_id,
     "attempt": PERIODS.c.attempt,
     "period": PERIODS.c.start,
     "day": PERIODS.c.day,
     "project": PERIODS.c.project,
 }
+_OF_THE_CLUSTER = (FailureClass.INFRASTRUCTURE.value, FailureClass.UNKNOWN.value)
 _SUMS = [func.sum(PERIODS.c[name]) for name in ("steps", *map(str, Bucket))]
 
 
@@ -61,12 +64,25 @@ class SqlLedger:
             query = query.where(PERIODS.c.project.in_(selection.projects))
         if selection.job_ids is not None:
             query = query.where(PERIODS.c.job_id.in_(selection.job_ids))
+        if selection.set_ids is not None:
+            query = query.where(PERIODS.c.member_of.in_(selection.set_ids))
         with reading(self._engine) as connection:
             found = connection.execute(query).all()
         return [
             Entry(group, name, start, _parsed(shares), {b: s for b, s in zip(_BUCKETS, seconds, strict=True) if s}, steps)
             for group, name, start, shares, steps, *seconds in found
         ]
+
+    def failures(self, since: float, now: float) -> tuple[int, float]:
+        """Return the failures that no script or drill has caused since a time (Unix seconds), and the node hours of that time."""
+        recent, nodes = ATTEMPTS.c.created_at >= since, ATTEMPTS.c.nodes
+        count = (func.length(nodes) - func.length(func.replace(nodes, '"index"', '"inde"'))).cast(Double)  # without parsing the JSON
+        held = select(func.sum((func.coalesce(ATTEMPTS.c.ended_at, now) - ATTEMPTS.c.created_at) * count)).where(recent)
+        of_attempt = (ATTEMPTS.c.job_id == INCIDENTS.c.job_id) & (ATTEMPTS.c.number == INCIDENTS.c.attempt)
+        failed = select(func.count()).join_from(INCIDENTS, ATTEMPTS, of_attempt).where(recent, INCIDENTS.c.drill.is_(None))
+        with reading(self._engine) as connection:
+            failures = connection.execute(failed.where(INCIDENTS.c.kind.in_(_OF_THE_CLUSTER))).scalar_one()
+            return failures, max(0.0, connection.execute(held).scalar() or 0.0) / HOUR
 
 
 def save_bookings(connection: Connection, step: JobStep) -> None:
@@ -101,7 +117,8 @@ def keep_labels(connection: Connection, job_id: str) -> None:
 
 
 def _save(connection: Connection, job: Job, attempt: int, periods: Sequence[Period]) -> None:
-    owner = {"job_id": job.id, "attempt": attempt, "name": clean(job.name), "project": job.project}
+    name = job.name.rpartition("-")[0] if job.member_of else job.name  # usage shows a set as one row
+    owner = {"job_id": job.id, "attempt": attempt, "name": clean(name), "project": job.project, "member_of": job.member_of}
     rows = [
         owner | row(PERIODS, period) | {"day": period.start // DAY * DAY} | {str(b): period.buckets.get(b, 0.0) for b in _BUCKETS}
         for period in periods

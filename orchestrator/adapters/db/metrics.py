@@ -10,6 +10,7 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, Engine, Select, Subquery, case, func, insert, select, union_all
 
+from keepstep.reasons import Reason
 from orchestrator.adapters.db.engine import reading
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, INCIDENTS, JOBS, PAST_FAILURES, PAST_JOBS
 from orchestrator.core.metrics import RECOVERY_S, WAIT_S, JobMetrics, Spread
@@ -19,6 +20,7 @@ _WAITS = (
     select((ATTEMPTS.c.created_at - JOBS.c.created_at).label("queue_wait"), (JOBS.c.started_at - JOBS.c.created_at).label("start"))
     .select_from(JOBS)
     .outerjoin(ATTEMPTS, (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == 1))
+    .where(JOBS.c.kind == "job")
 )
 _FAILURES = select(INCIDENTS.c.cause, INCIDENTS.c.kind, INCIDENTS.c.recovery_seconds, INCIDENTS.c.lost_steps).where(
     INCIDENTS.c.drill.is_(None)
@@ -27,8 +29,9 @@ _NEWEST_ATTEMPT = (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == JOBS.
 _WAITING = (
     select(JOBS.c.created_at, JOBS.c.resumed_at, ATTEMPTS.c.ended_at)
     .outerjoin_from(JOBS, ATTEMPTS, _NEWEST_ATTEMPT)
-    .where(JOBS.c.state == JobState.PENDING.value)
+    .where(JOBS.c.state == JobState.PENDING.value, JOBS.c.kind == "job", JOBS.c.reason != Reason.WAITING_FOR_JOB.value)
 )
+_STATES = select(JOBS.c.state, func.count()).where(JOBS.c.kind == "job").group_by(JOBS.c.state)
 _INTACT = select(func.max(CHECKPOINTS.c.committed_at)).where(CHECKPOINTS.c.job_id == JOBS.c.id, CHECKPOINTS.c.problem.is_(None))
 _TRAINING = (
     select(JOBS.c.id, ATTEMPTS.c.created_at, _INTACT.scalar_subquery())
@@ -56,7 +59,7 @@ def figures(engine: Engine) -> JobMetrics:
     )
     failures = select(every.c.cause, every.c.kind, func.count()).group_by(every.c.cause, every.c.kind)
     with reading(engine) as connection:
-        known = {state: int(count) for state, count in connection.execute(select(JOBS.c.state, func.count()).group_by(JOBS.c.state))}
+        known = {state: int(count) for state, count in connection.execute(_STATES)}
         by_cause = connection.execute(recoveries).all()
         return JobMetrics(
             jobs={state: known.get(state, 0) for state in JobState},

@@ -1,4 +1,4 @@
-"""Nodes and notices in SQL. Every public method is one transaction."""
+"""Nodes in SQL. Every public method is one transaction."""
 
 from __future__ import annotations
 
@@ -12,17 +12,20 @@ from pydantic import TypeAdapter
 from sqlalchemy import Connection, Engine, Text, bindparam, delete, func, insert, select, update
 
 from orchestrator.adapters.db.audit import add_entries
+from orchestrator.adapters.db.capacity import add_hours
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.leases import guard
+from orchestrator.adapters.db.notices import add_notices
 from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.pages import readable
 from orchestrator.adapters.db.rows import clean, fields, row
 from orchestrator.adapters.db.statements import insert_new, upsert
-from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, META, NODE_EVENTS, NODES, NOTICES
+from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, META, NODE_EVENTS, NODES
+from orchestrator.core.ledger.idle import Hours
 from orchestrator.core.model import Node, NodeState, Wish
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import DAY, Alarms, Cordon, NodeEvent, NodeRecord
-from orchestrator.core.notices import Notice, about_nodes, own_cordons
+from orchestrator.core.notices import about_nodes, own_cordons
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import Conflict
 from workers.contract.health import Usage
@@ -104,6 +107,11 @@ class SqlNodes:
             guard(connection, fence)
             connection.execute(update(NODES).where(NODES.c.name == bindparam("node")), rows)
 
+    def add_capacity(self, hours: Hours, fence: int) -> None:
+        with writing(self._engine) as connection:
+            guard(connection, fence)
+            add_hours(connection, hours)
+
     def save(self, plan: NodePlan, fence: int | None) -> None:
         with writing(self._engine) as connection:
             if fence is None:
@@ -122,29 +130,6 @@ class SqlNodes:
                 add_entries(connection, own_cordons(events))
         saved = [replace(change.record, version=change.record.version + 1) for change in plan.changes]
         self._parsed = self._parsed | {(record.name, record.version, record.seen_since): record for record in saved}
-
-
-class SqlOutbox:
-    """Notices that the webhook has not received yet. Raises Unavailable."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
-
-    def notices(self, limit: int) -> list[Notice]:
-        """Return the oldest notices."""
-        with reading(self._engine) as connection:
-            return [Notice(**columns._asdict()) for columns in connection.execute(select(NOTICES).order_by(NOTICES.c.id).limit(limit))]
-
-    def remove(self, notices: Sequence[Notice], fence: int) -> None:
-        """Raises LeaseLost."""
-        with writing(self._engine) as connection:
-            guard(connection, fence)
-            connection.execute(delete(NOTICES).where(NOTICES.c.id.in_([notice.id for notice in notices])))
-
-
-def add_notices(connection: Connection, notices: Sequence[Notice]) -> None:
-    if notices:
-        connection.execute(insert(NOTICES), [row(NOTICES, notice) for notice in notices])
 
 
 def _write(connection: Connection, record: NodeRecord) -> None:

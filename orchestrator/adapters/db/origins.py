@@ -6,13 +6,14 @@ from sqlalchemy import Connection, and_, select
 
 from orchestrator.adapters.db.pages import named
 from orchestrator.adapters.db.rows import clean, row, value
-from orchestrator.adapters.db.tables import JOBS
+from orchestrator.adapters.db.tables import JOBS, MEMBERS
 from orchestrator.core.model import Job
 from orchestrator.core.spec_inputs import JobOutput
 from orchestrator.core.states import JobState
 from orchestrator.errors import Gone
 
 _OPEN = sorted(state.value for state in JobState if not state.final)
+_MEMBER = JOBS.alias("member")
 
 
 def lock_sources(connection: Connection, job: Job) -> None:
@@ -42,6 +43,22 @@ def active_with(connection: Connection, text: str) -> list[str]:
     """Return ids of active jobs whose spec contains ``text``, a piece of compact JSON."""
     found = select(JOBS.c.id).where(JOBS.c.state.in_(_OPEN), JOBS.c.spec.contains(clean(text), autoescape=True))
     return sorted(connection.execute(found).scalars())
+
+
+def readers_of(connection: Connection, job_id: str) -> list[str]:
+    """Return ids of active jobs that read an output of a job, or of the sweep that it has won."""
+    won = select(JOBS.c.id).where(JOBS.c.state.in_(_OPEN), JOBS.c.chain.contains(f':"{clean(job_id)}"', autoescape=True))
+    return sorted({*active_with(connection, f'{{"job":"{job_id}","output":'), *connection.execute(won).scalars()})
+
+
+def active_set_with(connection: Connection, job_id: str) -> str | None:
+    """Return the id of a set that has not ended and has this member, or of a retry that has taken over members of this set."""
+    listing = select(MEMBERS.c.set_id).join(JOBS, JOBS.c.id == MEMBERS.c.set_id)
+    active = listing.where(MEMBERS.c.job_id == clean(job_id), JOBS.c.state.in_(_OPEN))
+    own = select(_MEMBER.c.id).where(_MEMBER.c.member_of == clean(job_id))
+    retry = listing.where(MEMBERS.c.job_id.in_(own), MEMBERS.c.set_id != clean(job_id))
+    found: str | None = connection.execute(active.limit(1)).scalar() or connection.execute(retry.limit(1)).scalar()
+    return found
 
 
 def waiting_for_checkpoint_of(connection: Connection, job_id: str) -> list[str]:

@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 from pydantic_core import from_json
-from sqlalchemy import Engine, delete, exists, func, select, update
+from sqlalchemy import Engine, delete, exists, func, or_, select, update
 
 from keepstep.reasons import EventReason
 from orchestrator.adapters.db.engine import reading, writing
@@ -16,7 +16,7 @@ from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.pages import named
 from orchestrator.adapters.db.rows import fields, row
 from orchestrator.adapters.db.statements import insert_new
-from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, OWNERS, PROJECTS
+from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, OWNERS, PROJECTS, TARGETS
 from orchestrator.core.projects import DEFAULT_PROJECT, Project
 from orchestrator.core.states import AttemptState, JobState
 
@@ -47,11 +47,13 @@ class SqlProjects:
         with writing(self._engine) as connection:
             connection.execute(delete(OWNERS).where(OWNERS.c.owner == f"project:{name}"))
             connection.execute(delete(PROJECTS).where(PROJECTS.c.name == name))
+            connection.execute(delete(TARGETS).where(TARGETS.c.project == name))
 
     def job_counts(self) -> dict[str, Counter[JobState]]:
-        """Return by project how many of its jobs are in each state."""
+        """Return by project how many of its jobs are in each state. For an active set, its members count."""
         counts: dict[str, Counter[JobState]] = {}
-        for project, state, count in self._rows(select(JOBS.c.project, JOBS.c.state, func.count()).group_by(JOBS.c.project, JOBS.c.state)):
+        query = select(JOBS.c.project, JOBS.c.state, func.count()).where(or_(JOBS.c.kind == "job", JOBS.c.ended_at.is_not(None)))
+        for project, state, count in self._rows(query.group_by(JOBS.c.project, JOBS.c.state)):
             counts.setdefault(project, Counter())[JobState(state)] = count
         return counts
 

@@ -11,12 +11,13 @@ from keepstep.client.upload_manifest import SCHEME
 from keepstep.reasons import WARNINGS
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import reading
+from orchestrator.adapters.db.feed import SqlFeed
 from orchestrator.adapters.db.job_lists import matching, page_of_jobs
 from orchestrator.adapters.db.metrics import figures
 from orchestrator.adapters.db.origins import active_with
 from orchestrator.adapters.db.pages import named, readable, select_without
 from orchestrator.adapters.db.rows import clean, value
-from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOBS
+from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOBS, LABELS
 from orchestrator.core.access import Permission
 from orchestrator.core.metrics import JobMetrics
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
@@ -48,6 +49,10 @@ class JobQueries:
         projects = principal.reach(Permission.VIEW)
         self._visible = () if projects is None else (JOBS.c.project.in_(sorted(projects)),)
 
+    @property
+    def feed(self) -> SqlFeed:
+        return SqlFeed(self._engine, self._visible)
+
     def job(self, ref: str) -> Job | None:
         """Load and authorize a job: the one with this id, else the newest with this name; active jobs win.
 
@@ -58,6 +63,10 @@ class JobQueries:
         with reading(self._engine) as connection:
             found = connection.execute(by_id, {"ref": ref}).first() or connection.execute(by_name, {"ref": ref}).first()
         return None if found is None else self._authorized(value(Job, JOBS, named(JOBS, found)))
+
+    def results_of(self, job: Job) -> Job:
+        """Return the best member of a sweep, and any other job itself."""
+        return job if job.results_id == job.id else self._one(Job, JOBS, select(JOBS).where(JOBS.c.id == job.results_id)) or job
 
     def _authorized(self, job: Job) -> Job:
         self.principal.audit(target=job.id, project=job.project)
@@ -85,12 +94,15 @@ class JobQueries:
         text: str = "",
         active_first: bool = False,
         project: str = "",
+        member_of: str = "",
     ) -> tuple[list[Job], str | None]:
         """Return a page of jobs after the cursor ``after``, and the next cursor. ``text``: a part of the name or id. Raises BadCursor.
 
-        The newest job comes first. With ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last."""
+        The newest job comes first. With ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last.
+        Members appear only if ``member_of`` is the id of their set."""
+        conditions = [*matching(state, labels, text, project, member_of), *self._visible]
         with reading(self._engine) as connection:
-            return page_of_jobs(connection, [*matching(state, labels, text, project), *self._visible], limit, after, active_first)
+            return page_of_jobs(connection, conditions, limit, after, active_first)
 
     def job_counts(self, labels: dict[str, str], text: str, project: str = "") -> dict[JobState, int]:
         """Return how many jobs match in each state that has any."""
@@ -101,6 +113,12 @@ class JobQueries:
     def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
         """Return the names of these jobs by id, as far as the principal may view them."""
         return {job.id: job.name for job in self._rows(select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids), *self._visible))}
+
+    def label_names(self, limit: int = 8) -> list[str]:
+        """Return the names of the labels that most jobs have."""
+        source = LABELS.join(JOBS) if self._visible else LABELS
+        query = select(LABELS.c.key).select_from(source).where(*self._visible).group_by(LABELS.c.key)
+        return [name for (name,) in self._rows(query.order_by(func.count().desc(), LABELS.c.key).limit(limit))]
 
     def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
         """Return the steps at which each job had incidents."""
@@ -167,6 +185,11 @@ class JobQueries:
         """Return the steps of the job's pinned checkpoints."""
         mine = (CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.pinned_at.is_not(None))
         return [step for (step,) in self._rows(select(CHECKPOINTS.c.step).where(*mine).order_by(CHECKPOINTS.c.step))]
+
+    def pinned_members(self, set_id: str) -> list[str]:
+        """Return the ids of some members that have pinned checkpoints."""
+        query = select(JOBS.c.id).join(CHECKPOINTS).where(JOBS.c.member_of == clean(set_id), CHECKPOINTS.c.pinned_at.is_not(None))
+        return [job_id for (job_id,) in self._rows(query.limit(3))]
 
     def figures(self) -> JobMetrics:
         """Return figures over all jobs for ``/metrics``."""

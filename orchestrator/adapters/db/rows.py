@@ -31,7 +31,7 @@ def row(table: Table, value: Any, names: Collection[str] | None = None) -> dict[
     columns = _columns(table)
     wanted = columns if names is None else names
     items = ((name, columns[name], getattr(value, name)) for name in wanted if hasattr(value, name))
-    return {name: _encoded(item) if json_text else clean(item) for name, json_text, item in items if not (name == "id" and item is None)}
+    return {name: encoded(item) if json_text else clean(item) for name, json_text, item in items if not (name == "id" and item is None)}
 
 
 def value(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
@@ -65,7 +65,7 @@ def clean(item: Any) -> Any:
     return text.encode("utf-8", "backslashreplace").decode().replace("\0", "\\x00")
 
 
-def _encoded(item: Any) -> str:
+def encoded(item: Any) -> str:
     try:
         return to_json(item, inf_nan_mode="strings").decode()
     except PydanticSerializationError:

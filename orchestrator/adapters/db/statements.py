@@ -10,12 +10,13 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
-from sqlalchemy import Connection, Table, bindparam, or_, update
+from sqlalchemy import Connection, Table, bindparam, insert, or_, update
 from sqlalchemy.dialects import postgresql, sqlite
 
+from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.rows import clean, row
-from orchestrator.adapters.db.tables import CHECKPOINTS, JOBS
-from orchestrator.core.model import Job
+from orchestrator.adapters.db.tables import CHECKPOINTS, EVENTS, JOBS, LABELS, SECRETS
+from orchestrator.core.model import Event, Job
 from orchestrator.errors import Conflict
 from workers.contract.messages import CheckpointCheck
 
@@ -37,6 +38,22 @@ def guarded(names: tuple[str, ...]) -> Any:
     """Return the statement behind ``guarded_update``, which can update many jobs at once."""
     changes = {name: bindparam(name, type_=JOBS.c[name].type) for name in (*names, "version")}
     return update(JOBS).where(JOBS.c.id == bindparam("job"), JOBS.c.version == bindparam("read")).values(changes)
+
+
+def insert_job(connection: Connection, job: Job, event: Event, sealed: str | None) -> None:
+    connection.execute(insert(JOBS), row(JOBS, job))
+    if sealed is not None:
+        connection.execute(insert(SECRETS), {"job_id": job.id, "sealed": sealed})
+    if job.spec.labels:
+        labels = [{"job_id": job.id, "key": key, "value": label} for key, label in job.spec.labels.items()]
+        connection.execute(insert(LABELS), labels)
+    insert_events(connection, [event])
+    notify(connection)
+
+
+def insert_events(connection: Connection, events: Sequence[Event]) -> None:
+    """Add the events that are new. Update the row of their job first."""
+    insert_new(connection, EVENTS, [row(EVENTS, event) for event in events], ("job_id", "source", "source_seq"))
 
 
 def record_check(connection: Connection, job_id: str, check: CheckpointCheck) -> None:

@@ -13,29 +13,42 @@ from collections.abc import Collection, Sequence
 from secrets import token_hex
 
 from pydantic_core import to_json
-from sqlalchemy import Connection, Engine, and_, bindparam, delete, exists, func, insert, or_, select, text, update
+from sqlalchemy import Connection, Engine, and_, bindparam, delete, exists, func, or_, select, text, update
 
 from orchestrator.adapters.db import tickets
 from orchestrator.adapters.db.audit import SqlAudit, add_entries
+from orchestrator.adapters.db.capacity import SqlCapacity
+from orchestrator.adapters.db.cost_limits import SqlCostLimits
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.leases import guard
 from orchestrator.adapters.db.ledger import SqlLedger, keep_labels, save_bookings
 from orchestrator.adapters.db.metrics import archive
-from orchestrator.adapters.db.nodes import SqlNodes, SqlOutbox, add_notices
+from orchestrator.adapters.db.nodes import SqlNodes
+from orchestrator.adapters.db.notices import SqlOutbox, add_notices
 from orchestrator.adapters.db.notifications import notify
-from orchestrator.adapters.db.origins import active_retry, active_with, lock_sources, waiting_for_checkpoint_of
+from orchestrator.adapters.db.origins import active_retry, active_set_with, lock_sources, readers_of, waiting_for_checkpoint_of
 from orchestrator.adapters.db.pages import named
 from orchestrator.adapters.db.people import SqlPeople
 from orchestrator.adapters.db.projects import SqlProjects
 from orchestrator.adapters.db.queries import FINAL_STATES, OPEN_STATES, JobQueries
 from orchestrator.adapters.db.rows import clean, row, value
-from orchestrator.adapters.db.statements import guarded, guarded_update, guarded_values, insert_new, record_check, upsert
-from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, IDEMPOTENCY_KEYS, INCIDENTS, JOBS, LABELS, META, SECRETS
+from orchestrator.adapters.db.sets import SqlSets, take_over_members
+from orchestrator.adapters.db.statements import (
+    guarded,
+    guarded_update,
+    guarded_values,
+    insert_events,
+    insert_job,
+    insert_new,
+    record_check,
+    upsert,
+)
+from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, IDEMPOTENCY_KEYS, INCIDENTS, JOBS, META, SECRETS
 from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Attempt, Event, Job
 from orchestrator.core.notices import about_job, preemptions
-from orchestrator.core.states import AttemptState
+from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.errors import KeyReused, Refused, Unreadable
 from orchestrator.principal import SERVER, Principal
 from workers.contract.messages import CheckpointCheck, CheckpointRecord
@@ -45,17 +58,25 @@ _log = logging.getLogger(__name__)
 _BUNDLE = re.compile(r'"bundle":"([0-9a-f]{64})"')
 _ATTEMPT_OPEN = sorted(state.value for state in AttemptState if state != AttemptState.ENDED)
 _INTENT = ("desired", "grace_s", "forced")
-_EXPLANATION = ("reason", "message", "estimated_start_at", "look_again_at", "turn")
-_FIXED = ("id", "name", "spec", "created_at", "version", "parent", "origin", "deleting_at", "project", "user")
+_FIXED = ("id", "name", "spec", "created_at", "version", "parent", "origin", "deleting_at", "project", "user", "kind", "member_of")
+_OF_OTHERS = ("cost_limit", "stop_at")
+_EXPLANATION = ("reason", "message", "estimated_start_at", "look_again_at", "turn", "pause")
 _BESIDES_RANKS = tuple(column.name for column in ATTEMPTS.columns if column.name not in ("job_id", "number", "ranks"))
 
 # This runs often, and building a statement takes longer than running it.
 _RUNS = JOBS.c.id.in_(select(ATTEMPTS.c.job_id).where(ATTEMPTS.c.state.in_(_ATTEMPT_OPEN)))
+# Thousands of members may wait at a rung, and the reconciler has nothing to do for them.
+_RESTS = and_(
+    JOBS.c.state == JobState.SUSPENDED.value,
+    JOBS.c.desired != Desired.CANCEL.value,
+    JOBS.c.stop_at.is_not(None),
+    func.coalesce(JOBS.c.step, 0) >= JOBS.c.stop_at,
+)
 _UPDATE_ATTEMPT = update(ATTEMPTS).where(ATTEMPTS.c.job_id == bindparam("its_job"), ATTEMPTS.c.number == bindparam("its_number"))
 _UNFINISHED = (
     select(JOBS, ATTEMPTS)
     .join(ATTEMPTS, and_(ATTEMPTS.c.job_id == JOBS.c.id, ATTEMPTS.c.number == JOBS.c.attempt), isouter=True)
-    .where(or_(JOBS.c.state.in_(OPEN_STATES), _RUNS))
+    .where(or_(JOBS.c.state.in_(OPEN_STATES), _RUNS), JOBS.c.kind == "job", ~_RESTS)
     .order_by(JOBS.c.created_at, JOBS.c.id)
 )
 
@@ -65,8 +86,9 @@ class SqlStore(JobQueries):
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine, SERVER)
-        self._write_probe = WriteProbe(engine)
+        self._write_probe, self.capacity = WriteProbe(engine), SqlCapacity(engine)
         self.nodes, self.outbox, self.ledger = SqlNodes(engine), SqlOutbox(engine), SqlLedger(engine)
+        self.sets, self.limits = SqlSets(engine), SqlCostLimits(engine)
         self.people, self.projects, self.audit = SqlPeople(engine), SqlProjects(engine), SqlAudit(engine)
 
     def queries(self, principal: Principal) -> JobQueries:
@@ -87,7 +109,9 @@ class SqlStore(JobQueries):
             active = active_retry(connection, job)
             if (existing := self._by_key(connection, active or job, idempotency_key, body_hash) or active) is not None:
                 return existing, False
-            _add(connection, job, event, sealed)
+            insert_job(connection, job, event, sealed)
+            if job.set_state is not None and job.set_state.started:
+                take_over_members(connection, job)
         return job, True
 
     def begin_delete(self, job_id: str, now: float) -> list[str]:
@@ -96,9 +120,11 @@ class SqlStore(JobQueries):
         Raises Refused ``input_in_use`` if they need its outputs."""
         with writing(self._engine) as connection:
             connection.execute(select(JOBS.c.id).where(JOBS.c.id == clean(job_id)).with_for_update())
-            if readers := active_with(connection, f'{{"job":"{job_id}","output":'):
+            if readers := readers_of(connection, job_id):
                 text = f"an output of job {job_id} is an input of {', '.join(readers)}; try again when {readers[0]} has ended"
                 raise Refused("input_in_use", text)
+            if listed := active_set_with(connection, job_id):
+                raise Refused("member_in_use", f"{listed} still needs job {job_id} or its members; delete {listed} first")
             users = waiting_for_checkpoint_of(connection, job_id)
             if not users:
                 connection.execute(update(JOBS).where(JOBS.c.id == clean(job_id)).values(deleting_at=now))
@@ -125,7 +151,7 @@ class SqlStore(JobQueries):
         """Save ``desired``, ``grace_s`` and ``forced``. Raises Conflict if the job has changed since ``job.version``."""
         with writing(self._engine) as connection:
             saved = guarded_update(connection, job, _INTENT)
-            insert_new(connection, EVENTS, [row(EVENTS, event)], ("job_id", "source", "source_seq"))
+            insert_events(connection, [event])
             notify(connection)
         return saved
 
@@ -138,13 +164,13 @@ class SqlStore(JobQueries):
         """
         if not step.changed:
             return step.job
-        status = tuple(name for name in JOBS.columns.keys() if name not in _FIXED + _INTENT)  # noqa: SIM118
+        status = tuple(name for name in JOBS.columns.keys() if name not in _FIXED + _INTENT + _OF_OTHERS)  # noqa: SIM118
         with writing(self._engine) as connection:
             guard(connection, fence)
             saved = guarded_update(connection, step.job, status)
             if step.attempt is not None:
                 _save_attempt(connection, step.attempt, step.same_ranks)
-            insert_new(connection, EVENTS, [row(EVENTS, event) for event in step.events], ("job_id", "source", "source_seq"))
+            insert_events(connection, step.events)
             incidents = {incident.key: row(INCIDENTS, incident) for incident in step.incidents}
             upsert(connection, INCIDENTS, list(incidents.values()), ("job_id", "attempt", "generation", "number"))
             checkpoints = {record.url: row(CHECKPOINTS, record) for record in step.checkpoints}
@@ -198,6 +224,7 @@ class SqlStore(JobQueries):
         pinned = select(CHECKPOINTS.c.job_id).where(CHECKPOINTS.c.pinned_at.is_not(None))
         recorded = exists().where(EVENTS.c.job_id == JOBS.c.id, EVENTS.c.at >= moment)
         query = select(JOBS.c.id).where(JOBS.c.state.in_(FINAL_STATES), JOBS.c.ended_at < moment, JOBS.c.id.not_in(pinned), ~recorded)
+        query = query.where(JOBS.c.member_of == "")  # members go with their set
         return [job.id for job in self._rows(query.order_by(JOBS.c.ended_at).limit(limit))]
 
     def being_deleted(self) -> list[str]:
@@ -209,7 +236,7 @@ class SqlStore(JobQueries):
         """Return the sha256 of every bundle that a job uses."""
         with reading(self._engine) as connection:
             specs = connection.execute(select(JOBS.c.spec).where(JOBS.c.spec.contains('"bundle":"'))).scalars()
-            return {match[1] for spec in specs if (match := _BUNDLE.search(spec))}
+            return {sha256 for spec in specs for sha256 in _BUNDLE.findall(spec)}
 
     def checkpoint_urls(self, job_id: str) -> set[str]:
         """Return the URLs of all listed checkpoints of a job."""
@@ -295,14 +322,3 @@ def _save_attempt(connection: Connection, attempt: Attempt, same_ranks: bool) ->
         if connection.execute(_UPDATE_ATTEMPT, row(ATTEMPTS, attempt, _BESIDES_RANKS) | keys).rowcount:
             return
     upsert(connection, ATTEMPTS, [row(ATTEMPTS, attempt)], ("job_id", "number"))
-
-
-def _add(connection: Connection, job: Job, event: Event, sealed: str | None) -> None:
-    connection.execute(insert(JOBS), row(JOBS, job))
-    if sealed is not None:
-        connection.execute(insert(SECRETS), {"job_id": job.id, "sealed": sealed})
-    if job.spec.labels:
-        labels = [{"job_id": job.id, "key": key, "value": label} for key, label in job.spec.labels.items()]
-        connection.execute(insert(LABELS), labels)
-    insert_new(connection, EVENTS, [row(EVENTS, event)], ("job_id", "source", "source_seq"))
-    notify(connection)

@@ -55,6 +55,14 @@ def _project() -> Column[Any]:
     return Column("project", Text, nullable=False, server_default=DEFAULT_PROJECT)  # servers of 0.1 do not write it
 
 
+def _member_of() -> Column[Any]:
+    return Column("member_of", Text, nullable=False, server_default="")
+
+
+def _added_json(name: str, default: str) -> Column[Any]:
+    return Column(name, Text, nullable=False, server_default=default, info={"json": True})
+
+
 def _row_id() -> Column[Any]:
     return Column("id", _ROW_NUMBER, primary_key=True, autoincrement=True)
 
@@ -98,9 +106,20 @@ JOBS = Table(
     _instant("deleting_at", null=True),
     _double("longest_pause"),
     _json("waits"),
+    Column("pause", Text, nullable=False, server_default="{}", info={"json": True}),
     _project(),
     Column("user", Text, nullable=False, server_default="admin"),
-    Column("turn", Text, nullable=False, server_default="{}", info={"json": True}),
+    _added_json("turn", "{}"),
+    Column("kind", Text, nullable=False, server_default="job"),
+    _member_of(),
+    _added_json("set_state", "null"),
+    _added_json("chain", "{}"),
+    _added_json("cost_limit", "null"),
+    _number("stop_at", null=True),
+    Index(None, "kind", "state"),
+    Index(None, "member_of", "state", "created_at", "id", "name"),  # lists leave members out
+    Index(None, "member_of", "ended_at", "id"),
+    Index(None, "member_of", "created_at", "id"),
     Index(None, "project", "state"),
     Index(None, "parent"),
     Index(None, "state", "created_at", "id", "name"),  # with the name, a search reads only the index
@@ -108,6 +127,23 @@ JOBS = Table(
     Index(None, "name"),
     Index(None, "created_at", "id"),
 )
+
+# Of sweeps and studies. A row outlives its job, and a retry of the set lists jobs of the original.
+MEMBERS = Table(
+    "members",
+    METADATA,
+    Column("set_id", Text, ForeignKey("jobs.id", ondelete="CASCADE"), primary_key=True),
+    Column("number", BigInteger, primary_key=True, autoincrement=False),
+    *map(_text, ("name", "job_id", "status")),
+    _number("rung"),
+    _number("step", null=True),
+    _double("score", null=True),
+    _double("run_s"),
+    Index(None, "set_id", "status", "number"),
+    Index(None, "job_id"),
+)
+
+REPORTS = Table("reports", METADATA, _job_id(primary_key=True), _json("report"))  # of studies
 
 # Not in ``jobs``, because every reconciler pass reads that table. Secrets are needed only when a job is placed.
 SECRETS = Table("secrets", METADATA, _job_id(primary_key=True), _text("sealed"))
@@ -166,6 +202,8 @@ EVENTS = Table(
     UniqueConstraint("job_id", "source", "source_seq"),
     Index(None, "job_id", "id"),
     Index(None, "reason", "job_id"),  # for warnings
+    Index(None, "reason", "at"),  # this and the next are for the feed
+    Index(None, "at"),
     sqlite_autoincrement=True,
 )
 
@@ -238,7 +276,7 @@ NODES = Table(
     _text("wish"),  # follows from the next three
     _json("manual"),
     _json("automatic"),
-    Column("notice", Text, nullable=False, server_default="null", info={"json": True}),
+    _added_json("notice", "null"),
     _instant("uncordoned_at", null=True),
     _json("reported"),
     _json("found"),
@@ -269,7 +307,7 @@ NODE_EVENTS = Table(
     sqlite_autoincrement=True,
 )
 
-# What the webhook has not received yet.
+# New notices, until the leader hands them to their targets.
 NOTICES = Table(
     "notices",
     METADATA,
@@ -279,7 +317,35 @@ NOTICES = Table(
     _text("text"),
     _text("node", null=True),
     _text("job_id", null=True),
+    _text("project", null=True),
+    Column("affected", Text, nullable=False, server_default="[]", info={"json": True}),
     sqlite_autoincrement=True,
+)
+
+TARGETS = Table(
+    "targets",
+    METADATA,
+    _row_id(),
+    _text("name"),
+    _text("project"),
+    _json("events"),
+    _text("service"),
+    _text("sealed", null=True),
+    _instant("created_at"),
+    _json("health"),
+    UniqueConstraint("name"),
+    sqlite_autoincrement=True,
+)
+
+# The notices that a target has not received yet. They keep their ids.
+DELIVERIES = Table(
+    "deliveries",
+    METADATA,
+    Column("target_id", BigInteger, ForeignKey("targets.id", ondelete="CASCADE"), primary_key=True),
+    Column("id", BigInteger, primary_key=True),
+    _instant("at"),
+    *map(_text, ("event", "text")),
+    *(_text(name, null=True) for name in ("node", "job_id", "project")),
 )
 
 # Shares of deleted jobs in the counters of /metrics, which must not fall. These rows do not identify jobs.
@@ -310,7 +376,19 @@ PERIODS = Table(
     *(_double(bucket.value) for bucket in Bucket if bucket is not Bucket.PREPARING),
     Column("preparing", Double, nullable=False, server_default=text("0")),  # servers of 0.1 do not write it
     _project(),
+    _member_of(),
+    Index(None, "member_of"),
     Index(None, "start"),
+)
+
+# GPU seconds of the cluster in one hour, on the nodes with these labels. See ``Capacity``.
+CAPACITY = Table(
+    "capacity",
+    METADATA,
+    Column("start", Double, primary_key=True),
+    Column("labels", Text, primary_key=True),
+    _instant("day"),  # midnight in UTC
+    *map(_double, ("gpus", "idle", "cordoned", "watched")),
 )
 
 # Labels of deleted jobs, for usage reports.
@@ -355,6 +433,7 @@ PROJECTS = Table(
     _double("weight"),
     _json("paths"),
     _text("unix_user", null=True),
+    _added_json("cost_limit", "null"),
 )
 
 USERS = Table("users", METADATA, Column("name", Text, primary_key=True), _text("role"), _json("projects"), _instant("created_at"))

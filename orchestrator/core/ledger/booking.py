@@ -78,7 +78,7 @@ def book_late(attempt: Attempt, sheet: Timesheet, ended_by: float) -> tuple[Atte
 
 def waits_until(job: Job, attempt: Attempt | None, now: float) -> Waits:
     """Return the job's waits, including the current one. ``attempt``: its newest."""
-    if job.state is JobState.PENDING:
+    if job.state is JobState.PENDING and not job.chain.awaits:
         return replace(job.waits, queued_s=job.waits.queued_s + max(0.0, now - waiting_since(job, attempt)))
     if job.state is JobState.SUSPENDED and job.suspended_at is not None:
         return replace(job.waits, suspended_s=job.waits.suspended_s + max(0.0, now - job.suspended_at))

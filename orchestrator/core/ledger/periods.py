@@ -73,6 +73,11 @@ class Waits:
 
     queued_s: float = 0.0
     suspended_s: float = 0.0
+    awaited_s: float = 0.0  # until the jobs in its ``after`` had ended
+
+    @property
+    def total_s(self) -> float:
+        return self.queued_s + self.suspended_s + self.awaited_s
 
 
 def added(*parts: Mapping[Bucket, float]) -> Buckets:

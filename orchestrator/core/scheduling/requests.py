@@ -124,7 +124,7 @@ def holder(job: Job, attempt: Attempt, world: World, nodes: Nodes, now: float) -
 
 
 def _standing(job: Job, rules: Rules, waited_s: float, now: float) -> dict[str, Any]:
-    run_s = now - job.created_at - waited_s - job.waits.suspended_s
+    run_s = max(now - job.created_at - waited_s - job.waits.suspended_s - job.waits.awaited_s, rules.sets_run_s.get(job.member_of, 0.0))
     return {
         "id": job.id, "project": job.project, "priority": job.spec.priority, "created_at": job.created_at,
         "level": rules.level(run_s, waited_s), "overdue": waited_s >= rules.max_wait_s, "preemptible": job.preemptible,

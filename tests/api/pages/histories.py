@@ -9,7 +9,8 @@ import numpy as np
 
 from keepstep.protocol.report import RankPhase, Source, StepTimes
 from orchestrator.core.actions import JobStep
-from orchestrator.core.ledger.periods import Period, Share, scaled, stretch
+from orchestrator.core.ledger.idle import Capacity
+from orchestrator.core.ledger.periods import HOUR, Period, Share, scaled, stretch
 from orchestrator.core.model import Event, Job
 from orchestrator.core.pace import Pace, Progress
 from orchestrator.core.states import AttemptState, JobState
@@ -78,3 +79,10 @@ def warn(server: Running, job: Job, *events: tuple[str, str, int]) -> Job:
     """Save events, given as (reason, message, generation)."""
     saved = tuple(Event(job.id, server.control.clock.now(), reason, text, generation=generation) for reason, text, generation in events)
     return server.control.store.save_step(JobStep(job, None, saved), server.control.leadership.require())
+
+
+def add_capacity(server: Running, hours: int, **gpus: int) -> None:
+    """Record that the cluster had these GPUs in the last full ``hours``."""
+    this_hour, seconds = server.control.clock.now() // HOUR * HOUR, Capacity().plus(Capacity(**gpus, watched=1), HOUR)
+    recorded = {(this_hour - HOUR * back, ()): seconds for back in range(1, hours + 1)}
+    server.control.store.nodes.add_capacity(recorded, server.control.leadership.require())

@@ -18,7 +18,8 @@ from orchestrator.core.access import AuditEntry
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
 from orchestrator.core.states import JobState
 from tests.api.conftest import TOKEN, Running
-from tests.api.pages.histories import trained, warn
+from tests.api.pages.histories import add_capacity, trained, warn
+from tests.api.pages.made_sets import studied, swept
 from tests.browser import NARROW, WIDE, browser, log_in, screenshots
 from tests.orchestrator import make
 from tests.orchestrator.nodes.fleet import fault
@@ -30,10 +31,12 @@ LOW_CONTRAST = Path(__file__).with_name("contrast.js").read_text()
 # Starts with all controls, and removes each one that gets the focus and shows it.
 WATCH_FOCUS = """() => {
   const controls = (document.querySelector("dialog") ?? document).querySelectorAll("a, button, input, select, textarea, summary, pre");
-  window.missed = new Set([...controls].filter((control) => control.checkVisibility() && control.tabIndex >= 0));
+  const byArrows = (control) => control.matches(".lc-column ~ .lc-column input");
+  window.missed = new Set([...controls].filter((control) => control.checkVisibility() && control.tabIndex >= 0 && !byArrows(control)));
   addEventListener("keyup", ({ target }) => {
     const frame = target.querySelector(".hit");
-    if (getComputedStyle(target).outlineStyle !== "none" || (frame && getComputedStyle(frame).stroke !== "none")) missed.delete(target);
+    const outlined = target.closest(".lc-frame") ?? target;
+    if (getComputedStyle(outlined).outlineStyle !== "none" || (frame && getComputedStyle(frame).stroke !== "none")) missed.delete(target);
   });
   return controls.length;
 }"""
@@ -88,8 +91,13 @@ def ugly_pages(server: Running) -> dict[str, str]:
     job = warn(server, trained(server, 300, text=LONG, metrics={"loss": math.nan}), ("StateNotSaved", f"A restart loses `{LONG}`", 0)).id
     failed = trained(server, state=JobState.FAILED, message=LONG, ended_at=server.control.clock.now()).id
     add_team(server, job)
+    add_capacity(server, 48, gpus=128, idle=28, cordoned=8)
     return {
-        **{name: f"/{name}" for name in ("jobs", "nodes", "submit", "projects", "admin", "audit")},
+        **{name: f"/{name}" for name in ("jobs", "nodes", "submit", "projects", "admin", "audit", "feed")},
+        "sweep": f"/jobs/{swept(server, LONG)}",
+        "study": f"/jobs/{studied(server, 'compare', LONG)}",
+        "usage": "/usage?group_by=label:team",
+        "curves": f"/curves?job={job}&job={failed}&job={waiting}&metric={LONG}",
         **{name: f"/jobs/{job}/{name}" for name in ("incidents", "attempts", "ranks", "checkpoints", "events", "logs", "files")},
         "node": f"/nodes/{LONG}",
         "job": f"/jobs/{job}?metric={LONG}",
@@ -117,6 +125,11 @@ def test_every_page_is_accessible(server: Running) -> None:
             assert answer is not None
             assert answer.ok == (name != "missing"), name
             found += flaws(page, name)
+        page.goto(paths["curves"])
+        page.get_by_role("radio").first.press("ArrowRight")
+        expect(page.locator(".lc-column").nth(1).locator(".lc-box")).to_be_visible()
+        page.get_by_role("radio").last.click()
+        expect(page.locator(".lc-box:visible")).to_contain_text("no value")
         for name, action in (("job", "Drill"), ("job", "Cancel"), ("failed", "Delete"), ("nodes", "Act on")):
             page.goto(paths[name])
             link = page.get_by_role("link", name=action).first

@@ -35,7 +35,7 @@ def lowest_role(method: str, template: str) -> str:
     )
     if re.match("/(users|audit|admin)", path) or (path.startswith("/projects") and changes):
         return "admin"
-    if path == "/metrics" or re.match("/nodes/[^/]+/|/cluster/", path):
+    if path == "/metrics" or re.match("/nodes/[^/]+/|/cluster/|/targets", path):
         return "operator"
     if "/execs" in path or path.startswith("/bundles") or (changes and not re.match("/(tokens|login-links|logout)", path)):
         return "submitter"

@@ -15,9 +15,8 @@ import pytest
 from sqlalchemy import update
 from typer.testing import CliRunner
 
-from keepstep.cli.commands.trials import Trials
 from keepstep.cli.main import app
-from keepstep.client import job_file, sending
+from keepstep.client import sending
 from keepstep.client.client import Client
 from keepstep.client.errors import ApiError, BadInput
 from keepstep.client.upload_manifest import Manifest, checksum, upload_id
@@ -216,10 +215,10 @@ def test_an_output_keeps_its_job_while_an_active_job_needs_it(server: Running, d
 
 def test_all_trials_of_a_study_read_the_same_jobs_output(server: Running, tmp_path: Path) -> None:
     spec = {"name": "study", "framework": "plain", "command": ["true"], "inputs": {"data": {"job": "pretrain", "output": "model"}}}
-    trials, sources = Trials(Client(), job_file.read(spec)), []
-    for variant in ("a", "b"):
-        end(server, source := server.submit(name="pretrain", checkpoint={"storage": str(tmp_path)})["id"])
-        (tmp_path / source / "outputs").mkdir(parents=True)
-        (tmp_path / source / "outputs/model.json").touch()
-        sources.append(trials.submit(variant, steps=5)["spec"]["inputs"]["data"]["job"])
-    assert sources[0] == sources[1]
+    end(server, source := server.submit(name="pretrain", checkpoint={"storage": str(tmp_path)})["id"])
+    (tmp_path / source / "outputs").mkdir(parents=True)
+    (tmp_path / source / "outputs/model.json").touch()
+    study = Client().submit(Client().study([spec], "resume"))
+    server.submit(name="pretrain")
+    server.control.set_loop.once()
+    assert [trial["spec"]["inputs"]["data"]["job"] for trial in Client().list(member_of=study["id"])] == [source]

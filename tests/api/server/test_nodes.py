@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import json
 import logging
+from concurrent.futures import wait
 from dataclasses import replace
 
 import pytest
 
 from keepstep import Client
+from keepstep.client import ApiError
 from keepstep.reasons import EventReason, Reason
-from orchestrator.adapters.webhook import Webhook
+from orchestrator.core.actions import JobStep
 from orchestrator.core.decision import JobDecision
+from orchestrator.core.model import Event
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
 from orchestrator.core.states import JobState
-from orchestrator.errors import Unavailable
+from orchestrator.notices.courier import Courier
 from tests.api.awkward_texts import EVIL, PROSE, control_characters
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
@@ -110,14 +113,14 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     failing.tell(EventReason.CURVE_JUMPED, "`loss` went from 1 to 5")
     failing.job_is(JobState.FAILED, Reason.USER_ERROR, "private output")
     control.store.save_step(failing.step(), control.leadership.require())
-    Webhook(control.store.outbox, url, control.clock, lambda: None).once()
-    assert receiver.received == []
-    webhook, receiver.status = Webhook(control.store.outbox, url, control.clock, control.leadership.require), 503
-    with pytest.raises(Unavailable, match="status 503"):
-        webhook.once()
-    receiver.status = 204
-    webhook.once()
-    webhook.once()
+    done = replace(control.store.job(server.submit()["id"]), state=JobState.SUCCEEDED, reason="Completed")
+    control.store.save_step(JobStep(done, None, (Event(done.id, control.clock.now(), "Completed", ""),)), control.leadership.require())
+    control.targets.webhook_url, clock = url, SimClock(control.clock.now() + 60)
+    assert Courier(control.store.outbox, control.targets, clock, lambda: None).once() == []
+    courier = Courier(control.store.outbox, control.targets, clock, control.leadership.require)
+    for receiver.status in (503, 204, 204):
+        wait(courier.once())
+    assert receiver.received[0].keys() >= {"id", "at", "event", "node", "job_id", "text"}
     sent = [(notice["id"], notice["event"]) for notice in receiver.received]
     assert sent == [(1, "NodeDraining"), (1, "NodeDraining"), (2, "NodeLost"), (3, "NoNodeLeft"), (4, "CurveJumped"), (5, "JobFailed")]
     assert receiver.received[-2]["text"] == "Job &lt;!channel&gt;: `loss` went from 1 to 5."
@@ -125,5 +128,10 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     assert "top-secret" not in caplog.text
     Client().cordon("node0", "new fan")
     receiver.status = 400
-    webhook.once()
-    assert control.store.outbox.notices(9) == []
+    wait(courier.once())
+    assert [(target["name"], target["waiting"], target["dropped"]) for target in Client().targets()] == [("webhook_url", 0, 1)]
+    with pytest.raises(ApiError, match="KEEPSTEP_WEBHOOK_URL"):
+        Client().remove_target("webhook_url")
+    control.targets.webhook_url = None
+    Courier(control.store.outbox, control.targets, clock, control.leadership.require).once()
+    assert Client().targets() == []

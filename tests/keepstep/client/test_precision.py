@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.client.precision import compare
-from keepstep.client.trials import trial_spec
 from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_sets import Study
+from orchestrator.core.studies.precision import compare
+from orchestrator.core.studies.trials import trial_spec
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
 from tests.keepstep.group import CLEAN
 from tests.keepstep.warm import Warm
@@ -117,5 +118,5 @@ def test_odd_references() -> None:
 
 def test_a_trial_need_not_finish_the_job() -> None:
     job = {"name": "n" * 200, "framework": "pytorch", "command": ["x"], "success": {"steps": 9000}, "restart": {"stop_on_nan": True}}
-    spec = JobSpec.model_validate(trial_spec(job | {"resources": {"nodes": 4, "min_nodes": 2}}, "mixed", steps=5))
+    spec = trial_spec(JobSpec.model_validate(job | {"resources": {"nodes": 4, "min_nodes": 2}}), Study(kind="precision", steps=5), "mixed")
     assert (spec.success.steps, spec.restart.stop_on_nan, spec.resources.nodes, spec.resources.min_nodes) == (None, False, 4, None)

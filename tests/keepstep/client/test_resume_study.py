@@ -11,8 +11,6 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.client.resume import Answer, Trace, TrialWarning, judge, judge_alone, pauses, read_trace
-from keepstep.client.trials import trial_spec
 from keepstep.frameworks.plain import Plain
 from keepstep.frameworks.trainers.replay import UNKNOWN, warn_lost
 from keepstep.protocol.rank_config import read_environment
@@ -20,6 +18,9 @@ from keepstep.rank.fingerprints import LINE_BYTES, fingerprints, from_log, to_li
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_sets import Study
+from orchestrator.core.studies.resume import Answer, Trace, TrialWarning, judge, judge_alone, pauses, read_trace
+from orchestrator.core.studies.trials import trial_spec
 from tests.keepstep.client.traces import EVENTS, trace_of
 from tests.keepstep.warm import Warm
 
@@ -154,7 +155,9 @@ def test_one_changed_element_changes_the_fingerprint(dtype: torch.dtype) -> None
 
 def test_a_trial_stays_out_of_the_storage_of_the_job() -> None:
     job = {"name": "n" * 200, "framework": "plain", "command": ["x"], "checkpoint": {"storage": "s3://real/models"}}
-    spec = JobSpec.model_validate(trial_spec(job | {"restart": {"max_infrastructure": 0}}, "disturbed", steps=9, pauses=[3, 5]))
+    spec = trial_spec(
+        JobSpec.model_validate(job | {"restart": {"max_infrastructure": 0}}), Study(kind="resume"), "disturbed", pauses=[3, 5]
+    )
     assert (spec.checkpoint.storage, spec.restart.max_infrastructure > 0) == (None, True)
 
 

@@ -6,8 +6,8 @@ import json
 from itertools import pairwise
 from pathlib import Path
 
-from keepstep.client.resume import Trace, read_trace
 from keepstep.reasons import EventReason
+from orchestrator.core.studies.resume import Trace, read_trace
 from tests.keepstep.warm import Warm
 
 EVENTS = (EventReason.DRILL_INJECTED, EventReason.RESUME_REQUESTED)

@@ -12,11 +12,11 @@ import pytest
 import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from keepstep.client.resume import pauses
 from keepstep.data import Batches
 from keepstep.rank.loops import Epochs, find_epochs
 from keepstep.run import Run
 from keepstep.snapshot.slots import holdings, pinned_steps
+from orchestrator.core.studies.resume import pauses
 from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
 from tests.keepstep.position.prefetchers import delayed, threaded
 

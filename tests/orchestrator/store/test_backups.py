@@ -17,12 +17,15 @@ from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.leases import SqlLeases, only_server
+from orchestrator.adapters.db.notices import add_notices
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import EVENTS, LEASES, META, METADATA
 from orchestrator.adapters.storage.home import require_home
 from orchestrator.backups import back_up, restore
 from orchestrator.core.model import Job
+from orchestrator.core.notices import Notice
 from orchestrator.core.states import AttemptState, Desired, JobState
+from orchestrator.core.targets import Target
 from orchestrator.errors import Unavailable
 from orchestrator.settings import Settings
 from workers.checkpoint.owner import FolderOwner, claim
@@ -63,6 +66,10 @@ def test_every_row_comes_back_and_no_id_is_used_twice(
 ) -> None:
     store.save_step(replace(full_step(add(store, 1)), checkpoints=()), FENCE)
     (tmp_path / "storage/jobs" / job_id(1)).mkdir(parents=True)
+    store.outbox.add_target(Target("hook", "*", ("JobFailed",), "https", "sealed", 1.0))
+    with writing(engine) as connection:
+        add_notices(connection, [Notice(1.0, "JobFailed", "it waits")])
+    store.outbox.distribute(FENCE)
     deleted = add(store, 2)
     last_id = rows(engine)["events"][-1].id
     store.delete_job(deleted.id)

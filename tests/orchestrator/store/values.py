@@ -8,7 +8,7 @@ from typing import Any
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.periods import Meter, Period, Share, Waits
-from orchestrator.core.model import Attempt, Checkpoint, Event, Job
+from orchestrator.core.model import Attempt, Checkpoint, Event, Job, Pause
 from orchestrator.core.pace import Behind, Pace, Progress
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -149,6 +149,7 @@ def full_step(job: Job) -> JobStep:
         checkpoint_step=40,
         open_incidents=(incident(job),),
         unreachable_since=T0 + 0.5,
+        pause=Pause(T0 + 0.5, 17, T0 - 9),
         started_at=T0 + 0.75,
         ended_at=T0 + 9,
         look_again_at=T0 + 10,

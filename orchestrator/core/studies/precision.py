@@ -1,15 +1,23 @@
-"""Rules of ``keepstep study precision``: whether the curves of its two trials agree. PURE."""
+"""The study ``precision``: whether a job learns as well in mixed precision as in fp32. PURE."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from statistics import fmean
 from typing import Literal
 
+from keepstep.client.answers import Chart, Findings
+from keepstep.reasons import EventReason
+from orchestrator.core.sets.findings import findings, line, table
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_sets import Study
+from orchestrator.core.studies.trials import Trial, Trials, Unusable, trial_spec
+
 WINDOW = 10  # values per mean, because single steps are noisy
 FLOOR = 0.1  # of the first mean: near zero, any difference would be large in relative terms
+ROWS, POINTS = 10, 200
 
 Curve = Mapping[int, float]  # by step
 Verdict = Literal["agree", "differ", "unknown"]
@@ -34,6 +42,42 @@ class Comparison:
     message: str
     windows: tuple[Window, ...] = ()
     parts_at: int | None = None
+
+
+def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
+    return {name: trial_spec(spec, study, name, fp32=name == "fp32") for name in ("fp32", "mixed")}
+
+
+def conclude(trials: Trials) -> Findings:
+    """The table has about ROWS windows, always with the last one, the worst one, and the one where the curves part."""
+    study = trials.study
+    result = compare(_curve(trials.run("fp32"), study.metric), _curve(trials.run("mixed"), study.metric), study.tolerance)
+    data = asdict(result) | {"metric": study.metric, "tolerance": study.tolerance}
+    if not (windows := result.windows):
+        return findings(result.verdict, result.message, data=data)
+    every, always = math.ceil(len(windows) / ROWS), (windows[-1], max(windows, key=lambda window: window.difference or 0.0))
+    shown = [one for number, one in enumerate(windows, 1) if number % every == 0 or one in always or one.first_step == result.parts_at]
+    rows = [[f"{one.first_step}-{one.last_step}", one.fp32, one.mixed, percent(one.difference)] for one in shown]
+    drawn = windows[:: 1 + len(windows) // POINTS]
+    lines = [line(name, ((one.last_step, getattr(one, name)) for one in drawn)) for name in ("fp32", "mixed")]
+    floored = any(abs(one.fp32) < FLOOR * abs(windows[0].fp32) for one in shown)
+    return findings(
+        result.verdict, result.message, tables=[table(f"Means of {study.metric}", ["steps", "fp32", "mixed", "difference"], rows)],
+        charts=[Chart(title=study.metric, x="step", y=study.metric, lines=lines)], data=data,
+        notes=[f"Where fp32 is below {100 * FLOOR:g} % of its first mean, the difference is relative to that limit."] * floored,
+    )  # fmt: skip
+
+
+def _curve(trial: Trial, metric: str) -> Curve:
+    if trial.failure:
+        raise Unusable(trial.failure)
+    if not trial.curve:
+        known = ", ".join([*trial.job.metrics][:10])
+        remedy = f"Set --metric to one that it has: {known}." if known else "Pass it to `run.step`."
+        raise Unusable(f"{trial.job.name} reported no metric {metric!r}. {remedy}")
+    if event := next((event for event in trial.events if event.reason == EventReason.FP32_NOT_FORCED), None):
+        raise Unusable(f"{event.message}.")
+    return {point.step: math.nan if point.value is None else point.value for point in trial.curve}
 
 
 def compare(fp32: Curve, mixed: Curve, tolerance: float) -> Comparison:

@@ -1,23 +1,28 @@
-"""Rules of ``keepstep study resume``: where to disturb a trial, and whether it resumed exactly. PURE."""
+"""The study ``resume``: where to disturb a trial, and whether it resumed exactly. PURE."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from itertools import pairwise
 from typing import Literal
 
-from keepstep.client.differences import Difference, Runs, States, find_differences
+from keepstep.client.answers import Findings
 from keepstep.rank.fingerprints import Kind, from_log
-from keepstep.reasons import EventReason
+from keepstep.reasons import WARNINGS, EventReason, Reason
+from orchestrator.core import job_warnings
+from orchestrator.core.sets.findings import findings, table
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_sets import Study
+from orchestrator.core.studies.differences import Difference, Runs, States, find_differences
+from orchestrator.core.studies.trials import Trial, Trials, trial_spec
 
 FEWEST_STEPS = 3  # one before, between and after the disturbances
 Verdict = Literal["exact", "close", "differs", "unknown"]
 # Warnings with these words are about inputs of training, so the trials show whether they apply.
 ONLY_A_RISK = ("may not resume bit for bit", "reads the epoch again", "unless you seed each one")
-NO_STEPS = (
-    "The script reported no step, so a restart would begin from the start. Call `run.restore` and `run.step`, or add KeepStep's callback."
-)
+SCRIPT_FAILED = (Reason.USER_ERROR, Reason.NO_PROGRESS)
+SHOWN = 20  # paths
 
 
 @dataclass(frozen=True)
@@ -56,6 +61,45 @@ class Answer:
     differences: Sequence[Difference] = ()
     ignored: Sequence[str] = ()
     warnings: Sequence[TrialWarning] = ()
+
+
+def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
+    return {name: trial_spec(spec, study, name, fingerprints=True) for name in ("undisturbed", "disturbed", "repeated")}
+
+
+def conclude(trials: Trials) -> Findings:
+    answer = _answer(trials)
+    paths = [[path, "differs"] for path in dict.fromkeys(each.path for each in answer.differences)]
+    paths += [[path, "differs, without an effect"] for path in answer.ignored]
+    return findings(
+        answer.verdict, answer.message, tables=[table("State", ["path", "finding"], paths[:SHOWN])] if paths else [],
+        notes=[f"Warning {warning.reason}: {warning.message}" for warning in answer.warnings], data=asdict(answer),
+    )  # fmt: skip
+
+
+def _answer(trials: Trials) -> Answer:
+    """The first trial shows how long the script trains. The third shows how much of a difference is noise."""
+    if isinstance(undisturbed := _outcome(trials.run("undisturbed")), Answer):
+        return undisturbed
+    if answer := judge_alone(undisturbed):
+        return answer
+    if isinstance(disturbed := _outcome(trials.run("disturbed", pauses=pauses(len(undisturbed.steps), epoch_ends(undisturbed)))), Answer):
+        return disturbed
+    if (answer := judge(undisturbed, disturbed)).verdict == "exact":
+        return answer
+    repeated = _outcome(trials.run("repeated"))
+    return repeated if isinstance(repeated, Answer) else judge(undisturbed, disturbed, repeated)
+
+
+def _outcome(trial: Trial) -> Trace | Answer:
+    """Return what an ended trial recorded, or the answer if it is of no use."""
+    job, said = trial.job, job_warnings.distinct([event for event in trial.events if event.reason in WARNINGS])
+    warnings = [TrialWarning(event.reason, event.message) for event in said]
+    if (problem := trial.failure) is None:
+        return read_trace(trial.logs, warnings, [event.reason for event in trial.events])
+    if job.spec.trial and job.spec.trial.pauses and job.generation > 0 and job.reason in SCRIPT_FAILED:
+        return Answer("differs", f"The script fails after a restart. {problem}", warnings=warnings)
+    return Answer("unknown", problem, warnings=warnings)
 
 
 def read_trace(logs: Mapping[tuple[int, int], str], warnings: Iterable[TrialWarning] = (), events: Iterable[str] = ()) -> Trace:

@@ -1,0 +1,59 @@
+"""Shows the report of a sweep or a study: on its page, and as a file that needs nothing else."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from importlib.resources import files
+from typing import Any
+
+from markupsafe import Markup
+
+from api.pages.charts.lines import FEW, Axis, Chart, Point, Series
+from api.pages.rendering import TEMPLATES
+from keepstep.client import answers
+
+QUESTIONS = {
+    "sweep": "Which values work best?", "resume": "Does it resume exactly?", "precision": "Is mixed precision safe?",
+    "scaling": "How many nodes pay off?", "compare": "Which of these jobs should we run?", "preflight": "Is it ready for a long run?",
+}  # fmt: skip
+Row = tuple[str, Sequence[str]]  # the id of its job or "", and its cells
+
+
+def values(report: answers.Report) -> dict[str, Any]:
+    """Return what ``report/parts.html`` needs."""
+    return {"report": report, "question": QUESTIONS[report["kind"]], "charts": [*map(_chart, report["charts"])]}
+
+
+def standalone(report: answers.Report, at: float) -> str:
+    """``at``: when the report was made, in Unix seconds."""
+    style = "".join((files("api.pages") / "static" / name).read_text() for name in ("report.css", "lines.css"))
+    date = f"{datetime.fromtimestamp(at, UTC):%B %-d, %Y at %H:%M} UTC"
+    return TEMPLATES.get_template("report/file.html").render(values(report), style=Markup(style), date=date)
+
+
+def sorted_members(report: answers.Report, column: int | None, descending: bool) -> list[Row]:
+    """Return the rows of a sweep's table. Numbers sort by value, and empty cells come last."""
+    members, table = report["data"]["members"], report["tables"][0]
+    rows = [*zip(members, table["rows"], strict=True)]
+    if column is not None and column < len(table["columns"]):
+
+        def value(row: tuple[dict[str, Any], list[str]]) -> tuple[float, str]:
+            member, cells = row
+            exact = {0: member["number"], len(cells) - 1: member["cost"], len(cells) - 3: member["step"]}.get(column, cells[column])
+            try:
+                return (number, "") if math.isfinite(number := float(str(exact).replace(",", ""))) else (math.inf, cells[column])
+            except ValueError:
+                return math.inf, cells[column]
+
+        rows = sorted(sorted(rows, key=value, reverse=descending), key=lambda row: row[1][column] == "-")
+    return [(member["job_id"], cells) for member, cells in rows]
+
+
+def _chart(chart: answers.Chart) -> Chart:
+    series = [Series(line["name"], [Point(*point) for point in line["points"]], guide=line["guide"]) for line in chart["lines"]]
+    xs = sorted({point.x for each in series for point in each.points})
+    has_sizes = chart["x"] == "nodes" and len(xs) <= FEW
+    y = Axis(chart["y"], from_zero=True) if has_sizes or chart["y"] == "milliseconds" else Axis(chart["y"], log=None)
+    return Chart(chart["title"], Axis(chart["x"], ticks=xs if has_sizes else ()), y, series)

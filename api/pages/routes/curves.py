@@ -1,0 +1,75 @@
+"""The page that compares one metric of several jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Annotated, Literal
+
+from fastapi import APIRouter, Query, Request, Response
+
+from api.pages.charts.lines import MAX_SERIES
+from api.pages.rendering import page
+from api.pages.routes.job_list import Search
+from api.pages.views.curves import MAX_BANDS, JobCurve, chart
+from api.pages.views.timeline import Curve, main_metric
+from api.server import threads
+from api.server.context import ServerContext
+from api.server.errors import invalid
+from keepstep.client.answers import FieldProblem
+from orchestrator.core.model import Job
+from orchestrator.errors import Unavailable
+from orchestrator.use_cases import UseCases
+
+POINTS, OFFERED = 200, 20  # of each curve; other jobs to choose from
+WAIT_S = 10.0  # for storage
+router = APIRouter(route_class=threads.Route)
+_THREADS = threads.Threads("curves-page", 2)
+
+
+@router.get("/curves")
+async def curves_page(
+    request: Request,
+    here: ServerContext,
+    job: Annotated[list[str] | None, Query()] = None,
+    metric: str = "",
+    x: Literal["step", "time"] = "step",
+    q: Search = "",
+) -> Response:
+    if len(refs := dict.fromkeys(job or ())) > MAX_SERIES:
+        message = f"a chart shows at most {MAX_SERIES} jobs, and you chose {len(refs)}; go back and choose fewer"
+        raise invalid([FieldProblem(field="job", message=message)])
+    jobs = await _THREADS.run(lambda: {found.id: found for found in map(here.service.job, refs)})
+    name, curves = await read_curves(here, [*jobs.values()], metric)
+
+    def render() -> Response:
+        listed, _ = here.queries.jobs(None, {}, threads.PAGE, None, q.strip())
+        menu = Curve(name, sorted({name, *(each for curve in curves for each in curve.names)} - {""})).menu
+        return page(
+            request, "curves.html", curves=curves, chart=chart(curves, name, x == "time"), metric=name, menu=menu, x=x, q=q,
+            others=[each for each in listed if each.attempt and each.id not in jobs][:OFFERED], most=MAX_SERIES, max_bands=MAX_BANDS,
+        )  # fmt: skip
+
+    return await _THREADS.run(render)
+
+
+async def read_curves(here: UseCases, jobs: Sequence[Job], metric: str = "") -> tuple[str, list[JobCurve]]:
+    """Read ``metric``, by default the one that looks most like the loss, and return its name. A failing storage costs only its jobs."""
+
+    async def read(curve: JobCurve, name: str | None) -> JobCurve:
+        def call() -> JobCurve:
+            history = here.metrics_of(curve.job)
+            if name is None:
+                return curve._replace(names=history.names())
+            return curve._replace(points=history.curves([name], points=POINTS).get(name, []))
+
+        if name is not None and name not in curve.names:
+            return curve
+        try:
+            return await threads.metrics(curve.job.spec.checkpoint.storage).within(WAIT_S, call)
+        except Unavailable as error:
+            return curve._replace(problem=str(error))
+
+    named = await asyncio.gather(*(read(JobCurve(job), None) for job in jobs))
+    metric = metric or main_metric({name for curve in named for name in curve.names}) or ""
+    return metric, await asyncio.gather(*(read(curve, metric) for curve in named))

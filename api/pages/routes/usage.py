@@ -1,0 +1,57 @@
+"""The page for whoever pays: what jobs cost, what was wasted, and how many GPUs sat idle."""
+
+from __future__ import annotations
+
+from datetime import UTC, date, datetime, time
+from urllib.parse import urlencode
+
+from fastapi import APIRouter, Request, Response
+
+from api.pages.charts import bars
+from api.pages.formats import DAY
+from api.pages.rendering import page
+from api.pages.views import usage
+from api.server import threads
+from api.server.context import Cursor, ServerContext
+from api.server.errors import invalid
+from api.server.pagination import page_of
+from api.server.routes.costs import check_grouping
+from keepstep.client.answers import FieldProblem
+
+MAX_DAYS = 1100
+router = APIRouter(route_class=threads.Route)
+
+
+@router.get("/usage")
+def usage_page(
+    request: Request,
+    here: ServerContext,
+    first: date | None = None,
+    last: date | None = None,
+    group_by: str = "project",
+    cursor: Cursor = None,
+) -> Response:
+    """``first`` and ``last`` are days in UTC, and both count. The default is 30 days."""
+    today = datetime.fromtimestamp(here.clock.now(), UTC).date()
+    last = last or today
+    first = first or date.fromordinal(max(1, last.toordinal() - 29))
+    if not 0 <= (last - first).days < MAX_DAYS:
+        message = f"must be the first day or up to {MAX_DAYS - 1:,} days after it; for longer periods, use `keepstep usage`"
+        raise invalid([FieldProblem(field="last", message=message)])
+    check_grouping(group_by)
+    since, until = (datetime.combine(day, time(), UTC).timestamp() + more for day, more in ((first, 0), (last, DAY)))
+    days, totals = here.costs.usage("day", since, until)
+    days, idle = usage.every_day(days, first, min(last, today)), here.costs.idle(since, until)
+    groups = days[::-1] if group_by == "day" else here.costs.usage(group_by, since, until)[0]
+    rows, following = page_of(groups, threads.PAGE, cursor)
+    unit = usage.unit_of(totals, idle, here.costs.currency)
+
+    def link(**changes: object) -> str:
+        return "/usage?" + urlencode({"first": first, "last": last, "group_by": group_by} | changes)
+
+    return page(
+        request, "usage.html", usage=usage, bars=bars, link=link, first=first, last=last, today=today, group_by=group_by,
+        totals=totals, idle=idle, unit=unit, chart=usage.chart(days, idle, unit) if days[1:] else None, rows=rows, count=len(groups),
+        labels=here.queries.label_names(), existing=here.queries.job_names([row.key or "" for row in rows] if group_by == "job" else []),
+        cursor=cursor, following=following,
+    )  # fmt: skip

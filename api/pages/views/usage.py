@@ -1,0 +1,141 @@
+"""What the usage page shows: one unit for all amounts, the periods on offer, and the chart of days. PURE."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import date, timedelta
+from typing import NamedTuple
+
+from api.pages import formats
+from api.pages.charts.lines import Axis, Chart, Point, Series
+from api.pages.views.performance import USES
+from orchestrator.core.ledger.idle import Idle, IdleReport
+from orchestrator.core.ledger.periods import Buckets
+from orchestrator.core.ledger.totals import FAILURES, WASTES, Totals
+from orchestrator.jobs.costs import UsageGroup
+from workers.contract.timesheet import Bucket
+
+GPU_HOURS, CPU_HOURS = "GPU hours", "CPU hours"
+DAY_TICKS = 7
+# By the colors of ``USES``, for readers who do not train models.
+MEANINGS = {
+    "compute": "the work that you pay for",
+    "comm": "GPUs exchange results, or wait for the slowest one",
+    "data": "GPUs wait for the next examples",
+    "save": "pauses to save progress",
+    "between": "evaluation and the like",
+    "lost": "restarts, and work that was done twice",
+    "setup": "before the first step and after the last",
+    "unmeasured": "KeepStep cannot tell what these jobs did",
+}
+
+
+class Part(NamedTuple):
+    color: str
+    name: str
+    explanation: str
+    amount: float
+    share: float
+
+
+@dataclass(frozen=True)
+class Unit:
+    """A currency, GPU hours or CPU hours."""
+
+    name: str
+
+    @property
+    def is_money(self) -> bool:
+        return self.name not in (GPU_HOURS, CPU_HOURS)
+
+    def _amounts(self, totals: Totals) -> Buckets:
+        return {GPU_HOURS: totals.gpu_hours, CPU_HOURS: totals.cpu_hours}.get(self.name, totals.costs)
+
+    def amount(self, totals: Totals, buckets: Iterable[Bucket] = Bucket) -> float | None:
+        """Return None if all prices are missing."""
+        return totals.cost(buckets) if self.is_money else sum(self._amounts(totals).get(bucket, 0.0) for bucket in buckets)
+
+    def lost(self, totals: Totals) -> float | None:
+        return self.amount(totals, FAILURES)
+
+    def overhead(self, totals: Totals) -> float | None:
+        """Return what was neither training, nor lost to failures, nor unmeasured."""
+        return self.amount(totals, (bucket for bucket in Bucket if bucket not in (Bucket.PRODUCTIVE, Bucket.UNMEASURED, *FAILURES)))
+
+    def idle(self, idle: Idle | None) -> float | None:
+        return None if idle is None or self.name == CPU_HOURS else idle.cost if self.is_money else idle.gpu_hours
+
+    def number(self, amount: float | None) -> str:
+        """Format for a table whose heading names the unit."""
+        return "no price" if amount is None else formats.money(amount, self.name) if self.is_money else hours(amount)
+
+    def text(self, amount: float | None) -> str:
+        return self.number(amount) if self.is_money else f"{self.number(amount)} {self.name}"
+
+    def parts(self, totals: Totals) -> list[Part]:
+        """Return what the amount was spent on. The shares add up to 1."""
+        whole = self.amount(totals) or 0.0
+        amounts = ((color, name, self.amount(totals, buckets)) for color, (name, buckets) in USES.items())
+        return [Part(color, name.capitalize(), MEANINGS[color], amount, amount / whole) for color, name, amount in amounts if amount]
+
+
+def idle_parts(idle: Idle) -> list[Part]:
+    """Split the cluster's GPU hours."""
+    parts = (
+        ("compute", "Held by jobs", "", idle.capacity_gpu_hours - idle.gpu_hours),
+        ("between", "Idle and free", "no job asked for them, or none fit", idle.gpu_hours - idle.cordoned_gpu_hours),
+        ("lost", "Idle and out of service", "their node was sick, or taken out by a person", idle.cordoned_gpu_hours),
+    )
+    return [Part(*part, part[-1] / idle.capacity_gpu_hours) for part in parts if part[-1] > 0]
+
+
+def hours(amount: float) -> str:
+    return "< 0.01" if 0 < amount < 0.01 else f"{amount:.2f}" if 0 < amount < 10 else formats.count(amount)
+
+
+def unit_of(totals: Totals, idle: IdleReport | None, currency: str | None) -> Unit:
+    """Prefer money, then GPU hours."""
+    if currency and (totals.costs or (idle and idle.total.cost is not None and not totals.held_s)):
+        return Unit(currency)
+    return Unit(GPU_HOURS if any(totals.gpu_hours.values()) or not totals.held_s else CPU_HOURS)
+
+
+def waste_name(totals: Totals) -> str:
+    waste = totals.largest_waste
+    return "" if waste is None else "No steps reported" if waste.kind == Bucket.UNMEASURED else WASTES[waste.kind][1]
+
+
+def periods(today: date) -> dict[str, tuple[date, date]]:
+    """Return the first and last day of each period on offer."""
+    end_of_last_month = today.replace(day=1) - timedelta(1)
+    return {
+        "Today": (today, today),
+        "Last 7 days": (today - timedelta(6), today),
+        "Last 30 days": (today - timedelta(29), today),
+        "This month": (today.replace(day=1), today),
+        "Last month": (end_of_last_month.replace(day=1), end_of_last_month),
+    }
+
+
+def day_name(day: date) -> str:
+    return f"{day:%b} {day.day}"
+
+
+def every_day(groups: Sequence[UsageGroup], first: date, last: date) -> list[UsageGroup]:
+    """Add the days from ``first`` to ``last`` on which no job ran."""
+    days = (str(first + timedelta(number)) for number in range((last - first).days + 1))
+    found = {day: UsageGroup(day, None, Totals()) for day in days} | {group.key or "": group for group in groups}
+    return [found[day] for day in sorted(found)]
+
+
+def chart(days: Sequence[UsageGroup], idle: IdleReport | None, unit: Unit) -> Chart:
+    """``days``: oldest first. A day without a price or without a record of idle GPUs is a gap."""
+    xs = [date.fromisoformat(day.key or "").toordinal() for day in days]
+    lines = {"All jobs": [unit.amount(day.totals) for day in days], "Of that, lost to failures": [unit.lost(day.totals) for day in days]}
+    if idle and idle.total.capacity_gpu_hours and unit.idle(idle.total) is not None:
+        lines["Idle GPUs"] = [unit.idle(idle.days.get(day.key or "")) for day in days]
+    x = Axis("Day (UTC)", lambda x: day_name(date.fromordinal(int(x))), xs[:: math.ceil(len(xs) / DAY_TICKS) or 1])
+    series = [Series(name, [Point(x, y) for x, y in zip(xs, values, strict=True)]) for name, values in lines.items()]
+    return Chart("Cost per day" if unit.is_money else "Usage per day", x, Axis(unit.name, unit.number, from_zero=True), series)

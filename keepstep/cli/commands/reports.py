@@ -1,0 +1,80 @@
+"""report: what a sweep or a study has found."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from keepstep.cli.commands import show
+from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
+from keepstep.client.client import FINAL, POLL_S, Client
+from keepstep.client.errors import BadInput, ServerDown
+
+if TYPE_CHECKING:
+    from keepstep.client.answers import Job, Report
+
+Html = Annotated[Path | None, typer.Option(metavar="FILE", help="Also write the report as one page with charts, which you can send on.")]
+SHOWN = 20  # members, when a sweep ends
+
+
+def report(
+    job: JobRef,
+    html: Html = None,
+    limit: Annotated[int, typer.Option(min=1, help="Show at most this many members of a sweep.")] = 100,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Show what a sweep or a study has found so far."""
+    client = connect(state_dir)
+    print_report(client, client.report(job, limit), html, as_json)
+
+
+def print_report(client: Client, found: Report, html: Path | None, as_json: bool) -> None:
+    """In JSON, the fields of `data` are also at the top."""
+    if as_json:
+        show.as_json({**found["data"], **found})
+    else:
+        for table in found["tables"]:
+            show.table([column.upper() if column.islower() else column for column in table["columns"]], table["rows"])
+            print()
+        spent = (
+            [("trials cost" if found["kind"] != "sweep" else "cost", f"{cost:,.2f} {found['currency']}")] if (cost := found["cost"]) else []
+        )
+        show.facts([(found["verdict"], found["message"]), *spent, *(("note", note) for note in found["notes"])])
+    if html is not None:
+        try:
+            show.remark(f"wrote {client.download_report(found['job_id'], html)}")
+        except OSError as error:
+            raise BadInput(
+                f"--html: {html} cannot be written ({error.strerror}); try `keepstep report {found['job_id']} --html FILE`"
+            ) from error
+
+
+def progress(client: Client, job: Job, until: Callable[[], bool] = lambda: False) -> Job:
+    """Print each new message of a set until it ends, and return it. Waits for a server that is away."""
+    said = ""
+    while job["state"] not in FINAL and not until():
+        if job["message"] != said:
+            show.remark(f"{job['id']} {job['state']}: {(said := job['message'])}")
+        time.sleep(POLL_S)
+        try:
+            job = client.get(job["id"])
+        except ServerDown as error:
+            time.sleep(error.after_s)
+    return job
+
+
+def follow_set(client: Client, job: Job, as_json: bool) -> Job:
+    """Follow a sweep, then print its report."""
+    try:
+        job = progress(client, job)
+    except KeyboardInterrupt:
+        show.remark(f"\nstopped following; the {job['kind']} keeps running. `keepstep report {job['id']}` shows its results")
+        raise typer.Exit(show.INTERRUPTED) from None
+    print_report(client, client.report(job["id"], SHOWN), None, as_json)
+    show.warnings(job["warnings"])
+    return job

@@ -1,0 +1,66 @@
+"""The events of all jobs and nodes as one list, newest first."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from sqlalchemy import ColumnElement, Engine, Select, Table, exists, false, func, or_, select, true
+
+from orchestrator.adapters.db import cursors
+from orchestrator.adapters.db.engine import reading
+from orchestrator.adapters.db.tables import EVENTS, JOBS, NODE_EVENTS
+from orchestrator.core.feed import NOTABLE, FeedItem, Summary, Tone, Topic, reasons
+from orchestrator.core.states import JobState
+
+_OF_JOBS = tuple(topic for topic in Topic if topic is not Topic.NODES)
+_NODE_TROUBLE = [reason for reason in reasons(Topic.NODES) if NOTABLE[reason].tone is not Tone.GOOD]
+
+
+class SqlFeed:
+    """Thread-safe. Raises Unavailable. ``visible``: the conditions for the jobs that the reader may view. Everyone may view nodes."""
+
+    def __init__(self, engine: Engine, visible: Sequence[ColumnElement[bool]]) -> None:
+        self._engine = engine
+        self._jobs = [*visible, JOBS.c.member_of == ""]  # the conditions for every job that the feed and its summary cover
+        self._events = [exists().where(JOBS.c.id == EVENTS.c.job_id, *self._jobs)]
+
+    def page(self, topics: Collection[Topic] | None, limit: int, after: str | None) -> tuple[list[FeedItem], str | None]:
+        """Return a page of the notable events of ``topics``, or (None) of all events, and the next cursor. Raises BadCursor."""
+        last = None if after is None else cursors.decode("events of the feed", after, (float, int, int))
+        of_jobs, of_nodes = select(EVENTS).where(*self._events), select(NODE_EVENTS)
+        if topics is not None:
+            of_jobs = of_jobs.where(EVENTS.c.reason.in_(reasons(*(topic for topic in topics if topic in _OF_JOBS))))
+            of_nodes = of_nodes.where(NODE_EVENTS.c.reason.in_(reasons(*(topic for topic in topics if topic not in _OF_JOBS))))
+        events = _newest(of_jobs, EVENTS, limit + 1, last).subquery()  # join afterwards, so that an index provides the order
+        with reading(self._engine) as connection:
+            named = connection.execute(select(events, JOBS.c.name, JOBS.c.state).join(JOBS, JOBS.c.id == events.c.job_id))
+            items = [FeedItem(e.id, e.at, e.reason, e.message, e.name, e.job_id, JobState(e.state)) for e in named]
+            found = connection.execute(_newest(of_nodes, NODE_EVENTS, limit + 1, last))
+            items += [FeedItem(e.id, e.at, e.reason, e.message, e.node, actor=e.actor) for e in found]
+        items.sort(key=_key, reverse=True)
+        return items[:limit], cursors.encode("events of the feed", _key(items[limit - 1])) if len(items) > limit else None
+
+    def summary(self, since: float) -> Summary:
+        """Count what happened after the Unix time ``since``."""
+        ended = select(JOBS.c.state, func.count()).where(JOBS.c.ended_at > since, *self._jobs).group_by(JOBS.c.state)
+        events = select(EVENTS.c.reason, func.count()).where(EVENTS.c.reason.in_(reasons(*_OF_JOBS)), EVENTS.c.at > since, *self._events)
+        nodes = select(func.count(NODE_EVENTS.c.node.distinct())).where(NODE_EVENTS.c.reason.in_(_NODE_TROUBLE), NODE_EVENTS.c.at > since)
+        with reading(self._engine) as connection:
+            queries = (ended, events.group_by(EVENTS.c.reason))
+            counts = [{str(key): int(count) for key, count in connection.execute(query)} for query in queries]
+            return Summary(counts[0], counts[1], connection.execute(nodes).scalar_one())
+
+
+def _key(item: FeedItem) -> tuple[float, int, int]:
+    """Order by time. At the same time, a node's event counts as older than those of jobs, because it is usually their cause."""
+    return float(item.at), int(item.job_id is not None), item.id
+
+
+def _newest(query: Select[Any], table: Table, limit: int, last: cursors.Key | None) -> Select[Any]:
+    """Return the rows that come before the ``_key`` ``last``."""
+    if last is not None:
+        (at, last_kind, last_id), kind = last, int(table is EVENTS)
+        same_time = table.c.id < last_id if kind == last_kind else true() if kind == 0 else false()
+        query = query.where(table.c.at <= at, or_(table.c.at < at, same_time))
+    return query.order_by(table.c.at.desc(), table.c.id.desc()).limit(limit)

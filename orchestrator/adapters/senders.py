@@ -1,0 +1,127 @@
+"""Sends one notice to one URL: to a webhook with httpx, to mail and chat with Apprise.
+
+Invariant: a URL is a secret, because most services put their token into it. So we pass on no text of a library or a receiver.
+"""
+
+from __future__ import annotations
+
+import html
+import json
+import logging
+import re
+from datetime import UTC, datetime
+from typing import Any
+
+import httpx
+from standardwebhooks import Webhook
+
+from orchestrator.core.notices import Notice
+from orchestrator.core.targets import MAIL, WEBHOOKS, service_of, url_problem
+
+TIMEOUT_S = 10.0
+BAD_NOTICE = frozenset({400, 413, 422})  # repeating it would only hold up the others
+CHAT_CHARACTERS, SUBJECT_CHARACTERS = 1500, 120  # Discord refuses more than 2000
+# Users choose the names of jobs, and chat services read these characters as mentions and links.
+HARMLESS = str.maketrans({"<": "‹", ">": "›", "[": "(", "]": ")", "@": "@\u200b"})
+NO_APPRISE = "mail and chat need the package apprise; run `pip install 'keepstep[notices]'` on every server, and restart them"
+
+
+class NotSent(Exception):
+    """The text says why, without secrets. ``is_final``: the receiver would never accept this notice."""
+
+    def __init__(self, text: str, is_final: bool = False) -> None:
+        super().__init__(text)
+        self.is_final = is_final
+
+
+def check_url(url: str) -> None:
+    """Raises NotSent if a target must not have this URL, or if no notice could ever reach it."""
+    if (problem := url_problem(url)) is not None:
+        raise NotSent(problem)
+    if service_of(url) not in WEBHOOKS:
+        _apprise(url)
+        return
+    try:
+        host = httpx.URL(url).host
+    except (httpx.InvalidURL, ValueError):
+        host = ""
+    if not host:
+        raise NotSent("has no valid host and port; write it as https://host/path")
+
+
+def send(notice: Notice, url: str, secret: str | None = None) -> None:
+    """Send a notice. ``secret`` signs it for a webhook. Raises NotSent. A receiver that answers slowly enough can block this forever."""
+    _keep_urls_out_of_logs()
+    try:
+        if service_of(url) in WEBHOOKS:
+            _post(notice, url, secret)
+        else:
+            _notify(notice, url)
+    except NotSent:
+        raise
+    except Exception as error:
+        raise NotSent(f"the receiver cannot be reached ({type(error).__name__})") from None
+
+
+def _keep_urls_out_of_logs() -> None:
+    logging.getLogger("httpx").setLevel(logging.WARNING)
+    logging.getLogger("urllib3").setLevel(logging.ERROR)
+    logging.getLogger("apprise").propagate = False
+
+
+def _post(notice: Notice, url: str, secret: str | None) -> None:
+    at = datetime.fromtimestamp(notice.at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    text = html.escape(notice.text, quote=False)  # the webhooks of chat services read <...> as a mention or a link
+    about = {"node": notice.node, "job_id": notice.job_id, "project": notice.project}
+    body = json.dumps({"id": notice.id, "at": at, "event": notice.event, "text": text, **about})
+    now = datetime.now(UTC)
+    headers = {"content-type": "application/json", "webhook-id": notice.message_id, "webhook-timestamp": str(int(now.timestamp()))}
+    if secret is not None:
+        headers["webhook-signature"] = Webhook(secret).sign(notice.message_id, now, body)
+    with httpx.stream("POST", url, content=body, headers=headers, timeout=TIMEOUT_S) as answer:
+        if not answer.is_success:
+            raise NotSent(f"the receiver answered with status {answer.status_code}", answer.status_code in BAD_NOTICE)
+
+
+def _apprise(url: str) -> Any:
+    """Return an Apprise object with this one service. Raises NotSent."""
+    try:
+        import apprise
+    except ImportError:
+        raise NotSent(NO_APPRISE) from None
+    _keep_urls_out_of_logs()
+    asset = apprise.AppriseAsset(app_id="KeepStep", app_desc="KeepStep", async_mode=False, image_url_mask="", image_url_logo="")
+    try:
+        service = apprise.Apprise.instantiate(url, asset=asset)  # `add` would split the text into several URLs, which we have not checked
+    except Exception:
+        service = None
+    if service is None:
+        raise NotSent(f"is not a valid {service_of(url)}:// URL; compare it with Apprise's documentation for that service")
+    if len(service) > 1:  # if one of them failed, each retry would reach the others again
+        raise NotSent(f"names {len(service)} recipients or channels, but a target has one; add a target for each, or use cc for mail")
+    service.socket_connect_timeout = service.socket_read_timeout = TIMEOUT_S
+    return apprise.Apprise(service, asset=asset)
+
+
+def _notify(notice: Notice, url: str) -> None:
+    text = " ".join(notice.text.split())
+    if service_of(url) in MAIL:
+        title, body = f"KeepStep: {text.partition('. See `')[0][:SUBJECT_CHARACTERS]}", text
+    else:
+        title, body = "", text.translate(HARMLESS)[:CHAT_CHARACTERS]
+    with _apprise(url).notify(body, title, body_format="text", log_level=logging.DEBUG) as result:
+        if not result:
+            raise NotSent(_reason("\n".join(entry.message for entry in result.logs())))
+
+
+def _reason(log: str) -> str:
+    """Describe a failure, which Apprise explains only in its log."""
+    if status := re.search(r"error=(\d{3})\b", log):
+        return f"the service answered with status {status[1]}"
+    if code := re.search(r"\(([45]\d\d), b['\"]", log):
+        return f"the mail server answered with code {code[1]}; check the login, the sender and the recipients"
+    if re.search("SSL|STARTTLS", log):
+        return "no encrypted connection was possible; check the service's certificate, and the port and mode in the URL"
+    if "connection error" in log.lower():
+        return "the service cannot be reached; check the host and port in the URL"
+    return "the service did not accept the notice; check the token and the recipients in the URL"

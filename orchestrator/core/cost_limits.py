@@ -1,0 +1,54 @@
+"""Decides when a cost limit gets its warning, and when it is reached. PURE.
+
+Invariant: a limit stays reached until someone sets it again, or its month ends. So jobs that stop just below it do not start again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+
+WARN_AT = 0.8  # of the limit
+
+
+@dataclass(frozen=True)
+class CostLimit:
+    """``amount``: in the server's currency. ``month``: the start of the month that the flags are about; None for a job's limit."""
+
+    amount: float
+    month: float | None = None
+    warned: bool = False
+    reached: bool = False
+    unpriced: bool = False  # KeepStep has said that a price is missing
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "amount", float(self.amount))  # the store compares limits as text
+
+    def in_month(self, now: float) -> CostLimit:
+        """Return a monthly limit as it stands at ``now`` (Unix seconds). Months are in UTC."""
+        month = datetime.fromtimestamp(now, UTC).replace(day=1, hour=0, minute=0, second=0, microsecond=0).timestamp()
+        return self if self.month == month else CostLimit(self.amount, month)
+
+
+@dataclass(frozen=True)
+class Spending:
+    """``stopping``: what the running jobs will spend until they have paused. ``missing``: prices that their nodes lack."""
+
+    spent: float
+    hourly: float = 0.0
+    stopping: float = 0.0
+    missing: frozenset[str] = frozenset()
+
+
+def judged(limit: CostLimit, spending: Spending) -> CostLimit:
+    coming = spending.spent + spending.stopping
+    return replace(
+        limit,
+        warned=limit.warned or coming >= WARN_AT * limit.amount,
+        reached=limit.reached or coming >= limit.amount,
+        unpriced=limit.unpriced or bool(spending.missing),
+    )
+
+
+def money(amount: float, currency: str | None) -> str:
+    return f"{amount:{',.2f' if amount >= 0.1 or not amount else '.2g'}} {currency or ''}".rstrip()

@@ -1,0 +1,96 @@
+"""Which events of jobs and nodes are worth a look in the morning. PURE."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import NamedTuple
+
+from keepstep.reasons import WARNINGS, EventReason, Reason
+from orchestrator.core.nodes.records import NodeReason
+from orchestrator.core.states import JobState
+
+
+class Topic(StrEnum):
+    ENDS = "ends"
+    FAILURES = "failures"
+    PREEMPTIONS = "preemptions"
+    WARNINGS = "warnings"
+    NODES = "nodes"  # its reasons are those of node events; all others are those of job events
+
+
+class Tone(StrEnum):
+    GOOD = "good"
+    NEUTRAL = "neutral"
+    WARNING = "warning"
+    BAD = "bad"
+
+
+class Notable(NamedTuple):
+    topic: Topic
+    tone: Tone
+    title: str
+
+
+_FAILED = (
+    Reason.USER_ERROR, Reason.INCOMPLETE, Reason.NO_PROGRESS, Reason.BUDGET_SPENT, Reason.NO_VALID_CHECKPOINT, Reason.UNSUITED_CHECKPOINT,
+    Reason.STORAGE_REFUSED, Reason.RUN_TIMEOUT, Reason.CANNOT_START, Reason.MEMBERS_FAILED, Reason.INCONCLUSIVE,
+)  # fmt: skip
+# By reason. A row here puts an event into the feed and its filter, and a warning also into the summary.
+NOTABLE: dict[str, Notable] = {
+    Reason.COMPLETED: Notable(Topic.ENDS, Tone.GOOD, "Succeeded"),
+    Reason.CANCELLED: Notable(Topic.ENDS, Tone.NEUTRAL, "Cancelled"),
+    Reason.PARENT_ENDED: Notable(Topic.ENDS, Tone.NEUTRAL, "Cancelled"),
+    **dict.fromkeys(_FAILED, Notable(Topic.ENDS, Tone.BAD, "Failed")),
+    Reason.NON_FINITE: Notable(Topic.ENDS, Tone.BAD, "NaN or infinite"),  # also reported by a job that goes on
+    EventReason.FAILURE: Notable(Topic.FAILURES, Tone.WARNING, "Interrupted"),
+    EventReason.RECOVERED: Notable(Topic.FAILURES, Tone.GOOD, "Recovered"),
+    Reason.GROUP_LOST: Notable(Topic.FAILURES, Tone.WARNING, "Attempt lost"),
+    Reason.UNREACHABLE: Notable(Topic.FAILURES, Tone.WARNING, "Unreachable"),
+    Reason.PREEMPTED: Notable(Topic.PREEMPTIONS, Tone.NEUTRAL, "Preempted"),
+    **dict.fromkeys(WARNINGS, Notable(Topic.WARNINGS, Tone.WARNING, "Warning")),
+    EventReason.LONG_PAUSE: Notable(Topic.WARNINGS, Tone.WARNING, "Long pause"),
+    EventReason.CHECKPOINT_FAILED: Notable(Topic.WARNINGS, Tone.WARNING, "Save failed"),
+    EventReason.CHECKPOINT_UNVERIFIED: Notable(Topic.WARNINGS, Tone.WARNING, "Restore test failed"),
+    EventReason.STATE_UNUSABLE: Notable(Topic.WARNINGS, Tone.WARNING, "State unusable"),
+    EventReason.COST_WARNING: Notable(Topic.WARNINGS, Tone.WARNING, "Cost warning"),
+    Reason.COST_LIMIT_REACHED: Notable(Topic.WARNINGS, Tone.BAD, "Cost limit reached"),
+    Reason.SECRETS_LOCKED: Notable(Topic.WARNINGS, Tone.WARNING, "Secrets locked"),
+    NodeReason.CONDITION_BEGAN: Notable(Topic.NODES, Tone.WARNING, "Node problem"),
+    NodeReason.LOST: Notable(Topic.NODES, Tone.BAD, "Node lost"),
+    NodeReason.CORDONED: Notable(Topic.NODES, Tone.WARNING, "Cordoned"),
+    NodeReason.DRAINING: Notable(Topic.NODES, Tone.WARNING, "Draining"),
+    NodeReason.UNCORDONED: Notable(Topic.NODES, Tone.GOOD, "Uncordoned"),
+    NodeReason.BREAKER_TRIPPED: Notable(Topic.NODES, Tone.BAD, "Breaker tripped"),
+    NodeReason.NO_NODE_LEFT: Notable(Topic.NODES, Tone.BAD, "No node left"),
+}
+
+
+@dataclass(frozen=True)
+class FeedItem:
+    """An event of a job, of a node, or (without ``name``) of the cluster. ``state``: the job's state now. ``actor``: only for nodes."""
+
+    id: int
+    at: float
+    reason: str
+    message: str
+    name: str | None
+    job_id: str | None = None
+    state: JobState | None = None
+    actor: str = ""
+
+
+@dataclass(frozen=True)
+class Summary:
+    """``ended``: jobs by final state. ``events``: notable events of jobs by reason. ``nodes``: how many had trouble or were taken out."""
+
+    ended: dict[str, int]
+    events: dict[str, int]
+    nodes: int
+
+    def count(self, topic: str) -> int:
+        return sum(count for reason, count in self.events.items() if NOTABLE[reason].topic == topic)
+
+
+def reasons(*topics: Topic) -> list[str]:
+    return [str(reason) for reason, notable in NOTABLE.items() if notable.topic in topics]

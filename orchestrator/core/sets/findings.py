@@ -1,0 +1,51 @@
+"""Builds the parts of a report. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from keepstep.client.answers import Findings, Line, Table
+
+
+def findings(verdict: str, message: str, **parts: Any) -> Findings:
+    """``parts``: tables, charts, notes and data."""
+    found = Findings(verdict=verdict, message=message, tables=[], charts=[], notes=[], data={})
+    found.update(parts)  # type: ignore[typeddict-item]
+    return found
+
+
+def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
+    return Table(title=title, columns=[*columns], rows=[[cell(value) for value in row] for row in rows])
+
+
+def line(name: str, points: Iterable[tuple[float, float | None]], guide: bool = False) -> Line:
+    return Line(name=name, points=[(x, y, None, None) for x, y in points], guide=guide)
+
+
+def cell(value: object) -> str:
+    if isinstance(value, float):
+        return f"{value:,.0f}" if 1000 <= abs(value) < 1e12 else f"{value:.4g}"
+    return "-" if value is None else f"{value:,}" if isinstance(value, int) else str(value)
+
+
+def share(value: float | None) -> str | None:
+    return None if value is None else f"{100 * value:.0f} %"
+
+
+def duration(seconds: float | None) -> str | None:
+    """Return three digits and a unit, such as "12.5 min"."""
+    if seconds is None:
+        return None
+    units = (("days", 86400.0, 3), ("h", 3600.0, 2), ("min", 60.0, 2), ("s", 1.0, 1))
+    unit, length = next(((unit, length) for unit, length, least in units if seconds >= least * length), ("ms", 1e-3))
+    return f"{digits(seconds / length)} {unit}"
+
+
+def size(count: float) -> str:
+    unit, length = next(((unit, length) for unit, length in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6)) if count >= length), ("kB", 1e3))
+    return f"{digits(count / length)} {unit}"
+
+
+def digits(value: float) -> str:
+    return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"

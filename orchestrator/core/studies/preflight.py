@@ -1,0 +1,203 @@
+"""The study ``preflight``: the checklist before a long run. Each line has a figure, a verdict and a next step. PURE."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import asdict, astuple, dataclass
+from itertools import pairwise
+from typing import Literal
+
+from keepstep.client.answers import Chart, Findings
+from keepstep.frameworks.registry import base_of
+from keepstep.protocol.trial_facts import Probe, read_probe
+from keepstep.reasons import EventReason
+from orchestrator.core.bottleneck import FASTER_DATA, MEASURE_DATA, THRESHOLDS, BottleneckKind, advice_for, find_bottleneck
+from orchestrator.core.cost_limits import money
+from orchestrator.core.ledger.periods import HOUR
+from orchestrator.core.sets.findings import digits, duration, findings, line, share, size, table
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_sets import Study
+from orchestrator.core.studies import precision, resume
+from orchestrator.core.studies.trials import Timing, Trial, Trials, Unusable, timing, total_steps, trial_spec
+
+Verdict = Literal["ok", "warning", "problem", "unknown"]
+WARN, CRITICAL = THRESHOLDS[BottleneckKind.DATA], 0.2  # shares of a step
+MANY_FILES, SMALL_BYTES = 10_000, 1_000_000
+SLOTS = 3  # snapshots that a rank keeps in shared memory
+RESUME_STEPS = 40
+NOTHING = "Nothing to do."
+NO_PROBE = "The probe did not measure it. Look at the log of the trial `probe`."
+
+
+@dataclass(frozen=True)
+class Check:
+    """``value``: the number behind ``figure``, in bytes, seconds or as a share."""
+
+    name: str
+    verdict: Verdict
+    figure: str
+    next_step: str = NOTHING
+    value: float | None = None
+
+
+def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
+    """The trial in mixed precision is the job as it is, so it also gives the speed."""
+    plain = trial_spec(spec, study, "probe")
+    changes = {"trial": None, "command": ("python", "-m", "keepstep.probe"), "start_from": None, "framework": base_of(spec.framework)}
+    probe = {} if spec.roles else {"probe": plain.model_copy(update=changes)}
+    return precision.planned(spec, study) | probe | resume.planned(spec, study.model_copy(update={"steps": min(study.steps, RESUME_STEPS)}))
+
+
+def conclude(trials: Trials) -> Findings:
+    timed = timing(trial := trials.run("mixed"))
+    probe = (read_probe(trials.run("probe").log) if "probe" in trials.planned else None) or Probe()
+    spec, bottleneck = trials.spec, find_bottleneck(trial.attempt, trials.spec)
+    steps, guessed = total_steps(spec, trials.study, trial.first_step)
+    checks = [
+        _data(spec, timed), _files(probe, timed), _bandwidth(spec, trial, timed, probe), _latency(spec, timed, probe),
+        _interval(trials, trial, timed), _resume(trials), _precision(trials), _memory(spec, trial, probe),
+        _estimate(trials, trial, timed, steps),
+    ]  # fmt: skip
+    verdict = next((each for each in ("problem", "warning") if any(check.verdict == each for check in checks)), "ready")
+    groups = ((word, [check.name for check in checks if check.verdict == each]) for each, word in _WORDS.items())
+    headline = " ".join(f"{word}: {', '.join(names)}." for word, names in groups if names)
+    return findings(
+        verdict, f"{'The job is ready. ' * (verdict == 'ready')}{headline} {bottleneck.message} {checks[-1].figure}".replace("  ", " "),
+        tables=[table("Checklist", ["check", "verdict", "figure", "next step"], [astuple(check)[:4] for check in checks])],
+        charts=_step_times(trial),
+        notes=[*filter(None, (f"The speed comes from {trials.study.steps} steps.", guessed, trials.cluster.note))],
+        data={
+            "bottleneck": bottleneck.kind.value, "checks": [*map(asdict, checks)], "steps": steps, "seconds": timed.seconds_for(steps),
+            "cost": None if trial.hourly is None else trial.hourly * timed.seconds_for(steps) / HOUR, "probe": asdict(probe),
+        },
+    )  # fmt: skip
+
+
+_WORDS = {"problem": "Fix first", "warning": "Worth a look", "unknown": "Not checked"}
+
+
+def _graded(value: float, warn: float = WARN, critical: float = CRITICAL) -> Verdict:
+    return "problem" if value >= critical else "warning" if value >= warn else "ok"
+
+
+def _check(name: str, verdict: Verdict, figure: str, remedy: str, value: float | None = None) -> Check:
+    return Check(name, verdict, figure, NOTHING if verdict == "ok" else remedy, value)
+
+
+def _data(spec: JobSpec, timed: Timing) -> Check:
+    if (wait := timed.data_wait) is None:
+        return Check("data loading", "unknown", "KeepStep cannot see the script wait for data.", advice_for(MEASURE_DATA, spec))
+    return _check("data loading", _graded(wait), f"Waiting for data takes {share(wait)} of each step.", advice_for(FASTER_DATA, spec), wait)
+
+
+def _files(probe: Probe, timed: Timing) -> Check:
+    if probe.files is None:
+        return Check("small files", "unknown", "The files were not counted.", NO_PROBE)
+    if not probe.files:
+        return Check("small files", "ok", "The job has no data files in `inputs` or its working directory. Other places are not checked.")
+    speed = f" One thread reads {digits(probe.read_files_per_second)} per second." if probe.read_files_per_second else ""
+    figure = f"{'At least ' * (not probe.walk_complete)}{probe.files:,} files, typically {size(probe.median_file_bytes or 0)}.{speed}"
+    is_many = (probe.files >= MANY_FILES or not probe.walk_complete) and (probe.median_file_bytes or 0) < SMALL_BYTES
+    verdict: Verdict = "ok" if not is_many else "problem" if (timed.data_wait or 0.0) >= WARN else "warning"
+    return _check("small files", verdict, figure, "Pack them into files of 100 MB or more, such as tar or Parquet shards.", probe.files)
+
+
+def _bandwidth(spec: JobSpec, trial: Trial, timed: Timing, probe: Probe) -> Check:
+    """The verdict follows the measured wait, because computing hides a part of the exchange."""
+    if (ranks := spec.resources.world_size) == 1 and not spec.resources.devices_per_node:
+        return Check("bandwidth", "ok", "One rank exchanges nothing.")
+    gradients, speed, parts = trial.facts.gradient_bytes, probe.bus_bytes_per_second, []
+    needed_s = gradients * 2 * (ranks - 1) / ranks / speed if gradients and speed else None
+    if speed:
+        parts.append(f"The ranks exchange {size(speed)}/s.")
+    if gradients and needed_s:
+        parts.append(f"{size(gradients)} of gradients take {duration(needed_s)}, and a step {duration(timed.step_s)}.")
+    if timed.communication is not None:
+        parts.append(f"Waiting for other ranks takes {share(timed.communication)} of each step.")
+    taken = timed.communication if timed.communication is not None else needed_s and min(1.0, needed_s / timed.step_s)
+    if taken is None:
+        return Check("bandwidth", "unknown", " ".join(parts) or "The exchange was not measured.", "Run `keepstep study scaling`.")
+    remedy = "Use a faster network, fewer nodes or larger batches, or accumulate gradients."
+    if needed_s is not None and needed_s < taken * timed.step_s / 4:
+        remedy = "The bandwidth explains little of this. Look at the latency, and for a slow rank in `keepstep ranks`."
+    return _check("bandwidth", _graded(taken), " ".join(parts), remedy, taken)
+
+
+def _latency(spec: JobSpec, timed: Timing, probe: Probe) -> Check:
+    if spec.resources.world_size == 1:
+        return Check("latency", "ok", "One rank exchanges nothing.")
+    if (seconds := probe.latency_seconds) is None:
+        return Check("latency", "unknown", "The latency was not measured.", NO_PROBE)
+    figure = f"The smallest exchange takes {duration(seconds)}, which is {share(seconds / timed.step_s)} of a step."
+    remedy = "Keep the nodes close with resources.same_label, or do more work per step."
+    return _check("latency", _graded(seconds / timed.step_s, WARN / 2), figure, remedy, seconds)
+
+
+def _interval(trials: Trials, trial: Trial, timed: Timing) -> Check:
+    """Compare with the optimum of Young (1974): sqrt(2 x time of a write x mean time between failures)."""
+    given, between_s = trials.spec.checkpoint, HOUR / trials.cluster.failures_per_node_hour / trials.spec.resources.nodes
+    expected = f"Expect a failure every {duration(between_s)}."
+    if trial.checkpoint is None:
+        return Check("checkpoint interval", "problem", f"The trial wrote no checkpoint. {expected}", "Pass the state to `run.restore`.")
+    write_s = trial.checkpoint.write_seconds
+    best_s = max(2 * write_s, math.sqrt(2 * write_s * between_s))
+    by_steps = given.every_steps * timed.step_s if isinstance(given.every_steps, int) else given.every_steps
+    every_s = min((best_s if each == "auto" else float(each) for each in (by_steps, given.every_seconds) if each), default=None)
+    remedy = f"Set checkpoint.every_steps to auto. The best interval is about {duration(best_s)}."
+    if every_s is None:
+        return Check("checkpoint interval", "problem", f"The job asks for no checkpoints. {expected}", remedy)
+    risk = min(1.0, every_s / 2 / between_s)
+    figure = f"A checkpoint every {duration(every_s)}; writing {size(trial.checkpoint.bytes)} takes {duration(write_s)}. {expected}"
+    verdict = "warning" if every_s < 2 * write_s else _graded(risk, 0.01, 0.05)
+    return _check("checkpoint interval", verdict, f"{figure} At worst, failures repeat {100 * risk:.2g} % of the work.", remedy, every_s)
+
+
+def _resume(trials: Trials) -> Check:
+    found = resume.conclude(trials)
+    verdict: Verdict = "problem" if found["verdict"] == "differs" else "unknown" if found["verdict"] == "unknown" else "ok"
+    return _check("resume", verdict, found["message"], "Correct that, then run `keepstep study resume` for the details.")
+
+
+def _precision(trials: Trials) -> Check:
+    try:
+        found = precision.conclude(trials)
+    except Unusable as error:
+        found = findings("unknown", str(error))
+    verdict: Verdict = "problem" if found["verdict"] == "differ" else "unknown" if found["verdict"] == "unknown" else "ok"
+    if any(event.reason == EventReason.FP32_NOT_FORCED and "found no" in event.message for event in trials.run("fp32").events):
+        on_gpus = trials.spec.resources.gpus_per_node > 0
+        remedy = "Try autocast with bfloat16, which is often much faster on GPUs. Then run `keepstep study precision`."
+        return _check("mixed precision", "warning" if on_gpus else "ok", "KeepStep found no mixed precision in the script.", remedy)
+    return _check("mixed precision", verdict, found["message"], "Run `keepstep study precision` for the details.")
+
+
+def _memory(spec: JobSpec, trial: Trial, probe: Probe) -> Check:
+    """Ranks of a node share what is equal on all, so only a sharded state needs the upper figure."""
+    name, state, free = "memory for snapshots", trial.facts.state_bytes, probe.shared_memory_free_bytes
+    remedy = "Enlarge /dev/shm on the nodes, or shard the state over more nodes."
+    if degraded := next((event for event in trial.events if event.reason == EventReason.SNAPSHOTS_DEGRADED), None):
+        return Check(name, "problem", f"{degraded.message.rstrip('.')}.", remedy)
+    if state is None or free is None:
+        return Check(name, "unknown", "The state was not measured.", "Pass the state to `run.restore`." if state is None else NO_PROBE)
+    most = SLOTS * state * spec.resources.processes_per_node
+    figure = f"Snapshots need up to {size(most)} of shared memory per node, and {size(free)} are free."
+    return _check(name, "ok" if most <= free else "warning" if 2 * state <= free else "problem", figure, remedy, most)
+
+
+def _estimate(trials: Trials, trial: Trial, timed: Timing, steps: int) -> Check:
+    spec, seconds = trials.spec, timed.seconds_for(steps)
+    cost = None if trial.hourly is None else trial.hourly * seconds / HOUR
+    price = "; the nodes have no price" if cost is None else f" and cost {money(cost, trials.cluster.currency)}"
+    figure = f"{steps:,} steps take {duration(seconds)}{price}."
+    if seconds > (spec.timeouts.run_s or math.inf):
+        return Check("time and cost", "problem", figure, f"Raise timeouts.run_hours, which is {spec.timeouts.run_hours:g}.", seconds)
+    if cost is not None and cost > (spec.max_cost or math.inf):
+        return Check("time and cost", "problem", figure, f"Raise max_cost, which is {spec.max_cost:g}.", seconds)
+    unlimited = cost is not None and spec.max_cost is None
+    return Check("time and cost", "ok", figure, "Set max_cost a little above that." if unlimited else NOTHING, seconds)
+
+
+def _step_times(trial: Trial) -> list[Chart]:
+    curve = trial.curve[:: 1 + len(trial.curve) // 200]
+    times = [(now.step, 1000 * (now.at - before.at) / (now.step - before.step)) for before, now in pairwise(curve)]
+    return [Chart(title="Time of each step", x="step", y="milliseconds", lines=[line("rank 0", times)])] if times else []

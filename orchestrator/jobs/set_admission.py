@@ -1,0 +1,83 @@
+"""Checks what is special about a new sweep, study or chain, and makes its record."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from pydantic import ValidationError
+
+from orchestrator.adapters.db.queries import JobQueries
+from orchestrator.core.cost_limits import CostLimit
+from orchestrator.core.model import Chain, Job
+from orchestrator.core.sets.state import SetState
+from orchestrator.core.sets.values import member_spec
+from orchestrator.core.spec import JobSpec, dump, without_values
+from orchestrator.core.spec_errors import FieldError, InvalidSpec, problems
+from orchestrator.core.spec_values import SUBMITTED
+from orchestrator.core.studies.rule import planned
+from orchestrator.jobs.known_nodes import KnownNodes
+
+NOT_IN_OTHERS = ("sweep", "study", "trial", "after", "start_from")
+
+
+def with_parents(spec: JobSpec, queries: JobQueries) -> JobSpec:
+    """Return the spec with ids in ``after``. Only existing jobs have ids, which rules out cycles. Raises InvalidSpec."""
+    after = []
+    for number, each in enumerate(spec.after):
+        if (parent := queries.job(each.job)) is None:
+            raise InvalidSpec(FieldError(f"after.{number}.job", f"no job has the id or name {each.job!r}; `keepstep ls` lists them"))
+        after.append(each.model_copy(update={"job": parent.id}))
+    return spec.model_copy(update={"after": tuple(after)})
+
+
+def with_members_checked(spec: JobSpec, admitted: Callable[[JobSpec], JobSpec], nodes: KnownNodes) -> JobSpec:
+    """Refuse a set whose members would be refused, or whose trials no node can run. Raises InvalidSpec."""
+    if spec.sweep is not None:
+        _validated(dump(member_spec(without_values(spec)[0], 0)) | {"secrets": {}}, "")
+    if (study := spec.study) is None:
+        return spec
+    others = tuple(dump(_other(other, spec, f"study.others.{number}.", admitted)) for number, other in enumerate(study.others))
+    spec = spec.model_copy(update={"study": study.model_copy(update={"others": others})})
+    for trial in {each.resources.nodes: each for each in planned(without_values(spec)[0]).values()}.values() if not others else ():
+        admitted(trial.model_copy(update={"after": spec.after}))
+        if study.nodes and (unfit := nodes.never_fit(trial.resources)) is not None:
+            raise InvalidSpec(FieldError("study.nodes", f"a trial {unfit.message}; leave that size out"))
+    return spec
+
+
+def _other(given: Mapping[str, object], study: JobSpec, prefix: str, admitted: Callable[[JobSpec], JobSpec]) -> JobSpec:
+    other = _validated({**given, "project": study.project}, prefix)
+    if used := [name for name in NOT_IN_OTHERS if getattr(other, name) or (name == "start_from" and study.start_from)]:
+        raise InvalidSpec(FieldError(prefix + used[0], "does not work in a comparison; remove it from the jobs"))
+    if both := sorted(other.env.keys() & study.secrets.keys()):
+        raise InvalidSpec(FieldError(f"{prefix}env", f"{', '.join(both)[:200]}: also in secrets; remove it from one of the two"))
+    try:
+        return admitted(other)
+    except InvalidSpec as error:
+        raise InvalidSpec(*(replace(problem, field=prefix + problem.field) for problem in error.problems)) from error
+
+
+def _validated(spec: dict[str, object], prefix: str) -> JobSpec:
+    try:
+        return JobSpec.model_validate_json(json.dumps(spec), context=SUBMITTED)
+    except ValidationError as error:
+        raise InvalidSpec(*(replace(problem, field=prefix + problem.field) for problem in problems(error))) from error
+
+
+def equipped(job: Job, original: Job | None) -> Job:
+    """Return a new job with its chain, its cost limit and its state as a set. ``original``: the job that it retries."""
+    spec, state = job.spec, None
+    if spec.sweep or spec.study:
+        state = SetState(spec.sweep.size if spec.sweep else len(planned(spec)))
+    if original and original.set_state and _same_members(spec, original.spec):
+        state = replace(original.set_state, counts={}, ending=None)
+    limit = None if spec.max_cost is None or spec.study else CostLimit(spec.max_cost)  # in a study, it is that of the full run
+    return replace(job, chain=Chain(tuple(dict.fromkeys(each.job for each in spec.after))), cost_limit=limit, set_state=state)
+
+
+def _same_members(spec: JobSpec, old: JobSpec) -> bool:
+    if spec.sweep is None or old.sweep is None or spec.checkpoint.storage != old.checkpoint.storage:
+        return False
+    return spec.success.steps == old.success.steps and spec.sweep == old.sweep.model_copy(update={"max_parallel": spec.sweep.max_parallel})

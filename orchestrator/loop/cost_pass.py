@@ -1,0 +1,115 @@
+"""Compares what jobs, sets and projects have spent with their limits, before each plan. ``holds`` then suspends the jobs."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from keepstep.reasons import EventReason, Reason
+from orchestrator.adapters.db.cost_limits import Owner, SqlCostLimits
+from orchestrator.core.cost_alerts import alerts
+from orchestrator.core.cost_limits import CostLimit, Spending, judged
+from orchestrator.core.ledger.booking import EVERY_S, HOLDING, POST_S
+from orchestrator.core.ledger.periods import HOUR
+from orchestrator.core.ledger.totals import Selection
+from orchestrator.core.model import Attempt, Event, Job, World
+from orchestrator.core.notices import Notice, NoticeEvent
+from orchestrator.core.projects import Project
+from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.event_log import log_events
+
+PAUSE_S, PAUSE_STEPS = 2.0, 1  # from the pass before the limit until the ranks have paused
+FAST_S, REUSE = 0.005, 50  # a slower sum is carried forward for this many times its duration
+RUNNING_S, IDLE_S = 30.0, 600.0  # how long a sum is reused at most while the limit is far away, and while nothing runs
+_EVENTS: dict[str, str] = {EventReason.COST_UNKNOWN: NoticeEvent.COST_WARNING}
+
+
+class _Sum(NamedTuple):
+    spent: float
+    at: float
+    valid_until: float
+    attempts: frozenset[tuple[str, int]]
+
+
+class CostPass:
+    def __init__(self, store: SqlCostLimits, costs: Costs) -> None:
+        self._store, self._costs = store, costs
+        self._sums: dict[tuple[str, CostLimit], _Sum] = {}
+
+    def run(self, world: World, fence: int, now: float) -> World:
+        """Return the world with the limits as they stand now. Raises Unavailable, LeaseLost."""
+        projects, known, self._sums = world.rules.projects, self._sums, {}
+        if not any(owner.cost_limit for owners in (world.jobs, world.sets.values(), projects.values()) for owner in owners):
+            return world
+        live: defaultdict[str, list[Attempt]] = defaultdict(list)  # by job, set and project
+        for job in world.jobs:
+            if (attempt := world.attempts.get(job.id)) is not None and attempt.state in HOLDING:
+                for key in (job.id, job.member_of, f"project {job.project}"):
+                    live[key].append(attempt)
+
+        def checked(key: str, owner: Owner) -> Owner:
+            if (limit := owner.cost_limit) is None or (isinstance(owner, Job) and owner.started_at is None and not live[key]):
+                return owner
+            limit = limit.in_month(now) if isinstance(owner, Project) else limit
+            if limit.reached:
+                return owner
+            spending = self._spending(key, _selection(owner, limit), limit, live[key], known.get((key, limit)), now)
+            return self._saved(owner, limit, spending, fence, now)
+
+        return replace(
+            world,
+            jobs=tuple(checked(job.id, job) if job.cost_limit else job for job in world.jobs),
+            sets={key: checked(key, one) for key, one in world.sets.items()},
+            rules=replace(world.rules, projects={name: checked(f"project {name}", one) for name, one in projects.items()}),
+        )
+
+    def _spending(
+        self, key: str, selection: Selection, limit: CostLimit, live: Sequence[Attempt], old: _Sum | None, now: float
+    ) -> Spending:
+        rates = [(attempt, self._costs.rate(attempt.meter.open[-1].shares, now)) for attempt in live if attempt.meter]
+        hourly, attempts = sum(rate.hourly or 0.0 for _, rate in rates), frozenset((one.job_id, one.number) for one in live)
+        if old is not None and old.at <= now < old.valid_until and old.attempts == attempts:
+            found = old._replace(spent=old.spent + hourly * (now - old.at) / HOUR, at=now)
+        else:
+            began = time.perf_counter()
+            spent = (self._costs.sum(selection).cost() or 0.0) + sum((r.hourly or 0.0) * _unposted_s(a, now) / HOUR for a, r in rates)
+            took_s, is_far = time.perf_counter() - began, spent + hourly * 2 * RUNNING_S / HOUR < limit.amount
+            reuse_s = IDLE_S if not live else RUNNING_S if is_far else REUSE * took_s * (took_s > FAST_S)
+            found = _Sum(spent, now, now + reuse_s, attempts)
+        self._sums[key, limit] = found
+        stopping = sum((rate.hourly or 0.0) * _pause_s(attempt) / HOUR for attempt, rate in rates)
+        return Spending(found.spent, hourly, stopping, frozenset().union(*(rate.missing for _, rate in rates)))
+
+    def _saved(self, owner: Owner, limit: CostLimit, spending: Spending, fence: int, now: float) -> Owner:
+        if (new := judged(limit, spending)) == limit:
+            return owner
+        said = [(str(reason), text) for reason, text in alerts(owner, limit, new, spending, self._costs.currency)]
+        job_id, project = (owner.id, owner.project) if isinstance(owner, Job) else (None, owner.name)
+        events = [
+            Event(job_id, now, reason, text) for reason, text in said if job_id and reason != Reason.COST_LIMIT_REACHED
+        ]  # its state will say so
+        notices = [Notice(now, _EVENTS.get(reason, reason), f"{text}.", job_id=job_id, project=project) for reason, text in said]
+        if (saved := self._store.save(owner, new, events, notices, fence)) is None:
+            return owner  # someone has just changed the limit
+        log_events(*events)
+        return saved
+
+
+def _selection(owner: Job | Project, limit: CostLimit) -> Selection:
+    if isinstance(owner, Project):
+        return Selection(since=limit.month, projects=[owner.name])
+    return Selection(set_ids=[owner.id]) if owner.set_state else Selection(job_ids=[owner.id])
+
+
+def _unposted_s(attempt: Attempt, now: float) -> float:
+    """Return the time that the ledger does not show yet. After an outage, only the group's next report can tell."""
+    assert attempt.meter is not None
+    meter = attempt.meter
+    return max(0.0, attempt.created_at + meter.held_s - meter.open[-1].end) + min(max(0.0, now - meter.read_at), EVERY_S + POST_S)
+
+
+def _pause_s(attempt: Attempt) -> float:
+    return PAUSE_S + PAUSE_STEPS * max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0)

@@ -1,0 +1,51 @@
+"""Sweeps and studies that have ended, in a server without a cluster."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+
+import numpy as np
+
+from orchestrator.core.actions import JobStep
+from orchestrator.core.sets.moves import Moves
+from orchestrator.core.spec import JobSpec
+from orchestrator.core.states import JobState
+from tests.api.conftest import Running
+from tests.orchestrator.sets.made_trials import Figures, concluded, study
+from workers.metrics.history import History
+from workers.metrics.series import from_values
+
+
+def swept(server: Running, text: str = "tune") -> str:
+    """Return the id of a sweep over LR = 10, 2 and 0.5, in which 2 is the best. ``text`` goes wherever a user can put text."""
+    sweep = {"parameters": {"LR": [10, 2, 0.5], "NOTE": [text]}, "metric": {"name": text}}
+    job_id, control, steps = server.submit(name=text, sweep=sweep)["id"], server.control, np.arange(1.0, 201)
+    control.set_loop.once()
+    for job in control.store.open_jobs()[0]:
+        if job.member_of == job_id:
+            loss = from_values(steps, steps, abs(float(job.spec.env["LR"]) - 2) + 9 / steps)
+            History(str(server.state_dir / "storage" / "jobs" / job.id)).write(1, 0, 1, {text: loss})
+            ended = replace(job, state=JobState.SUCCEEDED, step=200, ended_at=control.clock.now())
+            control.store.save_step(JobStep(ended, None), control.leadership.require())
+    deadline = time.monotonic() + 60
+    while control.set_loop.once():
+        assert time.monotonic() < deadline
+    return str(job_id)
+
+
+def studied(server: Running, kind: str, text: str = "llama") -> str:
+    """Return the id of a study of the kind scaling, compare or preflight."""
+
+    def figures(trial: JobSpec) -> Figures:
+        nodes = trial.resources.nodes
+        return Figures(compute=(0.8 if trial.framework == "jax" else 1) / nodes, communication=0.03 * (nodes - 1))
+
+    others = [{"name": f"{text}-jax", "framework": "jax"}] * (kind == "compare")
+    fields = {"scaling": {"nodes": [1, 2, 4, 8]}, "compare": {"until": 2.0}}.get(kind, {})
+    found, _ = concluded(study(kind, *others, job={"name": text}, **fields), figures)
+    job = server.control.service.job(server.submit(name=text, study={"kind": "preflight"})["id"])
+    assert job.set_state is not None
+    ended = replace(job, state=JobState.SUCCEEDED, message=found["message"], ended_at=server.control.clock.now())
+    server.control.store.sets.save(ended, Moves(job.set_state, findings=found), [], server.control.leadership.require())
+    return job.id

@@ -1,0 +1,89 @@
+"""The pages across jobs: usage, the feed and curves."""
+
+from __future__ import annotations
+
+import html
+import re
+import shutil
+
+from orchestrator.core.ledger.prices import Price
+from orchestrator.core.states import JobState
+from tests.api.cli.calls import keepstep
+from tests.api.conftest import Running
+from tests.api.pages.histories import add_capacity, trained, warn
+from tests.api.pages.page_text import missing
+from tests.api.server_state import set_prices
+
+HOSTILE = '"><img src=x>'
+
+
+def text(server: Running, path: str, token: str = "") -> str:
+    markup = server.http.get(path, headers={"Authorization": f"Bearer {token}"} if token else {}).raise_for_status().text
+    assert "<img" not in markup
+    return " ".join(html.unescape(re.sub(r"<[^>]*>", "", markup)).split())
+
+
+def test_page_rest_and_command_agree_on_usage(server: Running) -> None:
+    assert not missing(text(server, "/usage"), "No job ran in this period.", "Unknown: KeepStep has no record")
+    trained(server, text=HOSTILE)
+    assert "idle GPUs unknown" in " ".join(keepstep("usage").stdout.split())
+    add_capacity(server, 2, gpus=125, idle=25, cordoned=5)
+    assert not missing(text(server, "/usage"), "Jobs used 200 GPU hours. Failures wasted 6.00 GPU hours", "No prices are set")
+    set_prices(server, Price(gpu_hour=3))
+    lead = "Jobs cost $600. Failures wasted $18 of that. GPUs sat idle 20% of the recorded time, which cost $150 on top."
+    for group_by, row in {
+        "project": "default",
+        "job": HOSTILE,
+        "label:team": HOSTILE,
+        "label:x": "Without this label",
+        "day": "Total",
+    }.items():
+        assert not missing(
+            text(server, f"/usage?group_by={group_by}"), lead, f"{row} $600 100% 200 $18 $150 72%", "These figures cover 2 h."
+        )
+    idle = server.http.get("/api/v1/usage").json()["idle"]
+    assert [idle[name] for name in ("gpu_hours", "cordoned_gpu_hours", "share", "cost", "recorded_seconds")] == [50, 10, 0.2, 150, 7200]
+    assert not missing(keepstep("usage", "--group-by", "day").stdout, "150.00 USD for 50.00 GPU hours (20.0 % of the cluster)", "RECORDED")
+
+
+def test_people_see_only_their_projects(server: Running) -> None:
+    job = warn(server, trained(server, text="secret"), ("Failure", "secret", 0))
+    add_capacity(server, 2, gpus=125, idle=25)
+    token = server.http.post("/api/v1/users", json={"name": "eve", "role": "viewer", "projects": ["own"]}).json()["token"]
+    for path in ("/usage?group_by=job", "/feed?show=all", "/curves"):
+        assert "secret" in text(server, path)
+        assert not re.search("secret|sat idle|label team|Interruptions1", text(server, path, token))
+    headers = {"Authorization": f"Bearer {token}"}
+    assert server.http.get("/api/v1/usage", headers=headers).json()["idle"] is None
+    assert server.http.get(f"/curves?job={job.id}", headers=headers).status_code == 404
+
+
+def test_the_feed_leaves_out_routine_events(server: Running) -> None:
+    job = trained(server, text=HOSTILE, state=JobState.FAILED, ended_at=server.control.clock.now())
+    warn(server, job, ("Failure", HOSTILE, 0), ("CurveJumped", "the loss jumped", 0), ("BudgetSpent", "too many", 0))
+    shown = text(server, "/feed")
+    assert not missing(shown, "no job succeeded and 1 failed.", "Interruptions1", "Warnings1", f"Failed {HOSTILE} Too many. BudgetSpent")
+    assert ("Placed" in shown, "Placed" in text(server, "/feed?show=all")) == (False, True)
+    assert "Too many" not in text(server, "/feed?show=warnings")
+
+
+def test_curves_name_what_they_cannot_draw(server: Running) -> None:
+    first, second, bare = (trained(server, 1, 2, name).id for name in (HOSTILE, "other", "bare"))
+    shutil.rmtree(server.state_dir / "storage" / "jobs" / bare)
+    path = f"/curves?job={first}&job={second}&job={bare}"
+    assert not missing(text(server, path), "loss by step", "bare has recorded no metrics")
+    assert not missing(text(server, f"{path}&metric=other&x=time"), "Minutes since", f"{HOSTILE} has no values of other", "other was NaN")
+    assert f"job={first}" in server.http.get("/jobs").text
+    assert f"/curves?job={first}&amp;metric=loss" in server.http.get(f"/jobs/{first}").text
+
+
+def test_bad_input_names_its_field(server: Running) -> None:
+    queries = {
+        "/usage?first=soon": "first", "/usage?first=2027-01-02&last=2027-01-01": "last", "/usage?first=0001-01-01": "last",
+        "/usage?group_by=team": "group_by", "/feed?show=x": "show", "/feed?cursor=x": "cursor", "/curves?x=y": "x",
+        "/curves?" + "&".join(f"job={number}" for number in range(13)): "job",
+    }  # fmt: skip
+    for path, field in queries.items():
+        answer = server.http.get(path)
+        assert (answer.status_code, f"<code>{field}</code>" in answer.text) == (422, True), path
+    assert all(server.http.get(f"/usage?last={day}").is_success for day in ("0001-01-01", "9999-12-31"))

@@ -1,0 +1,75 @@
+"""Runs the rule of a study on trials with given figures."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+from keepstep.client.answers import Findings
+from keepstep.protocol.report import RankPhase, StepTimes
+from keepstep.protocol.trial_facts import Probe, TrialFacts, to_line
+from orchestrator.core.ledger.totals import Totals
+from orchestrator.core.spec import JobSpec, dump
+from orchestrator.core.states import JobState
+from orchestrator.core.studies.rule import KINDS, planned
+from orchestrator.core.studies.trials import Cluster, Needs, Point, Trial, Trials
+from tests.orchestrator import make
+from workers.contract.messages import FailureClass, FollowUp, Incident, RankReport, RankState
+from workers.contract.timesheet import Bucket
+
+START_S, NODE_HOUR = 10.0, 36.0
+
+
+@dataclass(frozen=True)
+class Figures:
+    """The parts of a step are in seconds. The loss after n steps is ``learns`` / n."""
+
+    compute: float = 1.0
+    data_wait: float | None = 0.0
+    communication: float | None = 0.0
+    batch: int | None = 64
+    learns: float = 100.0
+    recovery_s: float | None = 5.0
+    fails: bool = False
+    probe: Probe | None = None
+
+
+def study(kind: str, *others: dict[str, Any], job: dict[str, Any] | None = None, **fields: Any) -> JobSpec:
+    whole = {"success": {"steps": 10_001}}
+    section = {"kind": kind, "others": [dump(make.spec(**whole, **other)) for other in others], **fields}
+    return make.spec(study=section, **whole | (job or {}))
+
+
+def concluded(spec: JobSpec, figures: Callable[[JobSpec], Figures]) -> tuple[Findings, list[str]]:
+    """Return the findings, and the names of the trials that they needed. Raises Unusable."""
+    assert spec.study is not None
+    ended: dict[str, Trial] = {}
+    while True:
+        try:
+            return KINDS[spec.study.kind].conclude(Trials(spec, planned(spec), ended, Cluster(currency="USD"))), [*ended]
+        except Needs as needed:
+            ended[needed.name] = _trial(needed.spec, figures(needed.spec))
+
+
+def _trial(spec: JobSpec, given: Figures) -> Trial:
+    if given.fails:
+        return Trial(make.job(JobState.FAILED, spec=spec, message="out of memory"))
+    if spec.trial is None:
+        return Trial(make.job(JobState.SUCCEEDED, spec=spec), logs={(0, 0): to_line(given.probe) if given.probe else ""})
+    steps, waits = spec.trial.steps, (given.data_wait, given.communication)
+    step_s = given.compute + sum(wait or 0.0 for wait in waits)
+    times = StepTimes(steps, steps * step_s, *(None if wait is None else steps * wait for wait in waits))
+    ranks = tuple(
+        replace(RankReport(rank, rank, "n", 0, 0, 1, RankState.RUNNING, RankPhase.STEP), times=times, recent_times=times)
+        for rank in range(spec.resources.nodes)
+    )
+    seconds = {Bucket.STARTUP: START_S, Bucket.PRODUCTIVE: steps * step_s}
+    costs = {bucket: each * spec.resources.nodes * NODE_HOUR / 3600 for bucket, each in seconds.items()}
+    kill = Incident("job-a", 1, 0, 0.0, "signal", FailureClass.INFRASTRUCTURE, "", FollowUp.RESTART, drill="kill")
+    return Trial(
+        make.job(JobState.SUCCEEDED, spec=spec, best_step=steps, attempt=1), make.attempt(ranks=ranks),
+        [Point(step, step * step_s, given.learns / step) for step in range(1, steps + 1)], Totals(seconds, costs=costs),
+        incidents=[replace(kill, recovery_seconds=given.recovery_s)] if spec.trial.pauses else [],
+        logs={(0, 0): to_line(TrialFacts(10**9, given.batch, 3 * 10**9))},
+    )  # fmt: skip

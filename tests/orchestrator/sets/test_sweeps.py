@@ -1,0 +1,151 @@
+"""Sweeps over the real store and loops, with simulated groups."""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from itertools import count
+from typing import Any
+
+import numpy as np
+import pytest
+from sqlalchemy import event
+
+from orchestrator.core.model import Job
+from orchestrator.core.scheduling.contenders import Rules
+from orchestrator.core.scheduling.requests import waiting_request
+from orchestrator.core.states import JobState
+from orchestrator.errors import Refused
+from orchestrator.jobs.sets import Reports
+from tests.orchestrator.sets.conftest import Lab
+
+S = JobState
+LOSS = {"metric": {"name": "loss"}}
+HALVING = LOSS | {"halving": {"min_steps": 10}}
+
+
+def sweep(lab: Lab, size: int = 9, steps: int = 90, **fields: Any) -> Job:
+    given = {"parameters": {"X": {"range": [0, size - 1]}}, "max_parallel": 4} | fields
+    return lab.submit(command=["train", str(steps)], success={"steps": steps}, sweep=given)
+
+
+def test_halving_stops_members_at_their_rungs_although_the_server_keeps_restarting(lab: Lab) -> None:
+    passes = count()
+    job = lab.until(sweep(lab, **HALVING), each=lambda: next(passes) % 4 or lab.restart())
+    members = lab.members(job)
+    assert [member.step for member in members] == [10, 10, 10, 10, 30, 90, 30, 10, 10]
+    assert (job.state, job.results_id, lab.most_active) == (S.SUCCEEDED, members[5].id, 4)
+    assert job.message == f"a-5 ({members[5].id}), with X=5 and loss 0.01111, is the best of 9"
+    assert [(member.state, member.checkpoint_step) for member in members[3:6]] == [(S.CANCELLED, 10), (S.CANCELLED, 30), (S.SUCCEEDED, 90)]
+    assert [listed.id for listed in lab.store.jobs(None, {}, 100, None)[0]] == [job.id]
+    assert lab.notices() == [("JobSucceeded", job.id)]
+    assert lab.spent(job) == pytest.approx(sum(map(lab.spent, members)))
+    assert [(group.key, group.name) for group in lab.costs.usage("job")[0]] == [(job.id, "a")]
+    report = Reports(lab.store, lab.costs, lab.measurements).report(job, 3)
+    assert [row[:2] + row[3:5] for row in report["tables"][0]["rows"]] == [
+        ["a-5", "5", "90", "SUCCEEDED"], ["a-4", "4", "30", "not promoted"], ["a-6", "6", "30", "not promoted"]
+    ]  # fmt: skip
+    assert report["data"]["steps"] == 9 * 10 + 3 * 20 + 60
+
+
+def test_members_are_compared_at_the_same_step_and_nan_ranks_last(lab: Lab) -> None:
+    lab.loss = lambda x, steps: np.where(steps == 10, [np.nan, -np.inf, 1.0, 2.0][int(x)], -100 * x)
+    job = lab.until(sweep(lab, 4, 30, halving={"min_steps": 10, "factor": 4}, **LOSS))
+    assert [member.step for member in lab.members(job)] == [10, 10, 30, 10]
+    assert "2 had NaN or no value" in job.message
+
+
+@pytest.mark.parametrize(
+    ("fields", "state", "words"),
+    [
+        ({}, S.SUCCEEDED, "all 3 members succeeded"),
+        ({"metric": {"name": "loss", "goal": "maximize"}}, S.SUCCEEDED, "with X=0 and loss 5.05"),
+        ({"metric": {"name": "los"}}, S.FAILED, "no member reported the metric 'los'. Pass it"),
+        (HALVING | {"metric": {"name": "los"}}, S.FAILED, "no member reported the metric 'los' by step 10"),
+    ],
+)
+def test_how_it_ends(lab: Lab, fields: dict[str, Any], state: JobState, words: str) -> None:
+    job = lab.until(sweep(lab, 3, 20, **fields))
+    assert (job.state, words in job.message) == (state, True), job.message
+    assert all(member.state.final for member in lab.members(job))
+
+
+def test_a_suspended_sweep_loses_no_step_and_starts_nothing(lab: Lab) -> None:
+    job = sweep(lab, 5, 200)
+    lab.until(job, lambda _: all(member.step for member in lab.members(job) or [job]))
+    lab.service.suspend(job.id)
+    lab.until(job, lambda now: now.state is S.SUSPENDED)
+    lab.look(5)
+    members = lab.members(job)
+    assert [(member.state, member.checkpoint_step) for member in members] == [(S.SUSPENDED, member.best_step) for member in members[:4]]
+    with pytest.raises(Refused, match=f"run `keepstep resume {job.id}`"):
+        lab.service.resume(members[0].id)
+    lab.service.resume(job.id)
+    assert lab.until(job).message == "all 5 members succeeded"
+
+
+def test_the_retry_of_a_cancelled_sweep_repeats_no_step(lab: Lab) -> None:
+    job = sweep(lab, **HALVING)
+    lab.until(job, lambda now: now.set_state and now.set_state.rung == 1)
+    lab.service.cancel(job.id)
+    assert (lab.until(job).state, {member.state for member in lab.members(job)}) == (S.CANCELLED, {S.CANCELLED})
+    retry = lab.until(lab.service.retry(job.id)[0])
+    assert [(member.name, member.origin and member.origin.step, member.step) for member in lab.members(retry)] == [
+        ("a-4", 10, 30), ("a-5", 10, 90), ("a-6", 10, 30)
+    ]  # fmt: skip
+    assert "X=5" in retry.message
+    with pytest.raises(Refused, match=f"delete {retry.id} first"):
+        lab.service.delete(job.id)
+    for each in (retry, job):
+        lab.service.delete(each.id)
+    assert (lab.members(job), list(lab.folder.iterdir())) == ([], [])
+
+
+def test_an_array_fails_with_one_member_and_its_retry_runs_only_that_one(lab: Lab) -> None:
+    job = sweep(lab, 3, 20)
+    lab.look()
+    lab.service.cancel(lab.members(job)[1].id)
+    with pytest.raises(Refused, match="still needs"):
+        lab.service.delete(lab.until(lab.members(job)[1]).id)
+    assert lab.until(job).message.startswith("1 of 3 members failed or were cancelled")
+    retry = lab.until(lab.service.retry(job.id)[0])
+    assert (retry.state, [member.name for member in lab.members(retry)]) == (S.SUCCEEDED, ["a-1"])
+
+
+def test_a_broken_script_does_not_run_ten_thousand_times(lab: Lab) -> None:
+    job = lab.submit(command=["train", "1"], success={"steps": 2}, sweep={"parameters": {"Y": {"range": [1, 10_000]}}})
+    assert "members failed, so it starts no more" in lab.until(job).message
+    assert 20 <= len(lab.members(job)) < 40
+
+
+def test_it_waits_for_storage_and_says_so(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("orchestrator.loop.set_loop.IDLE_S", 0.0)
+    job = sweep(lab, 1, 20, **LOSS)
+    lab.look()
+    [segment] = lab.folder.glob("*/metrics/*")
+    shutil.move(segment, kept := lab.folder / "kept")
+    segment.symlink_to(segment)
+    monkeypatch.setattr("workers.checkpoint.storage.LocalFolder.files", lambda _: segment.read_bytes(), raising=True)
+    assert lab.until(job, lambda now: "waits for storage" in now.message).state is S.RUNNING
+    monkeypatch.undo()
+    monkeypatch.setattr("orchestrator.loop.set_loop.IDLE_S", 0.0)
+    kept.replace(segment)
+    assert lab.until(job).state is S.SUCCEEDED
+
+
+def test_a_pass_reads_only_the_active_members(lab: Lab) -> None:
+    job, statements = sweep(lab, 10_000, **HALVING), Counter[int]()
+    lab.until(job, lambda now: now.set_state and now.set_state.started >= 12)
+    assert len(lab.store.open_jobs()[0]) <= 4
+    event.listen(lab.store._engine, "before_cursor_execute", lambda *_: statements.update([0]))
+    lab.sets.once()
+    assert statements[0] < 50
+
+
+def test_members_share_one_clock(lab: Lab) -> None:
+    job = lab.until(sweep(lab, 9, 40), lambda now: now.set_state and now.set_state.started > 4)
+    assert job.set_state is not None
+    assert job.set_state.run_s > 4
+    rules, newest = Rules("least_run_time", sets_run_s={job.id: 4000.0}), lab.members(job)[-1]
+    assert [waiting_request(newest, None, each, lab.clock.now()).level for each in (rules, Rules("least_run_time"))] == [3, 1]
+    assert lab.loop._observer.world(None).rules.sets_run_s == {job.id: job.set_state.run_s}

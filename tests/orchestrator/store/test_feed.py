@@ -1,0 +1,35 @@
+"""The events of all jobs and nodes as one list."""
+
+from __future__ import annotations
+
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.actions import JobStep
+from orchestrator.core.feed import Summary, Topic
+from orchestrator.core.model import Event
+from orchestrator.core.nodes.plan import NodePlan
+from orchestrator.core.nodes.records import NodeEvent
+from orchestrator.core.states import JobState
+from orchestrator.principal import Principal
+from tests.orchestrator import make
+
+
+def test_pages_hold_each_visible_event_once_in_the_order_of_time(store: SqlStore) -> None:
+    for project in ("own", "foreign"):
+        job = make.job(JobState.SUCCEEDED, f"job-{project}", project=project, ended_at=9.0)
+        store.add_job(job, Event(job.id, 1.0, "Submitted", ""), None, "")
+        events = [(9.0, "Completed"), (5.0, "Failure"), (5.0, "Recovered"), (2.0, "Preempted")]  # reports may arrive late
+        store.save_step(JobStep(job, None, tuple(Event(job.id, at, reason, "") for at, reason in events)), 0)
+    history = [(3.0, "NodeJoined"), (5.0, "NodeLost"), (5.0, "NodeCordoned")]
+    store.nodes.save(NodePlan(events=[NodeEvent("n1", at, reason, "") for at, reason in history]), None)
+    feed = store.queries(Principal("ann", "ann", projects=frozenset({"own"}))).feed
+
+    def read(topics: list[Topic] | None, limit: int, cursor: str | None = None) -> list[str]:
+        items, following = feed.page(topics, limit, cursor)
+        return [item.reason for item in items] + (read(topics, limit, following) if following else [])
+
+    notable = ["Completed", "Recovered", "Failure", "NodeCordoned", "NodeLost", "Preempted"]
+    assert read([*Topic], 1) == read([*Topic], 4) == notable
+    assert read(None, 2) == [*notable[:-1], "NodeJoined", "Preempted", "Submitted"]
+    assert (read([Topic.NODES], 9), read([Topic.ENDS], 9)) == (notable[3:5], ["Completed"])
+    assert feed.summary(4.0) == Summary({"SUCCEEDED": 1}, {"Completed": 1, "Failure": 1, "Recovered": 1}, 1)
+    assert store.feed.summary(0.0).count(Topic.PREEMPTIONS) == 2
