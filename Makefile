@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One worker more than cores, because many tests mostly wait.
 PARALLEL := -n 3 --dist worksteal
 
-.PHONY: setup demo test coverage constraints slow gpu test-cuda test-stacks coverage-gpu test-hosts ci nightly sim check audit docs reference bench bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-scheduler bench-metrics bench-pages release clean
+.PHONY: setup demo test coverage constraints slow gpu test-cuda test-stacks coverage-gpu test-hosts ci nightly sim check audit docs reference bench bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-scheduler bench-metrics bench-pages bench-studies release clean
 .DELETE_ON_ERROR:
 
 setup: $(VENV)/.all $(VENV)/.bench  ## everything that demo, test, check and bench need
@@ -106,7 +106,7 @@ docs: $(VENV)/.all  ## the documentation site in build/site; fails on a broken l
 reference: $(VENV)/.all  ## writes what the code says about the job spec, states, commands and REST API into docs/reference
 	$(BIN)/python -m docs.generate
 
-bench: bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-scheduler bench-metrics bench-pages  ## all measurements of docs/benchmarks.md, one after the other
+bench: bench-scale bench-recovery bench-runtime bench-inputs bench-frameworks bench-goodput bench-checkpoint bench-export bench-overhead bench-control-plane bench-scheduler bench-metrics bench-pages bench-studies  ## all measurements of docs/benchmarks.md, one after the other
 
 bench-scale: $(VENV)/.bench  ## a job with 1 GB of state beside torchrun and Ray Train, then LoRA and 1,024 simulated nodes; a quick look: ARGS="--jobs four --kills 1 --no-peers"
 	$(BIN)/python benchmarks/scale.py $(ARGS)
@@ -151,6 +151,9 @@ bench-metrics: $(VENV)/.all  ## size and speed of the history of a million steps
 
 bench-pages: $(VENV)/.all  ## web pages with 10,000 jobs and 1,000 nodes, and 50 open tabs; a quick look: ARGS="--calls 10 --seconds 4"
 	$(BIN)/python benchmarks/pages.py $(ARGS)
+
+bench-studies: $(VENV)/.all  ## what the studies predict, beside a run ten times as long; a quick look: ARGS="--only data --steps 30"
+	$(BIN)/python benchmarks/studies.py $(ARGS)
 
 release: $(VENV)/.all  ## both wheels, source archive and notes in dist/, after the demo ran from the wheels in a new environment
 	rm -rf dist

@@ -16,13 +16,16 @@ from sqlalchemy import Connection, Table, insert, select, update
 from orchestrator.adapters.db.engine import open_engine, writing
 from orchestrator.adapters.db.rows import row
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOBS, NODES, PERIODS
+from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOBS, MEMBERS, NODES, PERIODS
 from orchestrator.core.ledger.periods import HOUR, Period, Share
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
 from orchestrator.core.nodes.records import DAY
+from orchestrator.core.sets.state import Member, SetState, Status
+from orchestrator.core.sets.values import member_spec
 from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import AttemptState
+from orchestrator.core.states import AttemptState, JobState
+from orchestrator.jobs.service import new_job_id
 from workers.contract.health import Condition, ConditionStatus, GpuUsage, HealthAction, HealthReport, Severity, Usage
 from workers.contract.messages import FailureClass, FollowUp, Incident, Outcome
 from workers.contract.timesheet import Bucket
@@ -54,6 +57,27 @@ def add_past(url: str, storage: Path) -> str:
     engine.dispose()
     _write_files(storage, long)
     return long.id
+
+
+def add_sweep(url: str, members: int) -> str:
+    """Add a sweep in which all members but the last one rest at the first rung. Return its id."""
+    halving = {"parameters": {"X": {"range": [0, members]}}, "metric": {"name": "loss"}, "halving": {"min_steps": 100}}
+    given = JobSpec.model_validate(spec(0) | {"name": "sweep", "success": {"steps": STEPS}, "sweep": halving})
+    state, at = SetState(members + 1, members, counts={JobState.SUSPENDED: members}), time.time() - HOUR
+    sweep = Job(new_job_id(), given.name, given, JobState.RUNNING, "Training", "", at, started_at=at, set_state=state)
+    jobs = [
+        Job(new_job_id(), own.name, own, JobState.SUSPENDED, "AtRung", "", at, member_of=sweep.id, step=100, stop_at=100, attempt=1)
+        for own in (member_spec(given, number) for number in range(members))
+    ]
+    scored = (Member(number, job.name, job.id, Status.SETTLED, step=100, score=random.random()) for number, job in enumerate(jobs))
+    engine = open_engine(url)
+    with writing(engine) as connection:
+        _insert(connection, JOBS, [sweep, *jobs])
+        _insert(connection, EVENTS, [Event(job.id, at + n, "Failure", "a line of its history") for job in jobs for n in range(10)])
+        connection.execute(insert(MEMBERS), [row(MEMBERS, member) | {"set_id": sweep.id} for member in scored])
+        connection.execute(insert(PERIODS), [_hour(job.id, 1, LONG_ATTEMPTS - 2) | {"member_of": sweep.id} for job in jobs])
+    engine.dispose()
+    return sweep.id
 
 
 def _insert(connection: Connection, table: Table, values: list[Any]) -> None:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import httpx
 from control_plane import RUNNING, databases, p99
-from page_data import add_past
+from page_data import add_past, add_sweep
 from simulated import TOKEN, Server, fill, serving
 from systems.system import end_in_order
 
@@ -30,7 +30,7 @@ PAGES = (
     "/nodes", "/nodes/node-0", "/nodes/node-0/act",
     "/jobs/{usual}", "/jobs/{long}", "/jobs/{long}/incidents/1/0",
     *(f"/jobs/{{long}}/{part}" for part in ("incidents", "attempts", "ranks", "checkpoints", "events", "logs", "cancel")),
-    "/jobs/{ended}/retry", "/submit",
+    "/jobs/{ended}/retry", "/submit", "/feed", "/usage", "/curves?job={long}&job={usual}", "/jobs/{sweep}",
 )  # fmt: skip
 
 
@@ -80,16 +80,16 @@ def poll(server: Server, client: httpx.Client, paths: Sequence[str], seconds: fl
         return f"{100 * (server.cpu_s - before) / seconds:.1f} | {max(ages):.0f}"
 
 
-def measure(url: str, folder: Path, jobs: int, calls: int, seconds: float) -> Iterator[str]:
+def measure(url: str, folder: Path, jobs: int, calls: int, seconds: float, members: int = 1) -> Iterator[str]:
     """Yield the lines of the result tables."""
     running, pending = min(RUNNING, jobs // 2), jobs // 10
     fill(url, ended=jobs - running - pending, running=running, pending=pending)
-    long = add_past(url, folder)
+    long, sweep = add_past(url, folder), add_sweep(url, members)
     with serving(url, folder) as server, signed_in(server) as client:
-        server.passes(1, grows=False)
+        yield f"A pass of the control loop takes {1000 * statistics.median(server.passes(6, grows=False)):.0f} ms.\n"
         usual = [job["id"] for job in client.get("/api/v1/jobs?state=RUNNING").json()["items"]]
         ended = client.get("/api/v1/jobs?state=SUCCEEDED").json()["items"][0]["id"]
-        names = {"long": long, "ended": ended, "usual": usual[0], "last": last_cursor(client)}
+        names = {"long": long, "sweep": sweep, "ended": ended, "usual": usual[0], "last": last_cursor(client)}
         head = "first, ms | median, ms | p99, ms | kB |\n|---|---|---|---|---|"
         yield f"| page | {head}"
         yield from (f"| `{page}` | {load(client, page.format(**names), calls)} |" for page in PAGES)
@@ -105,6 +105,7 @@ def measure(url: str, folder: Path, jobs: int, calls: int, seconds: float) -> It
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--jobs", type=int, default=10_000, help="at least 100")
+    parser.add_argument("--members", type=int, default=10_000, help="of one sweep, besides these jobs")
     parser.add_argument("--calls", type=int, default=200, help="per page, at least 2")
     parser.add_argument("--seconds", type=float, default=30, help="of each measurement with tabs")
     parser.add_argument("--database", default="sqlite", choices=["sqlite", "postgresql"])
@@ -114,7 +115,7 @@ def main() -> None:
         folder = Path(temporary)
         folder.chmod(0o755)  # PostgreSQL may run as another user
         with databases(args.database, folder) as new:
-            for line in measure(new(), folder, args.jobs, args.calls, args.seconds):
+            for line in measure(new(), folder, args.jobs, args.calls, args.seconds, args.members):
                 print(line, flush=True)
 
 

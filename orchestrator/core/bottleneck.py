@@ -30,7 +30,7 @@ THRESHOLDS = {
     BottleneckKind.CHECKPOINT: 0.05,  # well above the 1 % that automatic snapshots aim for
     BottleneckKind.SLOW_RANK: 0.10,
 }
-PROFILE = "Run `keepstep profile` while the job trains to see which operations take the time."
+IN_TRIALS = "Run `keepstep study preflight`, which measures it in a short trial. If that cannot, run `keepstep profile`."
 # Advice by framework. None: any other.
 FASTER_DATA = {
     "pytorch": "Raise the DataLoader's num_workers (up to one per free core), or move the files to local disk.",
@@ -42,8 +42,9 @@ MEASURE_DATA = {
     None: "Wrap the data source of your loop: `for batch in keepstep.data.timed(source)`.",
 }
 MEASURE_COMMUNICATION = {
-    "pytorch": "Pass the DistributedDataParallel module to run.restore. If you use none, run `keepstep profile`.",
-    "tensorflow": PROFILE,
+    "pytorch": "Pass the DDP or FSDP module to run.restore. If you use neither, run `keepstep profile`.",
+    "tensorflow": IN_TRIALS,
+    "jax": IN_TRIALS,
     None: "Compare the step time with that of a single rank.",
 }
 

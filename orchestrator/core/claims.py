@@ -50,3 +50,4 @@ class Turn:
     trains_since: float | None = None  # on its current nodes
     lineup: tuple[int, int] = (0, 0)  # number and hash of those nodes
     stays_until: float | None = None  # it could not make room, and is not asked again before this
+    held_since: float | None = None  # while it has a hold, but still runs

@@ -13,6 +13,9 @@ from orchestrator.core.model import Job
 from orchestrator.core.projects import Project
 from orchestrator.core.states import Desired, JobState
 
+PAUSE_WITHIN_S = 600.0  # besides two saves. After that, a job is suspended even if it loses steps
+ASK_AGAIN_S = 60.0  # after it could not save
+
 
 class Hold(NamedTuple):
     reason: Reason

@@ -20,7 +20,7 @@ from orchestrator.core.absence import Missing
 from orchestrator.core.actions import EndGroup, JobStep, RemoveGroup
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.group_spec import Roots, creation, group_spec
-from orchestrator.core.holds import Hold, at_rung
+from orchestrator.core.holds import PAUSE_WITHIN_S, Hold, at_rung
 from orchestrator.core.lost_attempts import ON_PURPOSE, REQUEUED, gained, give_up, lose
 from orchestrator.core.missing_files import explained
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
@@ -204,14 +204,29 @@ def _suspending(d: JobDecision) -> bool:
     return d.job.desired is not Desired.CANCEL and d.attempt.reason != Reason.RUN_TIMEOUT and (begun or d.job.desired is Desired.SUSPEND)
 
 
+def _ignores_hold(d: JobDecision) -> bool:
+    """Return whether a held job has had its time to pause and save. Otherwise a job that cannot do so would have no cost limit."""
+    turn = d.job.turn
+    since = None if d.hold is None else turn.held_since or d.now
+    if since != turn.held_since:
+        d.learn(turn=replace(turn, held_since=since))
+    if since is None or d.job.desired is not Desired.RUN or d.attempt.reason == Reason.RUN_TIMEOUT:
+        return False
+    due = since + (0.0 if d.job.state is JobState.STARTING else PAUSE_WITHIN_S + 2 * turn.save_s)
+    if d.now < due:
+        d.look_again(due)
+    return d.now >= due
+
+
 def _why_suspending(d: JobDecision) -> Reason:
     return Reason.TAKEN_DOWN if d.attempt.reason == Reason.TAKEN_DOWN and d.job.desired is Desired.RUN else Reason.SUSPEND_REQUESTED
 
 
 def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
-    if not _suspending(d):
+    if not (_suspending(d) or _ignores_hold(d)):
         return False
     wanted = "suspend requested" if d.job.desired is Desired.SUSPEND else "resume requested, which takes effect once it is suspended"
+    wanted = d.hold.why if d.hold and d.job.desired is Desired.RUN else wanted
     if (reason := _why_suspending(d)) is Reason.TAKEN_DOWN:
         wanted = "`keepstep down` or an upgrade stops its cluster"
     d.job_is(d.job.state, reason, _ending_text(f"{wanted}; saving its state and ending its ranks", seen))
@@ -395,4 +410,4 @@ def _settle(d: JobDecision) -> None:
         d.job_is(JobState.PENDING, Reason.RESUMED, f"waiting for nodes after `keepstep down`; {continues_from(job)}")
     else:
         d.job_is(JobState.PENDING, Reason.GROUP_LOST, f"waiting to be placed again; attempt {attempt.number}: {attempt.message}")
-    d.learn(unreachable_since=None, saving=None, turn=replace(d.job.turn, claim=None, trains_since=None, stays_until=None))
+    d.learn(unreachable_since=None, saving=None, turn=replace(d.job.turn, claim=None, trains_since=None, stays_until=None, held_since=None))

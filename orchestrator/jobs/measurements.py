@@ -32,12 +32,18 @@ class Measurements:
         return [Point(int(step), at, float(f"{value:.7g}") if math.isfinite(value) else None) for step, at, value in rows]
 
     def score(self, job: Job, metric: str) -> Score:
-        """Return the newest value up to the job's rung. The first look is short, so that no values are merged into a mean."""
-        last = job.stop_at or MAX_STEP
-        found = self.curve(job, metric, first=max(0, (job.stop_at or job.step or 0) - NEAR), last=last) or self.curve(
-            job, metric, last=last
-        )
-        return Score(found[-1].step, found[-1].value) if found else Score(None, None)
+        """Return the newest value up to the job's rung. A loss of NaN spoils it, because trainers report no scores that are NaN."""
+        found, loss = self._newest(job, metric), None if metric == "loss" else self._newest(job, "loss")
+        return Score(None, None) if found is None else Score(found.step, None if loss and loss.value is None else found.value)
+
+    def _newest(self, job: Job, metric: str) -> Point | None:
+        """The first look is short, so that no values are merged into a mean. A retry may have no value of its own yet."""
+        last, near = job.stop_at or MAX_STEP, max(0, (job.stop_at or job.step or 0) - NEAR)
+        if found := self.curve(job, metric, first=near, last=last) or self.curve(job, metric, last=last):
+            return found[-1]
+        if job.origin and job.parent and job.origin.job_id == job.parent and (parent := self._store.job(job.parent)):
+            return self._newest(replace(parent, stop_at=job.origin.step), metric)
+        return None
 
     def running(self, job: Job) -> Trial:
         return Trial(job, self._store.attempt(job.id, job.attempt))

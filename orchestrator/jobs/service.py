@@ -375,7 +375,7 @@ class Service(OnBehalf):
     def checkpoint(self, ref: str, step: int) -> Checkpoint:
         """Return the newest checkpoint of a step. Raises NotFound ``job_not_found``, ``checkpoint_not_found``."""
         job = self.job(ref)
-        found = self._queries.checkpoint(job.id, step)
+        found = self._queries.checkpoint(job.results_id, step)
         if found is None:
             raise NotFound("checkpoint_not_found", no_checkpoint(job, step))
         return found

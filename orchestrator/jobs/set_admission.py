@@ -12,14 +12,16 @@ from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.core.cost_limits import CostLimit
 from orchestrator.core.model import Chain, Job
 from orchestrator.core.sets.state import SetState
-from orchestrator.core.sets.values import member_spec
+from orchestrator.core.sets.values import extremes, with_values
 from orchestrator.core.spec import JobSpec, dump, without_values
 from orchestrator.core.spec_errors import FieldError, InvalidSpec, problems
 from orchestrator.core.spec_values import SUBMITTED
+from orchestrator.core.states import JobState
 from orchestrator.core.studies.rule import planned
 from orchestrator.jobs.known_nodes import KnownNodes
 
 NOT_IN_OTHERS = ("sweep", "study", "trial", "after", "start_from")
+CODE = ("command", "env", "bundle", "inputs", "runtime")
 
 
 def with_parents(spec: JobSpec, queries: JobQueries) -> JobSpec:
@@ -28,14 +30,17 @@ def with_parents(spec: JobSpec, queries: JobQueries) -> JobSpec:
     for number, each in enumerate(spec.after):
         if (parent := queries.job(each.job)) is None:
             raise InvalidSpec(FieldError(f"after.{number}.job", f"no job has the id or name {each.job!r}; `keepstep ls` lists them"))
+        if not parent.state.final and spec.start_from and spec.start_from.job in (each.job, parent.id, parent.name):
+            text = f"is chosen at submit, but {parent.id} has not ended. Let it store an output, and name that in `inputs`"
+            raise InvalidSpec(FieldError("start_from", text))
         after.append(each.model_copy(update={"job": parent.id}))
     return spec.model_copy(update={"after": tuple(after)})
 
 
 def with_members_checked(spec: JobSpec, admitted: Callable[[JobSpec], JobSpec], nodes: KnownNodes) -> JobSpec:
     """Refuse a set whose members would be refused, or whose trials no node can run. Raises InvalidSpec."""
-    if spec.sweep is not None:
-        _validated(dump(member_spec(without_values(spec)[0], 0)) | {"secrets": {}}, "")
+    for own in extremes(spec.sweep) if spec.sweep else ():
+        _validated(dump(with_values(without_values(spec)[0], spec.name, own)) | {"secrets": {}}, "")
     if (study := spec.study) is None:
         return spec
     others = tuple(dump(_other(other, spec, f"study.others.{number}.", admitted)) for number, other in enumerate(study.others))
@@ -71,13 +76,19 @@ def equipped(job: Job, original: Job | None) -> Job:
     spec, state = job.spec, None
     if spec.sweep or spec.study:
         state = SetState(spec.sweep.size if spec.sweep else len(planned(spec)))
-    if original and original.set_state and _same_members(spec, original.spec):
+    if original and original.set_state and _same_members(spec, original):
         state = replace(original.set_state, counts={}, ending=None)
     limit = None if spec.max_cost is None or spec.study else CostLimit(spec.max_cost)  # in a study, it is that of the full run
+    if original and spec.max_cost == original.spec.max_cost:  # someone may have changed the limit since
+        limit = original.cost_limit and CostLimit(original.cost_limit.amount)
     return replace(job, chain=Chain(tuple(dict.fromkeys(each.job for each in spec.after))), cost_limit=limit, set_state=state)
 
 
-def _same_members(spec: JobSpec, old: JobSpec) -> bool:
-    if spec.sweep is None or old.sweep is None or spec.checkpoint.storage != old.checkpoint.storage:
+def _same_members(spec: JobSpec, original: Job) -> bool:
+    """Return whether the results so far still count. Scores of other code do not, but a repaired array goes on."""
+    old = original.spec
+    if spec.sweep is None or old.sweep is None or (spec.checkpoint.storage, spec.project) != (old.checkpoint.storage, original.project):
+        return False
+    if any(getattr(spec, name) != getattr(old, name) for name in CODE) and (spec.sweep.metric or original.state is JobState.SUCCEEDED):
         return False
     return spec.success.steps == old.success.steps and spec.sweep == old.sweep.model_copy(update={"max_parallel": spec.sweep.max_parallel})

@@ -57,12 +57,13 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> Findings:
     return replace(found, unknown=sorted(unknown))
 
 
-def _all_jobs(store: SqlStore) -> list[Job]:
-    jobs, after = store.jobs(None, {}, PAGE, None)
+def _all_jobs(store: SqlStore, member_of: str = "") -> list[Job]:
+    """Return members in place of their sets, which have no folders."""
+    jobs, after = store.jobs(None, {}, PAGE, None, member_of=member_of)
     while after is not None:
-        more, after = store.jobs(None, {}, PAGE, after)
+        more, after = store.jobs(None, {}, PAGE, after, member_of=member_of)
         jobs += more
-    return jobs
+    return [each for job in jobs for each in (_all_jobs(store, job.id) if job.set_state else [job])]
 
 
 def _account_for_attempts(store: SqlStore, job: Job, attempt: Attempt | None, url: str, fence: int) -> Job:

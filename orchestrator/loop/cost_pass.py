@@ -12,6 +12,7 @@ from keepstep.reasons import EventReason, Reason
 from orchestrator.adapters.db.cost_limits import Owner, SqlCostLimits
 from orchestrator.core.cost_alerts import alerts
 from orchestrator.core.cost_limits import CostLimit, Spending, judged
+from orchestrator.core.holds import PAUSE_WITHIN_S
 from orchestrator.core.ledger.booking import EVERY_S, HOLDING, POST_S
 from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.ledger.totals import Selection
@@ -21,7 +22,7 @@ from orchestrator.core.projects import Project
 from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.event_log import log_events
 
-PAUSE_S, PAUSE_STEPS = 2.0, 1  # from the pass before the limit until the ranks have paused
+PAUSE_S = 2.0  # besides one step, from the pass before the limit until the ranks have paused
 FAST_S, REUSE = 0.005, 50  # a slower sum is carried forward for this many times its duration
 RUNNING_S, IDLE_S = 30.0, 600.0  # how long a sum is reused at most while the limit is far away, and while nothing runs
 _EVENTS: dict[str, str] = {EventReason.COST_UNKNOWN: NoticeEvent.COST_WARNING}
@@ -112,4 +113,5 @@ def _unposted_s(attempt: Attempt, now: float) -> float:
 
 
 def _pause_s(attempt: Attempt) -> float:
-    return PAUSE_S + PAUSE_STEPS * max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0)
+    """A rank can claim any step time, and must not use up the limit of its project with that."""
+    return PAUSE_S + min(PAUSE_WITHIN_S, max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0))

@@ -158,7 +158,7 @@ class SetLoop:
                 score = reads.get((own.id, str(own.stop_at)), partial(self._measure.score, own, sweep.metric.name))
                 scores |= {} if score is None else {member.number: score}
         is_idle = not (roster.active or due) and state.started == state.total
-        return replace(roster, due=due, scores=scores, everyone=sets.members(job.id, with_jobs=False) if is_idle else ())
+        return replace(roster, due=due, scores=scores, everyone=sets.everyone(job.id) if is_idle else ())
 
     def _of_study(self, job: Job, roster: Roster, reads: _Reads) -> Roster:
         study, trials = job.spec.study, dict[str, Trial]()

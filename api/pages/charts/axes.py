@@ -39,7 +39,7 @@ def value_scale(values: Sequence[float]) -> Scale:
 
 def value_ticks(scale: Scale) -> list[float]:
     """Return up to six round values within the scale."""
-    if scale.high <= scale.low:
+    if scale.high - scale.low < 1e-300:
         return [scale.low]
     if scale.log:
         powers = range(math.floor(math.log10(scale.low)), math.floor(math.log10(scale.high)) + 1)

@@ -23,8 +23,8 @@ Step = Annotated[
 
 @router.get("", summary="List a job's checkpoints")
 def checkpoints(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Checkpoint]:
-    """Newest first, each with the result of its last verification."""
-    items, following = here.queries.checkpoints(here.service.job(ref).id, limit, cursor)
+    """Newest first, each with the result of its last verification. A sweep has those of its best member."""
+    items, following = here.queries.checkpoints(here.service.job(ref).results_id, limit, cursor)
     return Page[answers.Checkpoint](items=[checkpoint_answer(record) for record in items], next_cursor=following)
 
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from keepstep.client.answers import Job, Report
 
 Html = Annotated[Path | None, typer.Option(metavar="FILE", help="Also write the report as one page with charts, which you can send on.")]
+QUIET_S = 10.0  # between lines of progress
 SHOWN = 20  # members, when a sweep ends
 
 
@@ -55,10 +56,11 @@ def print_report(client: Client, found: Report, html: Path | None, as_json: bool
 
 
 def progress(client: Client, job: Job, until: Callable[[], bool] = lambda: False) -> Job:
-    """Print each new message of a set until it ends, and return it. Waits for a server that is away."""
-    said = ""
+    """Print the progress of a set until it ends, and return it. Waits for a server that is away."""
+    said, quiet_until = "", 0.0
     while job["state"] not in FINAL and not until():
-        if job["message"] != said:
+        if job["message"] != said and time.monotonic() >= quiet_until:
+            quiet_until = time.monotonic() + QUIET_S * (job["state"] != "PENDING")
             show.remark(f"{job['id']} {job['state']}: {(said := job['message'])}")
         time.sleep(POLL_S)
         try:

@@ -8,6 +8,7 @@ from orchestrator.adapters.db.pages import named
 from orchestrator.adapters.db.rows import clean, row, value
 from orchestrator.adapters.db.tables import JOBS, MEMBERS
 from orchestrator.core.model import Job
+from orchestrator.core.spec import JOB_ID
 from orchestrator.core.spec_inputs import JobOutput
 from orchestrator.core.states import JobState
 from orchestrator.errors import Gone
@@ -59,6 +60,13 @@ def active_set_with(connection: Connection, job_id: str) -> str | None:
     retry = listing.where(MEMBERS.c.job_id.in_(own), MEMBERS.c.set_id != clean(job_id))
     found: str | None = connection.execute(active.limit(1)).scalar() or connection.execute(retry.limit(1)).scalar()
     return found
+
+
+def members_in_use(connection: Connection, set_id: str) -> list[str]:
+    """Return the members of a set that active jobs mention, for example as the source of an input or a checkpoint."""
+    members = set(connection.execute(select(JOBS.c.id).where(JOBS.c.member_of == clean(set_id))).scalars())
+    active = select(JOBS.c.spec, JOBS.c.origin, JOBS.c.chain).where(JOBS.c.state.in_(_OPEN))
+    return sorted(members & {each for texts in connection.execute(active) for each in JOB_ID.findall(" ".join(texts))}) if members else []
 
 
 def waiting_for_checkpoint_of(connection: Connection, job_id: str) -> list[str]:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, cast
 
 from pydantic import TypeAdapter
-from sqlalchemy import Connection, Engine, and_, case, func, insert, literal, or_, select, update
+from sqlalchemy import Connection, Engine, and_, case, false, func, insert, literal, or_, select, update
 
 from keepstep.client.answers import Findings
 from orchestrator.adapters.db.engine import reading, writing
@@ -57,10 +57,16 @@ class SqlSets:
         query = select(JOBS.c.state, func.count()).where(JOBS.c.member_of == set_id).group_by(JOBS.c.state)
         return {JobState(state): count for state, count in sorted(self._rows(query))}
 
-    def members(self, set_id: str, status: Status | None = None, limit: int | None = None, *, with_jobs: bool = True) -> list[Seen]:
+    def members(self, set_id: str, status: Status | None = None, limit: int | None = None) -> list[Seen]:
         """Return members in the order of their numbers."""
         query = select(MEMBERS).where(MEMBERS.c.set_id == set_id, *([] if status is None else [MEMBERS.c.status == status.value]))
-        return self._seen(query.order_by(MEMBERS.c.number).limit(limit), with_jobs)
+        return self._seen(query.order_by(MEMBERS.c.number).limit(limit), with_jobs=True)
+
+    def everyone(self, set_id: str) -> list[Member]:
+        """Return all members. One that was cancelled while it rested at a rung has failed."""
+        cancelled = {*(job_id for (job_id,) in self._rows(select(JOBS.c.id).filter_by(member_of=set_id, state=JobState.CANCELLED.value)))}
+        members = (seen.member for seen in self._seen(select(MEMBERS).where(MEMBERS.c.set_id == set_id), with_jobs=False))
+        return [replace(member, status=Status.FAILED, score=None) if member.job_id in cancelled else member for member in members]
 
     def ranked(self, set_id: str, maximize: bool, limit: int) -> list[Seen]:
         """Return the best members first."""
@@ -122,6 +128,6 @@ def _cancel_members(connection: Connection, job: Job) -> None:
     first = connection.execute(select(JOBS.c.id).where(own, JOBS.c.state == suspended).order_by(JOBS.c.created_at).limit(CANCELS)).scalars()
     others = and_(own, JOBS.c.state.in_([state for state in OPEN_STATES if state != suspended]))
     wanted = {"desired": Desired.CANCEL.value, "grace_s": job.grace_s, "forced": job.forced}
-    is_new = or_(*(JOBS.c[name].is_distinct_from(value) for name, value in wanted.items()))
+    is_new = or_(JOBS.c.desired != Desired.CANCEL.value, JOBS.c.forced.is_(False) if job.forced else false())
     for chosen in (JOBS.c.id.in_([*first]), others):
         connection.execute(update(JOBS).where(chosen, is_new).values(**wanted, version=JOBS.c.version + 1))

@@ -26,7 +26,14 @@ from orchestrator.adapters.db.metrics import archive
 from orchestrator.adapters.db.nodes import SqlNodes
 from orchestrator.adapters.db.notices import SqlOutbox, add_notices
 from orchestrator.adapters.db.notifications import notify
-from orchestrator.adapters.db.origins import active_retry, active_set_with, lock_sources, readers_of, waiting_for_checkpoint_of
+from orchestrator.adapters.db.origins import (
+    active_retry,
+    active_set_with,
+    lock_sources,
+    members_in_use,
+    readers_of,
+    waiting_for_checkpoint_of,
+)
 from orchestrator.adapters.db.pages import named
 from orchestrator.adapters.db.people import SqlPeople
 from orchestrator.adapters.db.projects import SqlProjects
@@ -120,12 +127,13 @@ class SqlStore(JobQueries):
         Raises Refused ``input_in_use`` if they need its outputs."""
         with writing(self._engine) as connection:
             connection.execute(select(JOBS.c.id).where(JOBS.c.id == clean(job_id)).with_for_update())
-            if readers := readers_of(connection, job_id):
+            sources = [job_id, *members_in_use(connection, job_id)]
+            if readers := [reader for source in sources for reader in readers_of(connection, source)]:
                 text = f"an output of job {job_id} is an input of {', '.join(readers)}; try again when {readers[0]} has ended"
                 raise Refused("input_in_use", text)
             if listed := active_set_with(connection, job_id):
                 raise Refused("member_in_use", f"{listed} still needs job {job_id} or its members; delete {listed} first")
-            users = waiting_for_checkpoint_of(connection, job_id)
+            users = [user for source in sources for user in waiting_for_checkpoint_of(connection, source)]
             if not users:
                 connection.execute(update(JOBS).where(JOBS.c.id == clean(job_id)).values(deleting_at=now))
         return users

@@ -54,7 +54,7 @@ def _change(store: SqlStore, known: str, url: str) -> None:
     if marked:
         store.set_storage(url, None if _still_marked(known, mark) else known)
         return
-    if store.open_jobs()[0]:
+    if store.open_jobs()[0] or store.sets.open():
         raise SettingsError(
             f"storage: active jobs have their files in {known}, not in {url}; set KEEPSTEP_STORAGE={known}, "
             f"or move all its files to {url}, or create an empty file {url}/{MARKS}/{mark} to continue without them"

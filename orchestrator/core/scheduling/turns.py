@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from keepstep.reasons import WARNINGS, Affects
 from orchestrator.core.claims import Turn
+from orchestrator.core.holds import ASK_AGAIN_S
 from orchestrator.core.model import Attempt, Job
 from workers.contract.messages import GroupPhase, GroupReport
 
@@ -19,7 +20,8 @@ def next_turn(job: Job, attempt: Attempt, report: GroupReport, now: float) -> Tu
         turn = replace(turn, can_resume=False)
     if report.checkpoints:
         turn = replace(turn, save_s=report.checkpoints[-1].write_seconds)
-    if report.nodes is not None and report.nodes.refusal and (turn.stays_until or 0.0) < now:
+    asks_again_at = (turn.stays_until or 0.0) - (0.0 if turn.held_since is None else REFUSED_S - ASK_AGAIN_S)
+    if report.nodes is not None and report.nodes.refusal and asks_again_at < now:
         turn = replace(turn, stays_until=now + REFUSED_S)
     ranks = [rank for rank in attempt.ranks if not rank.serves and rank.generation == report.generation]
     if report.phase is not GroupPhase.RUNNING or not ranks:

@@ -37,7 +37,7 @@ class Roster:
     counts: dict[JobState, int]
     active: Sequence[Seen] = ()
     due: Sequence[Seen] = ()  # the first ``max_parallel``
-    everyone: Sequence[Seen] = ()  # only while none is active or due. A sweep gets no jobs here
+    everyone: Sequence[Member] = ()  # only for a sweep, while none is active or due
     scores: Mapping[int, Score] = field(default_factory=dict)
     trials: Mapping[str, Trial] = field(default_factory=dict)
     cluster: Cluster = field(default_factory=Cluster)

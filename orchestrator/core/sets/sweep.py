@@ -57,11 +57,12 @@ def advance(job: Job, roster: Roster, moves: Moves, may_start: bool, now: float)
     failed, others = roster.counts.get(JobState.FAILED, 0), roster.counts.keys() & {JobState.SUCCEEDED, JobState.SUSPENDED}
     if left and failed >= HOPELESS and not others:
         text = f"its first {failed} members failed, so it starts no more. {_see_failed(job)}"
-        moves.state = replace(moves.state, ending=Ending(JobState.FAILED, Reason.MEMBERS_FAILED, text))
+        if not roster.active:  # else one of those may still get a result
+            moves.state = replace(moves.state, ending=Ending(JobState.FAILED, Reason.MEMBERS_FAILED, text))
     elif may_start and (left or roster.due):
         _start(job, roster.due, min(MOST_STARTS, sweep.max_parallel - len(roster.active) + len(moves.members)), moves)
     elif roster.everyone and not left:
-        _judge(job, sweep, [seen.member for seen in roster.everyone], moves, now)
+        _judge(job, sweep, roster.everyone, moves, now)
 
 
 def _settle(sweep: Sweep, seen: Seen, score: Score | None, moves: Moves, now: float) -> None:
@@ -115,7 +116,8 @@ def _judge(job: Job, sweep: Sweep, everyone: Sequence[Member], moves: Moves, now
 
 def _ending(job: Job, sweep: Sweep, best: Member | None, rivals: Sequence[Member], everyone: Sequence[Member]) -> Ending:
     failed = sum(member.status is Status.FAILED for member in everyone)
-    failures = f"{failed:,} of {len(everyone):,} members failed or were cancelled. {_see_failed(job)}" if failed else ""
+    advice = _see_failed(job, can_retry=any(member.status is Status.FAILED for member in rivals))
+    failures = f"{failed:,} of {len(everyone):,} members failed or were cancelled. {advice}" if failed else ""
     if best is not None:
         empty = sum(member.status is Status.SETTLED and member.score is None for member in everyone)
         text = f"{_described(sweep, best)} is the best of {len(everyone):,}" + f". {empty:,} had NaN or no value" * bool(empty)
@@ -125,7 +127,8 @@ def _ending(job: Job, sweep: Sweep, best: Member | None, rivals: Sequence[Member
     if sweep.metric is None or not (settled := [member for member in rivals if member.status is Status.SETTLED]):
         return Ending(JobState.FAILED, Reason.MEMBERS_FAILED, failures)
     if any(member.step is not None for member in settled):
-        return Ending(JobState.FAILED, Reason.MEMBERS_FAILED, f"{sweep.metric.name} is NaN or infinite in all members; try other values")
+        whom = "all members" if len(rivals) == len(everyone) else "the members that were promoted"
+        return Ending(JobState.FAILED, Reason.MEMBERS_FAILED, f"{sweep.metric.name} is NaN or infinite in {whom}; try other values")
     when = f" by step {step:,}" if (step := rungs(job)[settled[0].rung]) else ""
     remedy = f"Pass it to `run.step`, or correct sweep.metric.name. `keepstep metrics {settled[0].job_id}` shows what one has"
     return Ending(JobState.FAILED, Reason.MEMBERS_FAILED, f"no member reported the metric {sweep.metric.name!r}{when}. {remedy}")
@@ -137,5 +140,5 @@ def _described(sweep: Sweep, member: Member) -> str:
     return f"{member.name} ({member.job_id}), with {given} and {sweep.metric.name} {cell(member.score)},"
 
 
-def _see_failed(job: Job) -> str:
-    return f"`keepstep ls --member-of {job.id}` shows why, and `keepstep retry {job.id}` runs them again"
+def _see_failed(job: Job, can_retry: bool = True) -> str:
+    return f"`keepstep ls --member-of {job.id}` shows why" + f", and `keepstep retry {job.id}` runs them again" * can_retry

@@ -38,7 +38,7 @@ def sweep_findings(
     notes = [f"The table shows the first {len(ranked):,} of {state.started:,} members."] * (len(ranked) < state.started)
     if sweep.halving and (steps := [f"{step:,}" for step in rungs(job) if step]):
         full = state.total * ((job.spec.success.steps or 0) - (job.origin.step if job.origin else 0))
-        notes.append(f"Halving compares the members at step {', '.join(steps)}, and continues the best one in {sweep.halving.factor}.")
+        notes.append(f"Halving compares the members at step {', '.join(steps)}, and 1 in {sweep.halving.factor} goes on.")
         notes.append(f"It has run {costs[job.id].steps:,.0f} steps, {share(costs[job.id].steps / max(1, full))} of a full sweep.")
     lines = [line(name, ((point.step, point.value) for point in curve)) for name, curve in curves.items() if curve]
     best = next((member for member in members if state.best and member["job_id"] == state.best.job_id), None)

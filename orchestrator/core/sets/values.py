@@ -52,9 +52,20 @@ def _sample(seed: int, combinations: int, count: int) -> list[int]:
 
 def member_spec(spec: JobSpec, number: int) -> JobSpec:
     assert spec.sweep is not None
-    own = values(spec.sweep, number)
-    changes = {"name": member_name(spec, str(number)), "env": spec.env | own, "command": _command(spec.command, own)}
+    return with_values(spec, member_name(spec, str(number)), values(spec.sweep, number))
+
+
+def with_values(spec: JobSpec, name: str, own: dict[str, str]) -> JobSpec:
+    """Return the spec of a member, without checking it."""
+    changes = {"name": name, "env": spec.env | own, "command": _command(spec.command, own)}
     return spec.model_copy(update=changes | {"sweep": None, "after": (), "max_cost": None})
+
+
+def extremes(sweep: Sweep) -> list[dict[str, str]]:
+    """Return the shortest and the longest value of each parameter. If a spec is valid with these, it is valid with all."""
+    numbers = ("0", str(-1e15))
+    lists = {name: each if isinstance(each, tuple) else numbers for name, each in sweep.parameters.items()}
+    return [{name: pick(each, key=lambda text: len(text.strip() and text.encode())) for name, each in lists.items()} for pick in (min, max)]
 
 
 def member_name(spec: JobSpec, suffix: str) -> str:

@@ -19,7 +19,19 @@ from orchestrator.core.sets.findings import digits, duration, findings, line, sh
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_sets import Study
 from orchestrator.core.spec_values import STORED
-from orchestrator.core.studies.trials import Curve, Spread, Trial, Trials, Unusable, flat, known_mean, timing, total_steps, trial_spec
+from orchestrator.core.studies.trials import (
+    Curve,
+    Spread,
+    Trial,
+    Trials,
+    Unusable,
+    flat,
+    full_price,
+    known_mean,
+    timing,
+    total_steps,
+    trial_spec,
+)
 
 WINDOW = 10  # values per mean, because single steps are noisy
 NOISE = 0.05  # smaller differences never count
@@ -46,11 +58,13 @@ def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     }
 
 
-def reached(curve: Curve, target: float) -> int | None:
-    """Return the index of the point at which the mean of the last WINDOW values has crossed ``target``, coming from the first value."""
+def reached(curve: Curve, metric: str, target: float) -> int | None:
+    """Return the index of the point at which the mean of the last WINDOW values has reached ``target``.
+
+    A loss must fall. Any other metric must cross the target, coming from its first value."""
     known = [(index, point.value) for index, point in enumerate(curve) if point.value is not None]
     window = WINDOW if len(curve) > 1 and curve[1].step - curve[0].step < WINDOW else 1  # rare values are means already
-    sign = 1 if known and known[0][1] >= target else -1
+    sign = 1 if "loss" in metric.lower() or (known and known[0][1] >= target) else -1
     for end in range(window, len(known) + 1):
         if sign * fmean(value for _, value in known[end - window : end]) <= sign * target:
             return known[end - 1][0]
@@ -92,15 +106,15 @@ def _run(trials: Trials, keys: Sequence[str]) -> tuple[dict[str, list[Trial]], l
 
 
 def _has_reached(trial: Trial, study: Study) -> bool:
-    return study.until is not None and reached(trial.curve, study.until) is not None
+    return study.until is not None and reached(trial.curve, study.metric, study.until) is not None
 
 
 def _row(name: str, spec: JobSpec, runs: Sequence[Trial], killed: Trial, hours: float | None, trials: Trials) -> Row:
     study, timings = trials.study, [timing(each, may_be_cancelled=True) for each in runs]
-    hourly, step_s = known_mean([each.hourly for each in runs]), median(each.step_s for each in timings)
+    hourly, step_s = full_price(runs, spec), median(each.step_s for each in timings)
     start = Spread.of([each.start_s for each in timings])
     recovery_s = next((each.recovery_seconds for each in killed.incidents if each.drill and each.recovery_seconds is not None), None)
-    found = [None if study.until is None else reached(each.curve, study.until) for each in runs]
+    found = [None if study.until is None else reached(each.curve, study.metric, study.until) for each in runs]
     needed = [each.curve[index].step - each.first_step for each, index in zip(runs, found, strict=True) if index is not None]
     target = (
         Spread.of([t.seconds_for(steps) - t.end_s for t, steps in zip(timings, needed, strict=True)]) if len(needed) == len(runs) else None
@@ -108,12 +122,14 @@ def _row(name: str, spec: JobSpec, runs: Sequence[Trial], killed: Trial, hours: 
     steps = total_steps(spec, study, runs[0].first_step)[0]
     full = Spread.of([each.seconds_for(steps) for each in timings])
     failures = trials.cluster.failures_per_node_hour * spec.resources.nodes * full.value / HOUR
-    lost_s = failures * ((recovery_s or 0.0) + start.value + step_s) if recovery_s is not None else failures * full.value / 2
+    is_fatal = recovery_s is None and any(each.drill for each in killed.incidents)  # a restart or preemption can forestall the kill
+    lost_s = failures * (full.value / 2 if is_fatal else (recovery_s or 0.0) + start.value + step_s)
     people = (hours or 0.0) * (study.wage or 0.0)
     return {
         "name": name, "framework": spec.framework, "nodes": spec.resources.nodes, "global_batch": runs[0].facts.global_batch,
         "first_step_seconds": start, "steps_per_second": Spread.of([1 / each.step_s for each in timings]),
         "communication": known_mean([each.communication for each in timings]), "recovery_seconds": recovery_s,
+        "recovery_failed": is_fatal,
         "trials_at_target": len(needed), "steps_to_target": Spread.of(needed) if target else None, "seconds_to_target": target,
         "cost_to_target": target.times(hourly / HOUR) if target and hourly is not None else None,
         "steps": steps, "seconds": full, "expected_failures": failures, "cost_of_people": None if hours is None else people,
@@ -132,8 +148,10 @@ def _judge(rows: Sequence[Row], study: Study, currency: str | None) -> tuple[str
     if study.until is not None:
         first = ("cost_to_target", f"reaches {goal} at the lowest cost", in_money) if priced else None
         criteria.insert(bool(study.hours), first or ("seconds_to_target", f"reaches {goal} first", duration))
-    judged = [_best(rows, *criterion, repeats=study.repeats) for criterion in criteria if any(row[criterion[0]] for row in rows)]
     missed = [row["name"] for row in rows if study.until is not None and row["seconds_to_target"] is None]
+    if not (rows := [row for row in rows if row["name"] not in missed]):
+        return "unknown", None, f"No job reached {goal} in every trial. Raise --steps or --minutes, or choose an easier target."
+    judged = [_best(rows, *criterion, repeats=study.repeats) for criterion in criteria]
     late = [f"{', '.join(missed)} did not reach {goal} in every trial; raise --steps or --minutes."] if missed else []
     return "winner" if judged[0][0] else "tie", judged[0][0], " ".join([*(text for _, text in judged), *late])
 
@@ -156,11 +174,11 @@ def _tables(rows: Sequence[Row], study: Study, currency: str | None) -> list[Any
     def cells(label: str, key: str, text: Callable[[Any], str | None], missing: str = "-") -> list[str | None]:
         return [label, *(missing if row[key] is None else _ranged(row[key], text) for row in rows)]
 
-    measured = [
+    measured: list[list[str | None]] = [
         cells("framework", "framework", str), cells("nodes", "nodes", str), cells("global batch", "global_batch", str, "unknown"),
         cells("time to the first step", "first_step_seconds", duration), cells("steps per second", "steps_per_second", digits),
         cells("communication", "communication", share, "not measured"),
-        cells("recovery from a kill", "recovery_seconds", duration, "failed"),
+        ["recovery from a kill", *("failed" if r["recovery_failed"] else duration(r["recovery_seconds"]) or "not measured" for r in rows)],
     ]  # fmt: skip
     for label, text in (("steps", digits), ("seconds", duration), ("cost", in_money)) if study.until is not None else ():
         title = f"{label.replace('seconds', 'time')} to {study.metric} {study.until:g}"

@@ -18,7 +18,7 @@ from orchestrator.core.sets.findings import digits, duration, findings, line, sh
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_sets import Study
 from orchestrator.core.studies import precision, resume
-from orchestrator.core.studies.trials import Timing, Trial, Trials, Unusable, timing, total_steps, trial_spec
+from orchestrator.core.studies.trials import Timing, Trial, Trials, Unusable, full_price, timing, total_steps, trial_spec
 
 Verdict = Literal["ok", "warning", "problem", "unknown"]
 WARN, CRITICAL = THRESHOLDS[BottleneckKind.DATA], 0.2  # shares of a step
@@ -68,7 +68,7 @@ def conclude(trials: Trials) -> Findings:
         notes=[*filter(None, (f"The speed comes from {trials.study.steps} steps.", guessed, trials.cluster.note))],
         data={
             "bottleneck": bottleneck.kind.value, "checks": [*map(asdict, checks)], "steps": steps, "seconds": timed.seconds_for(steps),
-            "cost": None if trial.hourly is None else trial.hourly * timed.seconds_for(steps) / HOUR, "probe": asdict(probe),
+            "cost": _cost(trial, spec, timed.seconds_for(steps)), "probe": asdict(probe),
         },
     )  # fmt: skip
 
@@ -149,7 +149,13 @@ def _interval(trials: Trials, trial: Trial, timed: Timing) -> Check:
     risk = min(1.0, every_s / 2 / between_s)
     figure = f"A checkpoint every {duration(every_s)}; writing {size(trial.checkpoint.bytes)} takes {duration(write_s)}. {expected}"
     verdict = "warning" if every_s < 2 * write_s else _graded(risk, 0.01, 0.05)
-    return _check("checkpoint interval", verdict, f"{figure} At worst, failures repeat {100 * risk:.2g} % of the work.", remedy, every_s)
+    return _check(
+        "checkpoint interval",
+        verdict,
+        f"{figure} Without snapshots, failures would repeat {100 * risk:.2g} % of the work.",
+        remedy,
+        every_s,
+    )
 
 
 def _resume(trials: Trials) -> Check:
@@ -184,9 +190,14 @@ def _memory(spec: JobSpec, trial: Trial, probe: Probe) -> Check:
     return _check(name, "ok" if most <= free else "warning" if 2 * state <= free else "problem", figure, remedy, most)
 
 
+def _cost(trial: Trial, spec: JobSpec, seconds: float) -> float | None:
+    hourly = full_price([trial], spec)
+    return hourly and hourly * seconds / HOUR
+
+
 def _estimate(trials: Trials, trial: Trial, timed: Timing, steps: int) -> Check:
     spec, seconds = trials.spec, timed.seconds_for(steps)
-    cost = None if trial.hourly is None else trial.hourly * seconds / HOUR
+    cost = _cost(trial, spec, seconds)
     price = "; the nodes have no price" if cost is None else f" and cost {money(cost, trials.cluster.currency)}"
     figure = f"{steps:,} steps take {duration(seconds)}{price}."
     if seconds > (spec.timeouts.run_s or math.inf):

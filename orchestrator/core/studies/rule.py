@@ -74,7 +74,7 @@ def _tend(trial: Trial, study: Study, moves: Moves, now: float) -> None:
         return
     pauses = job.spec.trial.pauses
     is_silent = job.state is JobState.RUNNING and not job.best_step and now - (job.started_at or now) > job.spec.timeouts.start_s
-    if is_silent or (not pauses and study.until is not None and compare.reached(trial.curve, study.until)):
+    if is_silent or (not pauses and study.until is not None and compare.reached(trial.curve, study.metric, study.until)):
         moves.requests[job.id] = Desired.CANCEL
     elif job.state is JobState.SUSPENDED and job.desired is Desired.SUSPEND and len(pauses) > 1:
         moves.requests[job.id] = Desired.RUN

@@ -18,7 +18,19 @@ from orchestrator.core.sets.findings import digits, duration, findings, line, sh
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_changes import with_changes
 from orchestrator.core.spec_sets import Study
-from orchestrator.core.studies.trials import Spread, Timing, Trial, Trials, Unusable, flat, known_mean, timing, total_steps, trial_spec
+from orchestrator.core.studies.trials import (
+    Spread,
+    Timing,
+    Trial,
+    Trials,
+    Unusable,
+    flat,
+    full_price,
+    known_mean,
+    timing,
+    total_steps,
+    trial_spec,
+)
 
 WORTH, POOR = 0.7, 0.5  # efficiencies
 CAUSES = {
@@ -58,9 +70,7 @@ def conclude(trials: Trials) -> Findings:
     counts = [own[0].facts.global_batch for own in by_nodes.values()]
     grows, how = _batch(counts, trials.study)
     sizes = [
-        Size(
-            nodes, [*map(timing, own)], known_mean([each.hourly for each in own]), (count if all(counts) else 0) or (nodes if grows else 1)
-        )
+        Size(nodes, [*map(timing, own)], full_price(own, trials.spec), (count if all(counts) else 0) or (nodes if grows else 1))
         for (nodes, own), count in zip(by_nodes.items(), counts, strict=True)
     ]
     steps, guessed = total_steps(trials.spec, trials.study, by_nodes[sizes[0].nodes][0].first_step)

@@ -224,6 +224,12 @@ def known_mean(values: Sequence[float | None]) -> float | None:
     return fmean(known) if known and len(known) == len(values) else None
 
 
+def full_price(trials: Sequence[Trial], spec: JobSpec) -> float | None:
+    """Return the price per hour of the real job ``spec`` at the size of these trials. Unlike them, it pays for spare nodes."""
+    hourly = known_mean([each.hourly for each in trials])
+    return hourly and hourly * (1 + spec.resources.spare_nodes / trials[0].job.spec.resources.nodes)
+
+
 def total_steps(spec: JobSpec, study: Study, first_step: int = 0) -> tuple[int, str]:
     """Return the steps of the full run, and a note if that is a guess."""
     if steps := study.total_steps or max(0, (spec.success.steps or 0) - first_step):

@@ -40,7 +40,7 @@ class Lab(Place):
             self.most_active = max(self.most_active, len(jobs))
             for job in (job for job in jobs if job.id not in self._has_curve and "X" in job.spec.env):
                 self._has_curve.add(job.id)
-                steps = np.arange(1.0, int(job.spec.command[1]) + 1)
+                steps = np.arange(job.origin.step + 1.0 if job.origin else 1.0, int(job.spec.command[1]) + 1)
                 History(str(self.folder / job.id)).write(
                     1, 0, 1, {"loss": from_values(steps, steps, self.loss(float(job.spec.env["X"]), steps))}
                 )

@@ -34,6 +34,27 @@ def test_a_job_is_warned_and_suspended_and_resumes_with_a_higher_limit(lab: Lab)
     assert (lab.spent(job), lab.store.brief_incidents(job.id)) == (pytest.approx(124, abs=4), [])
 
 
+@pytest.mark.parametrize("mended", [True, False])
+def test_a_job_that_cannot_save_is_asked_again_and_stops_in_the_end(lab: Lab, mended: bool) -> None:
+    job = lab.submit(max_cost=40.0, **LONG)
+    lab.cluster.storage.full.add(job.id)
+    lab.look(30, 5)
+    assert lab.get(job).state is JobState.RUNNING
+    lab.cluster.storage.full -= {job.id} if mended else set()
+    lab.look(30 if mended else 300, 5)
+    job = lab.get(job)
+    assert (is_stopped(job), job.checkpoint_step == job.best_step, "will repeat" in job.message) == (
+        True,
+        mended,
+        not mended,
+    )
+
+
+def test_a_retry_keeps_a_limit_that_was_set_later(lab: Lab) -> None:
+    job = lab.service.set_max_cost(lab.submit().id, 500.0)
+    assert lab.service.retry(lab.until(job).id)[0].cost_limit == CostLimit(500)
+
+
 def test_a_higher_limit_does_not_resume_what_its_user_has_suspended(lab: Lab) -> None:
     job = lab.until(lab.submit(max_cost=20.0, **LONG), is_stopped)
     lab.service.suspend(job.id)

@@ -49,6 +49,11 @@ def test_scaling_says_what_it_knows_about_the_batch(batch: int, fields: dict[str
     assert found["sizes"][-1]["steps"] == round(10_001 / speedup)
 
 
+def test_the_full_run_pays_for_its_spare_nodes() -> None:
+    found = scaled(lambda nodes: Figures(), job={"resources": {"nodes": 2, "spare_nodes": 1}})
+    assert [size["cost"] / size["seconds"] for size in found["sizes"]] == pytest.approx([0.02, 0.03, 0.05, 0.09])
+
+
 def test_a_size_that_fails_runs_once_and_is_named() -> None:
     found = scaled(lambda nodes: Figures(compute=1 / nodes, fails=nodes == 1))
     assert (len(found["ran"]), found["verdict"], found["recommended_nodes"]) == (10, "limited", 8)
@@ -77,7 +82,8 @@ def compared(a: Callable[[int], Figures], b: Callable[[int], Figures], **fields:
         (lambda seed: Figures(compute=0.5), {"repeats": 1}, "b", "the noise is unknown"),
         (lambda seed: Figures(compute=0.5), {"hours": [1, 2], "wage": 80}, "a", "180.10 USD, against 210.10 USD for b"),
         (lambda seed: Figures(compute=0.5, learns=180), {"until": 2.0}, "a", "a reaches loss 2 at the lowest cost"),
-        (lambda seed: Figures(compute=0.5, learns=900), {"until": 2.0}, "a", "b did not reach loss 2 in every trial"),
+        (lambda seed: Figures(compute=0.5, learns=900), {"until": 2.0, "hours": [1, 1], "wage": 1}, "a", "b did not reach loss 2"),
+        (lambda seed: Figures(compute=0.5), {"until": 0.1}, None, "No job reached loss 0.1"),
     ],
 )
 def test_compare(b: Callable[[int], Figures], fields: dict[str, Any], winner: str | None, words: str) -> None:
@@ -97,8 +103,9 @@ def test_the_failure_rate_moves_from_the_published_one_to_the_clusters_own() -> 
 
 def test_one_lucky_step_does_not_reach_the_target() -> None:
     losses = [3.0] * 10 + [0.0] + [3.0] * 10 + [1.0] * 10
-    assert reached([Point(step, 0.0, loss) for step, loss in enumerate(losses)], 2.0) == 25
-    assert reached([Point(100 * step, 0.0, accuracy) for step, accuracy in enumerate([0.1, None, 0.95])], 0.9) == 2
+    assert reached([Point(step, 0.0, loss) for step, loss in enumerate(losses)], "loss", 2.0) == 25
+    assert reached([Point(100 * step, 0.0, accuracy) for step, accuracy in enumerate([0.1, None, 0.95])], "accuracy", 0.9) == 2
+    assert reached([Point(100, 0.0, 2.1), Point(200, 0.0, 3.0)], "val_loss", 2.2) == 0
 
 
 FAST = {"ranks": 2, "bus_bytes_per_second": 1e11, "latency_seconds": 1e-5, "files": 3, "walk_complete": True}

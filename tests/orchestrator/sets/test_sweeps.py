@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import shutil
 from collections import Counter
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -14,9 +14,11 @@ from sqlalchemy import event
 from orchestrator.core.model import Job
 from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.scheduling.requests import waiting_request
+from orchestrator.core.spec_errors import InvalidSpec
 from orchestrator.core.states import JobState
 from orchestrator.errors import Refused
 from orchestrator.jobs.sets import Reports
+from orchestrator.jobs.since_backup import update_from_storage
 from tests.orchestrator.sets.conftest import Lab
 
 S = JobState
@@ -118,18 +120,55 @@ def test_a_broken_script_does_not_run_ten_thousand_times(lab: Lab) -> None:
     assert 20 <= len(lab.members(job)) < 40
 
 
+def test_one_healthy_member_keeps_a_sweep_alive_while_others_fail(lab: Lab) -> None:
+    job = lab.submit(command=["train", "$N"], success={"steps": 2}, sweep={"parameters": {"N": [300, *[1] * 40]}})
+    assert lab.until(job).message.startswith("40 of 41 members failed")
+
+
+def test_a_member_that_was_cancelled_at_its_rung_is_not_promoted(lab: Lab) -> None:
+    job = sweep(lab, 3, 20, parameters={"X": [5, 6, 7]}, max_parallel=1, **HALVING)
+    lab.until(job, lambda now: now.set_state and now.set_state.started == 2)
+    lab.service.cancel(lab.members(job)[0].id)
+    assert "X=6" in lab.until(job).message
+
+
+def test_a_retry_with_other_code_keeps_no_score(lab: Lab) -> None:
+    job = lab.until(sweep(lab, 2, 20, **LOSS))
+    retries = [lab.until(lab.service.retry(job.id, changes=changes)[0]) for changes in ({"priority": 7}, {"env.DATA": "v2"})]
+    assert [len(lab.members(retry)) for retry in retries] == [0, 2]
+
+
+def test_a_member_keeps_its_score_if_its_retry_starts_at_the_rung(lab: Lab) -> None:
+    job = sweep(lab, 3, 20, parameters={"X": [5, 6, 7]}, **HALVING)
+    lab.until(job, lambda _: any(member.step == 10 for member in lab.members(job)))
+    lab.service.cancel(job.id)
+    assert "X=5" in lab.until(lab.service.retry(lab.until(job).id)[0]).message
+
+
+def test_a_refused_deletion_deletes_no_member(lab: Lab) -> None:
+    job = lab.until(sweep(lab, 3, 20, **LOSS))
+    lab.submit(start_from={"job": "a-1"})
+    with pytest.raises(Refused, match="still needs it"):
+        lab.service.delete(job.id)
+    assert (len(lab.members(job)), lab.get(job).deleting_at) == (3, None)
+
+
+@pytest.mark.parametrize(("command", "value"), [(["train", "$Y" * 200], "b" * 1000), (["$Y"], "")])
+def test_a_sweep_is_refused_if_any_member_would_be(lab: Lab, command: list[str], value: str) -> None:
+    with pytest.raises(InvalidSpec, match="command"):
+        lab.submit(command=command, sweep={"parameters": {"Y": ["train", value]}})
+
+
 def test_it_waits_for_storage_and_says_so(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orchestrator.loop.set_loop.IDLE_S", 0.0)
     job = sweep(lab, 1, 20, **LOSS)
     lab.look()
-    [segment] = lab.folder.glob("*/metrics/*")
-    shutil.move(segment, kept := lab.folder / "kept")
-    segment.symlink_to(segment)
-    monkeypatch.setattr("workers.checkpoint.storage.LocalFolder.files", lambda _: segment.read_bytes(), raising=True)
+    [folder] = lab.folder.glob("*/metrics")
+    kept = folder.rename(lab.folder / "kept")
+    folder.symlink_to(folder)
     assert lab.until(job, lambda now: "waits for storage" in now.message).state is S.RUNNING
-    monkeypatch.undo()
-    monkeypatch.setattr("orchestrator.loop.set_loop.IDLE_S", 0.0)
-    kept.replace(segment)
+    folder.unlink()
+    kept.rename(folder)
     assert lab.until(job).state is S.SUCCEEDED
 
 
@@ -149,3 +188,9 @@ def test_members_share_one_clock(lab: Lab) -> None:
     rules, newest = Rules("least_run_time", sets_run_s={job.id: 4000.0}), lab.members(job)[-1]
     assert [waiting_request(newest, None, each, lab.clock.now()).level for each in (rules, Rules("least_run_time"))] == [3, 1]
     assert lab.loop._observer.world(None).rules.sets_run_s == {job.id: job.set_state.run_s}
+
+
+def test_a_restored_database_knows_the_folders_of_members(lab: Lab, tmp_path: Path) -> None:
+    job = lab.until(sweep(lab, 2, 20))
+    found = update_from_storage(lab.store, str(tmp_path), lab.lease.fence or 0)
+    assert (len(lab.members(job)), found.unknown, found.missing) == (2, [], [])
