@@ -19,7 +19,7 @@ from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 
 import keepstep
-from keepstep.data import Batches
+from keepstep.data import Batches, timed
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -74,13 +74,13 @@ def main() -> None:
     torch.manual_seed(args.seed + 1 + run.rank)  # different dropout on each rank
     run.restore(model=model, optimizer=optimizer, scheduler=scheduler, scaler=scaler, data=data)
 
-    window = torch.arange(args.context, device=run.device)
-    batches = data.forever()
+    window = torch.arange(args.context + 1, device=run.device)
+    batches = timed(tokens[torch.from_numpy(samples).to(run.device)[:, None] * args.context + window] for samples in data.forever())
     while run.steps < args.steps and not run.should_stop:
-        places = torch.from_numpy(next(batches)).to(run.device)[:, None] * args.context + window
+        rows = next(batches)
         optimizer.zero_grad(set_to_none=True)
         with autocast:
-            loss = F.cross_entropy(model(tokens[places]).flatten(0, 1), tokens[places + 1].flatten())
+            loss = F.cross_entropy(model(rows[:, :-1]).flatten(0, 1), rows[:, 1:].flatten())
         scaler.scale(loss).backward()
         scaler.unscale_(optimizer)
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)

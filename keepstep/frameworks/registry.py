@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from pathlib import Path
 
+    from keepstep.frameworks.exposed import Event
     from keepstep.frameworks.settings import Settings
     from keepstep.protocol.rank_config import RankConfig
     from keepstep.rank.agreement import Store
@@ -356,6 +357,33 @@ class Traces(Protocol):
         """Called for ``keepstep profile``. Run the framework's profiler until the context ends, then write one trace below ``folder``.
 
         ``stop`` ends the context. Call it before the script starts a profiler, because two at once crash the process."""
+
+
+@runtime_checkable
+class Measures(Protocol):
+    """Optional for an ``Adapter``."""
+
+    def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
+        """Called in rank 0 of a trial, after the first step. Return the size of all trainable parameters, if it is certain."""
+
+
+@runtime_checkable
+class ProfilesCollectives(Protocol):
+    """Optional for an ``Adapter`` whose collectives show only in a profile. A trial takes one."""
+
+    may_profile: bool  # False: this rank's communication stays unknown
+
+    def communicates(self) -> bool:
+        """Called after the first step of every job. Return whether several devices may train together."""
+
+    def trace_operations(self, folder: Path, stop: Callable[[], None]) -> AbstractContextManager[object]:
+        """Like ``Traces.trace``, but with the least overhead. The trace's name ends in ".xplane.pb"."""
+
+    def step_mark(self) -> AbstractContextManager[object]:
+        """Add an event named STEP_MARK to the trace."""
+
+    def events(self, file: Path) -> Iterable[Event]:
+        """Read the marks and the operations from the trace."""
 
 
 @runtime_checkable

@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from keepstep.frameworks.registry import Adapter, DeviceQueue, Queues
+from keepstep.frameworks.registry import Adapter, DeviceQueue, ProfilesCollectives, Queues
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig
@@ -34,12 +34,13 @@ class Reporter:
         self.tracer: Tracer | None = None
         self.queue: DeviceQueue | None = None
         self.current_phase = RankPhase.START
+        self._step_times = STOPWATCH.finish_step
         self._phases_s = 0.0  # time in announced phases since the last step
         self._reported_restore = bool(self.earlier and self.earlier.restored_at)
         self._warned: set[tuple[EventReason, str]] = set()
 
-    def begin(self, framework: Adapter, job_steps: int) -> None:
-        """Start measuring, and show the agent that this process reports steps."""
+    def begin(self, framework: Adapter, job_steps: int, parts: Callable[[], dict[str, Any]]) -> None:
+        """Start measuring, and show the agent that this process reports steps. ``parts`` returns those of the current stage."""
         shm, place = self._environment.shm, self._environment.place
         if self.board and shm:
             warn = partial(self.warn, EventReason.RECORD_INCOMPLETE)
@@ -47,14 +48,23 @@ class Reporter:
             self.queue = framework.queue if isinstance(framework, Queues) else None
             self.metrics = Metrics(self.board, history, self.queue)
             self.tracer = Tracer(framework, self.board, NodeFiles(shm).trace(place.rank))
+            if self._environment.trial:
+                from keepstep.rank.trial_tracer import TrialTracer  # other jobs never load it
+
+                self.tracer = tracer = TrialTracer(framework, self.board, self._environment, parts, job_steps)
+                self._step_times = tracer.step_times
         STOPWATCH.reset(self.earlier.times if self.earlier else None)
         PROGRESS.attach(self.board)
-        if place.world_size == 1 and self._environment.role is None and getattr(framework.strategy, "num_replicas_in_sync", 1) == 1:
-            STOPWATCH.add(COMMUNICATION, 0.0)
         if self.board:
             self.board.attach()
             if self.earlier and self.earlier.phase is RankPhase.DONE:
                 self.board.phase(RankPhase.START)
+
+    def first_step(self, framework: Adapter) -> None:
+        """Note that a rank that trains alone on one device waits for no other."""
+        is_alone = self._environment.place.world_size == 1 and self._environment.role is None
+        if is_alone and not (isinstance(framework, ProfilesCollectives) and framework.communicates()):
+            STOPWATCH.add(COMMUNICATION, 0.0)
 
     def restored(self, elastic: bool) -> None:
         """Show the agent that this rank no longer needs the state that it resumed from."""
@@ -73,7 +83,7 @@ class Reporter:
             self.metrics.publish(job_steps, metrics)
         elif self.metrics and self.queue:
             self.metrics.publish_arrived()
-        self.board.times(job_steps, STOPWATCH.finish_step())
+        self.board.times(job_steps, self._step_times())
         self.board.finish_step(job_steps, unix_time(), self._phases_s)
         self._phases_s = 0.0
 

@@ -41,7 +41,7 @@ class Session:
         self.stop = Stop(self.agreement, is_alone=place.world_size == 1 or framework.store is None)
         self._failed = self._has_ended_stage = False
         self._new_stage(self.stages.job_steps)
-        reporter.begin(framework, self.stages.job_steps)
+        reporter.begin(framework, self.stages.job_steps, lambda: self.stage.parts)
 
     # -- stages
 
@@ -79,6 +79,7 @@ class Session:
         stage = self.stage
         self.snapshots.overdue |= self.stages.has_others  # their restored state is about to be freed
         stage.first_step()
+        self.reporter.first_step(self.framework)
         if stage.restored:
             self.reporter.restored(stage.elastic)
         elif self._has_ended_stage:

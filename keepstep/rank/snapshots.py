@@ -230,6 +230,8 @@ class Snapshots:
         if writer.shape_changes != self._shape_changes:
             self._shape_changes = writer.shape_changes
             stage.warn_if_structure_changed()
+            if self._reporter.tracer:
+                self._reporter.tracer.state_changed(*self._stages.pack(shared, own, stage.steps))
         if writer.limit < self._slots:
             slots = self._slots = writer.limit
             self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, str(slots), shortage_warning(slots, writer.size, shm))

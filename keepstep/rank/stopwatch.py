@@ -72,6 +72,15 @@ class Stopwatch:
         if self._part is None:
             self._spent[part] = self._spent.get(part, 0.0) + seconds
 
+    def add_share(self, part: int, share: float) -> None:
+        """Count a share of the current step's time so far, without snapshots and phases."""
+        others = sum(seconds for other, seconds in self._spent.items() if other >= CHECKPOINT)
+        self.add(part, share * max(0.0, self._clock() - self._step_ended - others))
+
+    def leave_out_step(self) -> None:
+        """Treat the current step like the first one: its time does not count."""
+        self._thread = None
+
     def finish_step(self) -> list[float]:
         """Return the fields of ``StepTimes``, with NaN for a part that was never measured."""
         now, totals = self._clock(), self._totals

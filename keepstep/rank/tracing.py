@@ -9,6 +9,7 @@ import contextlib
 import json
 from pathlib import Path
 from threading import get_ident, main_thread
+from typing import Any
 
 from keepstep.frameworks.registry import Adapter, Traces
 from keepstep.protocol.report import RankPhase
@@ -33,6 +34,9 @@ class Tracer:
                 self.stop()
         elif self._board.trace_request:
             STOPWATCH.timed(BETWEEN_STEPS, self._toggle)()
+
+    def state_changed(self, shared: Any, own: Any) -> None:
+        """Take the trees of a snapshot with a new layout. Only a trial needs them."""
 
     def stop(self) -> None:
         """End the trace, if there is one. Calls from background threads do nothing, because they would crash PyTorch."""

@@ -51,4 +51,5 @@ def judged(limit: CostLimit, spending: Spending) -> CostLimit:
 
 
 def money(amount: float, currency: str | None) -> str:
-    return f"{amount:{',.2f' if amount >= 0.1 or not amount else '.2g'}} {currency or ''}".rstrip()
+    text = f"{amount:,.2f}" if amount >= 0.1 or not amount else f"{amount:.2g}" if amount >= 1e-4 else "below 0.0001"
+    return f"{text} {currency or ''}".rstrip()

@@ -19,7 +19,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from model import continue_text, initialize, transformer
 
 import keepstep
-from keepstep.data import Batches
+from keepstep.data import Batches, timed
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -94,9 +94,9 @@ def main() -> None:
     state = run.restore(state=state, data=data).state
 
     window = np.arange(args.context + 1)
-    batches = data.forever()
+    batches = timed(tokens[numbers[:, None] * args.context + window] for numbers in data.forever())
     while run.steps < args.steps and not run.should_stop:
-        state, metrics = train_step(state, tokens[next(batches)[:, None] * args.context + window])
+        state, metrics = train_step(state, next(batches))
         # Print before run.step, so that a failure in between repeats this line instead of losing it.
         print(f"step={run.steps + 1} loss={metrics['loss']:.6f}", flush=True)
         run.step(state=state, **metrics)

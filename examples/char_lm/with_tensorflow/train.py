@@ -19,7 +19,7 @@ import tf_keras as keras
 from model import Transformer
 
 import keepstep
-from keepstep.data import Batches
+from keepstep.data import Batches, timed
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -53,16 +53,17 @@ def learning_rate(args: argparse.Namespace, step: int) -> float:
 
 
 def training_step(strategy: tf.distribute.Strategy, model: Transformer, optimizer: keras.optimizers.Optimizer) -> Callable:
-    """Return a function that trains on the rows (batch, context + 1) of all replicas, and returns the mean loss."""
+    """Return a function that trains on this rank's rows (batch, context + 1), and returns the mean loss of all replicas."""
 
     def on_replica(rows: tf.Tensor) -> tf.Tensor:
-        replica = tf.distribute.get_replica_context().replica_id_in_sync_group
-        replicas, count = strategy.num_replicas_in_sync, tf.shape(rows)[0]
+        replicas, count = len(strategy.extended.worker_devices), tf.shape(rows)[0]  # of this rank
+        replica = tf.distribute.get_replica_context().replica_id_in_sync_group % replicas
+        ranks = strategy.num_replicas_in_sync // replicas
         own = rows[count * replica // replicas : count * (replica + 1) // replicas]
         with tf.GradientTape() as tape:
             logits = model(own[:, :-1], training=True)
             losses = -tf.reduce_sum(tf.one_hot(own[:, 1:], logits.shape[-1]) * tf.nn.log_softmax(logits))
-            loss = losses / tf.cast(count * model.context, tf.float32)  # the optimizer sums the gradients of all replicas
+            loss = losses / tf.cast(ranks * count * model.context, tf.float32)  # the optimizer sums the gradients of all replicas
         gradients = map(tf.convert_to_tensor, tape.gradient(loss, model.trainable_variables))
         optimizer.apply_gradients(zip(gradients, model.trainable_variables, strict=True))
         return loss
@@ -85,15 +86,14 @@ def main() -> None:
         model = Transformer(len(alphabet), args.width, args.layers, args.heads, args.context)
         optimizer = keras.optimizers.AdamW(weight_decay=0.1, epsilon=1e-8, global_clipnorm=1.0, jit_compile=False)
         optimizer.build(model.trainable_variables)
-    # Every rank gets the whole batch, and each of its replicas takes a part.
-    data = Batches((len(tokens) - 1) // args.context, args.batch_size, seed=args.seed, rank=0, world_size=1)
+    data = Batches((len(tokens) - 1) // args.context, args.batch_size, seed=args.seed)
     run.restore(model=model, optimizer=optimizer, data=data)
 
     train, window = training_step(run.strategy, model, optimizer), np.arange(args.context + 1)
-    batches = data.forever()
+    batches = timed(tokens[samples[:, None] * args.context + window] for samples in data.forever())
     while run.steps < args.steps and not run.should_stop:
         optimizer.learning_rate = rate = learning_rate(args, run.steps)
-        loss = float(train(tokens[next(batches)[:, None] * args.context + window]))
+        loss = float(train(next(batches)))
         # Print before run.step, so that a failure in between repeats this line instead of losing it.
         print(f"step={run.steps + 1} loss={loss:.6f}", flush=True)
         run.step(loss=loss, lr=rate)

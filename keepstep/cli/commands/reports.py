@@ -40,7 +40,10 @@ def print_report(client: Client, found: Report, html: Path | None, as_json: bool
         show.as_json({**found["data"], **found})
     else:
         for table in found["tables"]:
-            show.table([column.upper() if column.islower() else column for column in table["columns"]], table["rows"])
+            if table["columns"][-1] == "next step":  # sentences are too long for columns
+                show.facts((name, f"{verdict}: {figure} {advice}") for name, verdict, figure, advice in table["rows"])
+            else:
+                show.table([column.upper() if column.islower() else column for column in table["columns"]], table["rows"])
             print()
         spent = (
             [("trials cost" if found["kind"] != "sweep" else "cost", f"{cost:,.2f} {found['currency']}")] if (cost := found["cost"]) else []

@@ -11,7 +11,7 @@ import json
 import sys
 import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,9 @@ from typing import Any
 import jax
 from jax._src import profiler, xla_bridge
 
+from keepstep.frameworks.exposed import STEP_MARK, Event
 from keepstep.frameworks.jax import group as jax_group
+from keepstep.frameworks.jax import measuring
 from keepstep.frameworks.jax.arrays import array_of, fingerprint, is_on_all_ranks, node_of
 from keepstep.frameworks.jax.settings import JaxSettings
 from keepstep.frameworks.patching import patched, preceded
@@ -47,6 +49,8 @@ ROUNDING = 1e-3  # relative; two GPUs may compute the same value with different 
 
 class Jax(Plain):
     """The adapter for JAX. ``device`` and ``strategy`` are None, because the script creates its own mesh."""
+
+    may_profile = True
 
     def __init__(self) -> None:
         self.store = jax_group.CoordinationStore() if jax.distributed.is_initialized() else None
@@ -136,10 +140,26 @@ class Jax(Plain):
         return {name: {path: getattr(leaf, "shape", ()) for path, leaf in leaves.items()} for name, leaves in trees.items()}
 
     @contextmanager
-    def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
-        wrap = partial(preceded, stop)
-        with jax.profiler.trace(folder), patched(jax.profiler, "start_trace", wrap), patched(profiler, "start_trace", wrap):
+    def trace(self, folder: Path, stop: Callable[[], None], options: Any = None) -> Iterator[None]:
+        wrap, tracing = partial(preceded, stop), jax.profiler.trace(folder, profiler_options=options)
+        with tracing, patched(jax.profiler, "start_trace", wrap), patched(profiler, "start_trace", wrap):
             yield
+
+    def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
+        return measuring.gradient_bytes({name: part for name, part in parts.items() if _is_pytree(part)})
+
+    def communicates(self) -> bool:
+        spans = [len(array.sharding.device_set) for part, _ in self._finished for array in _arrays(part)]
+        return bool(jax.process_count() > 1 or max(spans, default=jax.device_count()) > 1)
+
+    def trace_operations(self, folder: Path, stop: Callable[[], None]) -> AbstractContextManager[object]:
+        return self.trace(folder, stop, measuring.without_python())
+
+    def step_mark(self) -> Any:
+        return jax.profiler.TraceAnnotation(STEP_MARK)
+
+    def events(self, file: Path) -> Iterator[Event]:
+        return measuring.events(file)
 
 
 def _trains_alone(parts: dict[str, Any]) -> bool:

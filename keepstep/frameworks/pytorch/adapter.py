@@ -31,7 +31,7 @@ from keepstep.frameworks.plain import (
     set_random_state,
     state_of,
 )
-from keepstep.frameworks.pytorch import gloo_threads
+from keepstep.frameworks.pytorch import gloo_threads, sizes
 from keepstep.frameworks.pytorch.accumulation import Windows, ranks_may_drift, reopen
 from keepstep.frameworks.pytorch.buckets import BucketOrder, bucket_orders
 from keepstep.frameworks.pytorch.changing import Form, Trainable, form_of_module, form_of_optimizer
@@ -286,6 +286,9 @@ class Torch:
 
     def trace(self, folder: Path, stop: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
         return profiled(folder, stop)
+
+    def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
+        return sizes.gradient_bytes(parts)
 
     def close(self) -> None:
         if self.timing:

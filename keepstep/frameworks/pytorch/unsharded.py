@@ -6,7 +6,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 from weakref import WeakSet
 
+import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
+from torch.nn import Module
 
 from keepstep.frameworks.internals import require
 
@@ -30,6 +32,16 @@ def fsdp_groups(modules: Iterable[Any]) -> Iterator[Any]:
     """Yield the groups of parameters that fully_shard has made in these modules."""
     for state in (module._get_fsdp_state() for module in modules if isinstance(module, FSDPModule)):
         yield from filter(None, getattr(state, "_fsdp_param_groups", None) or [getattr(state, "_fsdp_param_group", None)])
+
+
+def is_sharded_over_all(parts: dict[str, Any]) -> bool:
+    """Whether either FSDP spreads a part over all ranks. With tensor or pipeline parallelism, it has only some of them."""
+    modules = [module for part in parts.values() if isinstance(part, Module) for module in part.modules()]
+    meshes = (getattr(getattr(group, "mesh_info", None), "mesh", None) for group in fsdp_groups(modules))
+    sizes = {mesh.size() for mesh in meshes if mesh is not None}
+    for wrapper in (module for module in modules if isinstance(module, FullyShardedDataParallel)):
+        sizes.add(wrapper.world_size * (group.size() if (group := vars(wrapper).get("_inter_node_pg")) else 1))
+    return bool(sizes) and dist.get_world_size() in sizes
 
 
 def unreduced(modules: Sequence[Any]) -> Iterator[Any]:

@@ -20,9 +20,10 @@ import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops as resources
 
 from keepstep.accelerators.presence import require_gpus
+from keepstep.frameworks.exposed import STEP_MARK, Event
 from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import derive_generators, derive_random, load_into, random_state, refuse, set_random_state, state_of
-from keepstep.frameworks.tensorflow import legacy_keras
+from keepstep.frameworks.tensorflow import legacy_keras, measuring
 from keepstep.frameworks.tensorflow.keras_settings import KerasSettings
 from keepstep.frameworks.tensorflow.keras_variables import replicas_of, spread, unwrapped
 from keepstep.frameworks.tensorflow.multi_worker import join_workers
@@ -44,6 +45,7 @@ class TensorFlow:
 
     device: Any = None
     store: Store | None = None
+    may_profile = True
 
     def __init__(self, strategy: str | None, devices: int | None) -> None:
         self.strategy: Any = None
@@ -61,6 +63,8 @@ class TensorFlow:
         if environment.strategy == MULTI_WORKER:
             adapter.store = open_store(environment)
             adapter.strategy = join_workers(environment.place)
+            # Other workers ask rank 0 before each collective. TensorFlow 2.21's profiler uses that event after freeing it, and may crash.
+            adapter.may_profile = environment.place.rank == 0
         legacy_keras.keep_seeds_in_variables()
         return adapter
 
@@ -153,6 +157,20 @@ class TensorFlow:
         module, wrap = tf.profiler.experimental, partial(preceded, stop)
         with module.Profile(str(folder)), patched(module, "start", wrap), patched(module.Profile, "__enter__", wrap):
             yield
+
+    trace_operations = trace  # by default, TensorFlow does not trace Python's calls
+
+    def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
+        return measuring.gradient_bytes(parts.values(), len(set(map(id, self._optimizers))))
+
+    def communicates(self) -> bool:
+        return getattr(self.strategy, "num_replicas_in_sync", 1) > 1
+
+    def step_mark(self) -> Any:
+        return tf.profiler.experimental.Trace(STEP_MARK)
+
+    def events(self, file: Path) -> Iterator[Event]:
+        return measuring.events(file)
 
     def close(self) -> None:
         """Do nothing, because nothing is open."""

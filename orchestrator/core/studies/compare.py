@@ -82,7 +82,7 @@ def conclude(trials: Trials) -> Findings:
     notes = [*failed, *_notes(trials, rows)]
     return findings(
         verdict, " ".join([message, *failed]), tables=_tables(rows, study, currency), notes=[*filter(None, notes)],
-        charts=_charts({labels[key]: own[0] for key, own in runs.items()}, study), data={"winner": winner, "jobs": [*map(flat, rows)]},
+        charts=_charts({labels[key]: own[-1] for key, own in runs.items()}, study), data={"winner": winner, "jobs": [*map(flat, rows)]},
     )  # fmt: skip
 
 
@@ -184,13 +184,17 @@ def _tables(rows: Sequence[Row], study: Study, currency: str | None) -> list[Any
         title = f"{label.replace('seconds', 'time')} to {study.metric} {study.until:g}"
         measured.append(cells(title, f"{label}_to_target", text, "-" if label == "cost" else "not reached"))
     projected = [
-        cells("steps", "steps", digits), cells("time", "seconds", duration), cells("expected failures", "expected_failures", digits),
+        cells("steps", "steps", digits), cells("time", "seconds", duration), cells("expected failures", "expected_failures", _chance),
         *(cells(f"cost of {part}", f"cost_of_{part}", in_money) for part in ("nodes", "failures", "people")),
         cells("total cost", "total_cost", in_money),
     ]  # fmt: skip
     return [
         table(title, ["job", *(row["name"] for row in rows)], body) for title, body in (("Measured", measured), ("The full run", projected))
     ]
+
+
+def _chance(count: float) -> str:
+    return digits(count) if count >= 0.01 else "below 0.01"
 
 
 def _ranged(value: Any, text: Callable[[Any], str | None]) -> str | None:

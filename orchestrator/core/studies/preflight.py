@@ -149,13 +149,8 @@ def _interval(trials: Trials, trial: Trial, timed: Timing) -> Check:
     risk = min(1.0, every_s / 2 / between_s)
     figure = f"A checkpoint every {duration(every_s)}; writing {size(trial.checkpoint.bytes)} takes {duration(write_s)}. {expected}"
     verdict = "warning" if every_s < 2 * write_s else _graded(risk, 0.01, 0.05)
-    return _check(
-        "checkpoint interval",
-        verdict,
-        f"{figure} Without snapshots, failures would repeat {100 * risk:.2g} % of the work.",
-        remedy,
-        every_s,
-    )
+    repeated = f"Without snapshots, failures would repeat {f'{100 * risk:.2g}' if risk >= 1e-4 else 'less than 0.01'} % of the work."
+    return _check("checkpoint interval", verdict, f"{figure} {repeated}", remedy, every_s)
 
 
 def _resume(trials: Trials) -> Check:

@@ -83,7 +83,7 @@ def conclude(trials: Trials) -> Findings:
         if row["efficiency"] >= WORTH and row["throughput_low"] > chosen["throughput_high"]:
             chosen = row
     unit = "samples/s" if all(counts) else f"steps/s{' x nodes' * grows}"
-    notes = [how, guessed, *failed, *_method(trials.study, steps, given, grows), _unpriced(rows)]
+    notes = [how.partition(". ")[2], guessed, *failed, *_method(trials.study, steps, given, grows), _unpriced(rows)]
     data = {"recommended_nodes": chosen["nodes"], "batch": "grows" if grows else "fixed", "throughput_unit": unit, "sizes": rows}
     return findings(
         "scales" if all(row["efficiency"] >= POOR for row in rows) and not failed else "limited",

@@ -55,7 +55,7 @@ class Cluster:
 
     @property
     def note(self) -> str:
-        seen = f"{self.failures} failure{'s' * (self.failures != 1)} in {self.node_hours:,.0f} node hours of the last 30 days"
+        seen = f"{self.failures} failure{'s' * (self.failures != 1)} in {self.node_hours:,.1f} node hours of the last 30 days"
         rate = f"one failure in {1 / self.failures_per_node_hour:,.0f} node hours"
         return f"This cluster had {seen}. Together with a published rate, which counts as one failure, KeepStep expects {rate}."
 
@@ -166,7 +166,8 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
     """Return ``spec`` as a short run under the name NAME-``name``. ``trial``: more fields of that section. Raises InvalidSpec.
 
     The trial keeps its number of ranks, survives NaN, need not finish the job's work, and stays out of the job's storage."""
-    checkpoint = CheckpointSection(every_steps=None, snapshot_every_steps=1 if trial.get("fingerprints") else "auto")
+    snapshots = 1 if trial.get("fingerprints") else spec.checkpoint.snapshot_every_steps
+    checkpoint = CheckpointSection(every_steps=None, snapshot_every_steps=snapshots)
     plain: dict[str, Any] = {"study": None, "after": (), "max_cost": None, "success": Success(), "outputs": {}, "checkpoint": checkpoint}
     changes = {
         "name": member_name(spec, name),
@@ -184,6 +185,7 @@ def timing(trial: Trial, may_be_cancelled: bool = False) -> Timing:
     was_stopped = job.reason == Reason.RUN_TIMEOUT or (may_be_cancelled and job.state is JobState.CANCELLED)
     if trial.failure and not (was_stopped and times):
         raise Unusable(trial.failure)
+    times = [one for one in times if one.communication is not None] or times  # in TensorFlow, only rank 0 measures it
     if not (steps := [step for step in map(mean_step, times) if step]):
         raise Unusable(f"{job.name} ended at step {job.best_step}, too early to measure its speed. Let the script train longer.")
     parts = MeanStep(*(median(getattr(step, name) for step in steps) for name in ("seconds", "data_wait", "communication", "checkpoint")))

@@ -1,0 +1,66 @@
+"""Finds the exposed communication in a profile: the time in which a collective runs and nothing computes. PURE."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from itertools import pairwise
+from statistics import fmean
+from typing import NamedTuple
+
+STEP_MARK = "keepstep_step"  # the name of the event that covers a step
+HOST, GPU, STREAM = "/host:CPU", "/device:GPU", "Stream"  # how the planes and lines of an XProf trace begin
+# Kernels of GPUs, operations of TensorFlow, and instructions of XLA, which JAX may name after its own functions.
+_COLLECTIVE = re.compile(
+    r"\b[nr]ccl|^(?!.*fusion)(collective|(ragged.)?all.?(reduce|gather|to.all)|reduce.scatter|p(sum|max|min|permute|broadcast))", re.I
+)
+Span = tuple[float, float]
+
+
+class Event(NamedTuple):
+    """An operation or a step. ``device``: the whole CPU counts as one. ``lane``: a thread or stream. Times are nanoseconds."""
+
+    device: str
+    lane: int
+    name: str
+    start: float
+    end: float
+
+
+def exposed_share(events: Iterable[Event]) -> float | None:
+    """Return the share of the marked steps, as the mean over the devices that run collectives. None if the steps show none."""
+    steps: list[Span] = []
+    devices: dict[str, list[Event]] = defaultdict(list)
+    for event in events:
+        if event.name == STEP_MARK:
+            steps.append((event.start, event.end))
+        else:
+            devices[event.device].append(event)
+    exposed = []
+    for operations in devices.values():
+        collectives = _within(steps, [each for each in operations if _COLLECTIVE.search(each.name)])
+        computing = _within(steps, [each for each in _innermost(operations) if not _COLLECTIVE.search(each.name)])
+        if collectives:
+            exposed.append(_length(collectives + computing) - _length(computing))
+    return fmean(exposed) / _length(steps) if exposed else None
+
+
+def _innermost(operations: Sequence[Event]) -> list[Event]:
+    """Leave out loops and calls. They last as long as the collectives inside them."""
+    ordered = sorted(operations, key=lambda each: (each.lane, each.start, -each.end))
+    return [each for each, following in pairwise(ordered) if each.lane != following.lane or following.end > each.end] + ordered[-1:]
+
+
+def _within(steps: Sequence[Span], operations: Sequence[Event]) -> list[Span]:
+    cut = ((max(start, each.start), min(end, each.end)) for start, end in steps for each in operations)
+    return [(start, end) for start, end in cut if start < end]
+
+
+def _length(spans: Sequence[Span]) -> float:
+    """Return the time that at least one span covers."""
+    total, reached = 0.0, float("-inf")
+    for start, end in sorted(spans):
+        total += max(0.0, end - max(start, reached))
+        reached = max(reached, end)
+    return total

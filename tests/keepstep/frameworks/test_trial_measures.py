@@ -1,0 +1,169 @@
+"""Real ranks of a trial log their facts, and measure how long they wait for each other."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from keepstep.frameworks.exposed import STEP_MARK, Event, exposed_share
+from keepstep.protocol.report import StepTimes
+from keepstep.protocol.status_page import StatusPage
+from keepstep.protocol.trial_facts import FACTS_MARK, read_facts
+from tests.keepstep.warm import Warm
+
+EXAMPLE = Path(__file__).parents[3] / "examples" / "char_lm"
+WORKERS = {"KEEPSTEP_STRATEGY": "multi_worker_mirrored"}
+TWO_DEVICES = {"JAX_NUM_CPU_DEVICES": "2"}
+SMALL, LARGE = (0.0, 0.3), (0.5, 1.0)  # shares of a step
+
+
+@pytest.fixture(scope="module")
+def warm_jax(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+    with closing(Warm(tmp_path_factory.mktemp("jax"), framework="jax")) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def warm_jax_devices(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+    with closing(Warm(tmp_path_factory.mktemp("jax"), framework="jax", **TWO_DEVICES)) as made:
+        yield made
+
+
+def trial(warm: Warm, shm: Path, ranks: int, command: str, steps: int, fingerprints: bool = False, **variables: str) -> list[StepTimes]:
+    spec = json.dumps({"last_step": steps, "seed": 0, "fp32": False, "fingerprints": fingerprints})
+    warm.run(shm, ranks, command, [0] * ranks, KEEPSTEP_TRIAL=spec, KEEPSTEP_SNAPSHOT_EVERY="auto", **variables)
+    return [times_of(shm, rank) for rank in range(ranks)]
+
+
+def times_of(shm: Path, rank: int) -> StepTimes:
+    times = StatusPage.open(shm / f"board-{rank}").read().times
+    assert times is not None
+    return times
+
+
+def assert_shares(times: list[StepTimes], *expected: tuple[float, float]) -> None:
+    shares = [None if each.communication is None else each.communication / (each.seconds - each.checkpoint) for each in times]
+    print(shares, times)
+    for share, (low, high) in zip(shares, expected, strict=True):
+        assert share is not None
+        assert low < share <= high
+
+
+@pytest.mark.parametrize(
+    ("arguments", "ranks", "gradient_bytes", "global_batch"),
+    [
+        ("plain loader", 1, 72, 5),
+        ("plain loader", 2, None, None),  # each rank may be one stage of a pipeline
+        ("plain validating", 1, 72, None),
+        ("plain unseen", 1, 72, None),
+        ("broken loader", 1, None, 5),
+        ("ddp batches", 2, 72, 6),
+        ("ddp batches-loader", 2, 72, 6),
+        ("ddp batches-unsplit", 2, 72, None),
+        ("ddp accumulating", 2, 72, 30),
+        ("fsdp1 sampler", 2, 72, 10),
+        ("fsdp2 loader", 2, 72, 10),
+    ],
+)
+def test_facts_of_pytorch(warm: Warm, shm: Path, arguments: str, ranks: int, gradient_bytes: int | None, global_batch: int | None) -> None:
+    trial(warm, shm, ranks, f"torch_measured.py {arguments} nothing", 5)
+    facts = read_facts(warm.text(0))
+    assert (facts.gradient_bytes, facts.global_batch) == (gradient_bytes, global_batch)
+    assert 100_000 < (facts.state_bytes or 0) < 120_000  # mostly ballast
+    assert ("could not measure" in warm.text(0)) == ("broken" in arguments)
+    assert ranks == 1 or FACTS_MARK not in warm.text(1)
+
+
+def test_an_ordinary_job_logs_no_facts(warm: Warm, shm: Path) -> None:
+    warm.run(shm, 1, "train_bound.py nothing loader", [0])
+    assert FACTS_MARK not in warm.text(0)
+
+
+@pytest.mark.parametrize("wrapper", ["fsdp1", "fsdp2"])
+def test_fsdp_shows_who_waits(warm: Warm, shm: Path, wrapper: str) -> None:
+    assert_shares(trial(warm, shm, 2, f"torch_measured.py {wrapper} loader rank-1", 12), LARGE, SMALL)
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("bound", "expected"), [("rank-1", (LARGE, SMALL)), ("size", ((0.3, 1.0),) * 2), ("compute", (SMALL, SMALL)), ("host", (SMALL, SMALL))]
+)
+def test_jax(warm_jax: Warm, shm: Path, bound: str, expected: list[tuple[float, float]]) -> None:
+    times = trial(warm_jax, shm, 2, f"jax_measured.py {bound}", 16)
+    assert_shares(times, *expected)
+    assert times[0].steps == 8, "the profiled steps do not count"
+    facts = read_facts(warm_jax.text(0))
+    assert (facts.gradient_bytes, facts.global_batch) == (32_000_000 if bound == "size" else 40, 8)
+
+
+@pytest.mark.slow
+def test_jax_on_two_devices(warm_jax_devices: Warm, shm: Path) -> None:
+    assert_shares(trial(warm_jax_devices, shm, 1, "jax_measured.py host", 16), SMALL)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("obstacle", ["fingerprints", "profiles", "no-trial"])
+def test_without_a_profile_communication_is_unknown(warm_jax_devices: Warm, shm: Path, obstacle: str) -> None:
+    if obstacle == "no-trial":
+        warm_jax_devices.run(shm, 1, "jax_measured.py nothing", [0])
+    else:
+        trial(warm_jax_devices, shm, 1, f"jax_measured.py nothing {obstacle}", 16, fingerprints=obstacle == "fingerprints")
+    assert times_of(shm, 0).communication is None
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.parametrize(("bound", "expected"), [("rank-1", LARGE), ("size", (0.3, 1.0)), ("rank-0", SMALL)])
+def test_tensorflow(warm_tensorflow: Warm, shm: Path, bound: str, expected: tuple[float, float]) -> None:
+    first, second = trial(warm_tensorflow, shm, 2, f"fit_measured.py {bound}", 16, **WORKERS)
+    assert_shares([first], expected)
+    assert (second.communication, second.steps) == (None, 8), "the profiler may crash this rank"
+    facts = read_facts(warm_tensorflow.text(0))
+    assert (facts.gradient_bytes, facts.global_batch) == (4 * 3000 * 3001 if bound == "size" else 48, 8)
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("launcher", "folder", "ranks", "variables"),
+    [
+        ("warm", "", 2, {}),
+        ("warm_jax", "with_jax", 2, {}),
+        ("warm_tensorflow", "with_tensorflow", 2, WORKERS),
+        ("warm_tensorflow", "with_tensorflow", 1, {"KEEPSTEP_DEVICES": "2"}),
+    ],
+)
+def test_the_examples_show_all_that_studies_need(
+    request: pytest.FixtureRequest, shm: Path, tmp_path: Path, launcher: str, folder: str, ranks: int, variables: dict[str, str]
+) -> None:
+    warm, start = request.getfixturevalue(launcher), tmp_path / "start.py"
+    start.write_text(f"import sys\nsys.path.insert(0, {str(EXAMPLE / folder)!r})\nimport train\ntrain.main()")
+    times = trial(warm, shm, ranks, f"{start} --layers 1", 15, **variables)[0]
+    assert times.data_wait
+    assert times.communication
+    facts = read_facts(warm.text(0))
+    assert facts.global_batch == 16
+    assert 3 * (facts.gradient_bytes or 0) == pytest.approx(facts.state_bytes, rel=0.1)  # weights, and two moments
+
+
+@pytest.mark.parametrize(
+    ("operations", "share"),
+    [
+        ([("cpu", 1, "dot.1", 0, 100)], None),
+        ([("cpu", 1, "reduce_scatter_fusion", 0, 100), ("cpu", 1, "Gather", 0, 100)], None),
+        ([("cpu", 1, "all-reduce.1", 200, 300)], None),  # outside of the steps
+        ([("cpu", 1, "psum.3", 80, 300)], 0.2),
+        ([("cpu", 1, "CollectiveReduceV2", 0, 50), ("cpu", 2, "CollectiveReduceV2", 20, 60)], 0.6),
+        ([("cpu", 1, "all-gather", 0, 50), ("cpu", 2, "dot.1", 20, 90)], 0.2),  # computing hides the rest
+        ([("cpu", 1, "while.2", 0, 100), ("cpu", 1, "all-reduce.1", 10, 50)], 0.4),
+        ([("gpu0", 1, "ncclDevKernel_AllReduce", 0, 60), ("gpu1", 1, "gemm", 0, 40), ("gpu1", 2, "ncclDevKernel_AllReduce", 40, 60)], 0.4),
+    ],
+)
+def test_exposed_share(operations: list[tuple[str, int, str, int, int]], share: float | None) -> None:
+    steps = [Event("cpu", 0, STEP_MARK, 0, 30), Event("cpu", 0, STEP_MARK, 30, 100)]
+    assert exposed_share([*steps, *(Event(*each) for each in operations)]) == pytest.approx(share)

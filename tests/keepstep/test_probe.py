@@ -1,0 +1,127 @@
+"""The probe measures real nodes, and studies read its line and the facts of a trial from any log."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import fields, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from keepstep.probe.collectives import Prepared
+from keepstep.probe.files import measure_files
+from keepstep.probe.network import measure_network
+from keepstep.probe.plain import gather_by_tcp
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.trial_facts import FACTS_MARK, PROBE_MARK, Probe, TrialFacts, read_facts, read_probe, to_line
+from keepstep.snapshot.room import free_bytes
+from tests.keepstep.warm import Warm
+
+LONG = [pytest.mark.slow, pytest.mark.nightly]
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+@pytest.mark.parametrize(
+    ("framework", "ranks"),
+    [("pytorch", 2), ("plain", 1), ("plain", 3), pytest.param("jax", 2, marks=LONG), pytest.param("tensorflow", 2, marks=LONG)],
+)
+def test_the_probe_as_a_job(request: pytest.FixtureRequest, shm: Path, tmp_path: Path, framework: str, ranks: int) -> None:
+    (work := tmp_path / "work").mkdir()
+    (work / "text").write_bytes(bytes(1000))
+    variables = {"plain": {"MASTER_PORT": str(free_port())}, "tensorflow": {"KEEPSTEP_STRATEGY": "multi_worker_mirrored"}}.get(
+        framework, {}
+    )
+    if framework == "pytorch":
+        warm = request.getfixturevalue("warm")
+    else:
+        request.addfinalizer((warm := Warm(tmp_path, framework=framework)).close)
+    warm.run(shm, ranks, "run_probe.py", [0] * ranks, KEEPSTEP_FRAMEWORK=framework, CWD=str(work), **variables)
+    probe = read_probe(warm.text(0))
+    print(probe)
+    assert probe is not None
+    assert (probe.ranks, probe.nodes, probe.files, probe.total_bytes) == (ranks, 1, 1, 1000)
+    assert probe.shared_memory_free_bytes == pytest.approx(free_bytes(shm), rel=0.4)
+    if framework == "plain":
+        assert (probe.latency_seconds, probe.bus_bytes_per_second) == (None, None)
+    else:
+        assert 1e-5 < (probe.latency_seconds or 0) < 0.1
+        assert 1e7 < (probe.bus_bytes_per_second or 0) < 1e11
+
+
+def test_a_slow_link_gets_no_large_exchange() -> None:
+    """Four ranks at 20 Mbit/s, whose other three report the same times."""
+
+    def over_the_link(values: Any) -> Prepared:
+        return Prepared(lambda: time.sleep(0.02 + values.nbytes * 1.5 / 2.5e6), lambda _: np.tile(values[: len(values) // 4], 4))
+
+    begun = time.monotonic()
+    assert measure_network(over_the_link, 0, 4) == (pytest.approx(0.02, rel=0.5), pytest.approx(2.5e6, rel=0.2))
+    assert time.monotonic() - begun < 6
+
+
+def test_a_stranger_cannot_pose_as_a_rank() -> None:
+    def gather(rank: int, secret: str, own: int) -> list[list[float]]:
+        alone = read_environment({})
+        place = replace(alone.place, rank=rank, world_size=2)
+        return gather_by_tcp(replace(alone, place=place, master=("127.0.0.1", port), store_secret=secret), [own])
+
+    port = free_port()
+    with ThreadPoolExecutor() as pool:
+        rows = pool.submit(gather, 0, "secret", 5)
+        gather(1, "guess", 6)
+        with closing(socket.create_connection(("127.0.0.1", port))) as stranger:
+            stranger.sendall(b"\xff [")
+        gather(1, "secret", 7)
+    assert rows.result() == [[5], [7]]
+
+
+def test_only_data_counts_and_each_file_once(tmp_path: Path) -> None:
+    sizes = {"corpus/a.py": 10, "corpus/deep/b": 20, "work/c.npy": 400, "work/train.py": 1, "work/.git/d": 1, "work/env/pyvenv.cfg": 1}
+    for name, size in (sizes | {"work/env/e": 1}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_bytes(bytes(size))
+    (inputs := tmp_path / "work" / "inputs").mkdir()
+    for name, target in {"data": tmp_path / "corpus", "circle": inputs, "dangling": tmp_path / "gone"}.items():
+        (inputs / name).symlink_to(target)
+    os.mkfifo(inputs / "pipe")
+    probe = measure_files(tmp_path / "work")
+    assert (probe.files, probe.total_bytes, probe.median_file_bytes, probe.walk_complete) == (3, 430, 20, True)
+    assert probe.read_bytes_per_second == pytest.approx((probe.read_files_per_second or 0) * 430 / 3)
+    assert measure_files(tmp_path / "work", walk_s=0) == Probe(files=0, total_bytes=0, walk_complete=False)
+
+
+def test_the_last_whole_record_counts() -> None:
+    facts, probe = TrialFacts(1, 2, 3), Probe(ranks=2, latency_seconds=0.5, files=0, walk_complete=True)
+    log = f"{to_line(TrialFacts(9))}50%|###{to_line(facts).strip()} it/s\r{to_line(probe)}{to_line(facts)[:30]}{to_line(probe)[:30]}"
+    assert (read_facts(log), read_probe(log)) == (facts, probe)
+
+
+@pytest.mark.parametrize("value", ["-1", "true", '"8"', "[8]", "{}", "NaN", "Infinity", "1e400", "1e-320", str(2**63), "9" * 100])
+def test_implausible_values_are_unknown(value: str) -> None:
+    def record(kind: Any) -> str:
+        return "{" + ",".join(f"{json.dumps(field.name)}:{value}" for field in fields(kind) if field.name != "walk_complete") + "}"
+
+    assert read_facts(FACTS_MARK + record(TrialFacts)) == TrialFacts()
+    assert read_probe(PROBE_MARK + record(Probe)) == Probe()
+
+
+@pytest.mark.parametrize(
+    ("piece", "times"),
+    [("", 1), ("[1]", 1), ("{", 1), ('{"a":', 100_000), ("{\0\ud800", 1), ('{"a":' + "[" * 1990 + "MARK", 2000), ("{MARK", 50_000)],
+)
+def test_a_hostile_log_is_read_quickly(piece: str, times: int) -> None:
+    facts, probe = (mark + piece.replace("MARK", mark) * times for mark in (FACTS_MARK, PROBE_MARK))
+    begun = time.process_time()
+    assert (read_facts(facts), read_probe(probe)) == (TrialFacts(), None)
+    assert time.process_time() - begun < 5
