@@ -73,7 +73,8 @@ def add_sweep(url: str, members: int) -> str:
     engine = open_engine(url)
     with writing(engine) as connection:
         _insert(connection, JOBS, [sweep, *jobs])
-        _insert(connection, EVENTS, [Event(job.id, at + n, "Failure", "a line of its history") for job in jobs for n in range(10)])
+        events = (Event(job.id, at + n, "Failure", "a line of its history") for job in jobs for n in range(10))
+        connection.execute(insert(EVENTS), [row(EVENTS, event) | {"member_of": sweep.id} for event in events])
         connection.execute(insert(MEMBERS), [row(MEMBERS, member) | {"set_id": sweep.id} for member in scored])
         connection.execute(insert(PERIODS), [_hour(job.id, 1, LONG_ATTEMPTS - 2) | {"member_of": sweep.id} for job in jobs])
     engine.dispose()

@@ -87,7 +87,7 @@ def measure(url: str, folder: Path, jobs: int, calls: int, seconds: float, membe
     long, sweep = add_past(url, folder), add_sweep(url, members)
     with serving(url, folder) as server, signed_in(server) as client:
         yield f"A pass of the control loop takes {1000 * statistics.median(server.passes(6, grows=False)):.0f} ms.\n"
-        usual = [job["id"] for job in client.get("/api/v1/jobs?state=RUNNING").json()["items"]]
+        usual = [job["id"] for job in client.get("/api/v1/jobs?state=RUNNING").json()["items"] if job["id"] != sweep]
         ended = client.get("/api/v1/jobs?state=SUCCEEDED").json()["items"][0]["id"]
         names = {"long": long, "sweep": sweep, "ended": ended, "usual": usual[0], "last": last_cursor(client)}
         head = "first, ms | median, ms | p99, ms | kB |\n|---|---|---|---|---|"

@@ -120,6 +120,7 @@ def test_a_step_with_ten_metrics_takes_less_than_50_bytes(monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_70b_model_on_8192_ranks_commits_a_small_manifest(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
     bench = __import__("manifest")

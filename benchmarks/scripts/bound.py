@@ -10,7 +10,7 @@ import keepstep
 from keepstep.data import Batches
 
 BOUND, STEPS = sys.argv[1], int(sys.argv[2])
-WIDTH, BATCH = {"compute": (256, 32768), "data": (64, 64), "communication": (2048, 2)}[BOUND]
+WIDTH, BATCH = {"compute": (512, 4096), "data": (64, 64), "communication": (2048, 2)}[BOUND]
 
 
 class SlowFiles:

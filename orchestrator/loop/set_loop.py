@@ -39,7 +39,7 @@ from workers.system.background import Calls, looping
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
-BUSY_S, IDLE_S = 0.25, 1.0  # between passes
+BUSY_S, IDLE_S = 0.5, 1.0  # between passes
 READ_S, SLOW_S = 0.05, 30.0  # how long a pass waits for a new read, and when the set says that it waits for storage
 READERS = 8  # per set
 Key = tuple[str, str]  # the job's id, and what is read

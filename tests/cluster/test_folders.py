@@ -43,6 +43,7 @@ def opened(path: Path) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_another_user_can_neither_read_nor_write_what_a_running_cluster_has(server: Server) -> None:
     """By the permissions of the whole path, and by the kernel's own word where the test can ask as another user."""
     resources = {"nodes": 2, "processes_per_node": 1}

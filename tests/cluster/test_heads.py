@@ -233,6 +233,7 @@ def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_run_that_ended_unseen_before_the_head_was_lost_is_not_restarted(own_server: Server) -> None:
     job = own_server.counting()
     job.wait_state("RUNNING")

@@ -90,7 +90,6 @@ def test_a_scaling_study_on_a_slow_network_names_communication(hosts: Hosts, ser
         job = server.example("char_lm", ["python", "train.py"], study=study)
         assert job.wait(300)["state"] == "SUCCEEDED"
     report = server.get(f"/jobs/{job.id}/report")
-    print(report["message"])
     assert (report["data"]["recommended_nodes"], report["data"]["sizes"][1]["cause"]) == (1, "communication"), report
 
 

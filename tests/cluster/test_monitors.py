@@ -82,6 +82,7 @@ def wait_until_gone(processes: list[psutil.Process]) -> None:
     wait_for("the processes end", lambda: all(os_state(process.pid) in (None, "Z") for process in processes))
 
 
+@pytest.mark.nightly
 def test_a_latched_condition_survives_every_kill_until_it_is_cleared(installation: Installation) -> None:
     with installation.serving():
         installation.play("local-2", "xid-79")

@@ -57,6 +57,7 @@ def test_a_spare_takes_over_without_the_server(server: Server) -> None:
     job.assert_nothing_left()
 
 
+@pytest.mark.nightly
 def test_a_job_loses_two_of_three_nodes_goes_on_alone_and_grows_back(server: Server) -> None:
     job = moving(server, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1"}, timeouts={"shrink_s": 0})
     names = [node_of(job, rank)["name"] for rank in (0, 1)]

@@ -28,6 +28,14 @@ while True:
     optimizer.step()
     run.step(loss=loss)
 """
+FALLING = """
+import sys, time, keepstep
+run = keepstep.start()
+run.restore(state={"unused": 0})
+while True:
+    time.sleep(0.01)
+    run.step(loss=(1 - float(sys.argv[1])) ** (run.steps + 1))
+"""
 
 
 def command(server: Server, folder: Path, dtype: str, *options: str) -> list[str]:
@@ -106,7 +114,7 @@ while run.steps < 30 and not (run.should_stop and "stops" in sys.argv):
     ("arguments", "code", "words"),
     [
         ("seeded stops", 0, "identical up to step 30, with a kill after step 11 and a suspend after step 19"),
-        ("unseeded", 1, "At step 12, after the restart from step 11, metrics/loss is"),
+        pytest.param("unseeded", 1, "At step 12, after the restart from step 11, metrics/loss is", marks=pytest.mark.nightly),
         pytest.param("seeded fails", 1, "fails after a restart", marks=pytest.mark.soak),
     ],
 )
@@ -121,3 +129,22 @@ def test_resume(server: Server, tmp_path: Path, arguments: str, code: int, words
     assert (answer["verdict"], words in answer["message"]) == (("exact", "differs")[code], True), answer
     assert Job(server, answer["disturbed_job"]).items("incidents")[0]["signal"] == signal.SIGKILL
     assert not list(tmp_path.glob("real/*"))
+
+
+@pytest.mark.nightly
+def test_preflight_measures_every_line(server: Server) -> None:
+    job = server.example("char_lm", ["python", "train.py", "--layers", "1"], study={"kind": "preflight", "steps": 30})
+    assert job.wait(300)["state"] == "SUCCEEDED"
+    verdicts = {check["name"]: check["verdict"] for check in server.get(f"/jobs/{job.id}/report")["data"]["checks"]}
+    assert (len(verdicts), verdicts["resume"], "unknown" in verdicts.values()) == (9, "ok", False), verdicts
+
+
+@pytest.mark.nightly
+def test_compare_stops_at_the_target_and_kills_each_job_once(server: Server) -> None:
+    def job(rate: float) -> dict[str, object]:
+        return {"name": f"rate-{rate}", "framework": "plain", "command": ["python", "-c", FALLING, str(rate)], "resources": {"nodes": 1}}
+
+    study = server.submit({}, **job(0.02), study={"kind": "compare", "others": [job(0.2)], "until": 0.5, "steps": 10**5, "repeats": 1})
+    assert study.wait(300)["state"] == "SUCCEEDED"
+    jobs = server.get(f"/jobs/{study.id}/report")["data"]["jobs"]
+    assert [(each["steps_to_target"], each["recovery_seconds"] > 0) for each in jobs] == [(39, True), (10, True)]

@@ -41,7 +41,8 @@ class SqlCostLimits:
                 guard(connection, fence)
             if not connection.execute(update(table).where(same, table.c.cost_limit == old).values(cost_limit=new)).rowcount:
                 return None
-            insert_events(connection, events)
+            if isinstance(owner, Job):
+                insert_events(connection, owner, events)
             add_notices(connection, notices)
             notify(connection)
         return changed

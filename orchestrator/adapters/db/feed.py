@@ -23,7 +23,7 @@ class SqlFeed:
     def __init__(self, engine: Engine, visible: Sequence[ColumnElement[bool]]) -> None:
         self._engine = engine
         self._jobs = [*visible, JOBS.c.member_of == ""]  # the conditions for every job that the feed and its summary cover
-        self._events = [exists().where(JOBS.c.id == EVENTS.c.job_id, *self._jobs)]
+        self._events = [EVENTS.c.member_of == "", *([exists().where(JOBS.c.id == EVENTS.c.job_id, *visible)] if visible else [])]
 
     def page(self, topics: Collection[Topic] | None, limit: int, after: str | None) -> tuple[list[FeedItem], str | None]:
         """Return a page of the notable events of ``topics``, or (None) of all events, and the next cursor. Raises BadCursor."""

@@ -84,7 +84,7 @@ class SqlSets:
         with writing(self._engine) as connection:
             guard(connection, fence)
             guarded_update(connection, job, _STATUS)
-            insert_events(connection, moves.events)
+            insert_events(connection, job, moves.events)
             sealed = connection.execute(select(SECRETS.c.sealed).where(SECRETS.c.job_id == job.id)).scalar() if new else None
             for made, event in new:
                 insert_job(connection, made, event, sealed)

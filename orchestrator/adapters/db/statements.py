@@ -47,13 +47,15 @@ def insert_job(connection: Connection, job: Job, event: Event, sealed: str | Non
     if job.spec.labels:
         labels = [{"job_id": job.id, "key": key, "value": label} for key, label in job.spec.labels.items()]
         connection.execute(insert(LABELS), labels)
-    insert_events(connection, [event])
+    insert_events(connection, job, [event])
     notify(connection)
 
 
-def insert_events(connection: Connection, events: Sequence[Event]) -> None:
+def insert_events(connection: Connection, job: Job, events: Sequence[Event]) -> None:
     """Add the events that are new. Update the row of their job first."""
-    insert_new(connection, EVENTS, [row(EVENTS, event) for event in events], ("job_id", "source", "source_seq"))
+    insert_new(
+        connection, EVENTS, [row(EVENTS, event) | {"member_of": job.member_of} for event in events], ("job_id", "source", "source_seq")
+    )
 
 
 def record_check(connection: Connection, job_id: str, check: CheckpointCheck) -> None:

@@ -159,7 +159,7 @@ class SqlStore(JobQueries):
         """Save ``desired``, ``grace_s`` and ``forced``. Raises Conflict if the job has changed since ``job.version``."""
         with writing(self._engine) as connection:
             saved = guarded_update(connection, job, _INTENT)
-            insert_events(connection, [event])
+            insert_events(connection, job, [event])
             notify(connection)
         return saved
 
@@ -178,7 +178,7 @@ class SqlStore(JobQueries):
             saved = guarded_update(connection, step.job, status)
             if step.attempt is not None:
                 _save_attempt(connection, step.attempt, step.same_ranks)
-            insert_events(connection, step.events)
+            insert_events(connection, step.job, step.events)
             incidents = {incident.key: row(INCIDENTS, incident) for incident in step.incidents}
             upsert(connection, INCIDENTS, list(incidents.values()), ("job_id", "attempt", "generation", "number"))
             checkpoints = {record.url: row(CHECKPOINTS, record) for record in step.checkpoints}

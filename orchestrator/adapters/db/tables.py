@@ -199,11 +199,12 @@ EVENTS = Table(
     _number("attempt", null=True),
     _number("generation", null=True),
     _number("rank", null=True),
+    _member_of(),
     UniqueConstraint("job_id", "source", "source_seq"),
     Index(None, "job_id", "id"),
     Index(None, "reason", "job_id"),  # for warnings
-    Index(None, "reason", "at"),  # this and the next are for the feed
-    Index(None, "at"),
+    Index(None, "member_of", "reason", "at"),  # this and the next are for the feed, which leaves members out
+    Index(None, "member_of", "at"),
     sqlite_autoincrement=True,
 )
 

@@ -11,7 +11,7 @@ from keepstep.client.answers import Chart, Findings
 from keepstep.frameworks.registry import base_of
 from keepstep.protocol.trial_facts import Probe, read_probe
 from keepstep.reasons import EventReason
-from orchestrator.core.bottleneck import FASTER_DATA, MEASURE_DATA, THRESHOLDS, BottleneckKind, advice_for, find_bottleneck
+from orchestrator.core.bottleneck import FASTER_DATA, MEASURE_DATA, THRESHOLDS, Bottleneck, BottleneckKind, advice_for, find_bottleneck
 from orchestrator.core.cost_limits import money
 from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.sets.findings import digits, duration, findings, line, share, size, table
@@ -51,7 +51,7 @@ def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
 def conclude(trials: Trials) -> Findings:
     timed = timing(trial := trials.run("mixed"))
     probe = (read_probe(trials.run("probe").log) if "probe" in trials.planned else None) or Probe()
-    spec, bottleneck = trials.spec, find_bottleneck(trial.attempt, trials.spec)
+    spec, bottleneck = trials.spec, _bottleneck(trials.spec, trial, timed, probe)
     steps, guessed = total_steps(spec, trials.study, trial.first_step)
     checks = [
         _data(spec, timed), _files(probe, timed), _bandwidth(spec, trial, timed, probe), _latency(spec, timed, probe),
@@ -84,6 +84,23 @@ def _check(name: str, verdict: Verdict, figure: str, remedy: str, value: float |
     return Check(name, verdict, figure, NOTHING if verdict == "ok" else remedy, value)
 
 
+def _exchange_s(spec: JobSpec, trial: Trial, probe: Probe) -> float | None:
+    """Return the time of one ring all-reduce of the gradients, without the latency."""
+    gradients, speed, ranks = trial.facts.gradient_bytes, probe.bus_bytes_per_second, spec.resources.world_size
+    return gradients * 2 * (ranks - 1) / ranks / speed if gradients and speed else None
+
+
+def _bottleneck(spec: JobSpec, trial: Trial, timed: Timing, probe: Probe) -> Bottleneck:
+    """If another rank is late in each step, the wait looks like communication. Only the probe can tell them apart."""
+    found, needed_s = find_bottleneck(trial.attempt, spec), _exchange_s(spec, trial, probe)
+    if found.kind is not BottleneckKind.COMMUNICATION or needed_s is None or timed.parts.compute < timed.parts.communication:
+        return found
+    if needed_s + (probe.latency_seconds or 0.0) >= timed.parts.communication / 4:
+        return found
+    text = f"Computing limits the speed. Ranks wait for each other in {share(found.share)} of each step, but the network explains little."
+    return Bottleneck(BottleneckKind.COMPUTE, text, "")
+
+
 def _data(spec: JobSpec, timed: Timing) -> Check:
     if (wait := timed.data_wait) is None:
         return Check("data loading", "unknown", "KeepStep cannot see the script wait for data.", advice_for(MEASURE_DATA, spec))
@@ -104,10 +121,9 @@ def _files(probe: Probe, timed: Timing) -> Check:
 
 def _bandwidth(spec: JobSpec, trial: Trial, timed: Timing, probe: Probe) -> Check:
     """The verdict follows the measured wait, because computing hides a part of the exchange."""
-    if (ranks := spec.resources.world_size) == 1 and not spec.resources.devices_per_node:
+    if spec.resources.world_size == 1 and not spec.resources.devices_per_node:
         return Check("bandwidth", "ok", "One rank exchanges nothing.")
-    gradients, speed, parts = trial.facts.gradient_bytes, probe.bus_bytes_per_second, []
-    needed_s = gradients * 2 * (ranks - 1) / ranks / speed if gradients and speed else None
+    gradients, speed, needed_s, parts = trial.facts.gradient_bytes, probe.bus_bytes_per_second, _exchange_s(spec, trial, probe), []
     if speed:
         parts.append(f"The ranks exchange {size(speed)}/s.")
     if gradients and needed_s:
@@ -150,6 +166,9 @@ def _interval(trials: Trials, trial: Trial, timed: Timing) -> Check:
     figure = f"A checkpoint every {duration(every_s)}; writing {size(trial.checkpoint.bytes)} takes {duration(write_s)}. {expected}"
     verdict = "warning" if every_s < 2 * write_s else _graded(risk, 0.01, 0.05)
     repeated = f"Without snapshots, failures would repeat {f'{100 * risk:.2g}' if risk >= 1e-4 else 'less than 0.01'} % of the work."
+    if verdict == "ok" and (pauses := timed.parts.checkpoint / timed.parts.seconds) >= THRESHOLDS[BottleneckKind.CHECKPOINT]:
+        remedy = "Set checkpoint.snapshot_every_steps to auto, and let the script save less often."
+        return Check("checkpoint interval", "warning", f"{figure} Saving takes {share(pauses)} of each step.", remedy, every_s)
     return _check("checkpoint interval", verdict, f"{figure} {repeated}", remedy, every_s)
 
 

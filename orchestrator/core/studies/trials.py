@@ -215,10 +215,11 @@ class Spread(NamedTuple):
         return Spread(*(factor * each for each in self))
 
     def in_words(self, text: Callable[[float], str | None]) -> str:
-        """Return "12 s (11 to 14 s)"."""
+        """Return "12 s (11 to 14)". The ends name their units only if one differs."""
         value, low, high = (str(text(each)) for each in self)
-        number, _, unit = low.partition(" ")
-        return value if low == high else f"{value} ({number if unit == high.partition(' ')[2] else low} to {high})"
+        if len({each.partition(" ")[2] for each in (value, low, high)}) == 1:
+            low, high = low.partition(" ")[0], high.partition(" ")[0]
+        return value if low == high else f"{value} ({low} to {high})"
 
 
 def known_mean(values: Sequence[float | None]) -> float | None:

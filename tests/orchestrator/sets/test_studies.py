@@ -132,3 +132,12 @@ def test_preflight(figures: dict[str, Any], probe: dict[str, Any], job: dict[str
     found, _ = concluded(study("preflight", job={"resources": {"nodes": 2}, **job}), lambda trial: given)
     [row] = [row for row in found["tables"][0]["rows"] if row[0] == check]
     assert (row[1], words in " ".join(row)) == (verdict, True), row
+
+
+@pytest.mark.parametrize(
+    ("wait", "bandwidth", "named"),
+    [(0.0, 1e11, "compute"), (0.2, 1e11, "compute"), (0.2, 5e9, "communication"), (2.0, 1e11, "communication")],
+)
+def test_preflight_tells_uneven_computing_from_a_slow_network(wait: float, bandwidth: float, named: str) -> None:
+    given = Figures(communication=wait, probe=Probe(**FAST | {"bus_bytes_per_second": bandwidth}))
+    assert concluded(study("preflight", job={"resources": {"nodes": 2}}), lambda trial: given)[0]["data"]["bottleneck"] == named
