@@ -56,7 +56,7 @@ def _project() -> Column[Any]:
 
 
 def _member_of() -> Column[Any]:
-    return Column("member_of", Text, nullable=False, server_default="")
+    return Column("member_of", Text, nullable=False, server_default=text("''"))  # as text, or Alembic sees a difference in SQLite
 
 
 def _added_json(name: str, default: str) -> Column[Any]:

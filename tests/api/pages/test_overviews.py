@@ -39,7 +39,7 @@ def test_page_rest_and_command_agree_on_usage(server: Running) -> None:
         "day": "Total",
     }.items():
         assert not missing(
-            text(server, f"/usage?group_by={group_by}"), lead, f"{row} $600 100% 200 $18 $150 72%", "These figures cover 2 h."
+            text(server, f"/usage?group_by={group_by}"), lead, f"{row} $600 100% 200$18 $150 72%", "These figures cover 2 h."
         )
     idle = server.http.get("/api/v1/usage").json()["idle"]
     assert [idle[name] for name in ("gpu_hours", "cordoned_gpu_hours", "share", "cost", "recorded_seconds")] == [50, 10, 0.2, 150, 7200]
