@@ -93,7 +93,11 @@ def about_job(step: JobStep) -> list[Notice]:
         if job.state is JobState.FAILED:
             add(event.at, NoticeEvent.JOB_FAILED, f"{subject} failed with the reason {job.reason}. See `keepstep get {job.id}`.")
         elif job.state is JobState.SUCCEEDED:
-            add(event.at, NoticeEvent.JOB_SUCCEEDED, f"{subject} succeeded. See `keepstep {command} {job.id}`.")
+            add(
+                event.at,
+                NoticeEvent.JOB_SUCCEEDED,
+                f"{subject} {'has its answer' if job.spec.study else 'succeeded'}. See `keepstep {command} {job.id}`.",
+            )
     return notices
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from contextlib import suppress
 from typing import Annotated, Literal
 
@@ -13,6 +14,7 @@ from orchestrator.core.spec_values import EnvName, refuse
 
 MAX_MEMBERS = 20_000
 Parameter = tuple[str, ...] | dict[Literal["uniform", "log_uniform", "range"], tuple[float, float]]
+_RISING = re.compile(r"(?<![a-z])(acc|accuracy|auc|auroc|bleu|f1|iou|map|precision|recall|reward|rouge)(?![a-z])", re.IGNORECASE)
 _FORMS = "must be a list of values, {uniform: [low, high]}, {log_uniform: [low, high]} or {range: [first, last]}"
 
 
@@ -63,6 +65,12 @@ class SweepMetric(Section):
 
     name: str = Field(min_length=1, max_length=200, description="A metric of `run.step`, 1 to 200 characters.")
     goal: Literal["minimize", "maximize"] = Field(default="minimize", description="minimize or maximize.")
+
+    @model_validator(mode="after")
+    def _default_is_plausible(self) -> SweepMetric:
+        if "goal" not in self.model_fields_set and _RISING.search(self.name) and "loss" not in self.name.lower():
+            raise refuse("is required, because higher values of this metric are usually better; use maximize", "sweep.metric.goal")
+        return self
 
 
 class Halving(Section):

@@ -33,7 +33,7 @@ def decide(job: Job, roster: Roster, parents: Mapping[str, Parent], hold: Hold |
         moves.events += step.events
         return step.job, moves
     if job.desired is Desired.CANCEL and moves.state.ending is None:
-        moves.state = replace(moves.state, ending=Ending(_S.CANCELLED, Reason.CANCELLED, f"cancelled; {summary(job, moves.state)}"))
+        moves.state = replace(moves.state, ending=Ending(_S.CANCELLED, Reason.CANCELLED, ""))
     if moves.state.ending is None:
         may_start = job.desired is Desired.RUN and hold is None
         (sweep.advance if job.spec.sweep else study.advance)(job, roster, moves, may_start, now)
@@ -51,7 +51,7 @@ def decide(job: Job, roster: Roster, parents: Mapping[str, Parent], hold: Hold |
 def _status(job: Job, roster: Roster, moves: Moves, hold: Hold | None) -> tuple[JobState, str, str]:
     ending, counts = moves.state.ending, summary(job, moves.state)
     if ending is not None and not moves.cancels:
-        return ending.state, ending.reason, ending.message
+        return ending.state, ending.reason, ending.message or f"cancelled; {counts}"
     if ending is not None and ending.state is _S.CANCELLED:
         return _S.CANCELLING, Reason.CANCEL_REQUESTED, f"cancel requested; {counts}"
     if ending is not None:

@@ -35,10 +35,13 @@ def sweep_findings(
         for m in members
     ]
     title = "Members, the best first" if metric else "Members"
-    notes = [f"The table shows the first {len(ranked):,} of {state.started:,} members."] * (len(ranked) < state.started)
+    direction = [f"A {'higher' if each.goal == 'maximize' else 'lower'} {each.name} is better." for each in [sweep.metric] if each]
+    notes = direction + [f"The table shows the first {len(ranked):,} of {state.started:,} members."] * (len(ranked) < state.started)
+    if job.parent:
+        notes.append(f"The totals of steps and cost leave out {job.parent}, which this sweep retries.")
     if sweep.halving and (steps := [f"{step:,}" for step in rungs(job) if step]):
         full = state.total * ((job.spec.success.steps or 0) - (job.origin.step if job.origin else 0))
-        notes.append(f"Halving compares the members at step {', '.join(steps)}, and 1 in {sweep.halving.factor} goes on.")
+        notes.append(f"Halving compares the members at step {', '.join(steps)}, and 1 in {sweep.halving.factor} goes on, rounded up.")
         notes.append(f"It has run {costs[job.id].steps:,.0f} steps, {share(costs[job.id].steps / max(1, full))} of a full sweep.")
     lines = [line(name, ((point.step, point.value) for point in curve)) for name, curve in curves.items() if curve]
     best = next((member for member in members if state.best and member["job_id"] == state.best.job_id), None)

@@ -25,6 +25,7 @@ WARN, CRITICAL = THRESHOLDS[BottleneckKind.DATA], 0.2  # shares of a step
 MANY_FILES, SMALL_BYTES = 10_000, 1_000_000
 SLOTS = 3  # snapshots that a rank keeps in shared memory
 RESUME_STEPS = 40
+ROUGH = "Time and cost come from one trial of {:,} steps. KeepStep does not check that your script ends at the step that you gave."
 NOTHING = "Nothing to do."
 NO_PROBE = "The probe did not measure it. Look at the log of the trial `probe`."
 
@@ -65,7 +66,7 @@ def conclude(trials: Trials) -> Findings:
         verdict, f"{'The job is ready. ' * (verdict == 'ready')}{headline} {bottleneck.message} {checks[-1].figure}".replace("  ", " "),
         tables=[table("Checklist", ["check", "verdict", "figure", "next step"], [astuple(check)[:4] for check in checks])],
         charts=_step_times(trial),
-        notes=[*filter(None, (f"The speed comes from {trials.study.steps} steps.", guessed, trials.cluster.note))],
+        notes=[*filter(None, (ROUGH.format(trials.study.steps), guessed, trials.cluster.note))],
         data={
             "bottleneck": bottleneck.kind.value, "checks": [*map(asdict, checks)], "steps": steps, "seconds": timed.seconds_for(steps),
             "cost": _cost(trial, spec, timed.seconds_for(steps)), "probe": asdict(probe),
@@ -113,7 +114,7 @@ def _files(probe: Probe, timed: Timing) -> Check:
     if not probe.files:
         return Check("small files", "ok", "The job has no data files in `inputs` or its working directory. Other places are not checked.")
     speed = f" One thread reads {digits(probe.read_files_per_second)} per second." if probe.read_files_per_second else ""
-    figure = f"{'At least ' * (not probe.walk_complete)}{probe.files:,} files, typically {size(probe.median_file_bytes or 0)}.{speed}"
+    figure = f"{'At least ' * (not probe.walk_complete)}{probe.files:,} file{'s' * (probe.files > 1)}, typically {size(probe.median_file_bytes or 0)}.{speed}"
     is_many = (probe.files >= MANY_FILES or not probe.walk_complete) and (probe.median_file_bytes or 0) < SMALL_BYTES
     verdict: Verdict = "ok" if not is_many else "problem" if (timed.data_wait or 0.0) >= WARN else "warning"
     return _check("small files", verdict, figure, "Pack them into files of 100 MB or more, such as tar or Parquet shards.", probe.files)
@@ -167,7 +168,7 @@ def _interval(trials: Trials, trial: Trial, timed: Timing) -> Check:
     verdict = "warning" if every_s < 2 * write_s else _graded(risk, 0.01, 0.05)
     repeated = f"Without snapshots, failures would repeat {f'{100 * risk:.2g}' if risk >= 1e-4 else 'less than 0.01'} % of the work."
     if verdict == "ok" and (pauses := timed.parts.checkpoint / timed.parts.seconds) >= THRESHOLDS[BottleneckKind.CHECKPOINT]:
-        remedy = "Set checkpoint.snapshot_every_steps to auto, and let the script save less often."
+        remedy = "Let the script save less often" + ", and set snapshot_every_steps to auto" * (given.snapshot_every_steps != "auto") + "."
         return Check("checkpoint interval", "warning", f"{figure} Saving takes {share(pauses)} of each step.", remedy, every_s)
     return _check("checkpoint interval", verdict, f"{figure} {repeated}", remedy, every_s)
 

@@ -81,4 +81,5 @@ def server_commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]
         "top": ["--once"], "metrics": [runs], "ledger": [runs], "usage": [], "profile": [runs], "open": [runs, "--no-browser"],
         "stacks": [runs], "exec": [runs, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
         "files": [runs], "download": [runs, "work", "-o", str(folder)], "upload": ["--list"],
+        "report": [runs], "set": [runs, "--max-cost", "none"],
     }  # fmt: skip

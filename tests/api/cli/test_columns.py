@@ -100,6 +100,7 @@ def test_the_help_lists_every_command_once_by_subject() -> None:
     lines = ("Jobs:" + CliRunner().invoke(app, ["--help"]).output.partition("\nJobs:")[2]).splitlines()
     assert [line for line in lines if line[:1].strip()] == [
         "Jobs:",
+        "Decide with numbers:",
         "Look inside a job:",
         "Data and results:",
         "Nodes:",

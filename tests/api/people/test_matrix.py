@@ -70,7 +70,7 @@ def test_each_route_refuses_who_may_not(team: Team, role: str, of_pages: bool) -
         if of_pages:
             answer = browser.request(method, path, data={"csrf": csrf} | ({"fault": "kill"} if "drill" in path else {"stage": "edit"}))
         else:
-            body = {"fault": "kill"} if path.endswith("drills") else {}
+            body = {"fault": "kill"} if path.endswith("drills") else {"max_cost": None} if template.endswith("{ref}") else {}
             answer = client.request(
                 method, team.server.address + path, json=body, params={"path": "x"} if re.search("/(checksum|files/download)", path) else {}
             )

@@ -37,4 +37,4 @@ def test_every_literal_of_an_answer_has_the_values_of_its_enum(server: Running) 
     """A literal that matches no enum stays inline."""
     schemas = server.http.get("/openapi.json").json()["components"]["schemas"]
     fields = {(name, field): of for name in schemas if name.endswith("Out") for field, of in schemas[name]["properties"].items()}
-    assert [key for key, schema in fields.items() if "'enum'" in str(schema)] == [("ConditionOut", "owner")]
+    assert [key for key, schema in fields.items() if "'enum'" in str(schema)] == [("ConditionOut", "owner"), ("JobOut", "kind")]

@@ -97,7 +97,14 @@ def test_a_silent_group_is_reported_once_while_it_ends() -> None:
 def test_time_that_a_job_is_suspended_does_not_count_as_its_run() -> None:
     hour = spec(timeouts={"run_hours": 1.0})
     rests = job(
-        S.SUSPENDED, desired=Desired.SUSPEND, spec=hour, started_at=NOW - 3000, suspended_at=NOW - 2000, suspended_s=500.0, attempt=1
+        S.SUSPENDED,
+        reason="Suspended",
+        desired=Desired.SUSPEND,
+        spec=hour,
+        started_at=NOW - 3000,
+        suspended_at=NOW - 2000,
+        suspended_s=500.0,
+        attempt=1,
     )
     assert not look(rests, attempt(A.ENDED), None, now=NOW + 90_000).changed
     back = look(replace(rests, desired=Desired.RUN), attempt(A.ENDED, ended_at=NOW - 2001), None).job

@@ -79,7 +79,7 @@ RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, .
     ("cancelled while a lost one is removed", ASKED, attempt(A.REMOVING, outcome=Outcome.LOST), ABSENT, True, (*CANCELLING, *LEAVES)),
     ("suspend while it waits", job(desired=Desired.SUSPEND), None, None, False, (S.SUSPENDED, "Suspended", None)),
     ("suspend between attempts", job(**SUSPEND), attempt(A.ENDED), None, False, (S.SUSPENDED, "Suspended", A.ENDED)),
-    ("suspended, waits on", job(S.SUSPENDED, **SUSPEND), attempt(A.ENDED), None, False, (S.SUSPENDED, "Submitted", A.ENDED)),
+    ("suspended, waits on", job(S.SUSPENDED, **SUSPEND), attempt(A.ENDED), None, False, (S.SUSPENDED, "Suspended", A.ENDED)),
     ("suspended, resumed", job(S.SUSPENDED, attempt=1), attempt(A.ENDED), None, False, (S.PENDING, "Resumed", A.ENDED)),
     ("suspended, cancelled", job(S.SUSPENDED, **CANCEL), attempt(A.ENDED), None, False, (S.CANCELLED, "Cancelled", A.ENDED)),
     ("suspend", running(**SUSPEND), ACTIVE, seen(), False, (*SUSPENDING, A.ENDING, END)),

@@ -41,8 +41,8 @@ def test_a_second_cancel_may_only_shorten_the_grace(place: Place) -> None:
         place.loop.once()
         assert group.shell.end_request is not None
         assert group.shell.end_request.grace_s == used
-    messages = [e.message for e in place.store.events(job.id, 200, None)[0] if e.message.startswith("a user ")]
-    assert messages == ["a user cancelled the job", *(f"a user shortened the grace period to {s} s" for s in (40, 5))]
+    messages = [e.message for e in place.store.events(job.id, 200, None)[0] if e.message.startswith("KeepStep ")]
+    assert messages == ["KeepStep cancelled the job", *(f"KeepStep shortened the grace period to {s} s" for s in (40, 5))]
 
 
 def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> None:
@@ -65,7 +65,7 @@ def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> Non
     ended = place.service.job(job.id)
     assert (ended.state, ended.attempt, ended.best_step, ended.failures) == (JobState.SUCCEEDED, 2, 60, ())
     events = place.store.events(job.id, 200, None)[0]
-    assert [e.reason for e in events if e.message.startswith("a user ")] == ["SuspendRequested", "ResumeRequested"]
+    assert [e.reason for e in events if e.message.startswith("KeepStep ")] == ["SuspendRequested", "ResumeRequested"]
     assert f"resuming from the checkpoint of step {rests.best_step}" in [e.message for e in events]
 
 

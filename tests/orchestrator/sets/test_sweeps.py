@@ -15,6 +15,7 @@ from orchestrator.core.model import Job
 from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.scheduling.requests import waiting_request
 from orchestrator.core.spec_errors import InvalidSpec
+from orchestrator.core.spec_sets import SweepMetric
 from orchestrator.core.states import JobState
 from orchestrator.errors import Refused
 from orchestrator.jobs.sets import Reports
@@ -91,6 +92,7 @@ def test_the_retry_of_a_cancelled_sweep_repeats_no_step(lab: Lab) -> None:
     lab.until(job, lambda now: now.set_state and now.set_state.rung == 1)
     lab.service.cancel(job.id)
     assert (lab.until(job).state, {member.state for member in lab.members(job)}) == (S.CANCELLED, {S.CANCELLED})
+    assert lab.get(job).message == "cancelled; 9 members: 9 cancelled"
     retry = lab.until(lab.service.retry(job.id)[0])
     assert [(member.name, member.origin and member.origin.step, member.step) for member in lab.members(retry)] == [
         ("a-4", 10, 30), ("a-5", 10, 90), ("a-6", 10, 30)
@@ -179,6 +181,12 @@ def test_a_pass_reads_only_the_active_members(lab: Lab) -> None:
     event.listen(lab.store._engine, "before_cursor_execute", lambda *_: statements.update([0]))
     lab.sets.once()
     assert statements[0] < 50
+
+
+def test_an_accuracy_is_not_minimized_by_default() -> None:
+    with pytest.raises(ValueError, match="use maximize"):
+        SweepMetric(name="val_acc")
+    assert SweepMetric(name="val_acc", goal="minimize").goal == SweepMetric(name="access_time").goal
 
 
 def test_members_share_one_clock(lab: Lab) -> None:

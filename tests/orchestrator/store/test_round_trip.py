@@ -74,7 +74,7 @@ def test_many_ranks_are_parsed_and_written_only_when_they_change(store: SqlStore
 def test_the_values_above_leave_no_field_at_its_default() -> None:
     job = new_job(1)
     step = full_step(ordered(retried(job)))
-    assert _defaults_left(step.job) == ["version"]
+    assert _defaults_left(step.job) == ["version", "cost_limit", "set_state", "member_of", "stop_at"]  # see tests/orchestrator/sets
     assert step.attempt is not None
     for value in (step.attempt, incident(job), checkpoint(job, 1), replace(step.events[0], id=1)):
         assert _defaults_left(value) == []
