@@ -23,7 +23,12 @@ TEXT_FIELDS: dict[str, type] = {
     **dict.fromkeys(("name", "working_dir", "bundle", "start_from.job", "start_from.path", "checkpoint.storage", "runtime.python"), str),
     **dict.fromkeys(("command", "success.files", "trial.pauses", "resources.gpu_type", "runtime.packages", "runtime.setup"), list),
     **dict.fromkeys(("left_out", "env", "secrets", "labels", "inputs", "outputs", "resources.node_labels"), dict),
-    **{"after": list, "sweep.parameters": dict, "study.metric": str, "study.nodes": list, "study.hours": list, "study.others": list},
+    "after": list,
+    "sweep.parameters": dict,
+    "study.metric": str,
+    "study.nodes": list,
+    "study.hours": list,
+    "study.others": list,
 }
 QUOTED = re.compile(r"""(["']).*\1""", re.DOTALL)
 

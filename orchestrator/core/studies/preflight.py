@@ -114,7 +114,8 @@ def _files(probe: Probe, timed: Timing) -> Check:
     if not probe.files:
         return Check("small files", "ok", "The job has no data files in `inputs` or its working directory. Other places are not checked.")
     speed = f" One thread reads {digits(probe.read_files_per_second)} per second." if probe.read_files_per_second else ""
-    figure = f"{'At least ' * (not probe.walk_complete)}{probe.files:,} file{'s' * (probe.files > 1)}, typically {size(probe.median_file_bytes or 0)}.{speed}"
+    count = f"{'At least ' * (not probe.walk_complete)}{probe.files:,} file{'s' * (probe.files > 1)}"
+    figure = f"{count}, typically {size(probe.median_file_bytes or 0)}.{speed}"
     is_many = (probe.files >= MANY_FILES or not probe.walk_complete) and (probe.median_file_bytes or 0) < SMALL_BYTES
     verdict: Verdict = "ok" if not is_many else "problem" if (timed.data_wait or 0.0) >= WARN else "warning"
     return _check("small files", verdict, figure, "Pack them into files of 100 MB or more, such as tar or Parquet shards.", probe.files)
