@@ -7,9 +7,9 @@ patches:
     target: {kind: Deployment}
 
 images: # put the name of your registry into newName
-  - {name: keepstep-server, newName: keepstep-server, newTag: 0.1.0}
-  - {name: keepstep-worker, newName: keepstep-worker, newTag: 0.1.0}
-  - {name: keepstep-gpu, newName: keepstep-gpu, newTag: 0.1.0}
+  - {name: keepstep-server, newName: keepstep-server, newTag: 0.2.0}
+  - {name: keepstep-worker, newName: keepstep-worker, newTag: 0.2.0}
+  - {name: keepstep-gpu, newName: keepstep-gpu, newTag: 0.2.0}
 
 configMapGenerator:
   - name: settings
