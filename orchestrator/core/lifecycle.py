@@ -210,9 +210,10 @@ def _ignores_hold(d: JobDecision) -> bool:
     since = None if d.hold is None else turn.held_since or d.now
     if since != turn.held_since:
         d.learn(turn=replace(turn, held_since=since))
-    if since is None or d.job.desired is not Desired.RUN or d.attempt.reason == Reason.RUN_TIMEOUT:
+    if since is None or d.job.desired is not Desired.RUN or d.attempt.reason == Reason.RUN_TIMEOUT or d.attempt.all_left:
         return False
-    due = since + (0.0 if d.job.state is JobState.STARTING else PAUSE_WITHIN_S + 2 * turn.save_s)
+    pausing_s = grace_period("auto", d.attempt.ranks) + 2 * turn.save_s
+    due = since + (0.0 if d.job.state is JobState.STARTING else PAUSE_WITHIN_S + pausing_s)
     if d.now < due:
         d.look_again(due)
     return d.now >= due

@@ -41,7 +41,8 @@ class Measurements:
         last, near = job.stop_at or MAX_STEP, max(0, (job.stop_at or job.step or 0) - NEAR)
         if found := self.curve(job, metric, first=near, last=last) or self.curve(job, metric, last=last):
             return found[-1]
-        if job.origin and job.parent and job.origin.job_id == job.parent and (parent := self._store.job(job.parent)):
+        parent = self._store.job(job.parent) if job.parent else None
+        if parent and job.origin and (job.origin.job_id == parent.id or job.origin == parent.origin):
             return self._newest(replace(parent, stop_at=job.origin.step), metric)
         return None
 

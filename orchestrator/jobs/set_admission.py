@@ -79,14 +79,21 @@ def equipped(job: Job, original: Job | None) -> Job:
     if original and original.set_state and _same_members(spec, original):
         state = replace(original.set_state, counts={}, ending=None)
     limit = None if spec.max_cost is None or spec.study else CostLimit(spec.max_cost)  # in a study, it is that of the full run
-    if original and spec.max_cost == original.spec.max_cost:  # someone may have changed the limit since
+    if (
+        original and not (original.spec.study or spec.study) and spec.max_cost == original.spec.max_cost
+    ):  # someone may have changed the limit since
         limit = original.cost_limit and CostLimit(original.cost_limit.amount)
     return replace(job, chain=Chain(tuple(dict.fromkeys(each.job for each in spec.after))), cost_limit=limit, set_state=state)
 
 
 def _same_members(spec: JobSpec, original: Job) -> bool:
     """Return whether the results so far still count. Scores of other code do not, but a repaired array goes on."""
-    old = original.spec
+    old, winners = original.spec, original.chain.winners  # a retry names the best member of a sweep whose output it reads
+    inputs = {
+        name: source if isinstance(source, str) else source.model_copy(update={"job": winners.get(source.job, source.job)})
+        for name, source in old.inputs.items()
+    }
+    old = old.model_copy(update={"inputs": inputs})
     if spec.sweep is None or old.sweep is None or (spec.checkpoint.storage, spec.project) != (old.checkpoint.storage, original.project):
         return False
     if any(getattr(spec, name) != getattr(old, name) for name in CODE) and (spec.sweep.metric or original.state is JobState.SUCCEEDED):

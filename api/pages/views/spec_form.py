@@ -31,6 +31,8 @@ def as_yaml(spec: JobSpec) -> str:
     fields = without_values(spec)[0].model_dump(mode="json", exclude_defaults=True, exclude={"left_out"})
     if spec.env:
         fields["env"] |= dict.fromkeys(exposed(spec.env))
+    if spec.sweep and spec.sweep.metric:  # some metrics have no default goal
+        fields["sweep"]["metric"]["goal"] = spec.sweep.metric.goal
     return yaml.safe_dump(fields, sort_keys=False, allow_unicode=True, width=120)
 
 

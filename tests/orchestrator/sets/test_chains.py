@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from orchestrator.core.group_spec import group_spec
+from orchestrator.core.spec_changes import with_changes
 from orchestrator.core.spec_errors import InvalidSpec
 from orchestrator.core.states import JobState
 from orchestrator.errors import Refused
+from orchestrator.jobs.set_admission import equipped
 from tests.orchestrator.make import ROOTS, spec
 from tests.orchestrator.sets.conftest import Lab
 
@@ -80,3 +84,13 @@ def test_a_child_reads_the_output_of_the_best_member(lab: Lab) -> None:
 def test_an_unknown_parent_is_refused(lab: Lab) -> None:
     with pytest.raises(InvalidSpec, match=r"after\.0\.job: no job has the id or name 'a'"):
         lab.submit(after=[{"job": "a"}])
+
+
+def test_the_retry_of_a_sweep_that_reads_a_winner_keeps_its_scores(lab: Lab) -> None:
+    ranked = {"sweep": {"parameters": {"X": [1, 5]}, "metric": {"name": "loss"}}}
+    first = lab.submit(name="tune", outputs={"model": "out"}, **ranked)
+    second = lab.until(lab.submit(inputs={"model": {"job": "tune", "output": "model"}}, after=[{"job": "tune"}], **ranked))
+    resolved = with_changes(second.spec, {"inputs": {"model": {"job": lab.members(first)[1].id, "output": "model"}}})
+    state = equipped(replace(second, spec=resolved), second).set_state
+    assert state is not None
+    assert state.started == 2
