@@ -86,11 +86,11 @@ def test_a_training_with_checkpoints_in_s3_survives_a_kill_restarts_of_services_
 
 def test_a_scaling_study_on_a_slow_network_names_communication(hosts: Hosts, server: Deployed) -> None:
     study = {"kind": "scaling", "nodes": [1, 2], "steps": 30, "repeats": 1}
-    with hosts.slow("50mbit"):
+    with hosts.slow("10mbit"):
         job = server.example("char_lm", ["python", "train.py"], study=study)
         assert job.wait(300)["state"] == "SUCCEEDED"
     report = server.get(f"/jobs/{job.id}/report")
-    assert (report["data"]["recommended_nodes"], report["data"]["sizes"][1]["cause"]) == (1, "communication"), report
+    assert (report["data"]["recommended_nodes"], report["data"]["sizes"][1]["cause"]) == (1, "communication"), report["message"]
 
 
 def number_of(server: Server, node_id: str) -> int:
