@@ -15,12 +15,12 @@ from keepstep.reasons import EventReason
 from orchestrator.core.actions import GrantNodes, JobStep
 from orchestrator.core.claims import Eviction, Remedy
 from orchestrator.core.group_spec import Roots, group_spec
-from orchestrator.core.holds import ASK_AGAIN_S, hold
+from orchestrator.core.holds import hold
 from orchestrator.core.model import Attempt, Event, Job, Node, Wish, World
 from orchestrator.core.scheduling.explanations import making_room
 from orchestrator.core.scheduling.queue import Decided
 from orchestrator.core.scheduling.requests import can_vacate, node_report, unacknowledged
-from orchestrator.core.scheduling.turns import REFUSED_S
+from orchestrator.core.scheduling.turns import asks_again_at
 from workers.contract.messages import Grant, NodeReport, Vacate
 
 MOVE_S = 300.0  # a victim that has neither moved nor shrunk by then saves and waits instead
@@ -43,8 +43,7 @@ def grant_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, no
             grant = _evicted(grant, step.attempt, *evictions[job_id], now)
         if (held := hold(step.job, world.sets, world.rules.projects, now)) and can_vacate(before.job, world):
             # Without a request in between, a job that could not save would never try again.
-            refused_at = (step.job.turn.stays_until or 0.0) - REFUSED_S
-            grant = replace(grant, vacate=None if now < refused_at + ASK_AGAIN_S else Vacate(held.why, whole=True, urgent=True))
+            grant = replace(grant, vacate=None if now < asks_again_at(step.job.turn) else Vacate(held.why, whole=True, urgent=True))
         if can_vacate(before.job, world) and (late := _before_deadline(step.job, step.attempt, report, nodes, now)) is not None:
             grant = replace(grant, vacate=late)
         if grant != Grant(draining=report.draining, sick=report.sick, vacate=report.vacate):

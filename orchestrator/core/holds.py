@@ -14,7 +14,6 @@ from orchestrator.core.projects import Project
 from orchestrator.core.states import Desired, JobState
 
 PAUSE_WITHIN_S = 600.0  # besides four steps and two saves. After that, a job is suspended even if it loses steps
-ASK_AGAIN_S = 60.0  # after it could not save
 
 
 class Hold(NamedTuple):

@@ -101,7 +101,7 @@ class Targets(OnBehalf):
     def _one(self, name: str) -> Target:
         target = next((target for target in self.all() if target.name == name), None)
         if target is None:
-            raise NotFound("target_not_found", f"there is no target {name!r}; `keepstep target list` lists them")
+            raise NotFound("target_not_found", f"target {name!r} does not exist; see `keepstep target list`")
         self.principal.audit(project=target.project)
         return target
 

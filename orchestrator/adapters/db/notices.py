@@ -76,7 +76,7 @@ class SqlOutbox:
             # With this lock, the project is not removed meanwhile. A later one of that name would inherit the target.
             project = select(PROJECTS.c.name).where(PROJECTS.c.name == target.project).with_for_update()
             if target.project not in (ALL_PROJECTS, DEFAULT_PROJECT) and connection.execute(project).first() is None:
-                raise Refused("project_not_found", f"there is no project {target.project}; `keepstep project list` lists them", "project")
+                raise Refused("project_not_found", f"project {target.project} does not exist; see `keepstep project list`", "project")
             if connection.execute(select(func.count()).where(TARGETS.c.name != SETTING)).scalar_one() >= MAX_TARGETS:
                 raise Refused("too_many_targets", f"there are {MAX_TARGETS} targets, which is the limit; remove one first")
             if not insert_new(connection, TARGETS, [row(TARGETS, target)], ("name",)):

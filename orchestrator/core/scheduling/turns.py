@@ -6,11 +6,16 @@ from dataclasses import replace
 
 from keepstep.reasons import WARNINGS, Affects
 from orchestrator.core.claims import Turn
-from orchestrator.core.holds import ASK_AGAIN_S
 from orchestrator.core.model import Attempt, Job
 from workers.contract.messages import GroupPhase, GroupReport
 
 REFUSED_S = 1800.0  # a job that could not save is left alone for this long
+HELD_REFUSED_S = 60.0  # or for this long if it has a hold
+
+
+def asks_again_at(turn: Turn) -> float:
+    """Return when KeepStep may next ask a job to save and leave its nodes, in Unix seconds."""
+    return (turn.stays_until or 0.0) - (0.0 if turn.held_since is None else REFUSED_S - HELD_REFUSED_S)
 
 
 def next_turn(job: Job, attempt: Attempt, report: GroupReport, now: float) -> Turn:
@@ -20,8 +25,7 @@ def next_turn(job: Job, attempt: Attempt, report: GroupReport, now: float) -> Tu
         turn = replace(turn, can_resume=False)
     if report.checkpoints:
         turn = replace(turn, save_s=report.checkpoints[-1].write_seconds)
-    asks_again_at = (turn.stays_until or 0.0) - (0.0 if turn.held_since is None else REFUSED_S - ASK_AGAIN_S)
-    if report.nodes is not None and report.nodes.refusal and asks_again_at < now:
+    if report.nodes is not None and report.nodes.refusal and asks_again_at(turn) < now:
         turn = replace(turn, stays_until=now + REFUSED_S)
     ranks = [rank for rank in attempt.ranks if not rank.serves and rank.generation == report.generation]
     if report.phase is not GroupPhase.RUNNING or not ranks:

@@ -62,7 +62,7 @@ def with_values(spec: JobSpec, name: str, own: dict[str, str]) -> JobSpec:
 
 
 def extremes(sweep: Sweep) -> list[dict[str, str]]:
-    """Return the shortest and the longest value of each parameter. If a spec is valid with these, it is valid with all."""
+    """Return the shortest and the longest value of each parameter. They show whether a command gets empty or too long."""
     numbers = ("0", str(-1e15))
     lists = {name: each if isinstance(each, tuple) else numbers for name, each in sweep.parameters.items()}
     return [{name: pick(each, key=lambda text: len(text.strip() and text.encode())) for name, each in lists.items()} for pick in (min, max)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,9 @@ from orchestrator.errors import Refused
 from orchestrator.jobs.sets import Reports
 from orchestrator.jobs.since_backup import update_from_storage
 from tests.orchestrator.sets.conftest import Lab
+from workers.contract.messages import Origin
+from workers.metrics.history import History
+from workers.metrics.series import from_values
 
 S = JobState
 LOSS = {"metric": {"name": "loss"}}
@@ -140,11 +144,19 @@ def test_a_retry_with_other_code_keeps_no_score(lab: Lab) -> None:
     assert [len(lab.members(retry)) for retry in retries] == [0, 2]
 
 
-def test_a_member_keeps_its_score_if_its_retry_starts_at_the_rung(lab: Lab) -> None:
-    job = sweep(lab, 3, 20, parameters={"X": [5, 6, 7]}, **HALVING)
-    lab.until(job, lambda _: any(member.step == 10 for member in lab.members(job)))
-    lab.service.cancel(job.id)
-    assert "X=5" in lab.until(lab.service.retry(lab.until(job).id)[0]).message
+def test_a_retry_without_a_value_of_its_own_keeps_the_score_at_its_checkpoint(lab: Lab) -> None:
+    first, steps = lab.submit(), np.array([5.0, 10.0, 15.0])
+    History(str(lab.folder / first.id)).write(1, 0, 1, {"val": from_values(steps, steps, 1 / steps)})
+    retry = replace(first, id="job-aaaaaaaaaaaa", parent=first.id, origin=Origin(first.id, "/step-12", 12), stop_at=12)
+    assert lab.measurements.score(retry, "val") == (10, 0.1)
+
+
+@pytest.mark.parametrize(("loss", "score"), [(1.0, 0.5), (np.nan, None)])
+def test_a_loss_of_nan_spoils_an_older_score(lab: Lab, loss: float, score: float | None) -> None:
+    job, steps = lab.submit(), np.array([5.0, 10.0])
+    curves = {"val": from_values(steps[:1], steps[:1], np.array([0.5])), "loss": from_values(steps, steps, np.array([2.0, loss]))}
+    History(str(lab.folder / job.id)).write(1, 0, 1, curves)
+    assert lab.measurements.score(job, "val") == (5, score)
 
 
 def test_a_refused_deletion_deletes_no_member(lab: Lab) -> None:
