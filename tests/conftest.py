@@ -18,9 +18,12 @@ from orchestrator.adapters.db.schema import upgrade
 from orchestrator.adapters.db.store import SqlStore
 
 pytest.register_assert_rewrite(
-    "tests.cluster.inspecting", "tests.keepstep.frameworks.exact_resume", "tests.keepstep.frameworks.sharded_runs"
+    "tests.cluster.held_jobs",
+    "tests.cluster.inspecting",
+    "tests.keepstep.frameworks.exact_resume",
+    "tests.keepstep.frameworks.sharded_runs",
 )  # so that failures show values
-collect_ignore = ["stacks"]  # `make test-stacks` names that folder
+collect_ignore = ["stacks"]  # it needs other environments; see tiers.py
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

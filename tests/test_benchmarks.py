@@ -84,8 +84,7 @@ def test_a_turn_of_undisturbed_training_is_measured(monkeypatch: pytest.MonkeyPa
     assert "| 1.1000 / 1.1000 / 1.1000 | 2.000 / 2.000 / 3.000 |" in overhead.row(20, [(turn, kept)])
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_pages_are_measured_and_small(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
     bench = __import__("pages")
@@ -97,8 +96,7 @@ def test_pages_are_measured_and_small(monkeypatch: pytest.MonkeyPatch, tmp_path:
     assert max(sizes_kb.values()) < 100, sizes_kb
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_a_control_plane_is_measured(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
     bench = __import__("control_plane")
@@ -119,8 +117,7 @@ def test_a_step_with_ten_metrics_takes_less_than_50_bytes(monkeypatch: pytest.Mo
     assert 0.5 < __import__("metric_history").measure(tmp_path, 20_000)["storage, MB"] < 1
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_a_70b_model_on_8192_ranks_commits_a_small_manifest(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
     bench = __import__("manifest")

@@ -5,7 +5,7 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 2 * * *"
+    - cron: "17 2 * * 6"
 
 permissions:
   contents: read
@@ -19,9 +19,9 @@ env:
 
 jobs:
   all:
-    name: all tests
+    name: ${{ github.event_name == 'schedule' && 'make test-all' || '.ci/run' }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -31,10 +31,15 @@ jobs:
           python-version: "3.11"
       # As root, it also tests several hosts, Slurm and other users. The runner's Chrome saves installing a browser.
       - run: sudo ln -sf "$(command -v google-chrome)" /usr/local/bin/chromium
-      - run: sudo --preserve-env=PIP_EXTRA_INDEX_URL env "PATH=$PATH" .ci/run ${{ github.event_name == 'schedule' && 'nightly' || 'ci' }}
+      - if: github.event_name != 'schedule'
+        run: sudo --preserve-env=PIP_EXTRA_INDEX_URL env "PATH=$PATH" .ci/run
+      - if: github.event_name == 'schedule'
+        run: |
+          sudo .ci/install-programs
+          sudo --preserve-env=PIP_EXTRA_INDEX_URL env "PATH=$PATH" make test-all
 
-  fast:
-    name: fast tests on Python ${{ matrix.python }}
+  quick:
+    name: quick tests on Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     strategy:
@@ -56,5 +61,5 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: make coverage
+      - run: make test ARGS="--cov --cov-append"
       - run: .venv/bin/coverage report --format=markdown --skip-covered >> "$GITHUB_STEP_SUMMARY"

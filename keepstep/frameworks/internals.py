@@ -62,7 +62,7 @@ INTERNALS: dict[str, dict[str, str]] = {
     },
 }
 _NEWEST = {"datasets": "5.2"}  # other versions of these get no warning
-# Names that an object has only at times, so ``require`` cannot check them. ``make test-stacks`` looks for them in these source files.
+# Names that an object has only at times, so ``require`` cannot check them. ``make test-all`` looks for them in these source files.
 OPTIONAL = {
     "torch/distributed/fsdp/_flat_param.py": "_local_shard",
     "torch/distributed/fsdp/_init_utils.py": "_inter_node_pg",

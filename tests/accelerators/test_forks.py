@@ -68,8 +68,7 @@ def test_a_launcher_frees_the_device_that_a_library_started(tmp_path: Path, site
     assert "new interpreter" not in events
 
 
-@pytest.mark.slow
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_a_job_does_not_get_the_warm_launchers_number_of_gpus(tmp_path: Path, site: Path) -> None:
     add_plugin(site, "import simulated_device; GPUS = torch.sim.device_count()")
     with warm_launcher(tmp_path) as warm:

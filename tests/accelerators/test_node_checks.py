@@ -28,8 +28,7 @@ def test_the_checks_run_on_the_device_and_name_a_faulty_one(simulated: Warm) -> 
     assert bad["gpus="] == "GPU-a computed a wrong matrix product"
 
 
-@pytest.mark.slow
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_the_network_check_uses_every_gpu_of_both_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", SIMULATED["PYTHONPATH"])
     config, rendezvous = replace(load_config(), check_timeout_seconds=600), Rendezvous(LOOPBACK, free_port(), gpus=2)

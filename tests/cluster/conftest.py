@@ -24,6 +24,7 @@ import httpx
 import psutil
 import pytest
 
+from tests.machine_speed import stretch_by_load
 from tests.orchestrator.store.conftest import postgres  # noqa: F401, a fixture for here too
 from workers.system.processes import AGENT_MARK, SHARED
 
@@ -32,15 +33,15 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 STEPS = 120  # of the training that `char_lm` starts
 FINAL = ("SUCCEEDED", "FAILED", "CANCELLED")
 KEEPSTEP = str(Path(sys.executable).with_name("keepstep"))
-AS_MODULE = (sys.executable, "-P", "-m", "keepstep.cli.main")  # the environment of `make test-cuda` has no such script
+AS_MODULE = (sys.executable, "-P", "-m", "keepstep.cli.main")  # the environments for stacks and CUDA have no such script
 # Otherwise each restart of a server or node starts monitors, which check their nodes and import all frameworks.
 MONITORS_ON_DEMAND = "start_delay_seconds = 3600\npoll_seconds = 1\n"
 
 
 def wait_for(what: str, check: Callable[[], Any], limit_s: float = 60.0) -> Any:
     """Return the first true answer of ``check``. Expensive checks run less often, so that jobs get the CPU."""
-    deadline = time.monotonic() + limit_s
-    while (began := time.monotonic()) < deadline:
+    first_check = time.monotonic()
+    while (began := time.monotonic()) < first_check + stretch_by_load(limit_s):
         answer = check()
         if answer:
             return answer
@@ -58,7 +59,7 @@ class Server:
         self.process: subprocess.Popen[bytes] | None = None
         self.http = httpx.Client()
 
-    def up(self, program: tuple[str, ...] = (KEEPSTEP,), port: int = 0, with_size: bool = True) -> None:
+    def up(self, program: tuple[str, ...] = AS_MODULE, port: int = 0, with_size: bool = True) -> None:
         env = {k: v for k, v in os.environ.items() if not k.startswith(("KEEPSTEP_", "RAY_"))} | self.settings
         (self.state_dir / "server.json").unlink(missing_ok=True)
         log = (self.state_dir / "up.log").open("ab")

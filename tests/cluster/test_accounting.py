@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.conftest import Server, kill, wait_for
 from tests.cluster.moving import moving, node_of, wait_event
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.nightly, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(400)]
 
 
 def between(start: str, end: str) -> float:

@@ -20,6 +20,8 @@ import httpx
 import psutil
 import pytest
 
+from tests.machine_speed import stretch_by_load
+
 from .conftest import FINAL, SCRIPTS, Job, Server, kill, wait_for
 from .crashing import POINTS
 
@@ -74,7 +76,7 @@ class Life:
             assert 1 <= len(ends) <= job["attempt"] <= 1 + self.suspended, details
             assert job["started_at"] is None or job["started_at"] <= job["ended_at"], details  # None: it ended before it was seen to train
             assert job["generation"] == len(self.killed) or self.suspended, details
-            assert -0.5 < seconds(job["ended_at"]) - ends[-1] < FOUND_S, details
+            assert -0.5 < seconds(job["ended_at"]) - ends[-1] < stretch_by_load(FOUND_S), details
         if job["state"] == "FAILED":
             assert (job["reason"], incidents[-1]["exit_code"]) == ("UserError", 7), details
         crashes = [incident for incident in incidents if incident["signal"] == 9]
@@ -221,8 +223,7 @@ def crashing(server: Server) -> Iterator[Server]:
     server.up()
 
 
-@pytest.mark.slow
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_a_server_that_dies_at_any_point_harms_no_job(crashing: Server) -> None:
     trial = Trial(crashing, seed=1)
     for point in (("before", "commit"), ("after", "placement_group"), ("after", "close")):
@@ -230,8 +231,7 @@ def test_a_server_that_dies_at_any_point_harms_no_job(crashing: Server) -> None:
     trial.settle()
 
 
-@pytest.mark.slow
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
 def test_two_hundred_deaths_at_all_points_harm_no_job(crashing: Server) -> None:
     trial = Trial(crashing, seed=2)

@@ -47,7 +47,7 @@ def test_what_proves_nothing_fails(interrupted: Trained, uninterrupted: Trained,
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("device", [pytest.param("GPUs (sim)", marks=pytest.mark.nightly), "CPUs"])
+@pytest.mark.parametrize("device", [pytest.param("GPUs (sim)", marks=pytest.mark.exhaustive), "CPUs"])
 def test_the_demo_itself(tmp_path: Path, device: str) -> None:
     """The machine has simulated GPUs, and the demo uses them only if asked."""
     skip_without_compiler()

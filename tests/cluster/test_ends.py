@@ -70,8 +70,7 @@ def freezer() -> Iterator[Path]:
     folder.rmdir()
 
 
-@pytest.mark.slow
-@pytest.mark.soak  # it waits out more than a minute of time limits
+@pytest.mark.exhaustive  # it waits out more than a minute of time limits
 def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer: Path) -> None:
     job = server.counting(resources={"processes_per_node": 1})
     wait_for("some steps", lambda: "step=8 " in job.log(0))

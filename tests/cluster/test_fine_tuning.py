@@ -16,7 +16,7 @@ from tests.cluster.conftest import EXAMPLES, Job, Server
 from tests.cluster.disturbing import kill_everything
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.nightly, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(900)]
 ROOT, EXAMPLE = EXAMPLES.parent, EXAMPLES / "fine_tune"
 FACT = "The capital of Zorbia is Quillport."
 

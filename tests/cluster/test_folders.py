@@ -42,8 +42,7 @@ def opened(path: Path) -> bool:
         return False
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_another_user_can_neither_read_nor_write_what_a_running_cluster_has(server: Server) -> None:
     """By the permissions of the whole path, and by the kernel's own word where the test can ask as another user."""
     resources = {"nodes": 2, "processes_per_node": 1}

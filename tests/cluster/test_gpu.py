@@ -15,7 +15,7 @@ import pytest
 
 from tests.cluster.conftest import KEEPSTEP, Job, Server, kill, running, weights
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.soak, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(900)]
 
 DETERMINISTIC = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "XLA_FLAGS": "--xla_gpu_deterministic_ops=true"}
 # Framework -> the example's folder, setup code, an expression that is true with a GPU, and the packages to install.

@@ -40,7 +40,7 @@ def doctor(gpus: str, once: str) -> Iterator[subprocess.Popen[str]]:
         assert [*Path(folder).glob("k*"), *filter(os.path.exists, (cluster["temp_dir"], f"/dev/shm/ks-{cluster['id']}"))] == []
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_every_check_passes_on_two_gpus() -> None:
     with doctor("0,1", once="storage/**/*.log") as command:
         assert cluster_has_gpus(), "a second test would take the same GPUs"
@@ -49,7 +49,7 @@ def test_every_check_passes_on_two_gpus() -> None:
         assert (len(checks), command.wait()) == (11, 0)
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_one_gpu_is_enough() -> None:
     with doctor("5", once="cluster.json") as command:
         checks = {check["name"]: check for check in json.load(command.stdout)["items"]}
@@ -57,7 +57,9 @@ def test_one_gpu_is_enough() -> None:
         assert (checks["own GPU"]["detail"], command.wait()) == ("rank 0 on GPU 5", 0)
 
 
-@pytest.mark.parametrize("once", ["cluster.json", pytest.param("storage/**/*.log", marks=pytest.mark.soak)], ids=["starting", "training"])
+@pytest.mark.parametrize(
+    "once", ["cluster.json", pytest.param("storage/**/*.log", marks=pytest.mark.exhaustive)], ids=["starting", "training"]
+)
 def test_ctrl_c_leaves_nothing_behind(once: str) -> None:
     with doctor("0,1", once) as command:
         command.send_signal(signal.SIGINT)

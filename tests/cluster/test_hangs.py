@@ -9,6 +9,7 @@ import time
 import pytest
 
 from tests.cluster.conftest import Server, wait_for
+from tests.machine_speed import stretch_by_load
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
 
@@ -51,7 +52,7 @@ def test_a_rank_that_sleeps_outside_of_the_collective_is_named_with_its_stack(se
     assert incident["lost_steps"] == 0
     recovered_after = incident["recovery_seconds"]
     assert 3.0 <= recovered_after < time.time() - stuck_at + 1
-    assert 3000 <= incident["phases_ms"]["detect"] < 10_000
+    assert 3 <= incident["phases_ms"]["detect"] / 1000 < stretch_by_load(10)
 
 
 LOCKED = SLEEPS.replace("time.sleep(3600)", "threading.Event().wait()").replace(

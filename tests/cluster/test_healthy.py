@@ -16,7 +16,7 @@ import pytest
 
 from tests.cluster.conftest import Job, Server
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.nightly, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(1200)]
 
 TORCH = """
 import contextlib, http.server, os, subprocess, sys, tempfile, threading, time, urllib.request
@@ -155,7 +155,7 @@ def burn(parent: int) -> None:
             pass
 
 
-@pytest.mark.parametrize(("load", "rounds"), [(0, 1), pytest.param(30, 3, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("load", "rounds"), [(0, 1), (30, 3)])
 def test_work_between_steps_is_done_once_and_no_job_is_harmed(server: Server, load: int, rounds: int) -> None:
     with loaded(load):
         jobs = submit(server, rounds)

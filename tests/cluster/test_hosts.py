@@ -24,7 +24,7 @@ from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, no
 from tests.cluster.sharding import Kill, assert_exact, kill_at_random, sharded
 
 pytestmark = [
-    pytest.mark.nightly,
+    pytest.mark.exhaustive,
     pytest.mark.cluster,
     pytest.mark.slow,
     pytest.mark.timeout(400),
@@ -161,7 +161,6 @@ def test_short_faults_harm_no_job_and_a_machine_that_is_cut_off_or_loses_its_ray
     assert_undisturbed(job)
 
 
-@pytest.mark.soak  # each fault waits until the old ranks have certainly ended
 @pytest.mark.timeout(900)
 def test_a_machine_that_only_sends_or_only_receives_is_replaced(hosts: Hosts, server: Deployed) -> None:
     job = moving(server, {"nodes": 2, "spare_nodes": 1})
@@ -202,7 +201,6 @@ def test_jobs_on_a_lost_machine_are_placed_again_or_cancelled_only_when_their_ra
     assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(7200)
 def test_random_kills_of_a_large_job_on_a_slow_network(hosts: Hosts, server: Deployed) -> None:
     off: set[int] = set()

@@ -37,29 +37,28 @@ def sharded(server: Server, **spec: Any) -> Job:
     return job
 
 
-@pytest.mark.soak
-def test_the_example_survives_three_kills(tmp_path: Path) -> None:
-    with running(tmp_path, nodes=3) as server:
-        job = example(server)
-        job.wait_step(1, 120)
-        kill(job.pid(0))  # it runs JAX's coordination service, so JAX aborts rank 1
-        incident = job.recovered(1)
-        assert (incident["blamed_rank"], incident["signal"]) == (0, signal.SIGKILL)
-        server.post(f"/jobs/{job.id}/drills", {"fault": "agent", "rank": 1}).raise_for_status()
-        job.recovered(2, 120)
-        lost = node_of(job, 0)["id"]
-        kill_everything(job, 0)
-        assert_replaced(job, 3, lost)
-        assert job.wait(200)["state"] == "SUCCEEDED"
-        assert max(incident["lost_steps"] for incident in job.items("incidents")) <= 1
-        assert list((job.home / "cache").glob("jit_train_step-*"))
-        undisturbed = example(server)
-        assert (undisturbed.wait(200)["state"], undisturbed.items("incidents")) == ("SUCCEEDED", [])
-        assert weights(job) == weights(undisturbed)
-        job.assert_nothing_left()
+@pytest.mark.promise
+def test_the_example_survives_three_kills(server: Server) -> None:
+    job = example(server)
+    job.wait_step(1, 120)
+    kill(job.pid(0))  # it runs JAX's coordination service, so JAX aborts rank 1
+    incident = job.recovered(1)
+    assert (incident["blamed_rank"], incident["signal"]) == (0, signal.SIGKILL)
+    server.post(f"/jobs/{job.id}/drills", {"fault": "agent", "rank": 1}).raise_for_status()
+    job.recovered(2, 120)
+    lost = node_of(job, 0)["id"]
+    kill_everything(job, 0)
+    assert_replaced(job, 3, lost)
+    assert job.wait(200)["state"] == "SUCCEEDED"
+    assert max(incident["lost_steps"] for incident in job.items("incidents")) <= 1
+    assert list((job.home / "cache").glob("jit_train_step-*"))
+    undisturbed = example(server)
+    assert (undisturbed.wait(200)["state"], undisturbed.items("incidents")) == ("SUCCEEDED", [])
+    assert weights(job) == weights(undisturbed)
+    job.assert_nothing_left()
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_blame_profile_suspend_and_nan(server: Server) -> None:
     job = sharded(server, timeouts={"hang_s": 6}, restart={"max_user_errors": 3, "stop_on_nan": True})
     ranks = {job.pid(0), job.pid(1)}
@@ -93,8 +92,8 @@ def test_cancel_ends_ranks_that_wait_in_a_collective(server: Server) -> None:
     "command",
     [
         ["python", "train.py"],
-        pytest.param(["sh", "-c", "python train.py"], marks=pytest.mark.soak),
-        pytest.param(["python", "-B", "train.py"], marks=pytest.mark.soak),
+        pytest.param(["sh", "-c", "python train.py"], marks=pytest.mark.exhaustive),
+        pytest.param(["python", "-B", "train.py"], marks=pytest.mark.exhaustive),
     ],
     ids=["forked", "shell", "new interpreter"],
 )
@@ -106,7 +105,7 @@ def test_an_unmodified_script_finds_its_peers_and_ends_on_sigterm(server: Server
     job.assert_nothing_left()
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_shards_survive_a_lost_node_and_a_change_of_size(tmp_path: Path) -> None:
     with running(tmp_path, nodes=3) as server:
         resources = {"nodes": 3, "min_nodes": 2, "processes_per_node": 1}
@@ -121,7 +120,7 @@ def test_shards_survive_a_lost_node_and_a_change_of_size(tmp_path: Path) -> None
         assert (len(job.items("ranks")), len(job.items("incidents"))) == (3, 1)
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_the_guide(server: Server, tmp_path: Path) -> None:
     blocks = dict(re.findall(r"```(python|yaml)\n(.*?)```", (EXAMPLES.parent / "docs" / "tutorial/jax.md").read_text(), re.S))
     (tmp_path / "train.py").write_text(blocks["python"])

@@ -49,7 +49,7 @@ def repair(server: Server) -> None:
     server.forgive_nodes()
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_random_kills_on_local_nodes(tmp_path: Path) -> None:
     with running(tmp_path, nodes=6) as server:
         job = sharded(server, 4, 100, checkpoint={"snapshot_every_steps": 1, "every_steps": 8}, resources={"spare_nodes": 1})
@@ -79,7 +79,7 @@ def source_after(job: Job, kill: Callable[[], None]) -> str:
     return str(job.items("incidents")[-1]["restored_from"])
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_flipped_bits_and_two_nodes_of_one_group(tmp_path: Path) -> None:
     def damage_a_slot() -> None:
         flip_bits(job, 1, "snap-*")
@@ -98,7 +98,7 @@ def test_flipped_bits_and_two_nodes_of_one_group(tmp_path: Path) -> None:
         assert_exact(job)
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_a_job_on_16_nodes_survives_the_loss_of_one(tmp_path: Path) -> None:
     with running(tmp_path, nodes=17) as server:
         job = sharded(server, 16, 8, env={"STEP_S": "3"}, resources={"spare_nodes": 1})

@@ -91,9 +91,8 @@ def cancel(server: Server, job: Job, rng: random.Random) -> None:
         assert answer.status_code == 200, answer.text
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("submits", "kills"), [(6, 2), pytest.param(200, 50, marks=pytest.mark.soak)])
-@pytest.mark.nightly
+@pytest.mark.parametrize(("submits", "kills"), [(6, 2), (200, 50)])
+@pytest.mark.exhaustive
 def test_submits_kills_and_cancels_at_any_moment_leave_nothing(server: Server, submits: int, kills: int) -> None:
     before = ray_view(server.state_dir / "cluster.json")
     assert before["free"] == before["total"], "another test has left something"

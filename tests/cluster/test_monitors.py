@@ -82,7 +82,7 @@ def wait_until_gone(processes: list[psutil.Process]) -> None:
     wait_for("the processes end", lambda: all(os_state(process.pid) in (None, "Z") for process in processes))
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_a_latched_condition_survives_every_kill_until_it_is_cleared(installation: Installation) -> None:
     with installation.serving():
         installation.play("local-2", "xid-79")
@@ -106,7 +106,7 @@ def test_a_latched_condition_survives_every_kill_until_it_is_cleared(installatio
         assert any("'heat' is unknown" in one.message for one in installation.fresh("local-1").conditions)
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_checks_find_the_node_that_gets_results_wrong(installation: Installation) -> None:
     installation.play("local-3", "wrong-results")
     with installation.serving():
@@ -119,7 +119,7 @@ def test_checks_find_the_node_that_gets_results_wrong(installation: Installation
         assert "wrong sum" in results["local-3"].message
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_a_frozen_monitor_is_replaced_and_unwanted_ones_end(installation: Installation, monkeypatch: pytest.MonkeyPatch) -> None:
     def silent() -> list[str]:
         return [one.action for one in installation.reports()["local-1"].conditions if one.type == "MonitorSilent"]

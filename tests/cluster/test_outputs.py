@@ -43,8 +43,7 @@ def test_a_download_of_outputs_survives_a_killed_server(server: Server, tmp_path
     assert (tmp_path / "w").read_bytes() == b"0123456789" * 5_000_000
 
 
-@pytest.mark.slow
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_with_an_object_store_files_and_logs_outlive_their_node(s3_url: str, tmp_path: Path) -> None:
     with running(tmp_path / "state", KEEPSTEP_STORAGE="s3://bucket/all") as server, Client(state_dir=server.state_dir) as client:
         job = server.submit({"train.py": MOVES}, framework="plain", resources={"nodes": 1}, outputs={"model": "w"})

@@ -68,8 +68,7 @@ def test_a_plain_script_with_four_ranks_killed_twice_ends_right(server: Server) 
     job.assert_nothing_left()
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_keras_goes_on_at_the_next_batch_with_the_weights_of_the_uninterrupted_run(server: Server) -> None:
     spec = {"framework": "tensorflow", "strategy": "mirrored", "checkpoint": {"every_steps": 40, "snapshot_every_steps": 1}}
     resources = {"nodes": 1, "devices_per_node": 2}

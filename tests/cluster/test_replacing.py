@@ -40,7 +40,7 @@ def test_a_free_node_takes_over_also_under_a_new_coordinator(server: Server) -> 
     job.assert_nothing_left()
 
 
-@pytest.mark.nightly
+@pytest.mark.promise
 def test_a_spare_takes_over_without_the_server(server: Server) -> None:
     job = moving(server, {"nodes": 2, "spare_nodes": 1})
     wait_for("the spare has an agent", lambda: len(job.actors("Agent")) == 3)
@@ -57,7 +57,7 @@ def test_a_spare_takes_over_without_the_server(server: Server) -> None:
     job.assert_nothing_left()
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_a_job_loses_two_of_three_nodes_goes_on_alone_and_grows_back(server: Server) -> None:
     job = moving(server, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1"}, timeouts={"shrink_s": 0})
     names = [node_of(job, rank)["name"] for rank in (0, 1)]
@@ -115,7 +115,7 @@ def devices(server: Server) -> Iterator[Path]:
     wait_for("all nodes take jobs again", healthy)
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_ranks_that_fail_on_a_broken_gpu_before_its_monitor_knows_move_to_another_node(server: Server, devices: Path) -> None:
     job = moving(server, {"nodes": 2})
     sick = node_of(job, 1)

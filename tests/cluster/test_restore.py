@@ -37,7 +37,7 @@ def resume(job: Job) -> None:
     job.wait_step(step + 2, 120)
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_a_suspended_job_of_a_release_ends_like_its_twin_despite_a_restore(tmp_path: Path) -> None:
     (state := tmp_path / "state").mkdir(mode=0o700)
     shutil.copytree(RELEASES[0] / "storage", state / "storage")

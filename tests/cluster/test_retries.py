@@ -32,8 +32,7 @@ def job_file(folder: Path, **fields: Any) -> str:
     return str(path)
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_a_job_continues_from_another_with_other_settings(server: Server, tmp_path: Path) -> None:
     (tmp_path / "code" / "runs").mkdir(parents=True)
     shutil.copy(SCRIPTS / "adds.py", tmp_path / "code" / "train.py")

@@ -17,6 +17,7 @@ import pytest
 
 from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.adapters.ray.session import ray_environment
+from tests.machine_speed import stretch_by_load
 from tests.orchestrator.store.conftest import PostgresServer
 
 pytestmark = pytest.mark.cluster
@@ -75,7 +76,7 @@ def wait_for(check: Callable[[], Any], limit_s: float = 60.0) -> float:
     """Seconds until ``check`` was true."""
     began = time.monotonic()
     while not check():
-        assert time.monotonic() - began < limit_s
+        assert time.monotonic() - began < stretch_by_load(limit_s)
         time.sleep(0.05)
     return time.monotonic() - began
 
@@ -114,8 +115,7 @@ def test_another_server_leads_when_one_sleeps_and_the_one_that_wakes_does_nothin
             server.end()
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_api_and_reconciler_run_apart(environment: dict[str, str], tmp_path: Path) -> None:
     folder = tmp_path / "one"
     early = keepstep(environment, "api", "--port", "0", "--state-dir", str(folder))

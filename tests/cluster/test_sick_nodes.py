@@ -15,7 +15,7 @@ from tests.api.monitoring import Receiver
 from tests.api.monitoring import receiver as receiver  # a fixture
 from tests.cluster.conftest import Server, running, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.nightly, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(400)]
 JOBS = 6
 # Every Python of the cluster imports this. While a file has the name of a node, launchers die on that node. If the file names a variable,
 # only those that have it die.
@@ -83,7 +83,7 @@ def test_xid_79_drains_a_node_although_the_server_keeps_dying(site: Server, rece
 
 @pytest.mark.parametrize(
     ("only_with", "condition"),
-    [pytest.param("", "CheckFailed", marks=pytest.mark.soak), ("OF_A_JOB", "Suspect")],
+    [("", "CheckFailed"), ("OF_A_JOB", "Suspect")],
     ids=["obvious", "hidden from checks"],
 )
 def test_a_black_hole_gets_no_fourth_job_and_returns_through_a_check(site: Server, only_with: str, condition: str) -> None:

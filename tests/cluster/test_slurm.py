@@ -14,7 +14,7 @@ from tests.cluster.deployed import ROOT, open_environment
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts
 
 pytestmark = [
-    pytest.mark.nightly,
+    pytest.mark.exhaustive,
     pytest.mark.cluster,
     pytest.mark.slow,
     pytest.mark.timeout(500),
@@ -127,7 +127,6 @@ def test_a_job_continues_in_the_next_allocation(slurm: Slurm) -> None:
     wait_for("nothing is left", lambda: not left(slurm), 30)
 
 
-@pytest.mark.soak
 def test_jobs_are_saved_before_the_time_limit(slurm: Slurm) -> None:
     """Slurm warns 90 s before the end, or up to a minute earlier. No step is lost."""
     shutil.rmtree(slurm.home / "keepstep")

@@ -49,12 +49,12 @@ def command(server: Server, folder: Path, dtype: str, *options: str) -> list[str
     [
         ("bfloat16", "--seed=3", 0, "agree within 2 % up to step 40"),
         ("float16", "--json", 1, '"parts_at": 1,'),
-        pytest.param("bfloat16", "--metric=los", 3, "one that it has: loss", marks=pytest.mark.soak),
-        pytest.param("float32", "--steps=1", 3, "found no autocast", marks=pytest.mark.soak),
+        ("bfloat16", "--metric=los", 3, "one that it has: loss"),
+        ("float32", "--steps=1", 3, "found no autocast"),
         ("mistyped", "--seed=3", 3, "small-fp32 ended as FAILED"),
     ],
 )
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_verdict(server: Server, tmp_path: Path, dtype: str, option: str, code: int, words: str) -> None:
     done = subprocess.run(command(server, tmp_path, dtype, "--steps=40", option), capture_output=True, text=True, check=False)
     assert (done.returncode, words in done.stdout) == (code, True), done.stdout + done.stderr
@@ -69,7 +69,7 @@ def test_a_script_without_steps_is_cancelled(server: Server, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_only_a_closed_terminal_leaves_a_study_running(server: Server, tmp_path: Path, number: int) -> None:
     with subprocess.Popen(
         command(server, tmp_path, "bfloat16", "--steps=100000"),
@@ -114,8 +114,8 @@ while run.steps < 30 and not (run.should_stop and "stops" in sys.argv):
     ("arguments", "code", "words"),
     [
         ("seeded stops", 0, "identical up to step 30, with a kill after step 11 and a suspend after step 19"),
-        pytest.param("unseeded", 1, "At step 12, after the restart from step 11, metrics/loss is", marks=pytest.mark.nightly),
-        pytest.param("seeded fails", 1, "fails after a restart", marks=pytest.mark.soak),
+        pytest.param("unseeded", 1, "At step 12, after the restart from step 11, metrics/loss is", marks=pytest.mark.exhaustive),
+        pytest.param("seeded fails", 1, "fails after a restart", marks=pytest.mark.exhaustive),
     ],
 )
 def test_resume(server: Server, tmp_path: Path, arguments: str, code: int, words: str) -> None:
@@ -131,7 +131,7 @@ def test_resume(server: Server, tmp_path: Path, arguments: str, code: int, words
     assert not list(tmp_path.glob("real/*"))
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_preflight_measures_every_line(server: Server) -> None:
     job = server.example("char_lm", ["python", "train.py", "--layers", "1"], study={"kind": "preflight", "steps": 30})
     assert job.wait(300)["state"] == "SUCCEEDED"
@@ -139,7 +139,7 @@ def test_preflight_measures_every_line(server: Server) -> None:
     assert (len(verdicts), verdicts["resume"], "unknown" in verdicts.values()) == (9, "ok", False), verdicts
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_compare_stops_at_the_target_and_kills_each_job_once(server: Server) -> None:
     def job(rate: float) -> dict[str, object]:
         return {"name": f"rate-{rate}", "framework": "plain", "command": ["python", "-c", FALLING, str(rate)], "resources": {"nodes": 1}}

@@ -53,8 +53,7 @@ def test_a_suspended_job_frees_its_nodes_and_ends_with_the_weights_of_the_uninte
     job.assert_nothing_left()
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_a_retry_of_a_failed_job_ends_with_the_weights_of_the_uninterrupted_one(server: Server, uninterrupted: str) -> None:
     parent = char_lm(server, restart={"max_infrastructure": 0})
     wait_for("a checkpoint", lambda: parent.items("checkpoints"))

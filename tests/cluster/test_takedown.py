@@ -37,8 +37,7 @@ print("until", run.steps, "total is right:", total == sum(range(run.steps)))
 """
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_after_down_and_a_bare_up_jobs_go_on_on_the_same_gpus_unless_they_had_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -72,8 +71,7 @@ def test_after_down_and_a_bare_up_jobs_go_on_on_the_same_gpus_unless_they_had_en
         assert embedded_cluster._last_size(server.state_dir).nodes == 2
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_jobs_in_an_existing_ray_go_on_when_the_embedded_one_from_before_is_ended(own_server: Server, tmp_path: Path) -> None:
     stop(own_server)
     existing = embedded_cluster.start(tmp_path / "existing", nodes=1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import re
 import socket
 from typing import Any
@@ -26,9 +25,9 @@ def make_steps(job: Job, count: int) -> None:
 
 @pytest.mark.parametrize(
     ("strategy", "resources"),
-    [("multi_worker_mirrored", {"nodes": 2}), pytest.param("mirrored", {"nodes": 1, "devices_per_node": 2}, marks=pytest.mark.soak)],
+    [("multi_worker_mirrored", {"nodes": 2}), pytest.param("mirrored", {"nodes": 1, "devices_per_node": 2}, marks=pytest.mark.promise)],
 )
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_the_example_survives_the_loss_of_a_rank_an_agent_and_a_node(server: Server, strategy: str, resources: dict[str, int]) -> None:
     command = ["python", "with_tensorflow/train.py", "--steps", "200", "--layers", "1", "--sample", "2"]
     spec = WORKERS | {"strategy": strategy, "resources": resources, "checkpoint": {"every_steps": 20, "snapshot_every_steps": 1}}
@@ -40,7 +39,7 @@ def test_the_example_survives_the_loss_of_a_rank_an_agent_and_a_node(server: Ser
         lambda: kill_everything(job, 0),
     )
     for count, fault in enumerate(faults, 1):
-        make_steps(job, random.randint(10, 25))
+        make_steps(job, 15)
         fault()
         job.recovered(count, 180)
     assert job.wait(180)["state"] == "SUCCEEDED"
@@ -65,7 +64,7 @@ def assert_local(pid: int) -> None:
                 socket.create_connection((host, port), 5).close()
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("spec", "last"), [(WORKERS, 1), (MIRRORED, 0)], ids=["workers", "mirrored"])
 def test_blame_suspend_and_cancel(server: Server, spec: dict[str, Any], last: int) -> None:
     job = server.script("fits", timeouts={"deadlock_s": 2, "hang_s": 15}, restart={"max_user_errors": 1}, **spec)
@@ -91,7 +90,7 @@ def test_blame_suspend_and_cancel(server: Server, spec: dict[str, Any], last: in
     job.assert_cancel_ends_a_sleeper(f"sleep-{last}")
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("spec", [WORKERS, MIRRORED], ids=["workers", "mirrored"])
 def test_nan(server: Server, spec: dict[str, Any]) -> None:
     job = server.script("fits", restart={"stop_on_nan": True, "max_user_errors": 1}, **spec)
@@ -99,7 +98,7 @@ def test_nan(server: Server, spec: dict[str, Any]) -> None:
     job.assert_nan_rolls_back_once()
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_a_script_with_its_own_backup_restarts_together_on_fresh_ports(server: Server) -> None:
     job = server.script("backs_up", command=["python", "train.py", "tf_keras"], **WORKERS)
     assert job.wait(240)["state"] == "SUCCEEDED"
@@ -110,7 +109,7 @@ def test_a_script_with_its_own_backup_restarts_together_on_fresh_ports(server: S
     assert len({*first[0], *first[1]}) == 4
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_keras_3_fit_fails_with_the_remedy_even_without_keepstep(server: Server) -> None:
     ended = server.script("backs_up", command=["python", "train.py", "keras"], **WORKERS).wait(240)
     assert ended["state"] == "FAILED"

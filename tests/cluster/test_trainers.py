@@ -41,7 +41,7 @@ def advance(job: Job) -> None:
     job.wait_step((job.get()["best_step"] or 0) + 5, 180)
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
 def test_the_example_survives_three_kills(tmp_path: Path, library: str) -> None:
     with running(tmp_path, nodes=3) as server:
@@ -60,7 +60,7 @@ def test_the_example_survives_three_kills(tmp_path: Path, library: str) -> None:
         assert not {"ColdStart", "StateNotSaved", "StateChanged"} & set(job.reasons())
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
 def test_suspend_and_cancel_stop_cleanly(server: Server, library: str) -> None:
     job = example(server, library, 10**6)
@@ -76,7 +76,7 @@ def test_suspend_and_cancel_stop_cleanly(server: Server, library: str) -> None:
     assert "Traceback" not in job.log(0) + job.log(1)
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
 def test_a_hang_and_nan_on_one_rank(server: Server, library: str) -> None:
     rules = {"timeouts": {"hang_s": 8}, "restart": {"stop_on_nan": True, "max_user_errors": 1}}
@@ -93,7 +93,7 @@ def test_a_hang_and_nan_on_one_rank(server: Server, library: str) -> None:
     assert server.get(f"/jobs/{job.id}/metrics", names="loss")["items"][0]["points"][-1][2] is None
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
 def test_cancel_ends_ranks_that_wait_in_a_collective(server: Server, library: str) -> None:
     advance(job := example(server, library, 10**6, FAULTY))
@@ -111,18 +111,18 @@ def accelerate(server: Server, script: str, **spec: Any) -> Job:
     ("script", "proof_of_two_ranks"),
     [
         ("test_ops", "Num processes: 2"),
-        pytest.param("test_script", "Num processes: 2", marks=pytest.mark.soak),
-        pytest.param("test_sync", "Test Distributed `no_sync`", marks=pytest.mark.soak),
+        ("test_script", "Num processes: 2"),
+        ("test_sync", "Test Distributed `no_sync`"),
     ],
 )
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_scripts_of_accelerate(server: Server, script: str, proof_of_two_ranks: str) -> None:
     job = accelerate(server, script)
     assert (job.wait(240)["state"], job.items("incidents")) == ("SUCCEEDED", []), job.log(0)
     assert proof_of_two_ranks in job.log(0)
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_a_deadlock_in_accelerate_ends_as_a_hang(server: Server) -> None:
     job = accelerate(server, "test_distributed_data_loop", timeouts={"silence_s": 10}, restart={"max_infrastructure": 0})
     assert job.wait(100)["state"] == "FAILED"

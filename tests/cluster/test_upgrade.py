@@ -92,7 +92,7 @@ def assert_undisturbed(job: Job, twin: Job, kills: int = 0) -> None:
     assert job.log(0).splitlines()[-1] == twin.log(0).splitlines()[-1]
 
 
-@pytest.mark.nightly
+@pytest.mark.promise
 def test_up_moves_the_jobs_of_an_older_built_in_cluster(old: str, tmp_path: Path) -> None:
     with server_in(tmp_path / "state") as server:
         server.up((old,))
@@ -106,7 +106,7 @@ def test_up_moves_the_jobs_of_an_older_built_in_cluster(old: str, tmp_path: Path
         assert_undisturbed(job, train(server, "twin"))
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 def test_a_new_server_takes_over_in_an_older_cluster_and_saves_its_jobs_for_the_new_one(old: str, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]

@@ -11,7 +11,7 @@ import pytest
 
 from tests.cluster.conftest import KEEPSTEP, agent_of, running, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.nightly]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def idle_workers(raylet: psutil.Process) -> set[int]:

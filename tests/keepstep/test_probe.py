@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import socket
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import fields, replace
@@ -23,8 +22,9 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.trial_facts import FACTS_MARK, PROBE_MARK, Probe, TrialFacts, read_facts, read_probe, to_line
 from keepstep.snapshot.room import free_bytes
 from tests.keepstep.warm import Warm
+from tests.machine_speed import limit_cpu_time
 
-LONG = [pytest.mark.slow, pytest.mark.nightly]
+LONG = pytest.mark.exhaustive
 
 
 def free_port() -> int:
@@ -59,15 +59,16 @@ def test_the_probe_as_a_job(request: pytest.FixtureRequest, shm: Path, tmp_path:
         assert 1e7 < (probe.bus_bytes_per_second or 0) < 1e11
 
 
-def test_a_slow_link_gets_no_large_exchange() -> None:
+def test_a_slow_link_gets_no_large_exchange(monkeypatch: pytest.MonkeyPatch) -> None:
     """Four ranks at 20 Mbit/s, whose other three report the same times."""
+    exchanges_s: list[float] = []
+    monkeypatch.setattr("keepstep.probe.network.perf_counter", lambda: sum(exchanges_s))
 
     def over_the_link(values: Any) -> Prepared:
-        return Prepared(lambda: time.sleep(0.02 + values.nbytes * 1.5 / 2.5e6), lambda _: np.tile(values[: len(values) // 4], 4))
+        return Prepared(lambda: exchanges_s.append(0.02 + values.nbytes * 1.5 / 2.5e6), lambda _: np.tile(values[: len(values) // 4], 4))
 
-    begun = time.monotonic()
-    assert measure_network(over_the_link, 0, 4) == (pytest.approx(0.02, rel=0.5), pytest.approx(2.5e6, rel=0.2))
-    assert time.monotonic() - begun < 6
+    assert measure_network(over_the_link, 0, 4) == pytest.approx((0.02, 2.5e6), rel=0.01)
+    assert sum(exchanges_s) < 6
 
 
 def test_a_stranger_cannot_pose_as_a_rank() -> None:
@@ -122,6 +123,5 @@ def test_implausible_values_are_unknown(value: str) -> None:
 )
 def test_a_hostile_log_is_read_quickly(piece: str, times: int) -> None:
     facts, probe = (mark + piece.replace("MARK", mark) * times for mark in (FACTS_MARK, PROBE_MARK))
-    begun = time.process_time()
-    assert (read_facts(facts), read_probe(probe)) == (TrialFacts(), None)
-    assert time.process_time() - begun < 5
+    with limit_cpu_time(million_additions=200):
+        assert (read_facts(facts), read_probe(probe)) == (TrialFacts(), None)

@@ -2,7 +2,7 @@
 
 It looks at losses and learning rates, which it knows by their names. Other metrics, such as speed and memory, may change at any restart.
 A correct resume is not always exact: GPUs round differently each time, and some loaders shuffle again. A mere difference does not count.
-The limits come from simulated trainings. After you change one, run the soak test in ``test_jumps.py``.
+The limits come from simulated trainings. After you change one, run the exhaustive test in ``test_jumps.py``.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.accelerators.devices import PROGRAMS
-from tests.cluster.conftest import AS_MODULE, Server
+from tests.cluster.conftest import Server
 from tests.keepstep.group import lines
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -25,7 +25,7 @@ def test_ranks_get_different_gpus_in_a_fixed_order_and_other_jobs_get_none(tmp_p
     (tmp_path / "health.toml").write_text("start_delay_seconds = 0")  # jobs wait for the first check of a node with GPUs
     server = Server(tmp_path, nodes=2, gpus=2, CUDA_VISIBLE_DEVICES="7,5,10,2", **stand_in)
     try:
-        server.up(AS_MODULE)
+        server.up()
         ranks = seen_by_ranks(server, nodes=2, processes_per_node=2, gpus_per_node=2)
         nodes = sorted([ranks[:2], ranks[2:]])
         assert nodes == [[("cuda:0", "2 2,10"), ("cuda:1", "2 2,10")], [("cuda:0", "2 5,7"), ("cuda:1", "2 5,7")]]

@@ -26,6 +26,7 @@ from orchestrator.adapters.storage.bundles import MAX_PACKED
 from orchestrator.adapters.storage.zip_check import check
 from tests.api.archives import zip_of
 from tests.api.conftest import TOKEN, Running
+from tests.machine_speed import limit_cpu_time
 
 
 def link(name: str, target: str) -> tuple[zipfile.ZipInfo, bytes]:
@@ -297,6 +298,5 @@ def test_an_upload_may_be_slow_but_not_drip(server: Running, monkeypatch: pytest
 def test_deep_folders_take_no_longer_than_others(tmp_path: Path) -> None:
     archive = tmp_path / "deep.zip"
     archive.write_bytes(zip_of(*((f"{'a/' * 500}{number}", b"") for number in range(1000))))
-    began = time.process_time()
-    check(archive)
-    assert time.process_time() - began < 1
+    with limit_cpu_time(million_additions=40):
+        check(archive)

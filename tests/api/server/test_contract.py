@@ -152,7 +152,8 @@ def test_what_asks_the_cluster_is_answered(ready: Running, cluster: SimCluster) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("filled", "examples"), [pytest.param(True, 6, marks=pytest.mark.nightly), (True, 1), pytest.param(False, 3, marks=pytest.mark.nightly)]
+    ("filled", "examples"),
+    [pytest.param(True, 6, marks=pytest.mark.exhaustive), (True, 1), pytest.param(False, 3, marks=pytest.mark.exhaustive)],
 )
 def test_every_answer_is_in_the_document(ready: Running, cluster: SimCluster, filled: bool, examples: int) -> None:
     assert broken(ready, fill(ready, cluster) if filled else [], examples) == {}
@@ -164,8 +165,7 @@ def test_every_answer_without_the_token_is_in_the_document(ready: Running, clust
     assert broken(ready, fill(ready, cluster), examples=2, token=None) == {}
 
 
-@pytest.mark.slow
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("filled", [True, False])
 def test_many_more_answers_are_in_the_document(ready: Running, cluster: SimCluster, filled: bool) -> None:

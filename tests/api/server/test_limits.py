@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import pytest
 
 from orchestrator.adapters.db import cursors
 from tests.api.conftest import NoCluster, Running, serving
+from tests.machine_speed import limit_cpu_time
 
 REST = '"framework": "plain", "command": ["true"]'
 LONG = "x" * 201
@@ -113,19 +113,17 @@ HEAVY = {  # nearly a megabyte that is wrong all over
 @pytest.mark.parametrize("kind", HEAVY)
 def test_a_body_that_is_wrong_all_over_takes_no_longer_than_a_good_one(strict: Running, kind: str) -> None:
     body = json.dumps(HEAVY[kind])
-    began = time.process_time()  # the server runs in this process
-    for path in ("jobs/plan", "jobs/a/retry"):
-        answer = strict.http.post(f"/api/v1/{path}", content=body)
-        assert answer.status_code == 422
-        assert "5000 in all" in answer.json()["errors"][0]["message"]
-    assert time.process_time() - began < 2
+    with limit_cpu_time(million_additions=80):  # the server runs in this process
+        for path in ("jobs/plan", "jobs/a/retry"):
+            answer = strict.http.post(f"/api/v1/{path}", content=body)
+            assert answer.status_code == 422
+            assert "5000 in all" in answer.json()["errors"][0]["message"]
 
 
 @pytest.mark.parametrize("text", ['"' * 900_000, '"' + '\\"' * 450_000, "\\" * 900_000, '"a"1' * 200_000, "[" * 900_000])
 def test_invalid_json_is_refused_quickly(strict: Running, text: str) -> None:
-    began = time.process_time()
-    assert strict.http.post("/api/v1/jobs", content=text).status_code == 422
-    assert time.process_time() - began < 1
+    with limit_cpu_time(million_additions=40):
+        assert strict.http.post("/api/v1/jobs", content=text).status_code == 422
 
 
 def test_commas_in_strings_do_not_count_as_entries(strict: Running) -> None:

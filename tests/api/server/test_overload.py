@@ -136,8 +136,7 @@ KINDS: dict[str, tuple[str, Callable[[Target], bytes]]] = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_list_of_jobs_beside_a_hundred_expensive_requests(servers: tuple[Target, Target], kind: str) -> None:
     assert any(_answers_in_time(servers, kind) for _ in range(TRIES))

@@ -102,8 +102,7 @@ def test_noise_is_close_but_does_not_hide_an_optimizer_that_is_in_no_part(noise:
     assert study("optimizer", noise, unsaved="optimizer").verdict == "differs"
 
 
-@pytest.mark.soak
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("noise", [1e-7, 1e-5, 1e-3, 0.1, 1.0])
 def test_noise_raises_no_false_alarm(noise: float) -> None:
     answers = [study("", noise, run=run) for run in range(40)]

@@ -45,7 +45,7 @@ def test_pytorch(warm: Warm, shm: Path, arguments: str, ranks: int, kind: str, r
     assert (found.kind, found.rank) == (kind, rank), found
 
 
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("devices", "otherwise"), [("1", "compute"), ("2", "unknown")])
 def test_keras(warm_tensorflow: Warm, shm: Path, devices: str, otherwise: str) -> None:
     (output,) = warm_tensorflow.run(shm, 1, "fit_bound.py", [0], KEEPSTEP_DEVICES=devices)

@@ -10,8 +10,7 @@ import pytest
 from tests.keepstep.warm import Warm
 
 
-@pytest.mark.slow
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_late_threads_do_not_abort_the_exit(warm: Warm) -> None:
     """Without the wait, about a third of these runs abort."""
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:

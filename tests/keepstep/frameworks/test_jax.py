@@ -55,7 +55,7 @@ def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path
         assert one.wait([0])[0]["step=4"].split()[0] == straight[0]["step=4"].split()[0]
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_a_rank_may_be_late_for_the_first_step(shm: Path) -> None:
     group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
     try:
@@ -65,7 +65,7 @@ def test_a_rank_may_be_late_for_the_first_step(shm: Path) -> None:
         group.end()
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("args", "code"), [("1/0 shutdown", 1), ("sys.exit(3) shutdown", 3), ("sys.exit('bad')", 1), ("pass", 0)])
 def test_a_rank_that_fails_does_not_wait_for_the_others(shm: Path, args: str, code: int) -> None:
     group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
@@ -79,7 +79,7 @@ def test_a_rank_that_fails_does_not_wait_for_the_others(shm: Path, args: str, co
         group.end()
 
 
-@pytest.mark.parametrize("way", ["alone", "local_batch", *(pytest.param(way, marks=pytest.mark.soak) for way in ("mesh", "pmap"))])
+@pytest.mark.parametrize("way", ["alone", "local_batch", *(pytest.param(way, marks=pytest.mark.exhaustive) for way in ("mesh", "pmap"))])
 def test_ranks_that_train_separate_models_get_a_warning(shm: Path, way: str) -> None:
     group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
     try:

@@ -85,7 +85,7 @@ def test_keras_3_resumes_with_its_loss_scale(train: Train) -> None:
     assert any(f"updates={count}" in output for count in range(1, 12))  # some steps overflowed
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("args", "ranks"), [("tf_keras fit legacy", 2), ("tf_keras loop", 3), ("tf_keras fit", 1)])
 def test_other_combinations_resume(train: Train, args: str, ranks: int) -> None:
     assert_exact(train, args, ranks)

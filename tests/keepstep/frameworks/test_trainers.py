@@ -74,12 +74,12 @@ def script(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Script:
         ("max_steps generator old_name", 1, [3, 4, 7, 10]),
         ("workers persistent", 1, [4, 7, 12]),
         ("early", 1, [5, 8]),
-        pytest.param("background scaler", 2, [3, 4, 12], marks=pytest.mark.soak),
+        pytest.param("background scaler", 2, [3, 4, 12], marks=pytest.mark.exhaustive),
         ("folds early", 1, [8, 9, 16]),
-        pytest.param("workers", 1, [2, 7, 12], marks=pytest.mark.soak),
-        pytest.param("stream max_steps", 1, [2, 4, 7, 10], marks=pytest.mark.soak),
-        pytest.param("own_resume max_steps", 1, [4, 7, 10], marks=pytest.mark.soak),
-        pytest.param("scaler max_steps", 3, [3, 6, 10], marks=pytest.mark.soak),
+        pytest.param("workers", 1, [2, 7, 12], marks=pytest.mark.exhaustive),
+        pytest.param("stream max_steps", 1, [2, 4, 7, 10], marks=pytest.mark.exhaustive),
+        pytest.param("own_resume max_steps", 1, [4, 7, 10], marks=pytest.mark.exhaustive),
+        pytest.param("scaler max_steps", 3, [3, 6, 10], marks=pytest.mark.exhaustive),
     ],
 )
 def test_kills_within_an_epoch_at_its_end_and_after_the_last_step(
@@ -94,7 +94,7 @@ def test_one_trainer_trains_twice(script: Script, library: str, kills: list[int]
 
 
 @both
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_a_job_that_starts_from_a_checkpoint_of_the_library(script: Script, library: str) -> None:
     args = f"{library} own_resume max_steps"
     script.run(f"{args} kill:6", code=-9)
@@ -124,7 +124,7 @@ def files(folder: Path) -> dict[Path, bytes]:
 
 
 @both
-@pytest.mark.parametrize("options", ["worsens", pytest.param("improves", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("options", ["worsens", pytest.param("improves", marks=pytest.mark.exhaustive)])
 def test_a_retry_exports_the_best_model_and_leaves_the_earlier_job_alone(
     script: Script, library: str, options: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -193,7 +193,7 @@ def test_a_restart_skips_used_batches_and_notices_other_data(script: Script, lib
 
 
 @both
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_another_number_of_ranks_is_refused(script: Script, library: str) -> None:
     script.run(f"{library} kill:3", 2, code=-9)
     url = store_checkpoint(script.shm, script.out / "storage", 3, 2)

@@ -88,8 +88,7 @@ def test_fsdp_shows_who_waits(warm: Warm, shm: Path, wrapper: str) -> None:
     assert_shares(trial(warm, shm, 2, f"torch_measured.py {wrapper} loader rank-1", 12), LARGE, SMALL)
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("bound", "expected"), [("rank-1", (LARGE, SMALL)), ("size", ((0.3, 1.0),) * 2), ("compute", (SMALL, SMALL)), ("host", (SMALL, SMALL))]
 )
@@ -116,8 +115,7 @@ def test_without_a_profile_communication_is_unknown(warm_jax_devices: Warm, shm:
     assert times_of(shm, 0).communication is None
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("bound", "expected"), [("rank-1", LARGE), ("size", (0.3, 1.0)), ("rank-0", SMALL)])
 def test_tensorflow(warm_tensorflow: Warm, shm: Path, bound: str, expected: tuple[float, float]) -> None:
     first, second = trial(warm_tensorflow, shm, 2, f"fit_measured.py {bound}", 16, **WORKERS)
@@ -127,8 +125,7 @@ def test_tensorflow(warm_tensorflow: Warm, shm: Path, bound: str, expected: tupl
     assert (facts.gradient_bytes, facts.global_batch) == (4 * 3000 * 3001 if bound == "size" else 48, 8)
 
 
-@pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("launcher", "folder", "ranks", "variables"),
     [

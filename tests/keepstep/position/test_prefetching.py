@@ -167,8 +167,7 @@ def test_no_sample_is_skipped_or_repeated(shm: Path, wrap: Wrap, way: str) -> No
     assert repeated == 0 or wrap is not iter  # behind a prefetcher, a snapshot may wait
 
 
-@pytest.mark.slow
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("wrap", "way"), itertools.product(WRAPS, WAYS))
 @pytest.mark.parametrize("every", [1, 3])
 def test_all_ways_with_restarts_everywhere(shm: Path, wrap: Wrap, way: str, every: int) -> None:

@@ -30,7 +30,7 @@ def warning(shm: Path) -> str:
         ("closure", 1),
         pytest.param("scaler", 1, marks=pytest.mark.slow),
         pytest.param("zero", 2, marks=pytest.mark.slow),
-        pytest.param("compiled", 1, marks=[pytest.mark.slow, pytest.mark.soak]),
+        pytest.param("compiled", 1, marks=pytest.mark.exhaustive),
     ],
 )
 def test_the_update_waits_for_the_copy(warm: Warm, shm: Path, how: str, ranks: int) -> None:
@@ -82,7 +82,7 @@ def test_probation_finds_a_regular_change_that_comes_after_the_copy(warm: Warm, 
     assert "changed model/0.weight after run.step of step 1" in warning(shm)
 
 
-@pytest.mark.parametrize("how", ["by_hand", pytest.param("one_graph", marks=[pytest.mark.slow, pytest.mark.soak])])
+@pytest.mark.parametrize("how", ["by_hand", pytest.param("one_graph", marks=pytest.mark.exhaustive)])
 def test_an_update_that_runs_no_hook_makes_copies_block(warm: Warm, shm: Path, how: str) -> None:
     rank = train(warm, shm, f"{how} nothing 1")
     assert rank["threads="] == "1"

@@ -260,7 +260,7 @@ def seeds(warm: Warm, shm: Path, tmp_path: Path) -> Seeds:
         ("1,2,3", [2, 5, 6, 13]),
         pytest.param("1,2,3 skip", [7, 15], marks=pytest.mark.slow),
         pytest.param("1,2 processes", [7], marks=pytest.mark.slow),
-        pytest.param("1,2,3 processes skip own_group", [2, 5, 6, 13], marks=[pytest.mark.slow, pytest.mark.soak]),
+        pytest.param("1,2,3 processes skip own_group", [2, 5, 6, 13], marks=pytest.mark.exhaustive),
     ],
 )
 def test_kills_in_each_stage_and_between_them(seeds: Seeds, args: str, kills: list[int]) -> None:

@@ -106,8 +106,7 @@ def test_code_for_another_cpu_stays_behind(tmp_path: Path) -> None:
     assert list(kernels.scan(tmp_path)) == [f"{TOP}/k.cpp"]
 
 
-@pytest.mark.slow
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 def test_a_node_that_never_compiled_hits_the_cache(tmp_path: Path) -> None:
     def stored() -> list[str]:

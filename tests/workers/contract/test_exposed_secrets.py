@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 from keepstep.client.exposed_secrets import exposed, has_url_secret
+from tests.machine_speed import limit_cpu_time
 
 
 @pytest.mark.parametrize(
@@ -35,7 +34,6 @@ def test_names_count_too() -> None:
 @pytest.mark.parametrize("part", ["://:", "://:1", "://:@", "&a=1", "&a", "%41"])
 def test_a_long_value_takes_no_time(part: str) -> None:
     value = "x://?" + part * (128 * 1024 // len(part)) + "@"
-    began = time.process_time()
-    for _ in range(5):
-        has_url_secret(value)
-    assert time.process_time() - began < 1
+    with limit_cpu_time(million_additions=40):
+        for _ in range(5):
+            has_url_secret(value)

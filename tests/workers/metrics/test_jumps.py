@@ -179,8 +179,7 @@ def test_lost_state_is_caught(task: str, kind: str, repeated: int, metric: str) 
     assert [metric in jumped for _, _, jumped in found] == [True] * 3
 
 
-@pytest.mark.slow
-@pytest.mark.soak
+@pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
 def test_rates_over_many_trainings() -> None:
     """With ``-s``, it prints the figures of docs/benchmarks.md."""

@@ -140,7 +140,7 @@ def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story:
 
 
 @pytest.mark.parametrize(
-    ("script", "nodes"), [(PLAIN, 3), pytest.param(FULLY_SHARD, 2, marks=pytest.mark.soak)], ids=["parity", "mirror of fully_shard"]
+    ("script", "nodes"), [(PLAIN, 3), pytest.param(FULLY_SHARD, 2, marks=pytest.mark.exhaustive)], ids=["parity", "mirror of fully_shard"]
 )
 def test_lost_nodes_come_back_one_after_the_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, nodes: int) -> None:
     async def story(job: Job) -> None:
@@ -155,7 +155,7 @@ def test_lost_nodes_come_back_one_after_the_other(tmp_path: Path, monkeypatch: p
     run(tmp_path, monkeypatch, script, nodes, story)
 
 
-@pytest.mark.parametrize("suspended", [True, pytest.param(False, marks=pytest.mark.soak)], ids=["suspended", "no replacement comes"])
+@pytest.mark.parametrize("suspended", [True, pytest.param(False, marks=pytest.mark.exhaustive)], ids=["suspended", "no replacement comes"])
 def test_survivors_save_the_share_of_a_lost_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suspended: bool) -> None:
     async def story(job: Job) -> None:
         coordinator, stand_in = job.group.coordinator, job.agents[0]
@@ -175,7 +175,7 @@ def test_survivors_save_the_share_of_a_lost_node(tmp_path: Path, monkeypatch: py
     run(tmp_path, monkeypatch, PLAIN, 3, story, replace_s=900.0 if suspended else 0.0)
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(job: Job) -> None:
         assert await job.lose(2) == (Source.PEER, 2)
@@ -196,7 +196,7 @@ def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_pat
     run(tmp_path, monkeypatch, FULLY_SHARD, 4, story)
 
 
-@pytest.mark.soak
+@pytest.mark.exhaustive
 def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(job: Job) -> None:
         for position in (1, 0, 1):
