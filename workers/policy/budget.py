@@ -74,7 +74,8 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, tuple[Rea
     group = replace(group, failures=failures, not_before=now + back_off(same if group.reports_steps else _count_quick(failures, verdict)))
     spent, budget = sum(TABLE[f.kind].paid_by == price.paid_by for f in failures), price.budget(spec.restart)
     if spent > budget and verdict.kind == FailureClass.USER:
-        return group, (USER_REASONS.get(verdict.cause, Reason.USER_ERROR), f"restart.max_user_errors = {budget} allows no more restarts")
+        explanation = f"the script has failed {spent} times" if budget else ""
+        return group, (USER_REASONS.get(verdict.cause, Reason.USER_ERROR), explanation)
     if spent > budget:
         hours = spec.restart.window_s / 3600
         return group, (Reason.BUDGET_SPENT, f"{spent} failures within {hours:g} h exceed the budget of {budget}{price.remedy(spec)}")

@@ -104,7 +104,8 @@ def fail(group: Group, now: float, verdict: Verdict) -> Decision:
     if stop_reason:
         reason, explanation = stop_reason
         end = close_group if verdict.cause == Cause.NON_FINITE else give_up  # the job itself has declared its newest state useless
-        return end(group, now, Outcome.FAILED, reason, f"{verdict.evidence}; {explanation}")
+        message = f"{verdict.evidence}; {explanation}" if explanation else verdict.evidence
+        return end(group, now, Outcome.FAILED, reason, message)
     poisoned = [r.nonfinite_since for r in group.ranks if r.nonfinite_since is not None and r.generation == group.generation]
     if poisoned and verdict.kind == FailureClass.USER:  # no other failure justifies losing finished steps
         group = replace(group, roll_back=min(poisoned))

@@ -25,6 +25,7 @@ from api.server.pagination import page_of
 from keepstep.client.losses import loss_text
 from orchestrator.core import job_warnings
 from orchestrator.core.at_risk import at_risk
+from orchestrator.core.failure_advice import advise_after_failure
 from orchestrator.core.model import Event, Job
 from orchestrator.core.states import JobState
 from orchestrator.errors import Refused, Unavailable
@@ -183,7 +184,7 @@ def _overview(
         incidents=incidents, latest=_views(here, job, incidents, warnings, FEW, None)[0], warnings=job_warnings.distinct(warnings),
         frequent_node=frequent_node(incidents), longest=longest(incidents),
         ranks=ranks, deviations={row.report.rank: row.deviation for row in ranks if row.deviation is not None},
-        checkpoints=checkpoints, events=events, outputs=outputs,
+        checkpoints=checkpoints, events=events, outputs=outputs, failure_advice=advise_after_failure(job),
         losses=[loss_text(loss.steps, loss.seconds, loss.source) for loss in at_risk(job) or ()],
     )  # fmt: skip
 

@@ -13,6 +13,7 @@ from orchestrator.core import job_warnings
 from orchestrator.core.at_risk import Loss, at_risk
 from orchestrator.core.bottleneck import mean_step
 from orchestrator.core.estimates import estimated_end, estimated_start, steps_per_second
+from orchestrator.core.failure_advice import advise_after_failure
 from orchestrator.core.lost_attempts import budgets
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.recovery_advice import recovery_advice
@@ -40,7 +41,7 @@ def job_answer(job: Job, warnings: Sequence[Event], folder: str, now: float) -> 
         parent=job.parent, origin=_origin(job.origin), folder=folder, steps_per_second=steps_per_second(job),
         warnings=[event_answer(warning) for warning in job_warnings.distinct(warnings)],
         unreachable_since=utc_or_none(job.unreachable_since), checkpoint_progress=_progress(job),
-        rank_loss=rank_loss, node_loss=node_loss,
+        rank_loss=rank_loss, node_loss=node_loss, next_step=advise_after_failure(job),
         estimated_end_at=utc_or_none(estimated_end(job, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),
     )  # fmt: skip
 

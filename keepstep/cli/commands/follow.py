@@ -37,7 +37,7 @@ def follow(
     state = ""
     with _detachable("logs", job):
         for event in client.follow_logs(job, rank, generation, tail, _remark_outage):
-            _print(event, screen, as_json, _warnings(client, job) if event.kind == "end" else [])
+            _print(event, screen, as_json, _fetch_ended_job(client, job) if event.kind == "end" else None)
             state = event.data.get("state", state)
     return state
 
@@ -64,12 +64,12 @@ def follow_events(client: Client, job: Job, as_json: bool = False) -> None:
                 _print_event(event, as_json)
 
 
-def _warnings(client: Client, job: Job) -> list[Event]:
+def _fetch_ended_job(client: Client, job: Job) -> Job | None:
     try:
-        return client.get(job["id"])["warnings"]
+        return client.get(job["id"])
     except ClientError as error:  # the exit code must still be that of the job
         show.remark(f"could not check the job for warnings; run `keepstep get {job['id']}`: {error}")
-        return []
+        return None
 
 
 def _remark_outage(error: ServerDown) -> None:
@@ -105,9 +105,10 @@ class _Screen:
         self._bar_shown = line.endswith("\r") and sys.stdout.isatty()
 
 
-def _print(event: StreamEvent, screen: _Screen, as_json: bool, warnings: list[Event]) -> None:
+def _print(event: StreamEvent, screen: _Screen, as_json: bool, ended: Job | None) -> None:
     if as_json:
-        show.as_json({"event": event.kind, **event.data, **({"warnings": warnings} if warnings else {})})
+        remarks = {name: value for name, value in (ended or {}).items() if name in ("warnings", "next_step") and value}
+        show.as_json({"event": event.kind, **event.data, **remarks})
         sys.stdout.flush()
     elif event.kind == "log":
         screen.show(event.data["rank"], event.data["generation"], event.data.get("at"), event.data["text"])
@@ -115,7 +116,8 @@ def _print(event: StreamEvent, screen: _Screen, as_json: bool, warnings: list[Ev
         show.remark(f"--- {event.data['id']} {event.data['state']}: {event.data['message'] or event.data['reason']}")
     elif event.kind == "end":
         screen.log.end()
-        show.warnings(warnings)
+        if ended is not None:
+            show.closing_remarks(ended)
 
 
 def _print_event(event: StreamEvent, as_json: bool) -> None:

@@ -43,6 +43,7 @@ def job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str
         ("labels", job["labels"]),
         ("secrets", ", ".join(spec["secrets"])),
         ("folder", job["folder"]),
+        ("next step", job.get("next_step")),
     ]
     return [(name, value) for name, value in facts if value]
 

@@ -6,6 +6,7 @@ Modules that read and pack job files are imported where they are used, so that t
 from __future__ import annotations
 
 import re
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, cast
@@ -130,6 +131,12 @@ def retry(
     client = connect(state_dir)
     upload = _upload(found, as_json)
     made = client.retry(job, step=step, changes=changes, command=command or None, working_dir=found)
+    if found is None and "bundle" not in changes:
+        from keepstep.cli.local_code import describe_old_code
+
+        remark = describe_old_code(made)
+        if remark:
+            show.remark(remark)
     _print_and_follow(client, made, upload, detach, wait_for, as_json)
 
 
@@ -341,7 +348,8 @@ def _wait(client: Client, job: str | Job, timeout: float | None, as_json: bool, 
         show.as_json(found)
     elif not quiet or found["state"] != "SUCCEEDED" or found["warnings"]:
         show.line(f"{found['id']} {found['state']}: {found['message']}")
-        show.warnings(found["warnings"])
+        sys.stdout.flush()  # keeps the order if both streams go to one file
+        show.closing_remarks(found)
     raise typer.Exit(show.EXIT_CODES[found["state"]])
 
 

@@ -19,7 +19,7 @@ from keepstep.cli.terminal import RESET, own, visible
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from keepstep.client.answers import Event
+    from keepstep.client.answers import Job
 
 EXIT_CODES = {"SUCCEEDED": 0, "FAILED": 1, "CANCELLED": 3}
 BAD_INPUT = 2
@@ -183,10 +183,12 @@ def size(count: int) -> str:
     return f"{amount:.4g} TiB"
 
 
-def warnings(found: Iterable[Event]) -> None:
-    """Print the warnings of a job to stderr."""
-    for warning in found:
+def closing_remarks(job: Job) -> None:
+    """Print the warnings of an ended job to stderr, and then what to do next."""
+    for warning in job["warnings"]:
         remark(f"warning: {warning['reason']}: {warning['message']}")
+    if job.get("next_step"):  # an older server gives none
+        remark(f"next step: {job['next_step']}")
 
 
 def upload(summary: dict[str, Any]) -> None:

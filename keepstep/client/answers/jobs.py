@@ -97,6 +97,8 @@ class Job(TypedDict):
     """Why the job is in this state, as a stable code for programs."""
     message: str
     """Why the job is in this state, as a sentence."""
+    next_step: str | None
+    """What to do after a failure that the submitter can repair. It ends with the command to run. null for all other jobs."""
     warnings: list[Event]
     """Events that say that a resume of this job is or will be wrong, or will lose many steps. Oldest first, up to 10 per reason. They stay
     after the job has ended, so check them before you trust the results of a job that SUCCEEDED."""

@@ -197,4 +197,4 @@ def test_failures_of_earlier_attempts_count() -> None:
 
 
 def test_the_message_of_a_user_error_names_the_limit() -> None:
-    assert charge(training(), NOW, verdict(USER))[1] == ("UserError", "restart.max_user_errors = 0 allows no more restarts")
+    assert charge(training(), NOW, verdict(USER))[1] == ("UserError", "")

@@ -1,0 +1,39 @@
+"""Compares the current folder with the code that a retry runs."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from keepstep.client.errors import BadInput
+from keepstep.client.packing import pack
+
+if TYPE_CHECKING:
+    from keepstep.client.answers import Job
+
+
+def describe_old_code(retry: Job) -> str | None:
+    """Return a remark for a retry that got no new code. Return None if it has no code, or if the current folder has the same."""
+    bundle = retry["spec"]["bundle"]
+    if bundle is None:
+        return None
+    local = _hash_current_folder(retry["spec"]["command"])
+    if local == bundle:
+        return None
+    start_over = f"run `keepstep cancel {retry['id']}`, then repeat the retry as `keepstep retry {retry['parent']} --working-dir"
+    if local is None:
+        return f"the retry runs the job's old code. If you have changed it, {start_over} FOLDER`"
+    return f"warning: this folder differs from the job's upload, and the retry runs the old code. To use your changes, {start_over} .`"
+
+
+def _hash_current_folder(command: list[str]) -> str | None:
+    """Return the SHA-256 of the folder as a bundle. None if it has no file of ``command``: it could be any folder, of any size."""
+    if not any(os.path.isfile(word) for word in command if not os.path.isabs(word)):
+        return None
+    try:
+        bundle = pack(Path())
+    except (BadInput, OSError):
+        return None
+    bundle.file.close()
+    return bundle.sha256
