@@ -79,6 +79,7 @@ class EventReason(StrEnum):
     Add one only if a user, or our own code, must act differently on it. Details belong in the message."""
 
     # User actions
+    MADE_PREEMPTIBLE = "MadePreemptible"  # someone ran `keepstep set --preemptible`, so the job may borrow GPUs
     RESUME_REQUESTED = "ResumeRequested"  # you asked to resume the job
     DELETED = "Deleted"  # the job was deleted. Only the server's log shows this
     DRILL_INJECTED = "DrillInjected"  # `keepstep drill` caused a fault

@@ -140,11 +140,12 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         limit: int | None = None,
         project: str | None = None,
         member_of: str | None = None,
+        user: str | None = None,
     ) -> Sequence[Job]:
         """Return jobs, newest first. ``labels``: texts ``name=value`` that must all match. ``limit``: how many at most.
 
-        A sweep or study is one item. ``member_of``: return its members instead."""
-        wanted = {"state": state, "project": project, "member_of": member_of, "label": [*labels] or None}
+        A sweep or study is one item. ``member_of``: return its members instead. ``user``: only the jobs that this user submitted."""
+        wanted = {"state": state, "project": project, "member_of": member_of, "user": user, "label": [*labels] or None}
         jobs = self._server.every("/jobs", limit=min(limit or PAGE, PAGE), **wanted)
         return [*islice(jobs, limit)]
 
@@ -303,6 +304,10 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         """Change the cost limit of a job or a sweep; None removes it. If the old limit has suspended the job, it resumes."""
         return cast("Job", self._server.post(_path(job), {"max_cost": amount}))
 
+    def make_preemptible(self, job: str) -> Job:
+        """Let KeepStep stop a job or a sweep for other jobs, so that it may borrow GPUs. You cannot undo this."""
+        return cast("Job", self._server.post(_path(job), {"preemptible": True}, idempotent=True))
+
     def _ask(self, job: str, verb: str, body: dict[str, Any] | None = None) -> Job:
         return cast("Job", self._server.post(_path(job, verb), body, idempotent=True))
 
@@ -433,8 +438,8 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         return cast("Ledger", self._server.get(_path(job, "ledger")))
 
     def usage(self, group_by: str = "job", since: str | None = None, until: str | None = None, limit: int = PAGE) -> UsageReport:
-        """Sum up all jobs by "job", "day" or "label:NAME", and return up to ``limit`` groups. ``since``, ``until`` (not included): dates
-        or full hours in UTC, such as "2026-03-01"."""
+        """Sum up all jobs by "job", "project", "user", "day" or "label:NAME", and return up to ``limit`` groups. ``since``, ``until``
+        (not included): dates or full hours in UTC, such as "2026-03-01"."""
         query = {"group_by": group_by, "from": since, "to": until}
         report = self._server.get("/usage", limit=min(limit, PAGE), **query)
         while report["next_cursor"] is not None and (left := limit - len(report["items"])) > 0:

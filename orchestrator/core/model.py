@@ -48,8 +48,9 @@ class Pause:
 
 @dataclass(frozen=True)
 class Job:
-    """A job, or a set of jobs. After creation, the service writes ``desired``, ``grace_s``, ``forced`` and ``deleting_at``, a member's set
-    ``stop_at``, and the reconciler the status. ``version`` detects conflicts, except for ``cost_limit``, which guards itself.
+    """A job, or a set of jobs. After creation, the service writes ``desired``, ``grace_s``, ``forced``, ``deleting_at`` and
+    ``spec.preemptible``, a member's set ``stop_at``, and the reconciler the status. ``version`` detects conflicts, except for
+    ``cost_limit``, which guards itself.
 
     Times are Unix seconds. ``attempt`` is the number of the newest attempt, 0 before the first.
     """

@@ -61,7 +61,7 @@ def _beyond_quota(spec: JobSpec, project: Project) -> Iterator[FieldError]:
         yield FieldError("resources", f"{needs}, but project {project.name} has a limit of {project.limit}; ask for fewer, or ask an admin")
     elif project.quota and spec.preemptible is not True and gpus > _largest_quota(project, resources.gpu_type):
         text = f"{needs}, but project {project.name} has a quota of {project.quota_in_words()}. Only a job that can be preempted may borrow"
-        yield FieldError("preemptible", f"{text}: set it to true if the script can resume, or ask for fewer GPUs")
+        yield FieldError("preemptible", f"{text}: ask for fewer GPUs, or if the script can resume, add `--set preemptible=true`")
 
 
 def _largest_quota(project: Project, types: Sequence[str]) -> int:

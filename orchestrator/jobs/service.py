@@ -10,6 +10,7 @@ import json
 import threading
 from base64 import b32encode
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from secrets import token_bytes
@@ -31,6 +32,7 @@ from orchestrator.core.plan import waits
 from orchestrator.core.projects import DEFAULT_PROJECT
 from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.scheduling.contenders import Rules
+from orchestrator.core.scheduling.explanations import PLANNED_JOB_ID
 from orchestrator.core.scheduling.queue import as_reported, decide_queue
 from orchestrator.core.spec import JOB_ID, JobSpec, dump, without_values
 from orchestrator.core.spec_changes import with_changes
@@ -185,7 +187,7 @@ class Service(OnBehalf):
         spec = self._admitted(spec)
         world, now = self._observer.world(None), self._clock.now()
         world = apply_cordons(as_reported(world), self._store.nodes.records(), now)
-        new = equipped(_new_job("job-planned", without_values(spec)[0], now, project=spec.project), None)
+        new = equipped(_new_job(PLANNED_JOB_ID, without_values(spec)[0], now, project=spec.project), None)
         if spec.after and (new := chains.follow(new, self._store.sets.parents([new]), now).job).chain.awaits:
             return Waiting(Reason(new.reason), new.message)
         if held := hold(new, {}, self._store.projects.all(), now):
@@ -264,6 +266,24 @@ class Service(OnBehalf):
                 return saved
         raise Conflict(f"job {ref} kept changing")
 
+    def make_preemptible(self, ref: str) -> Job:
+        """Set ``preemptible: true`` in the spec of a job, or of a set and its active members, so that they may borrow GPUs.
+
+        There is no way back, because a borrower could then keep another project's quota. Raises like ``suspend``.
+        """
+        text = f"{self.principal.who} made the job preemptible, so it may borrow GPUs"
+
+        def wanted(job: Job) -> tuple[Job, str]:
+            return replace(job, spec=job.spec.model_copy(update={"preemptible": True})), text
+
+        saved = self._intend(ref, Verb.SUSPEND, EventReason.MADE_PREEMPTIBLE, wanted)
+        if saved.set_state is not None:
+            for member_id in self._queries.active_members(saved.id):
+                with suppress(Refused):  # it is ending
+                    self._intend(member_id, Verb.SUSPEND, EventReason.MADE_PREEMPTIBLE, wanted)
+            self.principal.audit(target=saved.id)
+        return saved
+
     def retry(
         self, ref: str, step: int | None = None, idempotency_key: str | None = None, changes: Mapping[str, Any] | None = None
     ) -> tuple[Job, bool]:
@@ -313,7 +333,7 @@ class Service(OnBehalf):
                 return job
             event = Event(job.id, self._clock.now(), str(reason), text, attempt=job.attempt or None)
             try:
-                saved = self._store.save_intent(changed, event)
+                saved = self._store.save_intent(changed, event, with_spec=changed.spec != job.spec)
             except Conflict:
                 continue
             self.principal.audit(detail=text)

@@ -31,6 +31,7 @@ def jobs_page(
     q: Search = "",
     label: Search = "",
     project: Search = "",
+    user: Search = "",
     cursor: Cursor = None,
 ) -> Response:
     q, label, problem = q.strip(), label.strip(), None
@@ -40,10 +41,10 @@ def jobs_page(
         labels, problem = {}, error.errors[0]["message"]
 
     def link(**changes: str | None) -> str:
-        query = {"state": state, "q": q, "label": label, "project": project} | changes
+        query = {"state": state, "q": q, "label": label, "project": project, "user": user} | changes
         return f"/jobs?{urlencode({name: value for name, value in query.items() if value})}".removesuffix("?")
 
-    jobs, following = here.queries.jobs(state, labels, threads.PAGE, cursor, q, active_first=True, project=project)
+    jobs, following = here.queries.jobs(state, labels, threads.PAGE, cursor, q, active_first=True, project=project, user=user)
     totals = here.costs.of_jobs([job.id for job in jobs])
     incidents = here.queries.incident_steps([job.id for job in jobs if not job.state.final])
     all_counts = here.queries.job_counts({}, "")
@@ -54,8 +55,8 @@ def jobs_page(
         currency=here.costs.currency,
         states=STATES,
         all_counts=all_counts,
-        counts=here.queries.job_counts(labels, q, project) if labels or q or project else all_counts,
-        chosen={"state": state, "q": q, "label": label, "project": project, "cursor": cursor},
+        counts=here.queries.job_counts(labels, q, project, user) if labels or q or project or user else all_counts,
+        chosen={"state": state, "q": q, "label": label, "project": project, "user": user, "cursor": cursor},
         problem=problem,
         following=following,
         link=link,

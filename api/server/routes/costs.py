@@ -31,7 +31,7 @@ def usage(
     here: ServerContext,
     since: Annotated[str | None, Query(alias="from", description=f"Start of the time to sum up. {HOUR}")] = None,
     until: Annotated[str | None, Query(alias="to", description=f"Its end, which is not included. {HOUR}")] = None,
-    group_by: Annotated[str, Query(description="`job`, `day`, `project` or `label:NAME`.")] = "job",
+    group_by: Annotated[str, Query(description="`job`, `day`, `project`, `user` or `label:NAME`.")] = "job",
     limit: Limit = 50,
     cursor: Cursor = None,
 ) -> answers.UsageReport:
@@ -49,8 +49,8 @@ def usage(
 
 
 def check_grouping(group_by: str) -> None:
-    if not re.fullmatch(r"job|day|project|label:[A-Za-z0-9._/-]{1,63}", group_by):
-        raise invalid([answers.FieldProblem(field="group_by", message="must be job, day, project or label:NAME, such as label:team")])
+    if not re.fullmatch(r"job|day|project|user|label:[A-Za-z0-9._/-]{1,63}", group_by):
+        raise invalid([answers.FieldProblem(field="group_by", message="must be job, day, project, user or label:NAME, such as label:team")])
 
 
 def time_of(field: str, text: str | None) -> float | None:

@@ -76,10 +76,19 @@ class RetryRequest(BaseModel):
 
 
 class ChangeRequest(BaseModel):
-    """What to change while the job is active."""
+    """What to change while the job is active. A field that you leave out stays as it is."""
 
     model_config = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
-    max_cost: float | None = Field(gt=0, le=1e12, description="The new cost limit, above 0, up to 10^12; null: no limit.")
+    max_cost: float | None = Field(None, gt=0, le=1e12, description="The new cost limit, above 0, up to 10^12; null: no limit.")
+    preemptible: bool | None = Field(None, description="Only true: KeepStep may stop the job for another one, so it may borrow GPUs.")
+
+    @model_validator(mode="after")
+    def _has_a_change(self) -> ChangeRequest:
+        if self.preemptible is False:
+            raise refuse("can only become true, because the job may hold borrowed GPUs; cancel it, and retry it with false", "preemptible")
+        if "max_cost" not in self.model_fields_set and not self.preemptible:
+            raise refuse("is required unless you set preemptible; give an amount, or null for no limit", "max_cost")
+        return self
 
 
 class DrillRequest(BaseModel):
@@ -185,10 +194,11 @@ def jobs(
     member_of: Annotated[
         str, Query(max_length=200, description="The members of this sweep or study: its id or name, up to 200 characters.")
     ] = "",
+    user: Annotated[str, Query(max_length=254, description="Only jobs that this user submitted, up to 254 characters.")] = "",
 ) -> Page[answers.Job]:
     """Newest first, unless you set `active_first`. A sweep or study is one item. Its members appear only with `member_of`."""
     owner = member_of and here.service.job(member_of).id
-    page, following = here.queries.jobs(state, parse_labels(label or []), limit, cursor, q, active_first, project, owner)
+    page, following = here.queries.jobs(state, parse_labels(label or []), limit, cursor, q, active_first, project, owner, user)
     return Page[answers.Job](items=_all_out(here, page), next_cursor=following)
 
 
@@ -217,10 +227,16 @@ def job(here: ServerContext, ref: Ref) -> answers.Job:
     return _out(here, here.service.job(ref))
 
 
-@router.post("/{ref}", summary="Change a job's cost limit", responses=documented(404, 409, 413, 422), openapi_extra=body(ChangeRequest))
+@router.post("/{ref}", summary="Change an active job", responses=documented(404, 409, 413, 422), openapi_extra=body(ChangeRequest))
 def change(here: ServerContext, ref: Ref, asked: Annotated[ChangeRequest, Depends(json_body(ChangeRequest))]) -> answers.Job:
-    """A job or sweep that its old limit has suspended resumes by itself. Returns 409 if it has ended, or has spent the new limit too."""
-    return _out(here, here.service.set_max_cost(ref, asked.max_cost))
+    """Changes the cost limit of a job or sweep, or lets it borrow GPUs. If its old limit has suspended it, it resumes by itself. Returns
+    409 if it has ended, or has spent the new limit too."""
+    changed = here.service.one(ref)
+    if "max_cost" in asked.model_fields_set:
+        changed = here.service.set_max_cost(changed.id, asked.max_cost)
+    if asked.preemptible:
+        changed = here.service.make_preemptible(changed.id)
+    return _out(here, changed)
 
 
 @router.post(

@@ -41,7 +41,7 @@ def ledger(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> 
 
 
 def usage(
-    group_by: Annotated[str, typer.Option(help="`job`, `project`, `day` or `label:NAME`, such as `label:team`.")] = "job",
+    group_by: Annotated[str, typer.Option(help="`job`, `project`, `user`, `day` or `label:NAME`, such as `label:team`.")] = "job",
     since: Annotated[str | None, typer.Option("--from", help="First day or full hour in UTC, such as 2026-03-01.")] = None,
     until: Annotated[str | None, typer.Option("--to", help="First day or full hour that no longer counts.")] = None,
     limit: Annotated[int | None, typer.Option(min=1, help=f"Rows to show: {ROWS} by default, all with --csv. Totals cover all.")] = None,
@@ -95,8 +95,9 @@ def _idle_text(idle: Idle, currency: str | None) -> str:
 
 def _groups(groups: Sequence[UsageGroup], group_by: str, unit: str) -> None:
     rows = []
+    no_key = "(unknown)" if group_by == "user" else "(no label)"
     for group in groups:
-        names = (group["key"], group["name"]) if group_by == "job" else (group["key"] or "(no label)",)
+        names = (group["key"], group["name"]) if group_by == "job" else (group["key"] or no_key,)
         waste = group["largest_waste"]
         rows.append((*names, *_cells(group, unit), waste and BUCKETS.get(waste["kind"], waste["kind"])))
     keys = ["JOB ID", "NAME"] if group_by == "job" else [group_by.removeprefix("label:").upper()]

@@ -216,6 +216,7 @@ def ls(
     label: Annotated[list[str] | None, typer.Option(help="Show only jobs with the label NAME=VALUE. If repeated, all must match.")] = None,
     limit: Annotated[int | None, typer.Option(min=1, help="Show at most this many jobs. Default: all.")] = None,
     project: Annotated[str | None, typer.Option(help="Show only jobs of this project.")] = None,
+    user: Annotated[str | None, typer.Option(help="Show only jobs that this user submitted.")] = None,
     member_of: Annotated[str | None, typer.Option(metavar="JOB", help="Show the members of this sweep or study.")] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -224,7 +225,7 @@ def ls(
 
     A narrow terminal leaves out columns. To see all of them, pipe the output: `keepstep ls | cat`.
     """
-    jobs = connect(state_dir).list(cast("JobState | None", state and state.upper()), label or (), limit, project, member_of)
+    jobs = connect(state_dir).list(cast("JobState | None", state and state.upper()), label or (), limit, project, member_of, user)
     if as_json:
         show.items_as_json(jobs)
         return
@@ -236,12 +237,13 @@ def ls(
     names_repeat = len({job["name"] for job in jobs}) < len(jobs)
     first: tuple[str, ...] = ("ID", "SPEED", "STEP", "ETA") if names_repeat else ("SPEED", "STEP", "ETA", "ID")
     columns = ["ID", "NAME", "STATE", "REASON", "STEP", "SPEED", "RESTARTS", "AGE", "ETA"]
-    if len({job["project"] for job in jobs}) > 1:
-        columns, rows, first = (
-            [*columns, "PROJECT"],
-            [[*row, job["project"]] for row, job in zip(rows, jobs, strict=True)],
-            (*first, "PROJECT"),
-        )
+    owners = {"PROJECT": [job["project"] for job in jobs], "USER": [job["user"] for job in jobs]}
+    defaults = {"PROJECT": "default", "USER": "admin"}
+    for column, names in owners.items():
+        if set(names) - {defaults[column], ""}:
+            columns.append(column)
+            rows = [[*row, name] for row, name in zip(rows, names, strict=True)]
+            first = (*first, column)
     show.listing(columns, rows, (*first, "RESTARTS", "AGE", "REASON"))
 
 
@@ -295,13 +297,26 @@ def resume(job: JobRef, reason: Reason = "", as_json: AsJson = False, state_dir:
 
 def set_job(
     job: JobRef,
-    max_cost: Annotated[str, typer.Option(metavar="AMOUNT", help="The new cost limit, or none.")],
+    max_cost: Annotated[str | None, typer.Option(metavar="AMOUNT", help="The new cost limit, or none.")] = None,
+    preemptible: Annotated[
+        bool, typer.Option("--preemptible", help="Let KeepStep stop the job for others, so that it may borrow GPUs. You cannot undo this.")
+    ] = False,
     reason: Reason = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Change the cost limit of a job or a sweep. If the old limit has suspended it, it resumes."""
-    _report(connect(state_dir, reason).set_max_cost(job, amount(max_cost)), f"max_cost is {max_cost}; the job is", None, as_json)
+    """Change a job's cost limit, or let it borrow GPUs. This works for a sweep too. If the old limit has suspended it, it resumes."""
+    if max_cost is None and not preemptible:
+        raise BadInput("nothing to change; add `--max-cost AMOUNT` or `--preemptible`")
+    client = connect(state_dir, reason)
+    done = []
+    if max_cost is not None:
+        changed = client.set_max_cost(job, amount(max_cost))
+        done.append(f"max_cost is {max_cost}")
+    if preemptible:
+        changed = client.make_preemptible(job)
+        done.append("it can be preempted, and may borrow GPUs")
+    _report(changed, "; ".join([*done, "the job is"]), None, as_json)
 
 
 def _report(found: Job, done: str, already: str | None, as_json: bool) -> None:

@@ -30,11 +30,13 @@ _ACTIVE_FIRST = (
 )
 
 
-def matching(state: str | None, labels: Mapping[str, str], text: str, project: str, member_of: str = "") -> list[ColumnElement[bool]]:
-    """Return the conditions for jobs in ``state`` and ``project``, with all ``labels``, and with ``text`` in their name or id."""
+def matching(state: str | None, labels: Mapping[str, str], text: str, project: str, member_of: str = "", user: str = "") -> list[ColumnElement[bool]]:
+    """Return the conditions for jobs of ``user`` in ``state`` and ``project``, with all ``labels``, and with ``text`` in their name or id."""
     conditions = [JOBS.c.member_of == clean(member_of), *([] if state is None else [JOBS.c.state == clean(state)])]
     if project:
         conditions.append(JOBS.c.project == clean(project))
+    if user:
+        conditions.append(JOBS.c.user == clean(user))
     for key, label in labels.items():
         given = and_(LABELS.c.key == key, LABELS.c.value == label) if clean(key + label) == key + label else false()
         conditions.append(JOBS.c.id.in_(select(LABELS.c.job_id).where(given)))

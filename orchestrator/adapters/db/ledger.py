@@ -7,13 +7,13 @@ from functools import lru_cache
 from typing import Any
 
 from pydantic import TypeAdapter
-from sqlalchemy import Connection, Double, Engine, case, delete, func, insert, literal_column, null, select, union_all
+from sqlalchemy import Connection, Double, Engine, case, delete, func, insert, literal, literal_column, null, select, union_all
 
 from orchestrator.adapters.db.engine import reading
 from orchestrator.adapters.db.pages import readable
 from orchestrator.adapters.db.rows import clean, row
 from orchestrator.adapters.db.statements import upsert
-from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, LABELS, PAST_LABELS, PERIODS
+from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, LABELS, PAST_LABELS, PERIODS
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.booking import book_late
 from orchestrator.core.ledger.periods import HOUR, Period, Share, write_off
@@ -24,6 +24,8 @@ from workers.contract.messages import FailureClass
 from workers.contract.timesheet import Bucket
 
 TINY_STEPS = 1e-6  # above the rounding error of steps that are spread over periods
+_USER_KEY = "@user"  # keeps the submitter of a deleted job among its past labels; no label can have this name
+_USERS = select(JOBS.c.id.label("job_id"), literal(_USER_KEY).label("key"), JOBS.c.user.label("value")).where(JOBS.c.user != "")
 _SHARES = TypeAdapter(tuple[Share, ...])
 _BUCKETS = tuple(Bucket)
 _KEYS = {
@@ -52,6 +54,10 @@ class SqlLedger:
         if label:
             labels = union_all(*(select(table).where(table.c.key == clean(label)) for table in (LABELS, PAST_LABELS))).subquery()
             source, key = PERIODS.outerjoin(labels, labels.c.job_id == PERIODS.c.job_id), labels.c.value
+        elif kind == "user":
+            users = union_all(_USERS, select(PAST_LABELS).where(PAST_LABELS.c.key == _USER_KEY)).subquery()
+            source = PERIODS.outerjoin(users, users.c.job_id == PERIODS.c.job_id)
+            key = users.c.value
         query = select(null() if key is None else key, func.min(PERIODS.c.name), func.min(PERIODS.c.start), PERIODS.c.shares, *_SUMS)
         query = query.select_from(source).group_by(*([] if key is None else [key]), PERIODS.c.shares)
         if price_changes:
@@ -112,8 +118,9 @@ def _write_off(connection: Connection, job: Job, steps: float) -> None:
 
 
 def keep_labels(connection: Connection, job_id: str) -> None:
-    """Save a job's labels for usage reports. Call it just before the job is deleted."""
+    """Save a job's labels and its submitter for usage reports. Call it just before the job is deleted."""
     connection.execute(insert(PAST_LABELS).from_select(LABELS.columns.keys(), select(LABELS).where(LABELS.c.job_id == job_id)))
+    connection.execute(insert(PAST_LABELS).from_select(LABELS.columns.keys(), _USERS.where(JOBS.c.id == job_id)))
 
 
 def _save(connection: Connection, job: Job, attempt: int, periods: Sequence[Period]) -> None:

@@ -95,20 +95,27 @@ class JobQueries:
         active_first: bool = False,
         project: str = "",
         member_of: str = "",
+        user: str = "",
     ) -> tuple[list[Job], str | None]:
         """Return a page of jobs after the cursor ``after``, and the next cursor. ``text``: a part of the name or id. Raises BadCursor.
 
         The newest job comes first. With ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last.
         Members appear only if ``member_of`` is the id of their set."""
-        conditions = [*matching(state, labels, text, project, member_of), *self._visible]
+        conditions = [*matching(state, labels, text, project, member_of, user), *self._visible]
         with reading(self._engine) as connection:
             return page_of_jobs(connection, conditions, limit, after, active_first)
 
-    def job_counts(self, labels: dict[str, str], text: str, project: str = "") -> dict[JobState, int]:
+    def job_counts(self, labels: dict[str, str], text: str, project: str = "", user: str = "") -> dict[JobState, int]:
         """Return how many jobs match in each state that has any."""
-        query = select(JOBS.c.state, func.count()).where(*matching(None, labels, text, project), *self._visible).group_by(JOBS.c.state)
+        conditions = [*matching(None, labels, text, project, user=user), *self._visible]
+        query = select(JOBS.c.state, func.count()).where(*conditions).group_by(JOBS.c.state)
         counts = {state: int(count) for state, count in self._rows(query)}
         return {state: counts[state] for state in JobState if state in counts}
+
+    def active_members(self, set_id: str) -> list[str]:
+        """Return the ids of a set's members that have not ended."""
+        is_active = JOBS.c.state.in_([state.value for state in JobState if not state.final])
+        return [job.id for job in self._rows(select(JOBS.c.id).where(JOBS.c.member_of == set_id, is_active, *self._visible))]
 
     def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
         """Return the names of these jobs by id, as far as the principal may view them."""

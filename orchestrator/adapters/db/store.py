@@ -155,10 +155,10 @@ class SqlStore(JobQueries):
             raise KeyReused(f"Idempotency-Key: {key!r} was already used with a different body; use a new key for a new job")
         return value(Job, JOBS, named(JOBS, found[1:]))
 
-    def save_intent(self, job: Job, event: Event) -> Job:
-        """Save ``desired``, ``grace_s`` and ``forced``. Raises Conflict if the job has changed since ``job.version``."""
+    def save_intent(self, job: Job, event: Event, with_spec: bool = False) -> Job:
+        """Save ``desired``, ``grace_s``, ``forced`` and perhaps the spec. Raises Conflict if the job has changed since ``job.version``."""
         with writing(self._engine) as connection:
-            saved = guarded_update(connection, job, _INTENT)
+            saved = guarded_update(connection, job, (*_INTENT, "spec") if with_spec else _INTENT)
             insert_events(connection, job, [event])
             notify(connection)
         return saved

@@ -37,8 +37,8 @@ WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
 
 @dataclass(frozen=True)
 class Selection:
-    """Which periods to sum. ``group_by``: job (a set counts as one), member, attempt, period, day, project, label:NAME, or None for one
-    sum. Times are Unix seconds."""
+    """Which periods to sum. ``group_by``: job (a set counts as one), member, attempt, period, day, project, user, label:NAME, or None for
+    one sum. Times are Unix seconds."""
 
     group_by: str | None = None
     since: float | None = None

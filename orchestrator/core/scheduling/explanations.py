@@ -16,11 +16,12 @@ from orchestrator.core.scheduling.pool import Pool
 from orchestrator.core.scheduling.scheduler import Obstacle, Schedule
 from orchestrator.core.spec_sections import Resources
 
+PLANNED_JOB_ID = "job-planned"  # of a job that is not submitted yet
 NAMED = 3  # jobs in a message
 EXACT = 100  # positions
 REMEDIES = {Remedy.SPARE: "gives up a spare", Remedy.MOVE: "moves", Remedy.SHRINK: "shrinks", Remedy.SUSPEND: "saves and waits"}
 NO_BORROWING = {
-    "auto": "a job borrows GPUs only after it has shown that it can resume. If it can, set `preemptible: true`",
+    "auto": "a job borrows GPUs only after it has shown that it can resume",
     False: "a job with `preemptible: false` cannot borrow GPUs",
 }
 
@@ -42,8 +43,18 @@ def explain(decided: Schedule, jobs: Mapping[str, Job], pending: Collection[str]
         else:
             reason, text = known.get(key) or known.setdefault(key, _why(decided, request, job))
         saved = claim if claim is not None and claim.evictions else None
-        answers[request.id] = Waiting(reason, f"{text}; {_position(first, ahead)}", None, saved)
+        text += f"; {_position(first, ahead)}"
+        if reason is Reason.WAITING_FOR_QUOTA and decided.obstacles[request.id] is not Obstacle.LIMIT:
+            text += f"; {_advise_borrowing(job)}"
+        answers[request.id] = Waiting(reason, text, None, saved)
     return answers
+
+
+def _advise_borrowing(job: Job) -> str:
+    offer = "a borrower stops when the owner needs the GPUs, and starts over if its script cannot resume. To borrow anyway"
+    if job.id == PLANNED_JOB_ID:
+        return f"{offer}, add `--set preemptible=true`"
+    return f"{offer}, run `keepstep set {job.member_of or job.id} --preemptible`"
 
 
 def _position(first: Sequence[str], ahead: int) -> str:
