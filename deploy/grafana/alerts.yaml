@@ -98,7 +98,7 @@ groups:
         annotations:
           summary: "{{ $value }} jobs of {{ $labels.job }} wait, and none has started for two hours."
           description: >-
-            Run `keepstep get JOB` for one of them: it says what the job waits for. `keepstep nodes` shows nodes with problems. If all nodes are
+            Run `keepstep get JOB` for one of them: it says what the job waits for. `keepstep node list` shows nodes with problems. If all nodes are
             busy, the cluster is just full.
           runbook: docs/how-to/monitor.md
 

@@ -35,6 +35,7 @@ from keepstep.cli.commands import (
     uploads,
     watch,
 )
+from keepstep.cli.program_arguments import ProgramCommand
 from keepstep.cli.sections import SectionedGroup
 from keepstep.client.errors import BadInput, ClientError, StillRunning
 
@@ -47,18 +48,28 @@ request, or it did not answer.
 The commands that run a server or a node come with keepstep[server]."""
 
 app = typer.Typer(
-    cls=SectionedGroup, help=HELP, no_args_is_help=True, pretty_exceptions_enable=False, add_completion=False, rich_markup_mode=None
+    cls=SectionedGroup,
+    help=HELP,
+    no_args_is_help=True,
+    pretty_exceptions_enable=False,
+    add_completion=False,
+    rich_markup_mode=None,
+    context_settings={"help_option_names": ["-h", "--help"]},
 )
 COMMANDS: list[Callable[..., None]] = [
-    jobs.submit, jobs.plan, jobs.ls, jobs.get, costs.ledger, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile,
-    watch.incidents, checkpoints.checkpoints, watch.attempts, watch.ranks, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,
-    jobs.delete, jobs.wait, jobs.drill, nodes.nodes, top.top, run.run, live.stacks, uploads.upload, files.files, files.download,
+    jobs.submit, jobs.plan, jobs.ls, jobs.get, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile,
+    watch.incidents, checkpoints.checkpoints, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,
+    jobs.delete, jobs.wait, jobs.drill, top.top, live.stacks, uploads.upload, files.files, files.download,
     people.login, people.logout, people.audit, reports.report,
 ]  # fmt: skip
+HIDDEN_ALIASES: list[Callable[..., None]] = [costs.ledger, watch.attempts, watch.ranks, nodes.nodes]  # their names in release 0.2
 SERVER_COMMANDS = ("up", "down", "api", "reconciler", "head", "worker", "doctor", "record", "demo", "db")
 for command in COMMANDS:
-    app.command()(command)
-app.command("exec")(live.exec_command)
+    app.command(command.__name__)(command)
+for command in HIDDEN_ALIASES:
+    app.command(command.__name__, hidden=True)(command)
+app.command("run", cls=ProgramCommand)(run.run)
+app.command("exec", cls=ProgramCommand)(live.exec_command)
 app.command("set")(jobs.set_job)
 app.command("open")(browser.open_pages)
 app.add_typer(nodes.node, name="node")
@@ -82,7 +93,7 @@ def add_server_commands() -> bool:
 
 def _prepare(word: str) -> None:
     """Look for the server's commands only if the first word needs them, because that takes a tenth of a second."""
-    is_ours = word in ("exec", "open", "node", "study", "user", "token", "project", *(command.__name__ for command in COMMANDS))
+    is_ours = word in [command.name for command in app.registered_commands] + [group.name for group in app.registered_groups]
     if not is_ours and not add_server_commands() and word in SERVER_COMMANDS:
         raise BadInput(f"`keepstep {word}` needs the server, but this environment has only the client. Install keepstep[server]")
 

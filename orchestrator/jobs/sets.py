@@ -34,7 +34,7 @@ class Reports:
     def report(self, job: Job, limit: int) -> Report:
         """``limit``: the most members of a sweep. Raises Refused ``not_a_set``."""
         if job.set_state is None:
-            raise Refused("not_a_set", f"job {job.id} is neither a sweep nor a study, so it has no report; try `keepstep ledger {job.id}`")
+            raise Refused("not_a_set", f"job {job.id} is neither a sweep nor a study, so it has no report; try `keepstep usage {job.id}`")
         found = self._of_sweep(job, limit) if job.spec.sweep else self._store.sets.findings(job.id)
         found = found or findings("unknown" if job.state.final else "running", f"{job.message.rstrip('.')}.")
         return Report(

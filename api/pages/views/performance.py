@@ -70,7 +70,7 @@ def uses(totals: Totals) -> list[Use]:
 
 
 def _parts(buckets: Sequence[Bucket], totals: Totals) -> str:
-    """Name the rows of `keepstep ledger` that share a color."""
+    """Name the rows of `keepstep usage JOB` that share a color."""
     return "; ".join(BUCKETS[bucket] for bucket in buckets if totals.seconds.get(bucket)) if len(buckets) > 1 else ""
 
 

@@ -41,6 +41,7 @@ def ledger(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> 
 
 
 def usage(
+    job: Annotated[str | None, typer.Argument(metavar="[JOB]", help="Job id or name. Default: all jobs.")] = None,
     group_by: Annotated[str, typer.Option(help="`job`, `project`, `user`, `day` or `label:NAME`, such as `label:team`.")] = "job",
     since: Annotated[str | None, typer.Option("--from", help="First day or full hour in UTC, such as 2026-03-01.")] = None,
     until: Annotated[str | None, typer.Option("--to", help="First day or full hour that no longer counts.")] = None,
@@ -49,7 +50,15 @@ def usage(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Show what all jobs cost, by job, project, day or label, and how many GPUs sat idle. Includes deleted jobs."""
+    """Show what one job or all jobs cost, and what was wasted.
+
+    Without JOB, it sums up by job, project, user, day or label, and says how many GPUs sat idle. That includes deleted jobs.
+    """
+    if job is not None:
+        if group_by != "job" or since or until or limit or as_csv:
+            raise BadInput("--group-by, --from, --to, --limit and --csv work only for all jobs; leave them out, or leave out JOB")
+        ledger(job, as_json, state_dir)
+        return
     if as_csv and as_json:
         raise BadInput("--csv: cannot be combined with --json; choose one")
     limit = limit or (sys.maxsize if as_csv else ROWS)

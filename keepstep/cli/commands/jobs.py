@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
-from keepstep.cli.commands import reports, show
+from keepstep.cli.commands import reports, show, watch
 from keepstep.cli.commands.follow import follow
 from keepstep.cli.commands.job_facts import job_facts
-from keepstep.cli.commands.options import AsJson, JobRef, Reason, SpecFile, StateDir, amount, connect
+from keepstep.cli.commands.options import AsJson, JobRef, Reason, StateDir, amount, connect
 from keepstep.client import commands
 from keepstep.client.client import FINAL, Client
 from keepstep.client.drills import FAULTS
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from keepstep.client.job_file import JobFile
     from keepstep.client.upload_survey import Survey
 
+FileArgument = Annotated[Path | None, typer.Argument(metavar="FILE", help="Job spec in YAML or JSON. `-` reads standard input.")]
+FileOption = Annotated[Path | None, typer.Option("-f", "--file", help="The same as FILE.")]
 Detach = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
 WaitFor = Annotated[bool, typer.Option("--wait", help="Wait until the job ends, without printing logs.")]
 Settings = Annotated[
@@ -52,7 +54,8 @@ After = Annotated[
 
 
 def submit(
-    file: SpecFile,
+    file: FileArgument = None,
+    file_option: FileOption = None,
     settings: Settings = None,
     array: Array = None,
     after: After = None,
@@ -65,7 +68,16 @@ def submit(
 
     Exit codes: 0 SUCCEEDED, or submitted with -d; 1 FAILED; 3 CANCELLED; 2 not accepted.
     """
-    send(with_others(_read(file, settings), array, after), detach, wait_for, as_json, state_dir)
+    send(with_others(_read(_choose_file(file, file_option), settings), array, after), detach, wait_for, as_json, state_dir)
+
+
+def _choose_file(argument: Path | None, option: Path | None) -> Path:
+    if argument and option:
+        raise BadInput(f"FILE: got both {argument} and -f {option}; name one job file")
+    file = argument or option
+    if file is None:
+        raise BadInput("FILE: is missing; name a job file, such as job.yaml. Without one, use `keepstep run python train.py`")
+    return file
 
 
 def _read(file: Path, settings: list[str] | None) -> JobFile:
@@ -196,9 +208,9 @@ def _print_and_follow(client: Client, job: Job, upload: dict[str, Any], detach: 
         raise typer.Exit(show.EXIT_CODES[follow(client, job, as_json=as_json)])
 
 
-def plan(file: SpecFile, settings: Settings = None, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def plan(file: FileArgument = None, file_option: FileOption = None, settings: Settings = None, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Check a job spec without submitting it. Shows where the job would run now, or why it would wait."""
-    read = _read(file, settings)
+    read = _read(_choose_file(file, file_option), settings)
     answer = connect(state_dir).plan(read)
     _advise(read)
     upload = _upload(read.upload, as_json)
@@ -260,8 +272,20 @@ def _eta(job: Job) -> str | None:
     return f"starts in {show.until(start)}" if start else show.until(end) if end else None
 
 
-def get(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Show whether a job moves, when it will end, where it runs, and what it has cost."""
+def get(
+    job: JobRef,
+    ranks: Annotated[bool, typer.Option("--ranks", help="List its training processes instead.")] = False,
+    attempts: Annotated[bool, typer.Option("--attempts", help="List its attempts instead: where each ran and how it ended.")] = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Show a job's status: its progress, end, nodes and cost."""
+    if ranks and attempts:
+        raise BadInput("--ranks: cannot be combined with --attempts; choose one")
+    if ranks or attempts:
+        print_list = watch.ranks if ranks else watch.attempts
+        print_list(job, as_json, state_dir)
+        return
     client = connect(state_dir)
     found = client.get(job)
     if as_json:
@@ -278,7 +302,7 @@ def cancel(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Cancel a job, and keep its newest state as a checkpoint. `keepstep wait` returns when it has stopped.
+    """Stop a job for good, and keep its newest state as a checkpoint. `keepstep wait` returns when it has stopped.
 
     To shorten the grace period, run it again with a smaller `--grace` or with `--force`.
     """

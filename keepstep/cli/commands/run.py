@@ -14,7 +14,7 @@ from keepstep.client.errors import BadInput
 
 
 def run(
-    command: Annotated[list[str], typer.Argument(help="Program and arguments, after `--`.")],
+    command: Annotated[list[str], typer.Argument(help="Program and arguments. Put `--` first if it shares an option with `run`.")],
     nodes: Annotated[int, typer.Option(min=1, help="Number of nodes.")] = 1,
     gpus: Annotated[str | None, typer.Option(metavar="[TYPE:]COUNT", help="GPUs on each node, such as 8 or H100:8.")] = None,
     packages: Annotated[

@@ -137,7 +137,7 @@ def _bandwidth(spec: JobSpec, trial: Trial, timed: Timing, probe: Probe) -> Chec
         return Check("bandwidth", "unknown", " ".join(parts) or "The exchange was not measured.", "Run `keepstep study scaling`.")
     remedy = "Use a faster network, fewer nodes or larger batches, or accumulate gradients."
     if needed_s is not None and needed_s < taken * timed.step_s / 4:
-        remedy = "The bandwidth explains little of this. Look at the latency, and for a slow rank in `keepstep ranks`."
+        remedy = "The bandwidth explains little of this. Look at the latency, and for a slow rank in `keepstep get JOB --ranks`."
     return _check("bandwidth", _graded(taken), " ".join(parts), remedy, taken)
 
 

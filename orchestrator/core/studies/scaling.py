@@ -159,7 +159,7 @@ def _poor(rows: Sequence[dict[str, Any]]) -> list[str]:
     if row["cause"] == "unknown":
         hidden = "data" if row["data_wait"] is None else "other ranks"
         return [
-            f"{text} KeepStep cannot see how long this script waits for {hidden}. `keepstep ledger` of a trial says how to change that."
+            f"{text} KeepStep cannot see how long this script waits for {hidden}. `keepstep usage JOB` of a trial says how to change that."
         ]
     taken = {"communication": row["communication"], "data": row["data_wait"]}.get(row["cause"])
     return [f"{text} The cause is {row['cause']}{f', which takes {share(taken)} of each step' if taken else ''}. {CAUSES[row['cause']]}."]
