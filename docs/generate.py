@@ -19,7 +19,7 @@ from keepstep.cli.main import add_server_commands, app
 from keepstep.cli.sections import SECTIONS
 from keepstep.reasons import WARNINGS, Affects, EventReason, Reason
 from orchestrator.core.spec import JobSpec
-from orchestrator.core.spec_sections import Section
+from orchestrator.core.spec_sections import Section, public_fields
 from orchestrator.core.states import JobState
 from orchestrator.core.verbs import TABLE, Effect, Standing
 from workers.system.clock import SteadyClock
@@ -47,7 +47,7 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def job_spec(model: type[Section] = JobSpec, prefix: str = "") -> Blocks:
     rows, sections = [], []
-    for name, field in model.model_fields.items():
+    for name, field in public_fields(model).items():
         kinds = (field.annotation, *get_args(field.annotation))
         section = next((kind for kind in kinds if inspect.isclass(kind) and issubclass(kind, Section)), None)
         default = "required" if field.is_required() else "" if field.default_factory else f"`{json.dumps(field.default)}`"

@@ -69,10 +69,19 @@ def _from_environment(name: str) -> str:
     return os.environ[variable]
 
 
+def _find_text_type(name: str) -> type | None:
+    """Return str, list or dict if the field holds text, or else None."""
+    if name.startswith(("env.", "secrets.", "labels.", "resources.node_labels.")) or name == "sweep.metric.name":
+        return str
+    if name.startswith("sweep.parameters."):
+        return list
+    return TEXT_FIELDS.get(name)
+
+
 def _value(name: str, text: str) -> Any:
     if not name:
         raise ValueError(FORM)
-    kind = str if name.startswith(("env.", "secrets.", "labels.")) else TEXT_FIELDS.get(name)
+    kind = _find_text_type(name)
     if name == "command" and not text.lstrip().startswith("["):
         return text
     if kind is str and text != "null" and not QUOTED.fullmatch(text):

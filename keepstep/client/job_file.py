@@ -19,6 +19,7 @@ import yaml
 
 from keepstep.client.duplicate_keys import TWICE, Pairs, doubled
 from keepstep.client.errors import BadInput
+from keepstep.client.field_paths import ENTRIES, split_field_name
 from keepstep.client.packing import within_limits
 from keepstep.client.upload_survey import Survey, survey
 from keepstep.client.yaml_text import Loader, explain
@@ -26,7 +27,6 @@ from keepstep.launcher.translation import DEFAULT_CONFIG, parse_launch
 
 LARGEST = 1024 * 1024  # characters of a job file; the server accepts as many bytes
 AS_WRITTEN = ("command", "env")  # their numbers become text, so that 0.10 and 007 stay what they are
-ENTRIES = ("env", "secrets", "labels", "inputs", "outputs")  # a change to null removes an entry
 
 
 class _AsWritten(Loader):
@@ -78,13 +78,20 @@ def changed(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, An
     """Return ``spec`` with new values by dotted name. As in a retry, a mapping changes only the entries that it names. Raises BadInput."""
     new = dict(spec)
     for name, value in changes.items():
-        section, dot, field = name.partition(".")
-        entries, old = {field: value} if dot else value, new.get(section)
+        section, *below = split_field_name(name)
+        entries = {below[0]: value} if below else value
+        old = new.get(section)
         if not isinstance(entries, dict):
             new[section] = value
             continue
         if not isinstance(old, dict | None):
             raise BadInput(f"{name}: cannot be set, because {section} is not a mapping")
+        if len(below) == 2:
+            field, inner_field = below
+            siblings = (old or {}).get(field)
+            if not isinstance(siblings, dict | None):
+                raise BadInput(f"{name}: cannot be set, because {section}.{field} is not a mapping")
+            entries = {field: {**(siblings or {}), inner_field: value}}
         removed = {key for key, entry in entries.items() if entry is None and section in ENTRIES}
         if unknown := removed - set(old or ()):
             raise BadInput(f"{_without_secrets(f'{section}.{unknown.pop()}')}: does not exist, so it cannot be removed")

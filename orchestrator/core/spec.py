@@ -17,7 +17,7 @@ from keepstep.launcher.translation import BadCommand, parse_launch
 from orchestrator.core.spec_inputs import InputName, Source
 from orchestrator.core.spec_outputs import OutputName, OutputPath
 from orchestrator.core.spec_runtime import Runtime
-from orchestrator.core.spec_sections import Checkpoint, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
+from orchestrator.core.spec_sections import Checkpoint, Hidden, public_fields, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
 from orchestrator.core.spec_sets import After, Study, Sweep
 from orchestrator.core.spec_values import (
     NAME_RULE,
@@ -75,7 +75,7 @@ class JobSpec(Section):
         pattern=r"^[0-9a-f]{64}$",
         description="SHA-256 of an uploaded zip, 64 lower-case hex digits; null: no code is unpacked.",
     )
-    left_out: dict[str, Annotated[str, StringConstraints(max_length=2000)]] = Field(
+    left_out: Hidden[dict[str, Annotated[str, StringConstraints(max_length=2000)]]] = Field(
         default_factory=dict, max_length=100,
         description="Paths of `working_dir` that are not in `bundle`, each with the rule that left it out; at most 100. `keepstep submit` "
         "fills it in, so that an error about a missing file can name the rule.",
@@ -118,14 +118,14 @@ class JobSpec(Section):
         description="Results that are stored before the job succeeds, such as {model: out/model}: at most 100 names of 1 to 63 letters,"
         " digits, _ and -, each with a file or folder inside the working directory. A missing one is the error `Incomplete`.",
     )  # fmt: skip
-    trial: Trial | None = Field(default=None, description="{steps, ...}: run only the first steps, for a study; null: run the whole job.")
+    trial: Hidden[Trial | None] = Field(default=None, description="{steps, ...}: run only the first steps, for a study; null: run the whole job.")
     after: tuple[After, ...] = Field(
         default=(), strict=False, max_length=64,
         description="At most 64 jobs that must end first, each {job: id or name, state: succeeded, failed or ended}. `inputs` may name"
         " their outputs.",
     )  # fmt: skip
     sweep: Sweep | None = Field(default=None, description="{parameters, ...}: run many jobs that differ in variables; null: one job.")
-    study: Study | None = Field(default=None, description="{kind, ...}: run trials instead of the job; null: run the job.")
+    study: Hidden[Study | None] = Field(default=None, description="{kind, ...}: run trials instead of the job; null: run the job.")
     max_cost: float | None = Field(
         default=None, gt=0, le=1e12,
         description="KeepStep suspends the job, or the whole sweep, at this cost in the server's currency; above 0, up to 10^12; null: no"
@@ -322,4 +322,10 @@ def shown(spec: JobSpec) -> dict[str, Any]:
     whole = dump(spec)
     for each in (whole, *(whole["study"]["others"] if spec.study else ())):
         each["env"] = each["env"] | dict.fromkeys(exposed(each["env"]))
-    return whole
+    whole["success"] = _drop_empty_hidden_fields(whole["success"], Success)
+    return _drop_empty_hidden_fields(whole, JobSpec)
+
+
+def _drop_empty_hidden_fields(values: dict[str, Any], model: type[Section]) -> dict[str, Any]:
+    public = public_fields(model)
+    return {name: value for name, value in values.items() if value or name in public}

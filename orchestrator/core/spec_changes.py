@@ -10,19 +10,13 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from keepstep.client.field_paths import ENTRIES, split_field_name
 from orchestrator.core.spec import JobSpec, dump
 from orchestrator.core.spec_errors import FieldError, InvalidSpec, problems, section_of
 
-ENTRIES = frozenset({"env", "secrets", "labels", "inputs", "outputs"})
 BELONGS_TO = {"strategy": "framework", "left_out": "bundle"}  # reset the first field if only the second one changes
 TWICE = "is changed twice; give one value"
 NOT_OF_A_RETRY = "a retry always starts from a checkpoint of its own job; choose it with `step`, or submit a new job"
-
-
-def path(name: str) -> tuple[str, ...]:
-    """Split a dotted name into section and field. Only the first dot counts, because label names may contain dots."""
-    first, dot, rest = name.partition(".")
-    return (first, rest) if dot else (first,)
 
 
 def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
@@ -33,6 +27,8 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
     whole = dump(spec)
     if spec.roles is not None:
         del whole["resources"]["processes_per_node"]  # follows from roles and nodes
+    if "sweep.metric.name" in changes and "sweep.metric.goal" not in changes:  # the old goal may rank the new metric upside down
+        raise InvalidSpec(FieldError("sweep.metric.goal", "is required if a retry changes the metric; set it to minimize or maximize"))
     changed: set[tuple[str, ...]] = set()
     for where, value in _leaves(changes):
         if where in changed:
@@ -50,7 +46,7 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
 
 def _leaves(changes: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], Any]]:
     for name, value in changes.items():
-        where = path(name)
+        where = split_field_name(name)
         if where[0] == "start_from":
             raise InvalidSpec(FieldError("start_from", NOT_OF_A_RETRY))
         info = JobSpec.model_fields.get(name)
@@ -64,14 +60,19 @@ def _put(whole: dict[str, Any], where: tuple[str, ...], value: Any) -> None:
     if len(where) == 1:
         whole[where[0]] = value
         return
-    section, name = where
+    section, name, *below = where
     info = JobSpec.model_fields.get(section)
     if whole.get(section) is None and (info is None or section_of(info) is not None):
         whole[section] = {}
     inner = whole.get(section)
     if not isinstance(inner, dict):
         raise InvalidSpec(FieldError(".".join(where), f"unknown field; {section} has no fields of its own"))
-    if value is not None or section not in ENTRIES:
+    if below:
+        siblings = inner.get(name)
+        if not isinstance(siblings, dict | None):
+            raise InvalidSpec(FieldError(".".join(where), f"unknown field; {section}.{name} has no fields of its own"))
+        inner[name] = {**(siblings or {}), below[0]: value}
+    elif value is not None or section not in ENTRIES:
         inner[name] = value
     elif name in inner:
         del inner[name]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from difflib import get_close_matches
 from typing import Any, get_args, get_origin
 
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
 from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_sections import public_fields
 from orchestrator.core.spec_sets import After
 from orchestrator.core.spec_values import is_env_name
 
@@ -108,10 +110,18 @@ def _message(item: Any, info: FieldInfo | None, section: type[BaseModel]) -> str
     if item["type"] == "keepstep":
         return str(item["msg"])
     if item["type"] == "extra_forbidden":
-        return f"unknown field; known here: {', '.join(section.model_fields) or 'none'}"
+        return _describe_unknown_field(str(item["loc"][-1]), section)
     if item["type"] in ("model_type", "model_attributes_type") and info is None:
         return f"{'the job spec' if section is JobSpec else 'the body'} must be a mapping of fields"
     return sentence(item, info.description if info is not None else None)
+
+
+def _describe_unknown_field(name: str, section: type[BaseModel]) -> str:
+    known = list(public_fields(section))
+    similar = get_close_matches(name.lower(), known, n=1, cutoff=0.75)
+    if similar:
+        return f"unknown field; did you mean `{similar[0]}`?"
+    return f"unknown field; known here: {', '.join(known) or 'none'}"
 
 
 def sentence(item: Any, allowed: str | None) -> str:

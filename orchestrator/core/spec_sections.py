@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints, ValidationInfo, field_validator
+from pydantic.fields import FieldInfo
+from pydantic.json_schema import SkipJsonSchema
 
 from keepstep.client.exposed_secrets import has_url_secret
 from orchestrator.core.spec_values import STORED, AnyNumber, LabelName, LabelValue, refuse, refuse_invisible
@@ -17,6 +19,9 @@ NO_PASSWORD = (
     "nodes, such as ~/.aws/credentials or ~/.config/fsspec/conf.json"
 )
 
+T = TypeVar("T")
+_HIDDEN: object = SkipJsonSchema()  # type: ignore[operator]
+Hidden = Annotated[T, _HIDDEN]  # a valid field that users need not learn: KeepStep fills it in, or a newer one has replaced it
 GpuName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9 ._-]*$", max_length=63)]
 
 
@@ -24,6 +29,11 @@ class Section(BaseModel):
     """A part of the spec: strict, immutable, and without unknown fields."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False, hide_input_in_errors=True)
+
+
+def public_fields(model: type[BaseModel]) -> dict[str, FieldInfo]:
+    """Return the fields that are not ``Hidden``, by name."""
+    return {name: info for name, info in model.model_fields.items() if _HIDDEN not in info.metadata}
 
 
 class Resources(Section):
@@ -228,7 +238,7 @@ class Success(Section):
         description="Step that every rank must have finished, 1 to 10^12; null: any. An earlier exit with code 0 is the error"
         " `Incomplete`.",
     )  # fmt: skip
-    files: tuple[Annotated[str, StringConstraints(pattern=r"^[^\x00]+$", max_length=1000)], ...] = Field(
+    files: Hidden[tuple[Annotated[str, StringConstraints(pattern=r"^[^\x00]+$", max_length=1000)], ...]] = Field(
         default=(), strict=False, max_length=100,
         description="At most 100 paths that must exist on some node at the end; relative ones start at the working directory.",
     )  # fmt: skip

@@ -38,7 +38,7 @@ def finish(group: Group, seen: Observation, now: float) -> Decision:
         group = group.say(now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(group.spec.framework))
     elif group.best_step is None and group.counted_step is None and not group.checkpoints and not checked:
         text = (
-            "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. Set `success` in the spec to check results"
+            "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. Set `outputs` in the spec to check results"
         )
         group = group.say(now, EventReason.FINISHED_WITHOUT_PROGRESS, text)
     only = group.spec.role_of(0) or "rank"

@@ -147,7 +147,7 @@ def judge_success(ranks: Sequence[RankReport], steps: int | None, missing: Seque
         return None
     reached = [f"rank {r.rank} only reached step {max(r.step or 0, r.restored or 0)} of success.steps = {steps}" for r in behind[:1]]
     if behind and behind[0].counted:
-        reached.append("KeepStep counted the optimizer's updates, so use success.files if the script counts differently")
+        reached.append("KeepStep counted the optimizer's updates, so use `outputs` instead if the script counts differently")
     not_found = [f"success.files not found: {', '.join(missing[:5])}"] if missing else []
     evidence = f"all ranks exited with code 0, but the job is incomplete: {'; '.join(reached + not_found)}"
     blamed, tail = (behind[0].rank, behind[0].tail) if behind else (None, "")

@@ -27,6 +27,9 @@ from tests.api.conftest import Running
         ("env.QUOTE='", "'"),
         ("env.TIME=12:30", "12:30"),
         ("labels.team.sub=007", "007"),
+        ("resources.node_labels.rack=07", "07"),
+        ("sweep.parameters.LR=[0.10, 1e-4]", ["0.10", "1e-4"]),
+        ("sweep.halving.factor=2", 2),
         ("name=2026", "2026"),
         ("working_dir=.", "."),
         ("checkpoint.storage=null", None),
@@ -99,7 +102,7 @@ def test_command_line(server: Running, ended: str, tmp_path: Path) -> None:
     assert (server.state_dir / "storage" / "bundles" / f"{spec['bundle']}.zip").exists()
     refused = keepstep("retry", ended, "-d", "--set", "checkpoint.every_step=5", "--set", "priority=high")
     assert refused.returncode == 2
-    assert "error: checkpoint.every_step: unknown field; known here: storage, every_steps" in refused.stderr
+    assert "error: checkpoint.every_step: unknown field; did you mean `every_steps`?" in refused.stderr
     assert "error: priority: must be a whole number" in refused.stderr
 
 

@@ -55,7 +55,9 @@ def test_a_change_touches_what_it_names_only(changes: dict[str, Any], expected: 
 @pytest.mark.parametrize(
     ("changes", "field", "says"),
     [
-        ({"checkpoint.every_step": 5}, "checkpoint.every_step", "unknown field; known here: storage, every_steps"),
+        ({"checkpoint.every_step": 5}, "checkpoint.every_step", "unknown field; did you mean `every_steps`?"),
+        ({"resources.nodes.x": 5}, "resources.nodes.x", "resources.nodes has no fields"),
+        ({"sweep.metric.name": "accuracy"}, "sweep.metric.goal", "is required"),
         ({"lr": 5}, "lr", "unknown field; known here: name"),
         ({"lr.x": 5}, "lr", "unknown field"),
         ({"": 5}, "", "unknown field"),
