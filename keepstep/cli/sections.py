@@ -12,7 +12,7 @@ from typer.core import TyperGroup
 SECTIONS = {
     "Jobs": ("run", "submit", "plan", "ls", "wait", "cancel", "suspend", "resume", "set", "retry", "delete", "open"),
     "Decide with numbers": ("study", "report", "usage"),
-    "Look inside a job": ("get", "logs", "events", "metrics", "incidents", "checkpoints", "profile", "stacks", "exec", "drill"),
+    "Look inside a job": ("get", "logs", "events", "incidents", "checkpoints", "metrics", "profile", "stacks", "exec", "drill"),
     "Data and results": ("upload", "files", "download"),
     "Nodes": ("node", "top", "head", "worker", "record"),
     "Team": ("login", "logout", "project", "user", "token", "target", "audit"),

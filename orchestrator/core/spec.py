@@ -17,7 +17,19 @@ from keepstep.launcher.translation import BadCommand, parse_launch
 from orchestrator.core.spec_inputs import InputName, Source
 from orchestrator.core.spec_outputs import OutputName, OutputPath
 from orchestrator.core.spec_runtime import Runtime
-from orchestrator.core.spec_sections import Checkpoint, Hidden, public_fields, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
+from orchestrator.core.spec_sections import (
+    Checkpoint,
+    Hidden,
+    Resources,
+    Restart,
+    Roles,
+    Section,
+    StartFrom,
+    Success,
+    Timeouts,
+    Trial,
+    public_fields,
+)
 from orchestrator.core.spec_sets import After, Study, Sweep
 from orchestrator.core.spec_values import (
     NAME_RULE,
@@ -118,7 +130,9 @@ class JobSpec(Section):
         description="Results that are stored before the job succeeds, such as {model: out/model}: at most 100 names of 1 to 63 letters,"
         " digits, _ and -, each with a file or folder inside the working directory. A missing one is the error `Incomplete`.",
     )  # fmt: skip
-    trial: Hidden[Trial | None] = Field(default=None, description="{steps, ...}: run only the first steps, for a study; null: run the whole job.")
+    trial: Hidden[Trial | None] = Field(
+        default=None, description="{steps, ...}: run only the first steps, for a study; null: run the whole job."
+    )
     after: tuple[After, ...] = Field(
         default=(), strict=False, max_length=64,
         description="At most 64 jobs that must end first, each {job: id or name, state: succeeded, failed or ended}. `inputs` may name"

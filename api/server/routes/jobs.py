@@ -194,7 +194,7 @@ def jobs(
     member_of: Annotated[
         str, Query(max_length=200, description="The members of this sweep or study: its id or name, up to 200 characters.")
     ] = "",
-    user: Annotated[str, Query(max_length=254, description="Only jobs that this user submitted, up to 254 characters.")] = "",
+    user: Annotated[str, Query(max_length=200, description="Only jobs that this user submitted, up to 200 characters.")] = "",
 ) -> Page[answers.Job]:
     """Newest first, unless you set `active_first`. A sweep or study is one item. Its members appear only with `member_of`."""
     owner = member_of and here.service.job(member_of).id

@@ -208,7 +208,13 @@ def _print_and_follow(client: Client, job: Job, upload: dict[str, Any], detach: 
         raise typer.Exit(show.EXIT_CODES[follow(client, job, as_json=as_json)])
 
 
-def plan(file: FileArgument = None, file_option: FileOption = None, settings: Settings = None, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def plan(
+    file: FileArgument = None,
+    file_option: FileOption = None,
+    settings: Settings = None,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
     """Check a job spec without submitting it. Shows where the job would run now, or why it would wait."""
     read = _read(_choose_file(file, file_option), settings)
     answer = connect(state_dir).plan(read)

@@ -40,7 +40,9 @@ def _ranks(numbers: list[int]) -> str:
 
 def exec_command(
     job: JobRef,
-    command: Annotated[list[str] | None, typer.Argument(help="Program and arguments. Put `--` first if it shares an option with `exec`. Default: a shell.")] = None,
+    command: Annotated[
+        list[str] | None, typer.Argument(help="Program and arguments. Put `--` first if it shares an option with `exec`. Default: a shell.")
+    ] = None,
     rank: Annotated[int, typer.Option(min=0, help="The rank whose node and variables the command gets.")] = 0,
     as_json: AsJson = False,
     state_dir: StateDir = None,

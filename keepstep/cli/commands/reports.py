@@ -81,5 +81,5 @@ def follow_set(client: Client, job: Job, as_json: bool) -> Job:
         show.remark(f"\nstopped following; the {job['kind']} keeps running. `keepstep report {job['id']}` shows its results")
         raise typer.Exit(show.INTERRUPTED) from None
     print_report(client, client.report(job["id"], SHOWN), None, as_json)
-    show.warnings(job["warnings"])
+    show.closing_remarks(job)
     return job

@@ -86,7 +86,7 @@ class UsageGroup(Totals):
     """The usage of one job, day or label value."""
 
     key: str | None
-    """The job's id, the date in UTC, or the label's value. null for jobs without the label."""
+    """The job's id, the project, the user, the date in UTC, or the label's value. null for jobs without the label or a known user."""
     name: str | None
     """The job's name. null unless grouped by job."""
 

@@ -136,6 +136,7 @@ class Job(TypedDict):
     started_at: Time | None
     """When training first began."""
     ended_at: Time | None
+    """When its last rank exited, if it succeeded or failed. The state changes later, after the final checkpoint and the cleanup."""
     parent: str | None
     """If this job is a retry, the id of the original job, which may have been deleted."""
     origin: Origin | None

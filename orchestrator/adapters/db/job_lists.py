@@ -30,8 +30,10 @@ _ACTIVE_FIRST = (
 )
 
 
-def matching(state: str | None, labels: Mapping[str, str], text: str, project: str, member_of: str = "", user: str = "") -> list[ColumnElement[bool]]:
-    """Return the conditions for jobs of ``user`` in ``state`` and ``project``, with all ``labels``, and with ``text`` in their name or id."""
+def matching(
+    state: str | None, labels: Mapping[str, str], text: str, project: str, member_of: str = "", user: str = ""
+) -> list[ColumnElement[bool]]:
+    """Return the conditions for jobs of ``user`` in ``state`` and ``project``, with all ``labels``, and ``text`` in their name or id."""
     conditions = [JOBS.c.member_of == clean(member_of), *([] if state is None else [JOBS.c.state == clean(state)])]
     if project:
         conditions.append(JOBS.c.project == clean(project))

@@ -33,9 +33,9 @@ def sheet(pending: Bucket = Bucket.PRODUCTIVE, pending_s: float = 0.0, steps: in
 class Placed:
     """A job that got two nodes with one GPU each at ``START``."""
 
-    def __init__(self, store: SqlStore, id: str = "job-aaaaaaaaaaaa", fence: int = FENCE, **spec: Any) -> None:
+    def __init__(self, store: SqlStore, id: str = "job-aaaaaaaaaaaa", fence: int = FENCE, user: str = "admin", **spec: Any) -> None:
         spec.setdefault("resources", {"nodes": 2, "gpus_per_node": 1})
-        job = make.job(id=id, spec=make.spec(**spec), created_at=START - 600)
+        job = make.job(id=id, spec=make.spec(**spec), created_at=START - 600, user=user)
         self.store, self.id, self.fence, self.version = store, id, fence, 0
         store.add_job(job, submitted(job), None, "")
         self.look(0, make.ABSENT)

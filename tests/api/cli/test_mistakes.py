@@ -1,0 +1,135 @@
+"""The command line accepts what people type first, and a mistake ends with the command to run."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keepstep.cli.program_arguments import insert_separator
+from keepstep.client import Client
+from orchestrator.core.states import JobState
+from tests.api.cli.calls import job_file, keepstep
+from tests.api.conftest import TOKEN, Running
+from tests.api.pages.conftest import Visitor
+from tests.api.server_state import change_job
+
+
+def submit(*arguments: str) -> dict[str, Any]:
+    done = keepstep(arguments[0], "-d", "--json", *arguments[1:])
+    assert done.returncode == 0, done.stderr
+    return dict(json.loads(done.stdout))
+
+
+@pytest.fixture
+def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A script in the current folder."""
+    path = tmp_path / "code" / "train.py"
+    path.parent.mkdir()
+    path.write_text("prnt(1)")
+    monkeypatch.chdir(path.parent)
+    return path
+
+
+@pytest.fixture
+def failed(server: Running, script: Path) -> str:
+    job_id: str = submit("run", "python", "train.py")["id"]
+    change_job(server, job_id, state=JobState.FAILED, reason="UserError", message="NameError", ended_at=server.control.clock.now())
+    return job_id
+
+
+@pytest.mark.parametrize(("command", "stream"), [("get", "stdout"), ("wait", "stderr"), ("logs -f", "stderr")])
+def test_a_failure_ends_with_the_command_to_run(failed: str, command: str, stream: str) -> None:
+    assert getattr(keepstep(*command.split(), failed), stream).endswith(f"`keepstep retry {failed} --working-dir .`\n")
+
+
+def test_the_page_names_the_same_command(server: Running, failed: str) -> None:
+    with Visitor(server.address) as visitor:
+        visitor.sign_in(TOKEN)
+        assert f"<code>keepstep retry {failed} --working-dir .</code>" in visitor.get(f"/jobs/{failed}").text
+
+
+def test_retry_says_when_the_code_has_changed(failed: str, script: Path) -> None:
+    assert keepstep("retry", failed, "-d").stderr == ""
+    script.write_text("print(1)")
+    stale = keepstep("retry", failed, "-d")
+    assert "this folder differs" in stale.stderr
+    cancel, retry = re.findall(r"`keepstep (.+?)`", stale.stderr)
+    assert cancel == f"cancel {stale.stdout.strip()}"
+    fixed = keepstep(*retry.split(), "-d")
+    assert "old code" not in fixed.stderr
+    assert Client().get(fixed.stdout.strip())["spec"]["bundle"] != Client().get(failed)["spec"]["bundle"]
+
+
+def test_retry_does_not_suggest_uploading_an_unrelated_folder(failed: str, script: Path) -> None:
+    script.unlink()
+    assert keepstep("retry", failed, "-d").stderr.endswith("--working-dir FOLDER`\n")
+
+
+@pytest.mark.parametrize(
+    ("typed", "understood"),
+    [
+        ("job ls -l", "job -- ls -l"),
+        ("job --rank 1 df -h", "job --rank 1 -- df -h"),
+        ("--rank=1 --json job ls -l", "--rank=1 --json job -- ls -l"),
+        ("job git log -p -- file", "job -- git log -p -- file"),
+        ("job nvidia-smi --rank 1", None),
+        ("job -- ls -l --rank 1", None),
+        ("job --rnak 1 ls", None),
+        ("job -h", None),
+        ("job --rank", None),
+    ],
+)
+def test_options_after_a_program(typed: str, understood: str | None) -> None:
+    assert insert_separator(typed.split(), {"--rank": True, "--json": False}, 1) == (understood or typed).split()
+
+
+@pytest.mark.usefixtures("server", "script")
+def test_run_and_exec_need_no_separator_unless_an_option_is_ambiguous() -> None:
+    job = submit("run", "--name", "mine", "python", "train.py", "--lr", "1")
+    assert (job["name"], job["spec"]["command"]) == ("mine", ["python", "train.py", "--lr", "1"])
+    assert "is PENDING" in keepstep("exec", "mine", "ls", "-l").stderr
+    assert "--gpus: could be for KeepStep or" in keepstep("run", "-d", "python", "train.py", "--lr", "1", "--gpus=2").stderr
+
+
+@pytest.mark.parametrize("command", ["", "run", "exec", "node", "node drain"])
+def test_short_help(command: str) -> None:
+    assert keepstep(*command.split(), "-h").stdout.startswith("Usage:")
+
+
+@pytest.mark.parametrize(
+    ("word", "suggested"),
+    [("status", "get"), ("export", "checkpoints"), ("list", "ls"), ("stop", "cancel"), ("sumbit", "submit"), ("ledgr", "--help")],
+)
+def test_an_unknown_command_gets_one_suggestion(word: str, suggested: str) -> None:
+    done = keepstep(word)
+    assert (done.returncode, re.findall(r"`keepstep (.+?)`", done.stderr)) == (2, [suggested])
+
+
+@pytest.mark.parametrize(("old", "new"), [("ranks", "get --ranks"), ("attempts", "get --attempts"), ("ledger", "usage")])
+def test_old_commands_are_hidden_aliases(failed: str, old: str, new: str) -> None:
+    done = keepstep(old, failed)
+    assert (done.returncode, done.stdout) == (0, keepstep(*new.split(), failed).stdout)
+    assert f"\n  {old} " not in keepstep("--help").stdout
+
+
+@pytest.mark.usefixtures("server")
+@pytest.mark.parametrize("command", ["plan", "submit"])
+def test_a_job_file_is_an_argument(tmp_path: Path, command: str) -> None:
+    file = str(job_file(tmp_path, comand="true"))
+    assert keepstep(command, file).stderr == "error: comand: unknown field; did you mean `command`?\n"
+    assert "FILE: is missing" in keepstep(command).stderr
+    assert "name one job file" in keepstep(command, file, "-f", file).stderr
+
+
+def test_nested_fields_change_without_their_siblings(server: Running, tmp_path: Path) -> None:
+    file = job_file(tmp_path, sweep={"parameters": {"A": [1, 2]}, "metric": {"name": "old", "goal": "maximize"}})
+    job = submit("submit", str(file), "--set", "sweep.metric.name=x", "--set", "resources.node_labels.a.b=7")
+    assert job["spec"]["sweep"]["metric"] == {"name": "x", "goal": "maximize"}
+    assert job["spec"]["resources"]["node_labels"] == {"a.b": "7"}
+    change_job(server, job["id"], state=JobState.CANCELLED)
+    retry = submit("retry", job["id"], "--set", "sweep.parameters.B=[0.10]")
+    assert retry["spec"]["sweep"]["parameters"] == {"A": ["1", "2"], "B": ["0.10"]}
