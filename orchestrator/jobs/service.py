@@ -186,11 +186,13 @@ class Service(OnBehalf):
         """
         spec = self._admitted(spec)
         world, now = self._observer.world(None), self._clock.now()
+        projects = self._store.projects.all()
+        world = replace(world, rules=replace(world.rules, projects=projects))  # the observer reads none while no job is active
         world = apply_cordons(as_reported(world), self._store.nodes.records(), now)
         new = equipped(_new_job(PLANNED_JOB_ID, without_values(spec)[0], now, project=spec.project), None)
         if spec.after and (new := chains.follow(new, self._store.sets.parents([new]), now).job).chain.awaits:
             return Waiting(Reason(new.reason), new.message)
-        if held := hold(new, {}, self._store.projects.all(), now):
+        if held := hold(new, {}, projects, now):
             return Waiting(held.reason, f"it would be suspended, because {held.why}; {held.remedy}")
         with self._planning:  # this only computes, so several at once would just slow other requests
             return decide_queue(world, [*filter(waits, world.jobs), new], now).answers[new.id]

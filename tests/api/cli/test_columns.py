@@ -108,5 +108,5 @@ def test_the_help_lists_every_command_once_by_subject() -> None:
         "Server:",
     ]
     listed = [line.split()[0] for line in lines if line.startswith(" ")]
-    assert sorted(listed) == sorted(get_command(app).commands)  # type: ignore[attr-defined]
+    assert sorted(listed) == sorted(name for name, command in get_command(app).commands.items() if not command.hidden)  # type: ignore[attr-defined]
     assert max(map(len, lines)) <= 80
