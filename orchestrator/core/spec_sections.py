@@ -20,7 +20,7 @@ NO_PASSWORD = (
 )
 
 T = TypeVar("T")
-_HIDDEN: object = SkipJsonSchema()  # type: ignore[operator]
+_HIDDEN: object = SkipJsonSchema()  # type: ignore[type-arg]
 Hidden = Annotated[T, _HIDDEN]  # a valid field that users need not learn: KeepStep fills it in, or a newer one has replaced it
 GpuName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9 ._-]*$", max_length=63)]
 
