@@ -17,19 +17,7 @@ from keepstep.launcher.translation import BadCommand, parse_launch
 from orchestrator.core.spec_inputs import InputName, Source
 from orchestrator.core.spec_outputs import OutputName, OutputPath
 from orchestrator.core.spec_runtime import Runtime
-from orchestrator.core.spec_sections import (
-    Checkpoint,
-    Hidden,
-    Resources,
-    Restart,
-    Roles,
-    Section,
-    StartFrom,
-    Success,
-    Timeouts,
-    Trial,
-    public_fields,
-)
+from orchestrator.core.spec_sections import Checkpoint, Hidden, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
 from orchestrator.core.spec_sets import After, Study, Sweep
 from orchestrator.core.spec_values import (
     NAME_RULE,
@@ -336,10 +324,4 @@ def shown(spec: JobSpec) -> dict[str, Any]:
     whole = dump(spec)
     for each in (whole, *(whole["study"]["others"] if spec.study else ())):
         each["env"] = each["env"] | dict.fromkeys(exposed(each["env"]))
-    whole["success"] = _drop_empty_hidden_fields(whole["success"], Success)
-    return _drop_empty_hidden_fields(whole, JobSpec)
-
-
-def _drop_empty_hidden_fields(values: dict[str, Any], model: type[Section]) -> dict[str, Any]:
-    public = public_fields(model)
-    return {name: value for name, value in values.items() if value or name in public}
+    return whole

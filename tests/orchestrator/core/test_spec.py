@@ -235,13 +235,11 @@ def test_limits_are_in_the_schema() -> None:
     assert schema["properties"]["name"]["maxLength"] == 200
 
 
-def test_hidden_fields_are_valid_but_appear_only_where_they_are_set() -> None:
+def test_hidden_fields_are_valid_but_not_in_the_schema() -> None:
     hidden = {"trial", "study", "left_out"}
     schema = JobSpec.model_json_schema()
     assert not hidden & schema["properties"].keys()
     assert list(schema["$defs"]["Success"]["properties"]) == ["steps"]
     fields = {"name": "a", "framework": "plain", "command": ["true"]}
-    plain = shown(JobSpec.model_validate(fields))
-    assert (hidden & plain.keys(), plain["success"]) == (set(), {"steps": None})
     old = shown(JobSpec.model_validate(fields | {"trial": {"steps": 5}, "success": {"files": ["model.pt"]}}))
     assert (old["trial"]["steps"], old["success"]["files"]) == (5, ["model.pt"])
