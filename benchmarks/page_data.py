@@ -28,12 +28,12 @@ from orchestrator.core.states import AttemptState, JobState
 from orchestrator.jobs.service import new_job_id
 from workers.contract.health import Condition, ConditionStatus, GpuUsage, HealthAction, HealthReport, Severity, Usage
 from workers.contract.messages import FailureClass, FollowUp, Incident, Outcome
-from workers.contract.timesheet import Bucket
+from workers.contract.timesheet import TIMED_BUCKETS
 
 RUNNING_HOURS, INCIDENTS_EACH = 48, 10  # of each running job
 LONG_ATTEMPTS, STEPS, LOG_LINES = 300, 100_000, 2000  # of the long job; lines per rank
 SICK = 60  # nodes, more than a page
-BUCKETS = {str(bucket): 0.0 for bucket in Bucket} | {"productive": HOUR - 100, "recovery": 100.0}
+BUCKETS = {str(bucket): 0.0 for bucket in TIMED_BUCKETS} | {"productive": HOUR - 100, "recovery": 100.0}
 
 
 def add_past(url: str, storage: Path) -> str:

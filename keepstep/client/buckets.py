@@ -1,4 +1,10 @@
-"""The names of the ledger's rows, for commands and pages alike."""
+"""The names of the ledger's rows and their shares, for the server, commands and pages alike."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
 
 BUCKETS = {
     "productive": "training new steps",
@@ -14,4 +20,30 @@ BUCKETS = {
     "first_step": "first step, compiling",
     "ending": "ending",
     "unmeasured": "no steps reported",
+    "spare": "spare nodes",
 }
+FAILURES = ("recovery", "repeated_steps")
+OVERHEAD = tuple(name for name in BUCKETS if name not in ("productive", "unmeasured", *FAILURES))
+Amounts = Mapping[Any, float]  # by bucket
+
+
+@dataclass(frozen=True)
+class ShareBasis:
+    """The whole of which goodput and every other percentage of a ledger is a part. ``name``: cost, GPU hours or CPU hours."""
+
+    name: str
+    amounts: Amounts
+
+    @classmethod
+    def choose(cls, costs: Amounts, gpu_hours: Amounts, cpu_hours: Amounts, lacks_prices: bool) -> ShareBasis:
+        """Prefer money if all prices are known, then GPU hours."""
+        if any(costs.values()) and not lacks_prices:
+            return cls("cost", costs)
+        if any(gpu_hours.values()):
+            return cls("GPU hours", gpu_hours)
+        return cls("CPU hours", cpu_hours)
+
+    def share(self, buckets: Iterable[str]) -> float:
+        """Return the part that ``buckets`` have together, from 0 to 1."""
+        whole = sum(self.amounts.values())
+        return sum(self.amounts.get(bucket, 0.0) for bucket in buckets) / whole if whole else 0.0

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from orchestrator.core.ledger.incident_costs import divide_failures, earliest_cost_at
+from orchestrator.core.ledger.totals import split_entry
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -107,22 +109,17 @@ class Costs(OnBehalf):
         """Return the price of an hour at ``at`` (Unix seconds)."""
         return self._rate(shares, [float("-inf"), *self._changes][bisect_right(self._changes, at)])
 
-    def of_incidents(self, job_id: str, incidents: Sequence[Incident]) -> list[Totals]:
-        """Return what the job held from each failure until its next new step, or until the next failure. ``incidents``: oldest first."""
-        since = min((incident.at for incident in incidents), default=0.0) - HOUR  # no period is longer than an hour
-        periods = sorted(self._priced(Selection("period", since, job_ids=[job_id])), key=lambda pair: pair[0].start)
-        starts = [entry.start for entry, _ in periods]
-        found, following = [], float("inf")
-        for incident in reversed(incidents):
-            end, following = min(incident.recovered_at or following, following), incident.at
-            near = periods[bisect_right(starts, incident.at - HOUR) : bisect_right(starts, end)]
-            parts = ((e, r, overlap(e.start, e.start + sum(e.buckets.values()), incident.at, end)) for e, r in near)
-            found.append(total((replace(e, buckets={Bucket.RECOVERY: seconds}, steps=0), r) for e, r, seconds in parts if seconds))
-        return found[::-1]
+    def of_incidents(self, job_id: str, incidents: Sequence[Incident], first: int = 0) -> list[Totals]:
+        """Return the part that each of ``incidents[first:]`` has in the job's failures. ``incidents``: all of the job, oldest first."""
+        periods = self._priced(Selection("period", earliest_cost_at(incidents, first), job_ids=[job_id]))
+        return divide_failures(periods, incidents)[first:]
 
     def of_incident(self, incident: Incident) -> Totals:
-        following = [other for other in self._store.brief_incidents(incident.job_id) if other.at > incident.at]
-        return self.of_incidents(incident.job_id, [incident, *following[:1]])[0]
+        incidents = self._store.brief_incidents(incident.job_id)
+        keys = [other.key for other in incidents]
+        if incident.key not in keys:  # its job has just been deleted
+            return Totals()
+        return self.of_incidents(incident.job_id, incidents, keys.index(incident.key))[0]
 
     def usage(self, group_by: str, since: float | None = None, until: float | None = None) -> tuple[list[UsageGroup], Totals]:
         """Return the groups and their sum, including deleted jobs. Days come in order, other groups with the most expensive first."""
@@ -160,7 +157,7 @@ class Costs(OnBehalf):
         visible = self.principal.reach(Permission.VIEW)
         projects = selection.projects if visible is None else visible.intersection(selection.projects or visible)
         entries = self._store.ledger.entries(replace(selection, projects=projects), self._changes)
-        return [(entry, self.rate(entry.shares, entry.start)) for entry in entries]
+        return [(part, self.rate(part.shares, part.start)) for entry in entries for part in split_entry(entry)]
 
 
 def _grouped(priced: Priced) -> defaultdict[str | float | None, Priced]:

@@ -13,7 +13,7 @@ from orchestrator.adapters.db.cost_limits import Owner, SqlCostLimits
 from orchestrator.core.cost_alerts import alerts
 from orchestrator.core.cost_limits import CostLimit, Spending, judged
 from orchestrator.core.holds import PAUSE_WITHIN_S
-from orchestrator.core.ledger.booking import EVERY_S, HOLDING, POST_S
+from orchestrator.core.ledger.booking import HOLDING, unposted_s
 from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.ledger.totals import Selection
 from orchestrator.core.model import Attempt, Event, Job, World
@@ -76,7 +76,7 @@ class CostPass:
             found = old._replace(spent=old.spent + hourly * (now - old.at) / HOUR, at=now)
         else:
             began = time.perf_counter()
-            spent = (self._costs.sum(selection).cost() or 0.0) + sum((r.hourly or 0.0) * _unposted_s(a, now) / HOUR for a, r in rates)
+            spent = (self._costs.sum(selection).cost() or 0.0) + sum((r.hourly or 0.0) * unposted_s(a, now) / HOUR for a, r in rates)
             took_s, is_far = time.perf_counter() - began, spent + hourly * 2 * RUNNING_S / HOUR < limit.amount
             reuse_s = IDLE_S if not live else RUNNING_S if is_far else REUSE * took_s * (took_s > FAST_S)
             found = _Sum(spent, now, now + reuse_s, attempts)
@@ -103,13 +103,6 @@ def _selection(owner: Job | Project, limit: CostLimit) -> Selection:
     if isinstance(owner, Project):
         return Selection(since=limit.month, projects=[owner.name])
     return Selection(set_ids=[owner.id]) if owner.set_state else Selection(job_ids=[owner.id])
-
-
-def _unposted_s(attempt: Attempt, now: float) -> float:
-    """Return the time that the ledger does not show yet. After an outage, only the group's next report can tell."""
-    assert attempt.meter is not None
-    meter = attempt.meter
-    return max(0.0, attempt.created_at + meter.held_s - meter.open[-1].end) + min(max(0.0, now - meter.read_at), EVERY_S + POST_S)
 
 
 def _pause_s(attempt: Attempt) -> float:

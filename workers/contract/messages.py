@@ -133,6 +133,7 @@ class NodeReport:
     gone: frozenset[int] = frozenset()  # held ones that are lost or have left the job; they cost nothing
     vacate: Vacate | None = None  # as in the last grant
     refusal: str = ""  # why it keeps running instead
+    lineup: frozenset[int] | None = None  # the nodes that train; None from coordinators of 0.2
 
 
 @dataclass(frozen=True)

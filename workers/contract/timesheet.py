@@ -22,6 +22,11 @@ class Bucket(StrEnum):
     MOVING = "moving"  # the same for a planned change of nodes
     ENDING = "ending"  # after the last step
     UNMEASURED = "unmeasured"  # the script ran, but reports no steps
+    SPARE = "spare"  # nodes that stand by
+
+
+# The others have a cost but no seconds: they hold a part of the job's hardware while the rest does something else.
+TIMED_BUCKETS = tuple(bucket for bucket in Bucket if bucket is not Bucket.SPARE)
 
 
 @dataclass(frozen=True)

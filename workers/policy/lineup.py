@@ -116,6 +116,7 @@ def node_report(group: Group) -> NodeReport:
         gone=roster.lost | {place.index for place in roster.retired},
         vacate=roster.vacate,
         refusal=roster.refusal,
+        lineup=frozenset(place.index for place in group.spec.nodes),
     )
 
 

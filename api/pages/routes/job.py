@@ -197,7 +197,7 @@ def _views(
     views = {index: IncidentView(incidents[index], warnings=job_warnings.of_incident(incidents[index], warnings)) for index in indexes}
     if not indexes or here.costs.currency is None:
         return [*views.values()], following
-    costs = here.costs.of_incidents(job.id, incidents[indexes[-1] : indexes[0] + 2])  # the next failure ends the cost of the one before
+    costs = here.costs.of_incidents(job.id, incidents, indexes[-1])
     return [replace(view, cost=costs[index - indexes[-1]].cost()) for index, view in views.items()], following
 
 

@@ -44,7 +44,7 @@ def ledger_answer(ledger: Ledger, currency: str | None) -> answers.Ledger:
         "largest_waste": None if waste is None else _verdict(waste),
         "queued_seconds": round(ledger.waits.queued_s, DIGITS),
         "suspended_seconds": round(ledger.waits.suspended_s, DIGITS),
-        "ettr": ledger.totals.goodput(ledger.waits.queued_s),
+        "ettr": _goodput_with_queue(ledger),
         "verdict": _verdict(ledger.verdict),
         "attempts": [_attempt(attempt, totals_answer(totals, currency)) for attempt, totals in ledger.attempts],
     }
@@ -53,6 +53,12 @@ def ledger_answer(ledger: Ledger, currency: str | None) -> answers.Ledger:
 def idle_answer(report: IdleReport) -> answers.IdleReport:
     days: list[answers.IdleDay] = [{**_idle(idle), "day": day} for day, idle in report.days.items()]
     return {**_idle(report.total), "unknown_seconds": round(report.unknown_s, DIGITS), "days": days}
+
+
+def _goodput_with_queue(ledger: Ledger) -> float | None:
+    goodput = ledger.totals.goodput()
+    held_s = ledger.totals.held_s
+    return goodput and goodput * held_s / (held_s + ledger.waits.queued_s)
 
 
 def _idle(idle: Idle) -> answers.Idle:

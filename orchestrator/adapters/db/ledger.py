@@ -21,13 +21,12 @@ from orchestrator.core.ledger.totals import Entry, Selection
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.nodes.records import DAY
 from workers.contract.messages import FailureClass
-from workers.contract.timesheet import Bucket
+from workers.contract.timesheet import TIMED_BUCKETS
 
 TINY_STEPS = 1e-6  # above the rounding error of steps that are spread over periods
 _USER_KEY = "@user"  # keeps the submitter of a deleted job among its past labels; no label can have this name
 _USERS = select(JOBS.c.id.label("job_id"), literal(_USER_KEY).label("key"), JOBS.c.user.label("value")).where(JOBS.c.user != "")
 _SHARES = TypeAdapter(tuple[Share, ...])
-_BUCKETS = tuple(Bucket)
 _KEYS = {
     "job": case((PERIODS.c.member_of == literal_column("''"), PERIODS.c.job_id), else_=PERIODS.c.member_of),
     "member": PERIODS.c.job_id,
@@ -37,7 +36,7 @@ _KEYS = {
     "project": PERIODS.c.project,
 }
 _OF_THE_CLUSTER = (FailureClass.INFRASTRUCTURE.value, FailureClass.UNKNOWN.value)
-_SUMS = [func.sum(PERIODS.c[name]) for name in ("steps", *map(str, Bucket))]
+_SUMS = [func.sum(PERIODS.c[name]) for name in ("steps", *map(str, TIMED_BUCKETS))]
 
 
 class SqlLedger:
@@ -75,7 +74,7 @@ class SqlLedger:
         with reading(self._engine) as connection:
             found = connection.execute(query).all()
         return [
-            Entry(group, name, start, _parsed(shares), {b: s for b, s in zip(_BUCKETS, seconds, strict=True) if s}, steps)
+            Entry(group, name, start, _parsed(shares), {b: s for b, s in zip(TIMED_BUCKETS, seconds, strict=True) if s}, steps)
             for group, name, start, shares, steps, *seconds in found
         ]
 
@@ -110,7 +109,7 @@ def _write_off(connection: Connection, job: Job, steps: float) -> None:
     """Book the job's newest ``steps`` as lost. They may reach back over several hours and attempts."""
     newest_first = select(PERIODS).where(PERIODS.c.job_id == job.id).order_by(PERIODS.c.attempt.desc(), PERIODS.c.number.desc())
     for found in connection.execute(newest_first).mappings().all():
-        buckets = {bucket: found[bucket.value] for bucket in _BUCKETS}
+        buckets = {bucket: found[bucket.value] for bucket in TIMED_BUCKETS}
         period = Period(found["number"], found["start"], _parsed(found["shares"]), sum(buckets.values()), buckets, found["steps"])
         _save(connection, job, found["attempt"], [write_off(period, steps)])
         if (steps := steps - period.steps) <= TINY_STEPS:
@@ -127,7 +126,7 @@ def _save(connection: Connection, job: Job, attempt: int, periods: Sequence[Peri
     name = job.name.rpartition("-")[0] if job.member_of else job.name  # usage shows a set as one row
     owner = {"job_id": job.id, "attempt": attempt, "name": clean(name), "project": job.project, "member_of": job.member_of}
     rows = [
-        owner | row(PERIODS, period) | {"day": period.start // DAY * DAY} | {str(b): period.buckets.get(b, 0.0) for b in _BUCKETS}
+        owner | row(PERIODS, period) | {"day": period.start // DAY * DAY} | {str(b): period.buckets.get(b, 0.0) for b in TIMED_BUCKETS}
         for period in periods
         if period.seconds
     ]

@@ -12,7 +12,7 @@ from typing import Any
 from sqlalchemy import BigInteger, Boolean, Column, Double, ForeignKey, Index, Integer, MetaData, Table, Text, UniqueConstraint, text
 
 from orchestrator.core.projects import DEFAULT_PROJECT
-from workers.contract.timesheet import Bucket
+from workers.contract.timesheet import TIMED_BUCKETS, Bucket
 
 METADATA = MetaData(
     naming_convention={
@@ -374,7 +374,7 @@ PERIODS = Table(
     _instant("day"),  # midnight in UTC
     _json("shares"),
     _double("steps"),
-    *(_double(bucket.value) for bucket in Bucket if bucket is not Bucket.PREPARING),
+    *(_double(bucket.value) for bucket in TIMED_BUCKETS if bucket is not Bucket.PREPARING),
     Column("preparing", Double, nullable=False, server_default=text("0")),  # servers of 0.1 do not write it
     _project(),
     _member_of(),

@@ -19,7 +19,7 @@ from orchestrator.core.model import Attempt, GroupView, Job, Node
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.core.unsaved_work import with_lost_work
 from orchestrator.core.without_group import waiting_since
-from workers.contract.messages import Outcome
+from workers.contract.messages import NodeReport, Outcome
 from workers.contract.timesheet import Bucket, Timesheet
 
 EVERY_S = 30.0  # between two bookings of a job that has no other news
@@ -44,19 +44,20 @@ def book(
     if attempt is None:
         return step
     if before is None or before.number != attempt.number:
-        first = Period(0, attempt.created_at, _shares(attempt, (), nodes, ()))
+        first = Period(0, attempt.created_at, _shares(attempt, (), {}, nodes, ()))
         return replace(step, attempt=replace(attempt, meter=Meter(now, (first,))))
     meter = before.meter
     if meter is None or view is None or before.state not in HOLDING or not (at_once or step.changed or abs(now - meter.read_at) >= EVERY_S):
         return step
-    gone = _gone(attempt, view, meter)
-    same_nodes = (attempt.nodes, gone) == (before.nodes, meter.gone)
-    meter, shares = replace(_read(meter, before, view, now), gone=gone), meter.open[-1].shares
+    gone, extra = _node_roles(attempt, view, meter)
+    same_nodes = (attempt.nodes, gone, extra) == (before.nodes, meter.gone, meter.extra)
+    shares = meter.open[-1].shares
+    meter = replace(_read(meter, before, view, now), gone=gone, extra=extra)
     routine = not step.events and attempt.state is before.state and same_nodes
     if routine and not at_once and abs(attempt.created_at + meter.held_s - meter.open[-1].end) < POST_S:
         return replace(step, attempt=replace(attempt, meter=meter), changed=True)
     if not same_nodes:
-        shares = _shares(attempt, gone, nodes, shares)
+        shares = _shares(attempt, gone, extra, nodes, shares)
     attempt, periods = _post(attempt, meter, shares)
     run_ended = view.report.run_ended if view.report is not None else None
     return replace(step, attempt=attempt, periods=periods, run_ended=run_ended, changed=True)
@@ -85,20 +86,51 @@ def waits_until(job: Job, attempt: Attempt | None, now: float) -> Waits:
     return job.waits
 
 
-def _gone(attempt: Attempt, view: GroupView, meter: Meter) -> tuple[int, ...]:
-    """Return the indexes of the nodes that the attempt no longer pays for. It holds them until they are replaced and cleaned up."""
+def unposted_s(attempt: Attempt, now: float) -> float:
+    """Return the time that the ledger does not show yet. After an outage, only the group's next report can tell."""
+    meter = attempt.meter
+    if meter is None or attempt.state not in HOLDING:
+        return 0.0
+    return max(0.0, attempt.created_at + meter.held_s - meter.open[-1].end) + min(max(0.0, now - meter.read_at), EVERY_S + POST_S)
+
+
+def _node_roles(attempt: Attempt, view: GroupView, meter: Meter) -> tuple[tuple[int, ...], dict[int, Bucket]]:
+    """Return the meter's new ``gone`` and ``extra``. The attempt holds nodes that are gone until they are replaced and cleaned up."""
     report = view.report
     if report is None or report.nodes is None or report.version < attempt.report_version:
-        return meter.gone
-    return tuple(sorted(report.nodes.gone))
+        return meter.gone, meter.extra
+    return tuple(sorted(report.nodes.gone)), classify_extra_nodes({place.index for place in attempt.nodes}, report.nodes)
 
 
-def _shares(attempt: Attempt, gone: tuple[int, ...], nodes: Mapping[str, Node], earlier: tuple[Share, ...]) -> tuple[Share, ...]:
-    """Sum up the attempt's nodes that are not ``gone`` by their labels. One that Ray does not list now counts as the most common kind."""
+def classify_extra_nodes(indexes: set[int], report: NodeReport) -> dict[int, Bucket]:
+    """Return the bucket of each node that an attempt pays for, but that does not train. ``indexes``: of all its nodes."""
+    billed = indexes - report.gone
+    just_granted = sorted(index for index in billed if index >= report.next_index)
+    spares = billed & report.idle.union(just_granted[report.missing :])
+    buckets = dict.fromkeys(spares, Bucket.SPARE)
+    if report.lineup is None:
+        return buckets
+    changing = billed - spares - report.lineup  # they warm up, or hand over their state
+    sick = set(report.sick)
+    faulty = report.lineup & (sick | report.gone)
+    replacements = sorted(changing - report.draining)[: len(faulty)]
+    for index in changing:
+        buckets[index] = Bucket.RECOVERY if index in sick or index in replacements else Bucket.MOVING
+    return buckets
+
+
+def _shares(
+    attempt: Attempt, gone: tuple[int, ...], extra: Mapping[int, Bucket], nodes: Mapping[str, Node], earlier: tuple[Share, ...]
+) -> tuple[Share, ...]:
+    """Sum up the nodes that are not ``gone`` by labels and bucket. One that Ray does not list now counts as the most common kind."""
     usual = max(earlier, key=lambda share: share.cpus).labels if earlier else ()
-    billed = (place for place in attempt.nodes if place.index not in gone)
-    kinds = Counter(tuple(sorted(nodes[p.node_id].labels.items())) if p.node_id in nodes else usual for p in billed)
-    return tuple(Share(count * attempt.gpus_per_node, count * attempt.cpus_per_node, labels) for labels, count in sorted(kinds.items()))
+    kinds = Counter(
+        (tuple(sorted(nodes[place.node_id].labels.items())) if place.node_id in nodes else usual, extra.get(place.index))
+        for place in attempt.nodes
+        if place.index not in gone
+    )
+    shares = (Share(count * attempt.gpus_per_node, count * attempt.cpus_per_node, *kind) for kind, count in kinds.items())
+    return tuple(sorted(shares, key=lambda share: (share.labels, share.booked_as or "")))
 
 
 def _read(meter: Meter, attempt: Attempt, view: GroupView, now: float) -> Meter:

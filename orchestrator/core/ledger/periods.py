@@ -21,11 +21,14 @@ Buckets = dict[Bucket, float]
 
 @dataclass(frozen=True)
 class Share:
-    """The GPUs and cores that an attempt holds on all nodes with the same ``labels``."""
+    """The GPUs and cores that an attempt holds on all nodes with the same ``labels``.
+
+    ``booked_as``: they do not train, so their cost goes into this bucket, whatever the job does meanwhile."""
 
     gpus: int
     cpus: float
     labels: tuple[tuple[str, str], ...] = ()
+    booked_as: Bucket | None = None
 
 
 @dataclass(frozen=True)
@@ -60,6 +63,7 @@ class Meter:
     steps: int = 0  # the timesheet's count up to which steps are in periods
     watched_s: float = 0.0  # of the GroupView at ``read_at``
     gone: tuple[int, ...] = ()  # indexes of the attempt's nodes that are lost or have left it
+    extra: dict[int, Bucket] = field(default_factory=dict)  # by index: the nodes that it pays for, but that do not train
 
     @property
     def held_s(self) -> float:

@@ -2,36 +2,33 @@
 
 from __future__ import annotations
 
+from keepstep.client.buckets import ShareBasis
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from orchestrator.core.ledger.periods import HOUR, Buckets, Share
 from orchestrator.core.ledger.prices import Rate
 from workers.contract.timesheet import Bucket
 
-MEASURED = tuple(bucket for bucket in Bucket if bucket is not Bucket.UNMEASURED)
 FAILURES = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
 NOTABLE = 0.05  # smaller shares get no advice
-# Kind of waste -> its buckets, what people call it, and the remedy.
+# Kind of waste -> its buckets, what people call it, and the remedy. That is empty if the job's owner can do nothing about it.
 WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
-    "recovery": ((Bucket.RECOVERY,), "Recovering from failures", "Fix the most frequent cause in `keepstep incidents JOB`."),
+    "recovery": ((Bucket.RECOVERY,), "Recovering from failures", "See what failed with `keepstep incidents JOB`."),
     "repeated_steps": (
         (Bucket.REPEATED_STEPS,),
         "Repeating lost steps",
-        "Save more often: lower checkpoint.every_seconds, or your script's own interval.",
+        "Save more often: lower checkpoint.snapshot_every_steps and checkpoint.every_seconds, or your script's own interval.",
     ),
     "preparing": ((Bucket.PREPARING,), "Preparing the nodes", "Keep the runtime the same between jobs, or set runtime.inherit."),
-    "startup": (
-        (Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.ENDING),
-        "Starting, first steps and ending",
-        "Run fewer, longer jobs, or shorten the setup.",
-    ),
+    "startup": ((Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.ENDING), "Starting and ending", ""),
     "data_wait": ((Bucket.DATA_WAIT,), "Waiting for data", "Use more data loader workers, or move the data to local disks."),
-    "communication": ((Bucket.COMMUNICATION,), "Waiting for other ranks", "Use larger batches, fewer nodes or a faster network."),
-    "checkpoint": ((Bucket.CHECKPOINT,), "Saving state", "Save less often: raise checkpoint.snapshot_every_steps."),
+    "communication": ((Bucket.COMMUNICATION,), "Waiting for other ranks", "Use larger batches or fewer nodes."),
+    "checkpoint": ((Bucket.CHECKPOINT,), "Saving state", "Save less often: check the job's `checkpoint` and the script's own saves."),
     "between_steps": ((Bucket.BETWEEN_STEPS,), "Work between steps", "Evaluate less often, or in a smaller job of its own."),
-    "moving": ((Bucket.MOVING,), "Moving to other nodes", "Drain nodes less often, or several at once."),
-    "unmeasured": ((Bucket.UNMEASURED,), "Unknown. Unmeasured work", "Call `run.step()` in the script to see where this time goes."),
+    "moving": ((Bucket.MOVING,), "Moving to other nodes", ""),
+    "spare": ((Bucket.SPARE,), "Spare nodes", "Lower resources.spare_nodes if a slower recovery is acceptable."),
+    "unmeasured": ((Bucket.UNMEASURED,), "Work without reported steps", "Call `run.step()` in the script to see where this time goes."),
 }
 
 
@@ -59,6 +56,11 @@ class Entry:
     buckets: Buckets
     steps: float
 
+    @property
+    def booked_as(self) -> Bucket | None:
+        """The bucket of a part from ``split_entry`` whose hardware does not train."""
+        return self.shares[0].booked_as if self.shares else None
+
 
 @dataclass(frozen=True)
 class Waste:
@@ -69,7 +71,7 @@ class Waste:
 
 @dataclass
 class Totals:
-    """Amounts by bucket. ``costs`` is empty if nothing has a price."""
+    """Amounts by bucket. ``costs`` is empty if nothing has a price. ``seconds`` follow the nodes that train."""
 
     seconds: Buckets = field(default_factory=dict)
     gpu_hours: Buckets = field(default_factory=dict)
@@ -91,34 +93,42 @@ class Totals:
         cost = self.cost()
         return 1000 * cost / self.steps if cost is not None and round(self.steps) else None
 
-    def goodput(self, queued_s: float = 0.0) -> float | None:
-        """Return the productive share of the measured time, weighted by size; None without steps. With ``queued_s``, this is the ETTR."""
-        measured_s = self.held_s - self.seconds.get(Bucket.UNMEASURED, 0.0)
+    @property
+    def basis(self) -> ShareBasis:
+        return ShareBasis.choose(self.costs, self.gpu_hours, self.cpu_hours, bool(self.missing_prices))
+
+    def goodput(self) -> float | None:
+        """Return the share of ``basis`` that went into new steps, from 0 to 1; None without steps."""
         stepped = self.steps > 0 or Bucket.REPEATED_STEPS in self.seconds
-        if not stepped or measured_s <= 0:
-            return None
-        for amounts in (self.gpu_hours, self.cpu_hours, self.seconds):
-            if productive := amounts.get(Bucket.PRODUCTIVE):
-                return productive / _part(amounts, MEASURED) * (measured_s / (measured_s + queued_s))
-        return 0.0
+        return self.basis.share([Bucket.PRODUCTIVE]) if stepped else None
 
     @property
     def largest_waste(self) -> Waste | None:
-        """Judged by money if all prices are known, else by GPU or CPU hours. None if no waste is notable."""
-        measures = {"cost": {} if self.missing_prices else self.costs, "GPU hours": self.gpu_hours, "CPU hours": self.cpu_hours}
-        for unit, amounts in measures.items():
-            if (whole := sum(amounts.values())) > 0:
-                share, kind = max((_part(amounts, buckets) / whole, kind) for kind, (buckets, _, _) in WASTES.items())
-                _, name, remedy = WASTES[kind]
-                return Waste(kind, f"{name} took {100 * share:.0f} % of the {unit}.", remedy) if share >= NOTABLE else None
-        return None
+        """None if no waste is notable."""
+        basis = self.basis
+        share, kind = max((basis.share(buckets), kind) for kind, (buckets, _, _) in WASTES.items())
+        _, name, remedy = WASTES[kind]
+        return Waste(kind, f"{name} took {100 * share:.1f} % of the {basis.name}.", remedy) if share >= NOTABLE else None
+
+
+def split_entry(entry: Entry) -> list[Entry]:
+    """Return the part of the hardware that trains, then a part for each share that has its own bucket. Price each part by itself."""
+    seconds = sum(entry.buckets.values())
+    extra = [replace(entry, shares=(share,), buckets={share.booked_as: seconds}, steps=0) for share in entry.shares if share.booked_as]
+    if not extra:
+        return [entry]
+    training = tuple(share for share in entry.shares if share.booked_as is None)
+    return [replace(entry, shares=training), *extra]
 
 
 def total(priced: Iterable[tuple[Entry, Rate]]) -> Totals:
+    """Sum up parts from ``split_entry``."""
     result = Totals()
     for entry, rate in priced:
-        gpus, cpus = sum(share.gpus for share in entry.shares), sum(share.cpus for share in entry.shares)
-        for amounts, hourly in ((result.seconds, HOUR), (result.gpu_hours, gpus), (result.cpu_hours, cpus), (result.costs, rate.hourly)):
+        gpus = sum(share.gpus for share in entry.shares)
+        cpus = sum(share.cpus for share in entry.shares)
+        clock = None if entry.booked_as else HOUR  # the training part already has these seconds
+        for amounts, hourly in ((result.seconds, clock), (result.gpu_hours, gpus), (result.cpu_hours, cpus), (result.costs, rate.hourly)):
             if hourly is not None:
                 for bucket, seconds in entry.buckets.items():
                     amounts[bucket] = amounts.get(bucket, 0.0) + seconds * hourly / HOUR
