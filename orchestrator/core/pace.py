@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 
 from workers.contract.messages import RankReport
 from workers.contract.timesheet import Bucket, Timesheet
@@ -82,6 +82,7 @@ class Pace:
         """Return the pace with what is new in ``sheet``."""
         seconds = (sum(sheet.settled.get(bucket, 0.0) for bucket in buckets) for buckets in (STEPPING, PAUSING, INTERRUPTED))
         counted = Progress(max(0, sheet.steps - 1), *seconds)  # the first step has its own bucket
+        counted = replace(counted, interrupted_s=counted.interrupted_s - sheet.drill_s)  # drills predict no failures
         new = counted.plus(self.counted, -1.0) if (attempt, sheet.opened_at) == (self.attempt, self.opened_at) else counted
         if new.steps < 0 or new.stepping_s < 0:  # a new coordinator has not caught up yet
             return self

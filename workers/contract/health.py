@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+RECORDED_MARK = "(recorded device)"  # ends the message of a fault that is only played back
+
 
 class HealthAction(StrEnum):
     """What a condition asks the server to do, from mild to hard."""

@@ -161,6 +161,7 @@ class Failure:
     cause: str
     signature: str
     step: int | None
+    is_drill: bool = False
 
 
 @dataclass(frozen=True)

@@ -46,3 +46,4 @@ class Timesheet:
     age_s: float = 0.0
     steps: int = 0
     opened_at: float = field(default=0.0, compare=False)  # that start, on the node's clock; it changes if all saved state was lost
+    drill_s: float = 0.0  # the part of the settled recovery and repeated steps that drills caused

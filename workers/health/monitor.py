@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from workers.contract.health import RECORDED_MARK
 import itertools
 import os
 import threading
@@ -128,7 +129,7 @@ class NodeMonitor:
 
 def conditions_in(memory: Memory, rules: tracking.Rules) -> tuple[Condition, ...]:
     """Return the real and the recorded conditions, the worst first."""
-    recorded = [replace(one, message=f"{one.message} (recorded device)") for one in tracking.conditions(memory.recorded, rules)]
+    recorded = [replace(one, message=f"{one.message} {RECORDED_MARK}") for one in tracking.conditions(memory.recorded, rules)]
     merged = {(one.type, one.subject): one for one in (*recorded, *tracking.conditions(memory.real, rules))}
     return tuple(sorted(merged.values(), key=lambda one: (-list(HealthAction).index(one.action), one.since)))
 

@@ -46,7 +46,18 @@ def keep_books(group: Group, now: float) -> Group:
             books = _settle(books, group.since, now, {Bucket.BETWEEN_STEPS: 1.0})
     if group.stage is Stage.ENDED:
         books = replace(_settle(books, now, now, {_pending(group, books): 1.0}), closed=True)
-    return group if books is group.books else replace(group, books=books)
+    return group if books is group.books else replace(group, books=_count_drill(group, books))
+
+
+def _count_drill(group: Group, books: Books) -> Books:
+    """Count the time that ``books`` has newly lost as that of a drill, if the last failure before its end was one."""
+    lost = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
+    lost_s = sum(books.seconds.get(bucket, 0.0) - group.books.seconds.get(bucket, 0.0) for bucket in lost)
+    if not lost_s:
+        return books
+    earlier = [incident for incident in group.incidents if incident.at <= books.until]
+    cause = max(earlier, key=lambda incident: incident.at, default=None)
+    return replace(books, drill_s=books.drill_s + lost_s) if cause and cause.drill else books
 
 
 def set_preparing(group: Group, preparing: str, now: float) -> Group:
@@ -61,7 +72,7 @@ def timesheet(group: Group, now: float) -> Timesheet:
     books = group.books
     pending_s = 0.0 if books.closed else max(0.0, now - books.until)
     age_s = max(now, books.until) - books.opened_at
-    return Timesheet(books.seconds, _pending(group, books), pending_s, age_s, books.new_steps, books.opened_at)
+    return Timesheet(books.seconds, _pending(group, books), pending_s, age_s, books.new_steps, books.opened_at, books.drill_s)
 
 
 def _settle(books: Books, until: float, now: float, shares: dict[Bucket, float]) -> Books:

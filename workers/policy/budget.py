@@ -68,7 +68,7 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, tuple[Rea
     """Record the failure and delay the next start if failures repeat. Return also (reason, explanation) if the job must not restart."""
     price, spec = TABLE[verdict.kind], group.spec
     step = group.best_step if group.reports_steps else group.counted_step or None
-    failure = Failure(now, verdict.kind, verdict.cause.value, verdict.signature, step)
+    failure = Failure(now, verdict.kind, verdict.cause.value, verdict.signature, step, is_drill=verdict.drill is not None)
     failures = (*(f for f in group.failures if now - f.at <= spec.restart.window_s), failure)
     same = _count_same(failures)
     group = replace(group, failures=failures, not_before=now + back_off(same if group.reports_steps else _count_quick(failures, verdict)))

@@ -73,7 +73,7 @@ def interval(group: Group, now: float) -> float | None:
     fixed = None if policy.every_seconds == "auto" else policy.every_seconds
     if "auto" not in (policy.every_steps, policy.every_seconds):
         return fixed
-    failures = [f for f in group.failures if f.at > now - group.spec.restart.window_s]
+    failures = [f for f in group.failures if f.at > now - group.spec.restart.window_s and not f.is_drill]
     begun = min([f.at for f in failures] + [group.started_at if group.started_at is not None else now])
     auto = auto_interval([c.write_seconds for c in group.checkpoints], now - begun, len(failures))
     return auto if fixed is None else min(auto, fixed)

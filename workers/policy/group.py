@@ -169,6 +169,7 @@ class Books:
     seconds: dict[Bucket, float] = field(default_factory=dict)
     new_steps: int = 0
     closed: bool = False
+    drill_s: float = 0.0  # see ``Timesheet``
 
 
 @dataclass(frozen=True)

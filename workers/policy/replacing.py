@@ -8,6 +8,7 @@ The lineup changes only while no rank can run on any of its nodes, including the
 
 from __future__ import annotations
 
+from workers.contract.health import RECORDED_MARK
 from dataclasses import replace
 from itertools import takewhile
 
@@ -133,6 +134,12 @@ def _faults(group: Group, places: list[NodePlace]) -> list[str]:
     return [f"node {place.label} has a fault: {sick[place.index].rstrip('.')}" for place in places if place.index in sick]
 
 
+def _find_drill(group: Group, places: list[NodePlace]) -> str | None:
+    """Return the name of the drill if the faults of all these nodes are only played back."""
+    is_recorded = all(group.roster.sick.get(place.index, "").endswith(RECORDED_MARK) for place in places)
+    return "recorded_device" if is_recorded else None
+
+
 def _names(places: list[NodePlace]) -> str:
     return ", ".join(place.label for place in places)
 
@@ -141,7 +148,8 @@ def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
     """Handle a failed rank. Its script is not to blame on a sick node, or right after a resize. Then we don't use that size again."""
     size = len(group.spec.nodes)
     if verdict.kind is FailureClass.USER and (blamed := group.report_of(verdict.rank)) and _seems_sick(group, blamed.place):
-        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=Cause.HARDWARE, advice="this node has a fault")
+        drill = verdict.drill or _find_drill(group, [blamed.place])
+        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=Cause.HARDWARE, advice="this node has a fault", drill=drill)
     elif started_small(group) and verdict.kind in BY_THE_SCRIPT:
         return too_few_nodes(group, now, f"its script failed: {verdict.evidence}")
     elif group.roster.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
@@ -223,7 +231,7 @@ def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:
     if not sick:
         return group
     verdict = Verdict(FailureClass.INFRASTRUCTURE, Cause.SICK_NODE, None, "; ".join(_faults(group, sick)), "sick_node", stopped_at)
-    incident = replace(new_incident(group, verdict, sick[0].node_id, stopped_at), action=FollowUp.REPLACE)
+    incident = replace(new_incident(group, verdict, sick[0].node_id, stopped_at), action=FollowUp.REPLACE, drill=_find_drill(group, sick))
     return replace(put(group, incident), recovery=Recovery(incident, stopped_at)).say(now, EventReason.FAILURE, incident.message)
 
 

@@ -39,7 +39,7 @@ class Incident(_Blame):
     stacks: dict[str, str]
     """For a hang: Python stacks by rank, including child processes, from just before KeepStep ended them."""
     drill: str | None
-    """The drill that caused this incident. null for a real failure."""
+    """The drill that caused this incident, or `recorded_device` for a fault that was played back. null for a real failure."""
     last_step: int | None
     """The last step before the failure."""
     resumed_step: int | None
@@ -64,7 +64,7 @@ class IncidentCost(Incident):
     """An incident and its cost."""
 
     cost: float | None
-    """Of the nodes that the job held until its next new step or failure. null without prices."""
+    """Its part of the job's `cost_of_failures`, including a replacement node that warmed up. null without prices."""
     currency: str | None
 
 
