@@ -9,6 +9,7 @@ import math
 from datetime import UTC, datetime
 
 from api.pages.time_zone import ZONE
+from keepstep.units import format_amount, format_duration
 
 MINUTE, HOUR, DAY = 60, 3600, 86400
 LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()  # the estimate of a very slow job can be later than any date
@@ -39,26 +40,16 @@ def percent(share: float | None, decimals: int = 0) -> str:
     return "" if share is None else f"{share:.{decimals}%}"
 
 
-def money(amount: float | None, currency: str = "USD", cents: bool = False) -> str:
-    """Return an amount with its currency. Amounts below 10 always have cents, so that they do not look like zero."""
+def money(amount: float | None, currency: str = "USD") -> str:
+    """Return an amount with its currency."""
     if amount is None:
         return ""
-    digits = f"{amount:,.2f}" if cents or 0 < amount < 10 else count(amount)
+    digits = format_amount(amount)
     return f"{SIGNS[currency]}{digits}" if currency in SIGNS else f"{digits} {currency}"
 
 
 def duration(seconds: float | None) -> str:
-    """Return 24.1 s, 12 min, 5 h 3 min, 36 h or 9 d 4 h."""
-    if seconds is None or not math.isfinite(seconds):
-        return ""
-    if seconds < 100:
-        return f"{max(seconds, 0):.1f}".removesuffix(".0") + " s"
-    minutes, hours = round(seconds / MINUTE), round(seconds / HOUR)
-    if minutes < 60:
-        return f"{minutes} min"
-    if seconds < DAY:
-        return f"{minutes // 60} h {minutes % 60} min".removesuffix(" 0 min")
-    return f"{hours} h" if hours < 48 else f"{hours // 24:,} d {hours % 24} h".removesuffix(" 0 h")
+    return format_duration(seconds)
 
 
 def local(at: float) -> datetime:

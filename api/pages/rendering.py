@@ -10,6 +10,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from api.pages import assets, formats
 from api.server import auth, sessions
+from keepstep.units import format_amount
 from orchestrator.core.access import Permission
 
 POLL = "KeepStep-Poll"  # request header of the script's polls
@@ -21,6 +22,7 @@ TEMPLATES = Environment(
     loader=PackageLoader("api.pages"), autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True, auto_reload=False
 )
 TEMPLATES.filters.update({each.__name__: each for each in FILTERS})
+TEMPLATES.filters["amount"] = format_amount
 TEMPLATES.globals["static"] = assets.url
 
 

@@ -20,6 +20,7 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "POST /jobs": (RUN, "JobSubmit"),
     "POST /jobs/plan": (RUN, ""),
     "POST /jobs/{ref}": (RUN, "JobSet"),
+    "POST /jobs/{ref}/limit": (RUN, "JobSet"),
     "POST /submit": (RUN, "JobSubmit"),
     "POST /jobs/{ref}/retry": (RUN, "JobRetry"),
     "POST /jobs/{ref}/cancel": (STOP, "JobCancel"),

@@ -22,6 +22,7 @@ BUCKETS = {
     "unmeasured": "no steps reported",
     "spare": "spare nodes",
 }
+TIMED = tuple(name for name in BUCKETS if name != "spare")  # the others have a cost, but no seconds
 FAILURES = ("recovery", "repeated_steps")
 OVERHEAD = tuple(name for name in BUCKETS if name not in ("productive", "unmeasured", *FAILURES))
 Amounts = Mapping[Any, float]  # by bucket

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from keepstep.units import format_duration
+
 SOURCES = {
     "memory": "resumes from memory",
     "peer": "resumes from other nodes' memory",
@@ -18,5 +20,4 @@ def loss_text(steps: int, seconds: float | None, source: str) -> str:
 
 
 def _roughly(seconds: float) -> str:
-    unit, length = next(((unit, length) for unit, length in (("h", 3600), ("min", 60)) if seconds >= 2 * length), ("s", 1))
-    return f"about {seconds / length:.0f} {unit}" if seconds >= 1 else "under 1 s"
+    return f"about {format_duration(round(seconds))}" if seconds >= 1 else "under 1 s"

@@ -9,6 +9,7 @@ from statistics import median, median_low
 
 from keepstep.frameworks.registry import base_of
 from keepstep.protocol.report import ENOUGH_STEPS, StepTimes
+from keepstep.units import format_duration
 from orchestrator.core.model import Attempt
 from orchestrator.core.spec import JobSpec
 from workers.contract.messages import RankReport
@@ -110,7 +111,7 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> Bottleneck:
         return _missing("communication", advice_for(MEASURE_COMMUNICATION, spec))
     share = min(1.0, median(step.compute for step in steps) / seconds)
     message = f"Computing takes {_percent(share)} of each step. Little time is lost to waiting."
-    return Bottleneck(BottleneckKind.COMPUTE, message, "To go faster, try mixed precision or more GPUs.", share)
+    return Bottleneck(BottleneckKind.COMPUTE, message, "`keepstep study scaling` shows whether a larger job would pay off.", share)
 
 
 def _data(share: float, spec: JobSpec) -> Bottleneck:
@@ -141,7 +142,9 @@ def _slow_rank(ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: 
     # A barrier in the script looks like work. So the others must also be seen to wait.
     late = min(slow.own_work - usual, median(step.communication for step in others) - slow.communication)
     share, node = min(1.0, late / seconds), rank.place.label
-    message = f"Rank {rank.rank} on node {node} needs {_duration(slow.own_work)} per step, and a typical rank {_duration(usual)}. "
+    message = (
+        f"Rank {rank.rank} on node {node} needs {format_duration(slow.own_work)} per step, and a typical rank {format_duration(usual)}. "
+    )
     message += f"Waiting for it takes {_percent(share)} of each step."
     advice = f"Unless your script gives this rank more work, check its node: `keepstep node get {node}`."
     if slow.data_wait - median_low(step.data_wait for step in others) > late / 2:
@@ -151,10 +154,10 @@ def _slow_rank(ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: 
 
 def _too_few_steps(ranks: Sequence[RankReport]) -> Bottleneck:
     if not ranks:
-        return Bottleneck(BottleneckKind.UNKNOWN, "No rank has started, so there are no step times.", "Look again when the job trains.")
+        return Bottleneck(BottleneckKind.UNKNOWN, "No rank has started, so there are no step times.", "")
     if not any(rank.step or rank.recent_times for rank in ranks):
         return Bottleneck(BottleneckKind.UNKNOWN, "The script has reported no steps.", "Make sure that it calls run.step() in each step.")
-    return Bottleneck(BottleneckKind.UNKNOWN, "Too few steps were measured.", f"Let the job train for more than {ENOUGH_STEPS} steps.")
+    return Bottleneck(BottleneckKind.UNKNOWN, "Too few steps were measured.", "")
 
 
 def _missing(signal: str, advice: str) -> Bottleneck:
@@ -168,7 +171,3 @@ def advice_for(table: dict[str | None, str], spec: JobSpec) -> str:
 
 def _percent(share: float) -> str:
     return f"{share * 100:.0f} %"
-
-
-def _duration(seconds: float) -> str:
-    return f"{seconds:.2f} s" if seconds >= 0.9995 else f"{seconds * 1000:.3g} ms"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from keepstep.reasons import EventReason, Reason
+from keepstep.units import format_duration
 from orchestrator.core.cost_limits import CostLimit, Spending, money
 from orchestrator.core.holds import raise_limit
 from orchestrator.core.model import Job
@@ -22,7 +23,7 @@ def alerts(owner: Job | Project, old: CostLimit, new: CostLimit, spending: Spend
         yield EventReason.COST_UNKNOWN, f"{text}, so that time does not count. An operator must add the price to `prices`"
     if new.warned and not old.warned:
         minutes = 60 * (new.amount - spending.spent) / spending.hourly if spending.hourly and not new.reached else 0.0
-        when = f"In about {minutes / 60:,.0f} hours" if minutes > 120 else f"In about {minutes:.0f} min" if minutes >= 1 else "At the limit"
+        when = f"In about {format_duration(60 * round(minutes, 0))}" if minutes >= 1 else "At the limit"
         unsaved = isinstance(owner, Job) and owner.kind == "job" and owner.stored_step is None and owner.best_step is None
         risk = " KeepStep has no state of this script, so it may lose its work then." * unsaved
         yield EventReason.COST_WARNING, f"{spent}. {when}, KeepStep suspends {stops}.{risk} To go on, {raise_limit(owner)}"

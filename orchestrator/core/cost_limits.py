@@ -8,6 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
+from keepstep.units import format_amount
+
 WARN_AT = 0.8  # of the limit
 
 
@@ -51,5 +53,4 @@ def judged(limit: CostLimit, spending: Spending) -> CostLimit:
 
 
 def money(amount: float, currency: str | None) -> str:
-    text = f"{amount:,.2f}" if amount >= 0.1 or not amount else f"{amount:.2g}" if amount >= 1e-4 else "below 0.0001"
-    return f"{text} {currency or ''}".rstrip()
+    return f"{format_amount(amount)} {currency or ''}".rstrip()

@@ -48,7 +48,7 @@ def rests(job: Job) -> bool:
     return job.stop_at is not None and job.state is JobState.SUSPENDED and (job.step or 0) >= job.stop_at
 
 
-def raise_limit(owner: Job | Project) -> str:
+def raise_limit(owner: Job | Project, amount: str = "AMOUNT") -> str:
     if isinstance(owner, Job):
-        return f"raise the limit with `keepstep set {owner.id} --max-cost AMOUNT`"
-    return f"ask an admin to run `keepstep project set {owner.name} --max-cost AMOUNT`"
+        return f"raise the limit with `keepstep set {owner.id} --max-cost {amount}`"
+    return f"ask an admin to run `keepstep project set {owner.name} --max-cost {amount}`"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from keepstep.units import format_duration
 from workers.contract.messages import FollowUp, Incident
 
 NOTABLE_S, NOTABLE_SHARE = 3.0, 0.25  # a phase must reach both
@@ -12,7 +13,8 @@ def recovery_advice(incident: Incident) -> str:
     """Return whole sentences, or an empty string if there is nothing to gain."""
     seconds = {name: ms / 1000 for name, ms in incident.phases_ms.items()}
     total = sum(seconds.values())
-    slow = {name: f"{part:.1f} of {total:.1f} s" for name, part in seconds.items() if part >= max(NOTABLE_S, NOTABLE_SHARE * total)}
+    least = max(NOTABLE_S, NOTABLE_SHARE * total)
+    slow = {name: f"{format_duration(part)} of {format_duration(total)}" for name, part in seconds.items() if part >= least}
     resumes_itself = "load" in seconds and "restore" not in seconds
     found = []
     if "stop" in slow and incident.action is FollowUp.REPLACE:

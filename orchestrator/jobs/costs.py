@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from orchestrator.core.ledger.incident_costs import divide_failures, earliest_cost_at
-from orchestrator.core.ledger.totals import split_entry
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -14,12 +12,18 @@ from functools import lru_cache, partial
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access import Permission
 from orchestrator.core.bottleneck import Bottleneck, BottleneckKind, find_bottleneck
-from orchestrator.core.ledger.booking import waits_until
+from orchestrator.core.cost_forecast import Allowance, CostForecast, forecast_cost
+from orchestrator.core.cost_limits import CostLimit, Spending
+from orchestrator.core.estimates import remaining_s
+from orchestrator.core.ledger.advice import advise_on_speed, advise_on_waste
+from orchestrator.core.ledger.booking import unposted_s, waits_until
 from orchestrator.core.ledger.idle import Capacity, IdleReport, idle_total
-from orchestrator.core.ledger.periods import HOUR, Share, Waits, overlap
+from orchestrator.core.ledger.incident_costs import divide_failures, earliest_cost_at
+from orchestrator.core.ledger.periods import HOUR, Share, Waits
 from orchestrator.core.ledger.prices import Price, Rate, rate
-from orchestrator.core.ledger.totals import Entry, Selection, Totals, Waste, total
+from orchestrator.core.ledger.totals import Entry, Selection, Totals, Waste, split_entry, total
 from orchestrator.core.model import Attempt, Job
+from orchestrator.core.projects import Project
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.ports import Clock
 from orchestrator.principal import OnBehalf, Principal
@@ -35,12 +39,13 @@ WASTE_OF = {
     BottleneckKind.SLOW_RANK: "communication",
     BottleneckKind.CHECKPOINT: "checkpoint",
 }
-OF_MEMBERS = Bottleneck(BottleneckKind.UNKNOWN, "Only members have steps.", "Look at the ledger of a member.")
+OF_MEMBERS = Bottleneck(BottleneckKind.UNKNOWN, "Only members have steps.", "Run `keepstep usage MEMBER`.")
 Priced = list[tuple[Entry, Rate]]
 
 
 @dataclass(frozen=True)
 class Ledger:
+    job: Job
     totals: Totals
     attempts: list[tuple[Attempt, Totals]]  # without their nodes and ranks
     waits: Waits
@@ -57,7 +62,11 @@ class Ledger:
     def largest_waste(self) -> Waste | None:
         """The largest waste. If the verdict explains it, it has the verdict's more specific advice."""
         waste = self.totals.largest_waste
-        return replace(waste, next_step=self.verdict.next_step) if waste is not None and self.explained else waste
+        if waste is None:
+            return None
+        if self.explained:
+            return replace(waste, next_step=self.verdict.next_step)
+        return advise_on_waste(waste, self.job, self.totals)
 
 
 @dataclass(frozen=True)
@@ -82,7 +91,7 @@ class Costs(OnBehalf):
     def ledger(self, job: Job) -> Ledger:
         if job.set_state is not None:
             verdict = find_bottleneck(self._store.last_timed_attempt(job.results_id), job.spec) if job.set_state.best else OF_MEMBERS
-            return Ledger(self.sum(Selection(set_ids=[job.id])), [], Waits(), verdict, None)
+            return Ledger(job, self.sum(Selection(set_ids=[job.id])), [], Waits(), verdict, None)
         priced = self._priced(Selection("attempt", job_ids=[job.id]))
         attempts, groups = self._store.attempts(job.id, brief=True), _grouped(priced)
         newest = self._store.attempt(job.id, attempts[-1].number) if attempts else None
@@ -90,12 +99,56 @@ class Costs(OnBehalf):
         trained = newest
         if newest is not None and not any(rank.recent_times for rank in newest.ranks):
             trained = self._store.last_timed_attempt(job.id) or newest
-        return Ledger(total(priced), [(a, total(groups[a.number])) for a in attempts], waits, find_bottleneck(trained, job.spec), newest)
+        totals = total(priced)
+        verdict = advise_on_speed(find_bottleneck(trained, job.spec), job, totals)
+        return Ledger(job, totals, [(a, total(groups[a.number])) for a in attempts], waits, verdict, newest)
 
     def of_jobs(self, job_ids: Collection[str]) -> dict[str, Totals]:
         """Return the totals of several jobs or sets."""
         groups = _grouped(self._priced(Selection("member", job_ids=job_ids)) + self._priced(Selection("job", set_ids=job_ids)))
         return {job_id: total(groups[job_id]) for job_id in job_ids}
+
+    def forecast(self, jobs: Sequence[Job]) -> dict[str, CostForecast]:
+        """Return by id what jobs will cost, and where a limit stops them."""
+        found = {job.id: CostForecast() for job in jobs}
+        jobs = [job for job in jobs if not job.state.final and remaining_s(job) is not None]
+        if not jobs or self.currency is None:
+            return found
+        now = self._clock.now()
+        totals = self.of_jobs([job.id for job in jobs])
+        unbooked = self._measure_unbooked(now)
+        shared = self._find_shared_allowances(jobs, unbooked, now)
+        for job in jobs:
+            own = _add_booked(totals[job.id], unbooked.get(job.id))
+            allowances = [shared[key] for key in (job.member_of, _project_key(job.project)) if key in shared]
+            found[job.id] = forecast_cost(job, own, allowances, self.currency, now)
+        return found
+
+    def _measure_unbooked(self, now: float) -> dict[str, Spending]:
+        """Return by job, set and project what running attempts have spent beyond the ledger, and their lasting rate."""
+        found: dict[str, Spending] = {}
+        for attempt, member_of, project in self._store.ledger.holding_attempts():
+            shares = attempt.meter.open[-1].shares if attempt.meter else ()
+            lasting = tuple(share for share in shares if share.booked_as not in (Bucket.RECOVERY, Bucket.MOVING))
+            hourly = self.rate(lasting, now).hourly or 0.0
+            spent = hourly * unposted_s(attempt, now) / HOUR
+            for key in (attempt.job_id, member_of, _project_key(project)):
+                before = found.get(key, Spending(0.0))
+                found[key] = Spending(before.spent + spent, before.hourly + hourly)
+        return found
+
+    def _find_shared_allowances(self, jobs: Sequence[Job], unbooked: dict[str, Spending], now: float) -> dict[str, Allowance]:
+        """Return the limits of the sets and projects of ``jobs``, with the keys of ``unbooked``."""
+        projects = self._store.projects.all()
+        owners: dict[str, Job | Project | None] = {_project_key(job.project): projects.get(job.project) for job in jobs}
+        owners |= {set_id: self._store.job(set_id) for set_id in {job.member_of for job in jobs} if set_id}
+        found = {}
+        for key, owner in owners.items():
+            if owner is not None and owner.cost_limit is not None:
+                limit = owner.cost_limit.in_month(now) if isinstance(owner, Project) else owner.cost_limit
+                booked = self.sum(select_limited(owner, limit))
+                found[key] = Allowance(owner, limit, _add_booked(booked, unbooked.get(key)))
+        return found
 
     def require_prices(self) -> None:
         """Raises InvalidSpec if no cost limit could ever be reached."""
@@ -158,6 +211,26 @@ class Costs(OnBehalf):
         projects = selection.projects if visible is None else visible.intersection(selection.projects or visible)
         entries = self._store.ledger.entries(replace(selection, projects=projects), self._changes)
         return [(part, self.rate(part.shares, part.start)) for entry in entries for part in split_entry(entry)]
+
+
+def select_limited(owner: Job | Project, limit: CostLimit) -> Selection:
+    """Return the periods that count toward a limit."""
+    if isinstance(owner, Project):
+        return Selection(since=limit.month, projects=[owner.name])
+    return Selection(set_ids=[owner.id]) if owner.set_state else Selection(job_ids=[owner.id])
+
+
+def _project_key(name: str) -> str:
+    return f"project {name}"
+
+
+def _add_booked(booked: Totals, unbooked: Spending | None) -> Spending:
+    """While nothing runs, the rate is the average so far."""
+    spent = booked.cost() or 0.0
+    if unbooked is not None and unbooked.hourly:
+        return Spending(spent + unbooked.spent, unbooked.hourly, missing=booked.missing_prices)
+    hourly = spent / booked.held_s * HOUR if booked.held_s else 0.0
+    return Spending(spent, hourly, missing=booked.missing_prices)
 
 
 def _grouped(priced: Priced) -> defaultdict[str | float | None, Priced]:

@@ -19,7 +19,7 @@ from orchestrator.core.ledger.totals import Selection
 from orchestrator.core.model import Attempt, Event, Job, World
 from orchestrator.core.notices import Notice, NoticeEvent
 from orchestrator.core.projects import Project
-from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.costs import Costs, select_limited
 from orchestrator.jobs.event_log import log_events
 
 PAUSE_S = 2.0  # besides one step, from the pass before the limit until the ranks have paused
@@ -57,7 +57,7 @@ class CostPass:
             limit = limit.in_month(now) if isinstance(owner, Project) else limit
             if limit.reached:
                 return owner
-            spending = self._spending(key, _selection(owner, limit), limit, live[key], known.get((key, limit)), now)
+            spending = self._spending(key, select_limited(owner, limit), limit, live[key], known.get((key, limit)), now)
             return self._saved(owner, limit, spending, fence, now)
 
         return replace(
@@ -97,12 +97,6 @@ class CostPass:
             return owner  # someone has just changed the limit
         log_events(*events)
         return saved
-
-
-def _selection(owner: Job | Project, limit: CostLimit) -> Selection:
-    if isinstance(owner, Project):
-        return Selection(since=limit.month, projects=[owner.name])
-    return Selection(set_ids=[owner.id]) if owner.set_state else Selection(job_ids=[owner.id])
 
 
 def _pause_s(attempt: Attempt) -> float:

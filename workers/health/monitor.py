@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from workers.contract.health import RECORDED_MARK
 import itertools
 import os
 import threading
@@ -15,7 +14,7 @@ from importlib.util import find_spec
 from keepstep.accelerators.vendors import NVIDIA, node_vendor
 from workers.agent.tcp_ports import PortBlock
 from workers.agent.warm_launchers import node_folder
-from workers.contract.health import CheckLevel, CheckResult, Condition, GpuUsage, HealthAction, HealthReport, Usage
+from workers.contract.health import RECORDED_MARK, CheckLevel, CheckResult, Condition, GpuUsage, HealthAction, HealthReport, Usage
 from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
 from workers.health.devices import RealDevice, RecordedDevice

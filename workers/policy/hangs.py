@@ -16,6 +16,7 @@ from enum import StrEnum
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.protocol.report import RankPhase
+from keepstep.units import format_duration
 from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import FailureClass, RankReport
@@ -66,7 +67,7 @@ class Silence:
 
     @property
     def setting(self) -> str:
-        return f"the limit is {duration(self.limit)}, set by {self.name}"
+        return f"the limit is {format_duration(self.limit)}, set by {self.name}"
 
 
 class Activity(StrEnum):
@@ -168,15 +169,11 @@ def describe_pause(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]
     if len(busy) > 1:
         also = f"; {len(busy) - 1} more rank{'s are' if len(busy) > 2 else ' is'} busy too"
     counted = " without a sign of progress" if silence.progressed else ""
-    limit = f"KeepStep restarts the job only after {duration(silence.limit)}{counted}, set by {silence.name}"
+    limit = f"KeepStep restarts the job only after {format_duration(silence.limit)}{counted}, set by {silence.name}"
     if math.isinf(silence.limit):
         limit = f"KeepStep restarts the job only with proof of a hang, or if you set {silence.name} and the job is idle for that long"
     stage = "the job is still starting: " if silence.name == "timeouts.start_s" else ""
     return first.rank, place, f"{stage}rank {first.rank} has been {where} for {silence.age:.0f} s{also}. {limit}"
-
-
-def duration(seconds: float) -> str:
-    return f"{seconds / 60:.3g} min" if seconds >= 120 else f"{seconds:.3g} s"
 
 
 def _phases(ranks: Sequence[RankReport]) -> str:

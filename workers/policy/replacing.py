@@ -8,7 +8,6 @@ The lineup changes only while no rank can run on any of its nodes, including the
 
 from __future__ import annotations
 
-from workers.contract.health import RECORDED_MARK
 from dataclasses import replace
 from itertools import takewhile
 
@@ -16,6 +15,7 @@ from keepstep.protocol.report import RankPhase
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.group_spec import grace_period
+from workers.contract.health import RECORDED_MARK
 from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
 from workers.policy.actions import Action, PauseRanks, StopRanks, TerminateRanks
 from workers.policy.budget import TABLE

@@ -16,8 +16,8 @@ def stacked(uses: Iterable[tuple[str, str, str, float, float]]) -> Markup:
     shapes, x = Markup(), 0.0
     for kind, *_, share in uses:
         shapes += Markup('<rect class="b-{}" x="{:.2%}" width="{:.2%}" height="30"/>').format(kind, x, share)
-        if share >= 0.11:
-            shapes += Markup('<text class="t-{}" x="{:.2%}" dx="6" y="20">{:.0%}</text>').format(kind, x, share)
+        if share >= 0.14:
+            shapes += Markup('<text class="t-{}" x="{:.2%}" dx="6" y="20">{:.1%}</text>').format(kind, x, share)
         x += share
     return _chart("stack", 30, shapes)
 

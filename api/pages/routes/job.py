@@ -173,12 +173,13 @@ def _overview(
     now, attempts = here.clock.now(), [attempt for attempt, _ in ledger.attempts]
     reports = ledger.newest.ranks if ledger.newest else ()
     ranks = performance.rank_rows(reports)
+    forecast = here.costs.forecast([job])[job.id]
     checkpoints, _ = here.queries.checkpoints(job.id, CHECKPOINTS, None)
     events, _ = here.queries.events(job.id, FEW + 1, None, newest_first=True)
     warnings = _warnings(here, job)
     return _page(
         request, "job/page.html", job=job, ledger=ledger, newest=ledger.newest, currency=here.costs.currency,
-        headline=headline(job, ledger.totals, reports, now), rail=strips.rail, main_metric=main_metric(job.metrics),
+        headline=headline(job, ledger.totals, forecast, reports, now), rail=strips.rail, main_metric=main_metric(job.metrics),
         run=timeline(offered[span][1], attempts, incidents, checkpoints, curve, now) if attempts else None,
         draw=draw, curve=curve, ranges=offered, span=span,
         incidents=incidents, latest=_views(here, job, incidents, warnings, FEW, None)[0], warnings=job_warnings.distinct(warnings),

@@ -14,7 +14,7 @@ from api.pages.views.job_actions import FAULTS, offered
 from api.server import threads
 from api.server.context import Ref, ServerContext
 from api.server.errors import ApiProblem
-from api.server.routes.jobs import DrillRequest
+from api.server.routes.jobs import ChangeRequest, DrillRequest
 
 router = APIRouter(prefix="/jobs/{ref}", route_class=threads.Route)
 TEMPLATES.globals["actions_of"] = offered
@@ -50,6 +50,18 @@ def suspend(here: ServerContext, ref: Ref) -> Response:
 @router.post("/resume")
 def resume(here: ServerContext, ref: Ref) -> Response:
     return redirect(f"/jobs/{here.service.resume(ref).id}")
+
+
+@router.get("/limit")
+def confirm_limit(here: ServerContext, request: Request, ref: Ref) -> Response:
+    job = here.service.job(ref)
+    return page(request, "job/limit.html", job=job, forecast=here.costs.forecast([job])[job.id], currency=here.costs.currency)
+
+
+@router.post("/limit")
+def set_limit(here: ServerContext, ref: Ref, form: Form) -> Response:
+    job = here.service.set_max_cost(ref, validated(ChangeRequest, form).max_cost)
+    return redirect(f"/jobs/{job.id}")
 
 
 @router.post("/drill")

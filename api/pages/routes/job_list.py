@@ -46,12 +46,13 @@ def jobs_page(
 
     jobs, following = here.queries.jobs(state, labels, threads.PAGE, cursor, q, active_first=True, project=project, user=user)
     totals = here.costs.of_jobs([job.id for job in jobs])
+    forecasts = here.costs.forecast(jobs)
     incidents = here.queries.incident_steps([job.id for job in jobs if not job.state.final])
     all_counts = here.queries.job_counts({}, "")
     return page(
         request,
         "jobs/list.html",
-        rows=[job_list.row(job, totals[job.id], incidents.get(job.id, ()), here.clock.now()) for job in jobs],
+        rows=[job_list.row(job, totals[job.id], forecasts[job.id], incidents.get(job.id, ()), here.clock.now()) for job in jobs],
         currency=here.costs.currency,
         states=STATES,
         all_counts=all_counts,

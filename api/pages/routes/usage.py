@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from datetime import UTC, date, datetime, time
 from urllib.parse import urlencode
 
@@ -12,10 +13,12 @@ from api.pages.formats import DAY
 from api.pages.rendering import page
 from api.pages.views import usage
 from api.server import threads
+from api.server.answers.costs import group_answer
 from api.server.context import Cursor, ServerContext
 from api.server.errors import invalid
 from api.server.pagination import page_of
 from api.server.routes.costs import check_grouping
+from keepstep.cli.commands.costs import write_csv
 from keepstep.client.answers import FieldProblem
 
 MAX_DAYS = 1100
@@ -30,8 +33,9 @@ def usage_page(
     last: date | None = None,
     group_by: str = "project",
     cursor: Cursor = None,
+    csv: bool = False,
 ) -> Response:
-    """``first`` and ``last`` are days in UTC, and both count. The default is 30 days."""
+    """``first`` and ``last`` are days in UTC, and both count. The default is 30 days. ``csv``: download the rows instead."""
     today = datetime.fromtimestamp(here.clock.now(), UTC).date()
     last = last or today
     first = first or date.fromordinal(max(1, last.toordinal() - 29))
@@ -40,6 +44,8 @@ def usage_page(
         raise invalid([FieldProblem(field="last", message=message)])
     check_grouping(group_by)
     since, until = (datetime.combine(day, time(), UTC).timestamp() + more for day, more in ((first, 0), (last, DAY)))
+    if csv:
+        return _download_csv(here, group_by, since, until, f"usage-{first}-to-{last}.csv")
     days, totals = here.costs.usage("day", since, until)
     days, idle = usage.every_day(days, first, min(last, today)), here.costs.idle(since, until)
     groups = days[::-1] if group_by == "day" else here.costs.usage(group_by, since, until)[0]
@@ -55,3 +61,10 @@ def usage_page(
         labels=here.queries.label_names(), existing=here.queries.job_names([row.key or "" for row in rows] if group_by == "job" else []),
         cursor=cursor, following=following,
     )  # fmt: skip
+
+
+def _download_csv(here: ServerContext, group_by: str, since: float, until: float, filename: str) -> Response:
+    groups, _ = here.costs.usage(group_by, since, until)
+    text = io.StringIO()
+    write_csv([group_answer(group, here.costs.currency) for group in groups], text)
+    return Response(text.getvalue(), media_type="text/csv", headers={"Content-Disposition": f'attachment; filename="{filename}"'})

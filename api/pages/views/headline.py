@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from orchestrator.core.estimates import estimated_end, estimated_start
+from keepstep.client.speed import speed
+from orchestrator.core.cost_forecast import CostForecast, CostStop, estimate_stop_time
+from orchestrator.core.estimates import estimated_start
 from orchestrator.core.ledger.totals import FAILURES, Totals
 from orchestrator.core.model import Job
 from orchestrator.core.states import JobState
@@ -20,23 +22,25 @@ class Headline:
 
     starts_at: float | None
     ends_at: float | None
-    step_s: float | None
+    speed: str
     quiet_s: float | None
     final_cost: float | None
+    cost_stop: CostStop | None
     lost_s: float
     lost_cost: float | None
 
 
-def headline(job: Job, totals: Totals, ranks: Sequence[RankReport], now: float) -> Headline:
-    ends_at, cost, recent = estimated_end(job, now), totals.cost(), job.pace.recent
+def headline(job: Job, totals: Totals, forecast: CostForecast, ranks: Sequence[RankReport], now: float) -> Headline:
+    recent = job.pace.recent
     step_s = recent.stepping_s / recent.steps if recent.steps > 0 else None
     quiet_s = now - max((rank.step_at for rank in ranks if rank.step_at), default=now)
     return Headline(
         starts_at=estimated_start(job, now),
-        ends_at=ends_at,
-        step_s=step_s,
+        ends_at=estimate_stop_time(job, forecast, now),
+        speed=speed(job.pace.steps_per_second),
         quiet_s=quiet_s if job.state is JobState.RUNNING and quiet_s > max(QUIET_S, QUIET_STEPS * (step_s or 0)) else None,
-        final_cost=cost * (1 + (ends_at - now) / totals.held_s) if cost and ends_at and not totals.missing_prices else None,
+        final_cost=forecast.cost,
+        cost_stop=forecast.stop,
         lost_s=sum(totals.seconds.get(bucket, 0.0) for bucket in FAILURES),
         lost_cost=totals.cost(FAILURES),
     )

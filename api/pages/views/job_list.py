@@ -10,7 +10,8 @@ from api.pages.charts.strips import rail
 from api.pages.formats import ago, count, plural
 from keepstep.client.speed import speed
 from keepstep.reasons import Reason
-from orchestrator.core.estimates import estimated_end, estimated_start, steps_per_second
+from orchestrator.core.cost_forecast import CostForecast, CostStop, estimate_stop_time
+from orchestrator.core.estimates import estimated_start, steps_per_second
 from orchestrator.core.ledger.totals import Totals
 from orchestrator.core.model import Job
 from orchestrator.core.spec_sections import Resources
@@ -31,14 +32,16 @@ class Row:
     speed: str
     why: str
     ends_at: float | None
+    cost_stop: CostStop | None
 
 
-def row(job: Job, totals: Totals, incident_steps: Sequence[int], now: float) -> Row:
+def row(job: Job, totals: Totals, forecast: CostForecast, incident_steps: Sequence[int], now: float) -> Row:
     goal = job.spec.success.steps
     picture = rail(job.step, goal, incident_steps) if goal and job.step is not None and not job.state.final else ""
     pace = speed(steps_per_second(job))
     kind = f"{job.kind.capitalize()}, each job " * (job.set_state is not None)
-    return Row(job, totals, kind + size(job.spec.resources), picture, progress(job), pace, why(job, now), estimated_end(job, now))
+    ends_at = estimate_stop_time(job, forecast, now)
+    return Row(job, totals, kind + size(job.spec.resources), picture, progress(job), pace, why(job, now), ends_at, forecast.stop)
 
 
 def size(resources: Resources) -> str:

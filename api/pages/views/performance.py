@@ -9,7 +9,7 @@ from typing import NamedTuple
 from keepstep.client.buckets import BUCKETS
 from keepstep.protocol.report import RankPhase
 from orchestrator.core.bottleneck import BottleneckKind, mean_step
-from orchestrator.core.ledger.totals import FAILURES, Totals
+from orchestrator.core.ledger.totals import FAILURES, WASTES, Totals
 from workers.contract.messages import RankReport, RankState
 from workers.contract.timesheet import Bucket
 from workers.policy.verdict import failed
@@ -22,7 +22,9 @@ USES = {
     "save": (BUCKETS[Bucket.CHECKPOINT], (Bucket.CHECKPOINT,)),
     "between": (BUCKETS[Bucket.BETWEEN_STEPS], (Bucket.BETWEEN_STEPS,)),
     "lost": ("lost to failures", FAILURES),
-    "setup": ("starting, moving, ending", (Bucket.PREPARING, Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.MOVING, Bucket.ENDING)),
+    "setup": ("starting and ending", WASTES["startup"][0]),
+    "nodes": ("preparing and changing nodes", (Bucket.PREPARING, Bucket.MOVING)),
+    "spare": (BUCKETS[Bucket.SPARE], (Bucket.SPARE,)),
     "unmeasured": (BUCKETS[Bucket.UNMEASURED], (Bucket.UNMEASURED,)),
 }
 FINDINGS = {
@@ -62,16 +64,16 @@ class RankRow(NamedTuple):
 
 def uses(totals: Totals) -> list[Use]:
     """Return what the job did while it held nodes. The shares add up to 1."""
-    return [
-        Use(color, name.capitalize(), _parts(buckets, totals), seconds, seconds / totals.held_s)
-        for color, (name, buckets) in USES.items()
-        if (seconds := sum(totals.seconds.get(bucket, 0.0) for bucket in buckets)) > 0
-    ]
+    found = []
+    for color, (name, buckets) in USES.items():
+        seconds = sum(totals.seconds.get(bucket, 0.0) for bucket in buckets)
+        found.append(Use(color, name.capitalize(), _parts(buckets, totals), seconds, totals.basis.share(buckets)))
+    return [use for use in found if use.share]
 
 
 def _parts(buckets: Sequence[Bucket], totals: Totals) -> str:
     """Name the rows of `keepstep usage JOB` that share a color."""
-    return "; ".join(BUCKETS[bucket] for bucket in buckets if totals.seconds.get(bucket)) if len(buckets) > 1 else ""
+    return "; ".join(BUCKETS[bucket] for bucket in buckets if totals.basis.share([bucket])) if len(buckets) > 1 else ""
 
 
 def rank_rows(ranks: Sequence[RankReport]) -> list[RankRow]:

@@ -11,6 +11,8 @@ from typing import NamedTuple
 from api.pages import formats
 from api.pages.charts.lines import Axis, Chart, Point, Series
 from api.pages.views.performance import USES
+from keepstep.client.buckets import OVERHEAD
+from keepstep.units import format_amount
 from orchestrator.core.ledger.idle import Idle, IdleReport
 from orchestrator.core.ledger.periods import Buckets
 from orchestrator.core.ledger.totals import FAILURES, WASTES, Totals
@@ -28,6 +30,8 @@ MEANINGS = {
     "between": "evaluation and the like",
     "lost": "restarts, and work that was done twice",
     "setup": "before the first step and after the last",
+    "nodes": "installing packages, copying inputs, and planned moves",
+    "spare": "nodes that stand by for a faster recovery",
     "unmeasured": "KeepStep cannot tell what these jobs did",
 }
 
@@ -62,23 +66,25 @@ class Unit:
 
     def overhead(self, totals: Totals) -> float | None:
         """Return what was neither training, nor lost to failures, nor unmeasured."""
-        return self.amount(totals, (bucket for bucket in Bucket if bucket not in (Bucket.PRODUCTIVE, Bucket.UNMEASURED, *FAILURES)))
+        return self.amount(totals, map(Bucket, OVERHEAD))
 
     def idle(self, idle: Idle | None) -> float | None:
         return None if idle is None or self.name == CPU_HOURS else idle.cost if self.is_money else idle.gpu_hours
 
     def number(self, amount: float | None) -> str:
         """Format for a table whose heading names the unit."""
-        return "no price" if amount is None else formats.money(amount, self.name) if self.is_money else hours(amount)
+        return "no price" if amount is None else formats.money(amount, self.name) if self.is_money else format_amount(amount)
 
     def text(self, amount: float | None) -> str:
         return self.number(amount) if self.is_money else f"{self.number(amount)} {self.name}"
 
     def parts(self, totals: Totals) -> list[Part]:
         """Return what the amount was spent on. The shares add up to 1."""
-        whole = self.amount(totals) or 0.0
-        amounts = ((color, name, self.amount(totals, buckets)) for color, (name, buckets) in USES.items())
-        return [Part(color, name.capitalize(), MEANINGS[color], amount, amount / whole) for color, name, amount in amounts if amount]
+        return [
+            Part(color, name.capitalize(), MEANINGS[color], self.amount(totals, buckets) or 0.0, totals.basis.share(buckets))
+            for color, (name, buckets) in USES.items()
+            if totals.basis.share(buckets) or self.amount(totals, buckets)
+        ]
 
 
 def idle_parts(idle: Idle) -> list[Part]:
@@ -89,10 +95,6 @@ def idle_parts(idle: Idle) -> list[Part]:
         ("lost", "Idle and out of service", "their node was sick, or taken out by a person", idle.cordoned_gpu_hours),
     )
     return [Part(*part, part[-1] / idle.capacity_gpu_hours) for part in parts if part[-1] > 0]
-
-
-def hours(amount: float) -> str:
-    return "< 0.01" if 0 < amount < 0.01 else f"{amount:.2f}" if 0 < amount < 10 else formats.count(amount)
 
 
 def unit_of(totals: Totals, idle: IdleReport | None, currency: str | None) -> Unit:

@@ -9,7 +9,7 @@ from orchestrator.core.ledger.idle import Idle, IdleReport
 from orchestrator.core.ledger.periods import Buckets
 from orchestrator.core.ledger.totals import FAILURES, Totals, Waste
 from orchestrator.core.model import Attempt
-from orchestrator.jobs.costs import Ledger
+from orchestrator.jobs.costs import Ledger, UsageGroup
 from workers.contract.timesheet import Bucket
 
 DIGITS = 4  # of seconds
@@ -48,6 +48,10 @@ def ledger_answer(ledger: Ledger, currency: str | None) -> answers.Ledger:
         "verdict": _verdict(ledger.verdict),
         "attempts": [_attempt(attempt, totals_answer(totals, currency)) for attempt, totals in ledger.attempts],
     }
+
+
+def group_answer(group: UsageGroup, currency: str | None) -> answers.UsageGroup:
+    return {**totals_answer(group.totals, currency), "key": group.key, "name": group.name}
 
 
 def idle_answer(report: IdleReport) -> answers.IdleReport:

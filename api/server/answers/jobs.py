@@ -12,7 +12,8 @@ from keepstep.reasons import Reason
 from orchestrator.core import job_warnings
 from orchestrator.core.at_risk import Loss, at_risk
 from orchestrator.core.bottleneck import mean_step
-from orchestrator.core.estimates import estimated_end, estimated_start, steps_per_second
+from orchestrator.core.cost_forecast import CostForecast, estimate_stop_time
+from orchestrator.core.estimates import estimated_start, steps_per_second
 from orchestrator.core.failure_advice import advise_after_failure
 from orchestrator.core.lost_attempts import budgets
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
@@ -26,7 +27,7 @@ from workers.contract.profiles import Profile
 from workers.policy.incidents import doubt
 
 
-def job_answer(job: Job, warnings: Sequence[Event], folder: str, now: float) -> answers.Job:
+def job_answer(job: Job, warnings: Sequence[Event], folder: str, forecast: CostForecast, now: float) -> answers.Job:
     rank_loss, node_loss = map(_loss, at_risk(job) or (None, None))
     suspended_at = job.suspended_at if job.state is JobState.SUSPENDED else None
     return answers.Job(
@@ -41,8 +42,8 @@ def job_answer(job: Job, warnings: Sequence[Event], folder: str, now: float) -> 
         parent=job.parent, origin=_origin(job.origin), folder=folder, steps_per_second=steps_per_second(job),
         warnings=[event_answer(warning) for warning in job_warnings.distinct(warnings)],
         unreachable_since=utc_or_none(job.unreachable_since), checkpoint_progress=_progress(job),
-        rank_loss=rank_loss, node_loss=node_loss, next_step=advise_after_failure(job),
-        estimated_end_at=utc_or_none(estimated_end(job, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),
+        rank_loss=rank_loss, node_loss=node_loss, cost_stop=_cost_stop(forecast), next_step=advise_after_failure(job),
+        estimated_end_at=utc_or_none(estimate_stop_time(job, forecast, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),
     )  # fmt: skip
 
 
@@ -119,6 +120,11 @@ def profile_answer(profile: Profile) -> answers.Profile:
         id=profile.id, rank=profile.rank, generation=profile.generation, requested_at=utc(profile.requested_at),
         state=profile.state.value, steps=profile.steps, file=profile.file, bytes=profile.bytes, problem=profile.problem,
     )  # fmt: skip
+
+
+def _cost_stop(forecast: CostForecast) -> answers.CostStop | None:
+    stop = forecast.stop
+    return None if stop is None else answers.CostStop(step=stop.step, needed_cost=forecast.cost, message=stop.message)
 
 
 def _members(state: SetState | None) -> answers.Members | None:

@@ -8,7 +8,7 @@ from typing import Annotated
 from fastapi import APIRouter, Query
 
 from api.server import threads
-from api.server.answers.costs import idle_answer, ledger_answer, totals_answer
+from api.server.answers.costs import group_answer, idle_answer, ledger_answer, totals_answer
 from api.server.context import Cursor, Limit, Ref, ServerContext
 from api.server.errors import documented, invalid
 from api.server.pagination import page_of
@@ -42,7 +42,7 @@ def usage(
     check_grouping(group_by)
     groups, totals = here.costs.usage(group_by, start, end)
     page, following = page_of(groups, limit, cursor)
-    items: list[answers.UsageGroup] = [{**totals_answer(g.totals, here.costs.currency), "key": g.key, "name": g.name} for g in page]
+    items = [group_answer(group, here.costs.currency) for group in page]
     idle = here.costs.idle(start, end)
     total = totals_answer(totals, here.costs.currency)
     return answers.UsageReport(items=items, next_cursor=following, total=total, idle=idle_answer(idle) if idle else None)

@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, TextIO
 
 import typer
 
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
-from keepstep.client.buckets import BUCKETS
+from keepstep.client.buckets import BUCKETS, FAILURES, OVERHEAD, TIMED, ShareBasis
 from keepstep.client.errors import BadInput
+from keepstep.units import format_amount, format_duration
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Idle, Ledger, Totals, UsageGroup, UsageReport
 
-FAILURES = ("recovery", "repeated_steps")
 ROWS = 50
 CSV_FIELDS = ("key", "name", "cost", "cost_of_failures", "currency", "gpu_hours", "cpu_hours", "steps", "goodput", "held_seconds")
 
@@ -36,7 +35,9 @@ def ledger(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> 
         _buckets(found, unit)
         if len(found["attempts"]) > 1:
             print()
-            rows = [(a["attempt"], a["outcome"], _duration(a["held_seconds"]), a["steps"], *_cells(a, unit)) for a in found["attempts"]]
+            rows = [
+                (a["attempt"], a["outcome"], format_duration(a["held_seconds"]), a["steps"], *_cells(a, unit)) for a in found["attempts"]
+            ]
             show.table(["ATTEMPT", "OUTCOME", "TIME", "STEPS", *_columns(unit)], rows)
 
 
@@ -67,7 +68,7 @@ def usage(
     if as_json:
         show.as_json(report)
     elif as_csv:
-        show.as_csv([*CSV_FIELDS, *(f"{name}_seconds" for name in BUCKETS), "missing_prices"], map(_csv_row, report["items"]))
+        write_csv(report["items"])
     elif not report["items"]:
         show.line("No job held any nodes in this time.")
         if facts := [*_idle_facts(report)]:
@@ -81,7 +82,9 @@ def usage(
         _buckets(report["total"], _unit(report["total"]))
     if group_by == "day" and not (as_json or as_csv) and (idle := report.get("idle")) and idle["capacity_gpu_hours"]:
         print()
-        rows = [(day["day"], _idle_text(day, report["total"]["currency"]), _duration(day["recorded_seconds"])) for day in idle["days"]]
+        rows = [
+            (day["day"], _idle_text(day, report["total"]["currency"]), format_duration(day["recorded_seconds"])) for day in idle["days"]
+        ]
         show.table(["DAY", "IDLE GPUS", "RECORDED"], rows)
 
 
@@ -91,15 +94,15 @@ def _idle_facts(report: UsageReport) -> Iterator[tuple[str, str]]:
         yield "idle GPUs", "unknown, because the server has no record of the nodes for this time"
     elif idle and idle["capacity_gpu_hours"]:
         gaps = idle["unknown_seconds"] > 0.01 * idle["recorded_seconds"]
-        unknown = f"; unknown for {_duration(idle['unknown_seconds'])} without a record" if gaps else ""
+        unknown = f"; unknown for {format_duration(idle['unknown_seconds'])} without a record" if gaps else ""
         yield "idle GPUs", _idle_text(idle, report["total"]["currency"]) + unknown
 
 
 def _idle_text(idle: Idle, currency: str | None) -> str:
     if idle["share"] is None:
         return "no GPUs"
-    cost = "" if idle["cost"] is None else f"{'at least ' * bool(idle['missing_prices'])}{_number(idle['cost'])} {currency} for "
-    return f"{cost}{_number(idle['gpu_hours'])} GPU hours ({_percent(idle['share'])} of the cluster)"
+    cost = "" if idle["cost"] is None else f"{'at least ' * bool(idle['missing_prices'])}{format_amount(idle['cost'])} {currency} for "
+    return f"{cost}{format_amount(idle['gpu_hours'])} GPU hours ({_percent(idle['share'])} of the cluster)"
 
 
 def _groups(groups: Sequence[UsageGroup], group_by: str, unit: str) -> None:
@@ -119,54 +122,64 @@ def in_short(totals: Totals) -> str:
     return dict(_summary(totals))["cost"] + (f"; goodput {goodput}" if goodput else "") if totals["held_seconds"] else ""
 
 
+def write_csv(groups: Sequence[UsageGroup], file: TextIO | None = None) -> None:
+    """Write one row per group, by default to stdout."""
+    show.as_csv([*CSV_FIELDS, *(f"{name}_seconds" for name in TIMED), "missing_prices"], map(_csv_row, groups), file)
+
+
 def _csv_row(group: Mapping[str, Any]) -> list[Any]:
-    return [*(group[name] for name in CSV_FIELDS), *(group["buckets"][name] for name in BUCKETS), "; ".join(group["missing_prices"])]
+    return [*(group[name] for name in CSV_FIELDS), *(group["buckets"][name] for name in TIMED), "; ".join(group["missing_prices"])]
 
 
 def _summary(totals: Totals) -> Iterator[tuple[str, str]]:
     unit, waste = _unit(totals), totals["largest_waste"]
     amounts = _amounts(totals, unit)
-    whole, failures = sum(amounts.values()), sum(amounts[name] for name in FAILURES)
-    hours = " and ".join(f"{_number(n)} {kind} hours" for kind, n in (("GPU", totals["gpu_hours"]), ("CPU", totals["cpu_hours"])) if n)
-    yield "cost", hours if totals["cost"] is None else f"{_at_least(totals)}{_number(whole)} {unit} for {hours}"
+    whole = sum(amounts.values())
+    hours = " and ".join(
+        f"{format_amount(n)} {kind} hours" for kind, n in (("GPU", totals["gpu_hours"]), ("CPU", totals["cpu_hours"])) if n
+    )
+    yield "cost", hours if totals["cost"] is None else f"{_at_least(totals)}{format_amount(whole)} {unit} for {hours}"
     if totals["missing_prices"]:
         lacking = f"missing: {', '.join(totals['missing_prices'])}" if totals["currency"] else "none set, so costs are in hours"
-        yield "prices", f"{lacking}. Add [[prices]] to the server's config.toml."
-    if totals["goodput"] is not None and whole:
-        other = whole - amounts["productive"] - amounts["unmeasured"]
-        yield "not training", f"{_number(other)} {unit} ({_percent(other / whole)})"
-    yield "lost to failures", f"{_number(failures)} {unit} ({_percent(failures / whole)})" if failures else "nothing"
+        yield "prices", f"{lacking}. An admin can add [[prices]] to the server's config.toml."
+    basis = _basis(totals)
     goodput = _percent(totals["goodput"])
-    yield "goodput", f"{goodput} of the measured time went into new steps" if goodput else "unknown, because no steps were reported"
+    yield "goodput", f"{goodput} of the {basis.name} went into new steps" if goodput else "unknown, because no steps were reported"
+    for name, buckets in (("lost to failures", FAILURES), ("other overhead", OVERHEAD)):
+        amount = sum(amounts.get(bucket, 0.0) for bucket in buckets)
+        share = basis.share(buckets)
+        yield name, f"{format_amount(amount)} {unit} ({_percent(share)})" if amount or share else "nothing"
     yield "largest waste", waste["message"] if waste else "nothing notable"
-    if waste:
+    if waste and waste["next_step"]:
         yield "what to change", waste["next_step"]
 
 
 def _job_facts(found: Ledger) -> Iterator[tuple[str, str]]:
     verdict, waste = found["verdict"], found["largest_waste"]
     advised = waste is not None and waste["next_step"] == verdict["next_step"]
-    yield "speed of steps", verdict["message"] if advised else f"{verdict['message']} {verdict['next_step']}"
+    yield "speed of steps", verdict["message"] if advised else f"{verdict['message']} {verdict['next_step']}".rstrip()
     if steps := found["steps"]:
         unit = _unit(found)
-        yield "steps", f"{steps:,}, at {_number(1000 * sum(_amounts(found, unit).values()) / steps)} {unit} per 1,000"
+        yield "steps", f"{steps:,}, at {format_amount(1000 * sum(_amounts(found, unit).values()) / steps)} {unit} per 1,000"
     yield _waits(found)
-    if found["ettr"] is not None:
-        yield "with the queue", f"{_percent(found['ettr'])} goodput (known as ETTR)"
 
 
 def _waits(found: Ledger) -> tuple[str, str]:
-    suspended = f", {_duration(found['suspended_seconds'])} suspended" if found["suspended_seconds"] else ""
-    return "free of charge", f"{_duration(found['queued_seconds'])} in the queue{suspended}"
+    suspended = f", {format_duration(found['suspended_seconds'])} suspended" if found["suspended_seconds"] else ""
+    return "free of charge", f"{format_duration(found['queued_seconds'])} in the queue{suspended}"
 
 
 def _buckets(totals: Totals, unit: str) -> None:
-    amounts, held = _amounts(totals, unit), totals["held_seconds"]
-    rows = [(BUCKETS.get(name, name), seconds, amounts[name]) for name, seconds in totals["buckets"].items() if seconds]
-    rows = [*sorted(rows, key=lambda row: -row[1]), ("total", held, sum(amounts.values()))]
+    amounts = _amounts(totals, unit)
+    basis = _basis(totals)
+    rows = []
+    for name in sorted(amounts, key=lambda name: -basis.share([name])):
+        seconds = totals["buckets"][name] or None  # spare nodes cost money, but take none of the job's time
+        if seconds or basis.share([name]):
+            rows.append((BUCKETS.get(name, name), format_duration(seconds), format_amount(amounts[name]), _percent(basis.share([name]))))
+    rows.append(("total", format_duration(totals["held_seconds"]), format_amount(sum(amounts.values())), _percent(1)))
     print()
-    cells = [(name, _duration(seconds), _percent(seconds / held if held else None), _number(amount)) for name, seconds, amount in rows]
-    show.table(["SPENT ON", "TIME", "OF TIME", unit.upper()], cells)
+    show.table(["SPENT ON", "TIME", unit.upper(), f"OF {basis.name.upper()}"], rows)
 
 
 def _columns(unit: str) -> list[str]:
@@ -177,7 +190,7 @@ def _cells(totals: Totals, unit: str) -> tuple[str | None, ...]:
     amounts, goodput = _amounts(totals, unit), _percent(totals["goodput"])
     if not amounts:
         return "no price", None, goodput
-    return _at_least(totals) + _number(sum(amounts.values())), _number(sum(amounts[name] for name in FAILURES)), goodput
+    return _at_least(totals) + format_amount(sum(amounts.values())), format_amount(sum(amounts[name] for name in FAILURES)), goodput
 
 
 def _unit(totals: Totals) -> str:
@@ -196,17 +209,10 @@ def _at_least(totals: Totals) -> str:
     return "at least " if totals["missing_prices"] and totals["cost"] is not None else ""
 
 
-def _number(amount: float) -> str:
-    """Format with two decimals, or up to six if the amount would look like zero."""
-    decimals = min(6, 1 - math.floor(math.log10(amount))) if 0 < amount < 0.01 else 2
-    return f"{amount:,.{decimals}f}"
+def _basis(totals: Totals) -> ShareBasis:
+    costs = totals["cost_by_bucket"] or {}
+    return ShareBasis.choose(costs, totals["gpu_hours_by_bucket"], totals["cpu_hours_by_bucket"], bool(totals["missing_prices"]))
 
 
 def _percent(share: float | None) -> str | None:
     return None if share is None else f"{100 * share:.1f} %"
-
-
-def _duration(seconds: float) -> str:
-    if seconds < 120:
-        return f"{seconds:.2f} s"
-    return f"{seconds / 60:.1f} min" if seconds < 7200 else f"{seconds / 3600:,.1f} h"

@@ -69,8 +69,10 @@ def _times(job: Job) -> Facts:
     }  # fmt: skip
     for name, at in past.items():
         yield name, at and f"{show.when(at)} ({show.age(at)} ago)"
-    for name, at in (("will start", job["estimated_start_at"]), ("will end", job["estimated_end_at"])):
+    stop = job.get("cost_stop")  # an older server has no such field
+    for name, at in (("will start", job["estimated_start_at"]), ("will stop" if stop else "will end", job["estimated_end_at"])):
         yield name, at and f"in about {show.until(at)} ({show.when(at)})"
+    yield "cost limit", stop and stop["message"]
     if job["state"] == "RUNNING" and job["best_step"] is not None and not job["spec"]["success"]["steps"]:
         yield "will end", "unknown; set `success.steps` in the job spec to get an estimate"
 

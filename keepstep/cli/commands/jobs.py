@@ -275,6 +275,8 @@ def _step(job: Job) -> int | str | None:
 
 def _eta(job: Job) -> str | None:
     start, end = job["estimated_start_at"], job["estimated_end_at"]
+    if end and job.get("cost_stop"):  # an older server has no such field
+        return f"max_cost in {show.until(end)}"
     return f"starts in {show.until(start)}" if start else show.until(end) if end else None
 
 

@@ -13,6 +13,7 @@ from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
 from keepstep.client.client import FINAL, POLL_S, Client
 from keepstep.client.errors import BadInput, ServerDown
+from keepstep.units import format_amount
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Job, Report
@@ -46,7 +47,9 @@ def print_report(client: Client, found: Report, html: Path | None, as_json: bool
                 show.table([column.upper() if column.islower() else column for column in table["columns"]], table["rows"])
             print()
         spent = (
-            [("trials cost" if found["kind"] != "sweep" else "cost", f"{cost:,.2f} {found['currency']}")] if (cost := found["cost"]) else []
+            [("trials cost" if found["kind"] != "sweep" else "cost", f"{format_amount(cost)} {found['currency']}")]
+            if (cost := found["cost"])
+            else []
         )
         show.facts([(found["verdict"], found["message"]), *spent, *(("note", note) for note in found["notes"])])
     if html is not None:

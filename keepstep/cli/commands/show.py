@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from keepstep.cli.layout import GAP, INDENT, Table, fitting, longest_word, wrapped
 from keepstep.cli.terminal import RESET, own, visible
+from keepstep.units import format_duration
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -42,10 +43,10 @@ def items_as_json(items: Iterable[Any]) -> None:
     as_json({"items": list(items), "next_cursor": None})
 
 
-def as_csv(columns: Sequence[str], rows: Iterable[Iterable[Any]]) -> None:
-    """Print one line per row. None becomes an empty cell."""
-    print(",".join(columns))
-    writer = csv.writer(sys.stdout, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
+def as_csv(columns: Sequence[str], rows: Iterable[Iterable[Any]], file: TextIO | None = None) -> None:
+    """Print one line per row, by default to stdout. None becomes an empty cell."""
+    print(",".join(columns), file=file)
+    writer = csv.writer(file or sys.stdout, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
     writer.writerows([_csv_text(value) if isinstance(value, str) else value for value in row] for row in rows)
 
 
@@ -156,21 +157,13 @@ def when(at: str | None) -> str | None:
 
 
 def age(at: str) -> str:
-    """Format the time since ``at`` in its largest unit, such as `3 h`."""
-    return _in_largest_unit((datetime.now(UTC) - datetime.fromisoformat(at)).total_seconds(), 1)
+    """Format the time since ``at``."""
+    return format_duration(round((datetime.now(UTC) - datetime.fromisoformat(at)).total_seconds()))
 
 
 def until(at: str) -> str:
-    """Format the time until ``at``, such as `110 min` or `5 h`."""
-    return _in_largest_unit((datetime.fromisoformat(at) - datetime.now(UTC)).total_seconds(), 3)
-
-
-def _in_largest_unit(seconds: float, at_least: int) -> str:
-    seconds = max(0, seconds)
-    for unit, length in (("d", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= at_least * length:
-            return f"{seconds // length:.0f} {unit}"
-    return f"{seconds:.0f} s"
+    """Format the time until ``at``."""
+    return format_duration(round((datetime.fromisoformat(at) - datetime.now(UTC)).total_seconds()))
 
 
 def size(count: int) -> str:

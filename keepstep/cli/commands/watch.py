@@ -13,6 +13,7 @@ from keepstep.cli.commands.follow import follow as follow_log
 from keepstep.cli.commands.follow import follow_events, in_time_order, local_time
 from keepstep.cli.commands.options import AsJson, JobRef, Rank, StateDir, connect
 from keepstep.cli.terminal import Log
+from keepstep.units import format_duration
 
 LINE_TIME = re.compile(r"^\d\S+Z", re.MULTILINE)
 
@@ -102,13 +103,13 @@ def incidents(job: JobRef, stacks: Stacks = False, as_json: AsJson = False, stat
         show.items_as_json(items)
         return
     shown = show.listing(
-        ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "SECONDS", "MESSAGE"],
+        ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "TOOK", "MESSAGE"],
         [
             [show.when(i["at"]), i["cause"], i["class"], i["blamed_rank"], i["action"], "unknown" if i["warnings"] else i["lost_steps"],
-             i["restored_from"], i["recovery_seconds"], i["message"]]
+             i["restored_from"], format_duration(i["recovery_seconds"]), i["message"]]
             for i in items
         ],
-        ("RANK", "LOST", "SECONDS", "ACTION", "FROM", "MESSAGE", "CLASS"),
+        ("RANK", "LOST", "TOOK", "ACTION", "FROM", "MESSAGE", "CLASS"),
     )  # fmt: skip
     if items and "MESSAGE" not in shown:
         print()

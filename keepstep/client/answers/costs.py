@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from typing_extensions import TypedDict
 
-from keepstep.client.answers.formats import Time
+from keepstep.client.answers.formats import Schema, Time
 from keepstep.client.answers.jobs import Outcome
 
 
@@ -16,7 +18,7 @@ class Verdict(TypedDict):
     message: str
     """The finding in plain words."""
     next_step: str
-    """What to try next."""
+    """What to try next. Empty if there is nothing that you can do."""
 
 
 class Totals(TypedDict):
@@ -26,7 +28,7 @@ class Totals(TypedDict):
     """How long nodes were held, regardless of their number."""
     buckets: dict[str, float]
     """Seconds that add up to `held_seconds`: preparing, startup, first_step, productive, data_wait, communication, checkpoint,
-    between_steps, repeated_steps, recovery, moving, ending, unmeasured."""
+    between_steps, repeated_steps, recovery, moving, ending, unmeasured. They follow the nodes that train, so `spare` is 0."""
     gpu_hours: float
     """Reserved GPUs times hours, including spare nodes."""
     cpu_hours: float
@@ -38,13 +40,13 @@ class Totals(TypedDict):
     missing_prices: list[str]
     """Prices that the server lacks. Unless this is empty, all costs are too low."""
     cost_of_failures: float | None
-    """Cost of the buckets `recovery` and `repeated_steps`."""
+    """Cost of the buckets `recovery` and `repeated_steps`. Includes nodes that warm up to replace a faulty one."""
     cost_per_1000_steps: float | None
     """null without a cost or without steps."""
     steps: int
     """New steps. Repeated steps count once."""
     goodput: float | None
-    """`productive` divided by all buckets except `unmeasured`, 0 to 1. Counted in GPU hours, or in CPU hours if nothing trained on GPUs.
+    """The share of `productive` in `cost`, 0 to 1. If prices are missing, its share in `gpu_hours`, or without GPUs in `cpu_hours`.
     null without steps."""
     cost_by_bucket: dict[str, float] | None
     """Adds up to `cost`."""
@@ -74,8 +76,8 @@ class Ledger(Totals):
     """Time spent waiting for nodes. It costs nothing."""
     suspended_seconds: float
     """Time spent suspended. It costs nothing."""
-    ettr: float | None
-    """Effective training time ratio: like `goodput`, but the time in the queue counts too."""
+    ettr: Annotated[float | None, Schema(deprecated=True)]
+    """Deprecated: use `goodput` and `queued_seconds`."""
     verdict: Verdict
     """What limits the speed of the job's steps."""
     attempts: list[AttemptTotals]

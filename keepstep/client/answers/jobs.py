@@ -80,6 +80,17 @@ class Members(TypedDict):
     """Id of the best member so far. The sweep's files, metrics and outputs are those of this member."""
 
 
+class CostStop(TypedDict):
+    """Where a cost limit of the job, its sweep or its project suspends it. An estimate."""
+
+    step: int
+    """The last step that the limit pays for."""
+    needed_cost: float | None
+    """What the whole job would cost. null if prices are missing."""
+    message: str
+    """The same in words, with the command that raises the limit."""
+
+
 class Job(TypedDict):
     """A job, or a sweep or study that runs jobs as its members."""
 
@@ -155,7 +166,9 @@ class Job(TypedDict):
     """The same for a node and its memory."""
     estimated_end_at: Time | None
     """When a running job will reach `success.steps`, from its recent speed and the time that failures have cost so far. At most its time
-    limit. null without `success.steps` or a measured speed."""
+    limit, or the time of `cost_stop`. null without `success.steps` or a measured speed."""
+    cost_stop: CostStop | None
+    """null unless a cost limit stops the job before `success.steps`."""
     estimated_start_at: Time | None
     """When a waiting job will get its nodes. null if that depends on a job whose end is unknown."""
 

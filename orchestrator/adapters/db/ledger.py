@@ -15,11 +15,12 @@ from orchestrator.adapters.db.rows import clean, row
 from orchestrator.adapters.db.statements import upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, LABELS, PAST_LABELS, PERIODS
 from orchestrator.core.actions import JobStep
-from orchestrator.core.ledger.booking import book_late
+from orchestrator.core.ledger.booking import HOLDING, book_late
 from orchestrator.core.ledger.periods import HOUR, Period, Share, write_off
 from orchestrator.core.ledger.totals import Entry, Selection
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.nodes.records import DAY
+from orchestrator.core.states import ACTIVE
 from workers.contract.messages import FailureClass
 from workers.contract.timesheet import TIMED_BUCKETS
 
@@ -77,6 +78,17 @@ class SqlLedger:
             Entry(group, name, start, _parsed(shares), {b: s for b, s in zip(TIMED_BUCKETS, seconds, strict=True) if s}, steps)
             for group, name, start, shares, steps, *seconds in found
         ]
+
+    def holding_attempts(self) -> list[tuple[Attempt, str, str]]:
+        """Return the attempts that hold nodes, each with its job's set and project. They lack their ranks, which can take megabytes."""
+        is_newest = (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == JOBS.c.attempt)
+        holding = select(JOBS.c.id, JOBS.c.member_of, JOBS.c.project).join_from(JOBS, ATTEMPTS, is_newest)
+        holding = holding.where(JOBS.c.state.in_(map(str, ACTIVE)), ATTEMPTS.c.state.in_(map(str, HOLDING)))
+        columns = [column for column in ATTEMPTS.c if column is not ATTEMPTS.c.ranks]
+        with reading(self._engine) as connection:
+            owners = {job_id: (member_of, project) for job_id, member_of, project in connection.execute(holding)}
+            attempts = readable(Attempt, ATTEMPTS, connection.execute(holding.with_only_columns(*columns)).all())
+        return [(attempt, *owners[attempt.job_id]) for attempt in attempts if attempt.job_id in owners]
 
     def failures(self, since: float, now: float) -> tuple[int, float]:
         """Return the failures that no script or drill has caused since a time (Unix seconds), and the node hours of that time."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from keepstep.client.buckets import ShareBasis
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 
+from keepstep.client.buckets import ShareBasis
 from orchestrator.core.ledger.periods import HOUR, Buckets, Share
 from orchestrator.core.ledger.prices import Rate
 from workers.contract.timesheet import Bucket

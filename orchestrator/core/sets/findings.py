@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from keepstep.client.answers import Findings, Line, Table
+from keepstep.units import format_duration
 
 
 def findings(verdict: str, message: str, **parts: Any) -> Findings:
@@ -34,12 +35,7 @@ def share(value: float | None) -> str | None:
 
 
 def duration(seconds: float | None) -> str | None:
-    """Return three digits and a unit, such as "12.5 min"."""
-    if seconds is None:
-        return None
-    units = (("days", 86400.0, 3), ("h", 3600.0, 2), ("min", 60.0, 2), ("s", 1.0, 1))
-    unit, length = next(((unit, length) for unit, length, least in units if seconds >= least * length), ("ms", 1e-3))
-    return f"{digits(seconds / length)} {unit}"
+    return format_duration(seconds) or None
 
 
 def size(count: float) -> str:

@@ -1,0 +1,30 @@
+"""Keeps only the advice on which the owner of a job can act. PURE.
+
+A failed job gets none: its owner must fix the failure first.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.protocol.report import ENOUGH_STEPS
+from orchestrator.core.bottleneck import Bottleneck
+from orchestrator.core.ledger.totals import Totals, Waste
+from orchestrator.core.model import Job
+from orchestrator.core.states import JobState
+from workers.contract.timesheet import Bucket
+
+
+def advise_on_speed(verdict: Bottleneck, job: Job, totals: Totals) -> Bottleneck:
+    """Return the verdict, without advice if the job has failed or has not got past its start."""
+    has_worked = Bucket.PRODUCTIVE in totals.seconds or Bucket.UNMEASURED in totals.seconds
+    return verdict if has_worked and job.state is not JobState.FAILED else replace(verdict, next_step="")
+
+
+def advise_on_waste(waste: Waste, job: Job, totals: Totals) -> Waste:
+    """Return the waste with advice that names the job, or without any if it is too early or too late for it."""
+    is_young = not job.state.final and totals.steps < ENOUGH_STEPS and waste.kind != Bucket.UNMEASURED
+    if is_young or job.state is JobState.FAILED:
+        return replace(waste, next_step="")
+    subject = "MEMBER" if job.set_state else job.id
+    return replace(waste, next_step=waste.next_step.replace("JOB", subject))
