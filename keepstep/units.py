@@ -27,8 +27,8 @@ def format_duration(seconds: float | None) -> str:
 
 
 def format_amount(amount: float) -> str:
-    """Return money or GPU hours with two decimals, or with up to six if the amount would look like zero."""
-    decimals = min(6, 1 - math.floor(math.log10(amount))) if 0 < amount < 0.01 else 2
+    """Return money or GPU hours with two decimals, or with up to six so that a small amount keeps two digits."""
+    decimals = min(6, 1 - math.floor(math.log10(amount))) if 0 < amount < 0.1 else 2
     return f"{amount:,.{decimals}f}"
 
 

@@ -22,6 +22,7 @@ from workers.checkpoint import catalog
 
 pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
 CLOCK_FIELDS = {"suspended_seconds", "used"}  # of answers; they change while a job waits, as its restarts leave the window of a budget
+ADVICE = ("largest_waste.message", ".next_step")  # each release words these itself
 
 
 def lost(old: Any, new: Any, path: str = "") -> Iterator[str]:
@@ -32,6 +33,8 @@ def lost(old: Any, new: Any, path: str = "") -> Iterator[str]:
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for index, pair in enumerate(zip(old, new, strict=True)):
             yield from lost(*pair, f"{path}[{index}]")
+    elif path.endswith(ADVICE) and new != "<missing>":
+        return
     elif new != (pytest.approx(old) if isinstance(old, float) else old):  # sums differ between versions of Python
         yield f"{path}: {old!r} is now {new!r}"
 

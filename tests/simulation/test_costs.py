@@ -22,7 +22,7 @@ from tests.simulation.driver import Run
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.scenarios import submit, training, trains_again, until
 from workers.agent.coordinator_state import Kept
-from workers.contract.health import HealthReport
+from workers.contract.health import RECORDED_MARK, HealthReport
 from workers.contract.timesheet import Bucket
 
 
@@ -82,8 +82,9 @@ def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
     assert found.totals.steps == run.job(job_id).best_step
     assert found.totals.seconds[Bucket.REPEATED_STEPS] > 0
     assert Bucket.STARTUP not in found.attempts[1][1].seconds
-    for incident in costs(run).of_incidents(job_id, run.store.incidents(job_id, 10, None)[0]):
-        assert 0 < incident.cost() < found.totals.cost(FAILURES)
+    parts = [part.cost() for part in costs(run).of_incidents(job_id, run.store.brief_incidents(job_id))]
+    assert min(parts) > 0
+    assert sum(parts) == pytest.approx(found.totals.cost(FAILURES))
 
 
 def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
@@ -91,6 +92,7 @@ def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
     (granted,) = (event.at for event in run.store.events(job_id, 100, None)[0] if event.reason == "NodesChanging")
     ((attempt, totals),) = ledger(run).attempts
     assert totals.cost() == pytest.approx(2 * totals.held_s - (granted - attempt.created_at))
+    assert totals.cost([Bucket.SPARE]) == pytest.approx(totals.held_s - (granted - attempt.created_at))
 
 
 def test_a_lost_node_costs_nothing_while_the_job_waits_for_another(run: Run) -> None:
@@ -116,19 +118,26 @@ def test_a_node_that_comes_back_costs_again(run: Run) -> None:
     assert after.cost() - before.cost() == pytest.approx(4 * (after.held_s - before.held_s))
 
 
-def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failures(run: Run) -> None:
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failures(run: Run, is_recorded: bool) -> None:
     run.servers[0] = run.new_server(0, NodePass(run.store.nodes, None, run.clock, run.wake))
     group = training(run, nodes=2)
-    reports = {"node1": HealthReport((replace(fault(), message="GPU 3 has an uncorrectable error (XID 48)."),), "", 0)}
+    message = f"GPU 3 has XID 48. {RECORDED_MARK}" if is_recorded else "GPU 3 has XID 48."
+    reports = {"node1": HealthReport((replace(fault(), message=message),), "", 0)}
     run.store.nodes.save(plan_nodes(NodeWorld(run.store.nodes.records(), run.cluster.nodes(), reports=reports), run.clock.now()), None)
     trains_again(run, group)
     job, (incident,), totals = run.job(run.jobs[0]), run.store.incidents(run.jobs[0], 10, None)[0], ledger(run).totals
     assert (incident.cause, incident.blamed_node, incident.action, incident.lost_steps) == ("sick_node", "node1", "replace_node", 0)
-    assert (incident.evidence, incident.hint) == ("node node1 has a fault: GPU 3 has an uncorrectable error (XID 48)", "")
+    assert (incident.evidence, incident.hint) == (f"node node1 has a fault: {message.rstrip('.')}", "")
     assert (job.failures, Bucket.MOVING in totals.seconds) == ((), False)
-    assert totals.cost(FAILURES) > 0 < costs(run).of_incident(incident).cost()
+    third_node = totals.cost() - 2 * totals.held_s
+    assert third_node > 0
+    assert totals.cost(FAILURES) == pytest.approx(2 * totals.seconds[Bucket.RECOVERY] + third_node)
+    assert costs(run).of_incident(incident).cost() == pytest.approx(totals.cost(FAILURES))
+    assert run.store.ledger.failures(0, run.clock.now())[0] == (0 if is_recorded else 1)
+    assert job.pace.total.interrupted_s == pytest.approx(0 if is_recorded else totals.seconds[Bucket.RECOVERY], abs=1e-3)
     (mark,) = timeline(Scale(job.created_at, run.clock.now()), run.store.attempts(job.id), [incident], [], Curve(), run.clock.now()).marks
-    assert (mark.shape, "The job left a sick node" in mark.text) == ("move", True)
+    assert (mark.shape, "The job left a sick node" in mark.text) == ("drill" if is_recorded else "move", True)
     assert any(event.message.startswith("training continues after") for event in group.group.events)
 
 

@@ -10,7 +10,7 @@ from pydantic import TypeAdapter
 from sqlalchemy import Connection, Double, Engine, case, delete, func, insert, literal, literal_column, null, select, union_all
 
 from orchestrator.adapters.db.engine import reading
-from orchestrator.adapters.db.pages import readable
+from orchestrator.adapters.db.pages import readable, select_without
 from orchestrator.adapters.db.rows import clean, row
 from orchestrator.adapters.db.statements import upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, LABELS, PAST_LABELS, PERIODS
@@ -81,14 +81,12 @@ class SqlLedger:
 
     def holding_attempts(self) -> list[tuple[Attempt, str, str]]:
         """Return the attempts that hold nodes, each with its job's set and project. They lack their ranks, which can take megabytes."""
-        is_newest = (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == JOBS.c.attempt)
-        holding = select(JOBS.c.id, JOBS.c.member_of, JOBS.c.project).join_from(JOBS, ATTEMPTS, is_newest)
-        holding = holding.where(JOBS.c.state.in_(map(str, ACTIVE)), ATTEMPTS.c.state.in_(map(str, HOLDING)))
-        columns = [column for column in ATTEMPTS.c if column is not ATTEMPTS.c.ranks]
+        query = select_without(ATTEMPTS, ranks="[]").add_columns(JOBS.c.member_of, JOBS.c.project)
+        query = query.join_from(JOBS, ATTEMPTS, (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == JOBS.c.attempt))
+        query = query.where(JOBS.c.state.in_([*map(str, ACTIVE)]), ATTEMPTS.c.state.in_([*map(str, HOLDING)]))
         with reading(self._engine) as connection:
-            owners = {job_id: (member_of, project) for job_id, member_of, project in connection.execute(holding)}
-            attempts = readable(Attempt, ATTEMPTS, connection.execute(holding.with_only_columns(*columns)).all())
-        return [(attempt, *owners[attempt.job_id]) for attempt in attempts if attempt.job_id in owners]
+            found = connection.execute(query).all()
+        return [(attempt, each.member_of, each.project) for each in found for attempt in readable(Attempt, ATTEMPTS, [each[:-2]])]
 
     def failures(self, since: float, now: float) -> tuple[int, float]:
         """Return the failures that no script or drill has caused since a time (Unix seconds), and the node hours of that time."""

@@ -53,7 +53,7 @@ def facts(job: str) -> dict[str, str]:
 def test_get_answers_the_first_questions(server: Running) -> None:
     shown = facts(trained(server).id)
     assert (shown["step"], shown["speed"]) == ("2,000 of 4,000 (50 %)", "3.6 s/step")
-    assert re.match(r"in about (119|120) min", shown["will end"])
+    assert re.match(r"in about (1 h 59 min|2 h)", shown["will end"])
     assert shown["nodes"] == "gpu-0, gpu-1, gpu-2, gpu-3 (32 ranks)"
     assert shown["cost"] == "200.00 GPU hours; goodput 72.0 %"
 

@@ -99,6 +99,7 @@ def ugly_pages(server: Running) -> dict[str, str]:
         "usage": "/usage?group_by=label:team",
         "curves": f"/curves?job={job}&job={failed}&job={waiting}&metric={LONG}",
         **{name: f"/jobs/{job}/{name}" for name in ("incidents", "attempts", "ranks", "checkpoints", "events", "logs", "files")},
+        "limit": f"/jobs/{job}/limit",
         "node": f"/nodes/{LONG}",
         "job": f"/jobs/{job}?metric={LONG}",
         "incident": f"/jobs/{job}/incidents/1/1",

@@ -38,10 +38,10 @@ def test_a_running_job_and_its_incident(server: Running) -> None:
     job = trained(server)
     assert "no price set" in page_text(server, job.id)
     set_prices(server, Price(gpu_hour=3))
-    expected = ("Running at step 2,000 of 4,000", "in 2 h", "$600 of about $1,200", "72.0%", "Rank 22 slows", "Rank 1 hung", "$3.00")
+    expected = ("Running at step 2,000 of 4,000", "in 2 h", "$600.00 of about $1,200.00", "72.0%", "Rank 22 slows", "Rank 1 hung", "$9.00")
     assert not missing(page_text(server, job.id), *expected)
-    assert not missing(page_text(server, job.id), "Waiting for data took 14% of the cost", "Use more data loader workers")
-    expected = ("back after 36 s and lost 3 steps", "$3.00", "26,471 ms", "36,000 ms", "Rank 1, blamed", "Rank 0, like 2 others")
+    assert not missing(page_text(server, job.id), "Waiting for data took 14.0% of the cost", "Use more data loader workers")
+    expected = ("back after 36 s and lost 3 steps", "$9.00", "26.5 s", "Total36 s", "Rank 1, blamed", "Rank 0, like 2 others")
     assert not missing(page_text(server, f"{job.id}/incidents/1/1"), *expected)
     assert server.http.get(f"/jobs/{job.id}/incidents/1/2").status_code == 404
 
@@ -56,7 +56,7 @@ def test_rest_has_the_same_facts(server: Running) -> None:
     set_prices(server, Price(gpu_hour=3))
     path = f"/api/v1/jobs/{trained(server).id}"
     found = Client().incident("gpu", 1, 1)
-    assert (found["cost"], found["blamed_node_name"]) == (pytest.approx(3), "gpu")
+    assert (found["cost"], found["blamed_node_name"]) == (pytest.approx(9), "gpu")
     assert server.http.get(f"{path}/events?newest_first=true").json()["items"] == server.http.get(f"{path}/events").json()["items"][::-1]
 
 
@@ -80,7 +80,7 @@ def test_an_incident_names_slow_loading_and_invents_no_recovery_time(server: Run
     last = incident(server.control.clock.now(), job_id=job.id, recovery_seconds=None, lost_steps=None, phases_ms=phases)
     server.control.store.save_step(JobStep(job, None, incidents=(last,)), server.control.leadership.require())
     text = page_text(server, f"{job.id}/incidents/1/0")
-    assert not missing(text, "own loading took 75.0 of 76.0 s", "recovery time are unknown", "Script loads")
+    assert not missing(text, "own loading took 1 min 15 s of 1 min 16 s", "recovery time are unknown", "Script loads")
     assert "back after" not in text
     assert "not yet" not in page_text(server, f"{job.id}/incidents")
 

@@ -14,6 +14,7 @@ from api.pages.views import incidents, performance
 from api.pages.views.headline import headline
 from api.pages.views.timeline import main_metric
 from keepstep.protocol.report import RankPhase, Source
+from orchestrator.core.cost_forecast import CostForecast
 from orchestrator.core.ledger.totals import Totals
 from orchestrator.core.pace import Pace, Progress
 from orchestrator.core.states import JobState
@@ -107,4 +108,4 @@ def test_failed_and_slow_ranks_come_first() -> None:
 @pytest.mark.parametrize(("step_s", "silent_s", "quiet_s"), [(1, 30, None), (1, 90, 90), (60, 90, None)])
 def test_only_an_unusual_pause_is_mentioned(step_s: float, silent_s: float, quiet_s: float | None) -> None:
     job = make.job(JobState.RUNNING, pace=Pace(recent=Progress(1, step_s)))
-    assert headline(job, Totals(), [rank(0, step_at=make.NOW - silent_s)], make.NOW).quiet_s == quiet_s
+    assert headline(job, Totals(), CostForecast(), [rank(0, step_at=make.NOW - silent_s)], make.NOW).quiet_s == quiet_s

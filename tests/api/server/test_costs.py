@@ -16,7 +16,7 @@ from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.server_state import set_prices
 from tests.orchestrator.store.placed_jobs import DONE, Placed, sheet
-from workers.contract.timesheet import Bucket
+from workers.contract.timesheet import TIMED_BUCKETS, Bucket
 
 
 @pytest.fixture
@@ -85,6 +85,7 @@ def test_bad_queries_name_their_field(server: Running) -> None:
         assert (answer.status_code, answer.json()["errors"][0]["field"]) == (422, query.partition("=")[0])
 
 
-def test_every_waste_has_a_remedy() -> None:
+def test_client_and_server_agree_on_the_buckets() -> None:
     assert {bucket for buckets, _, _ in WASTES.values() for bucket in buckets} == {*Bucket} - {Bucket.PRODUCTIVE}
     assert costs.FAILURES == FAILURES
+    assert set(costs.TIMED) == set(TIMED_BUCKETS)

@@ -7,10 +7,13 @@ from typing import Any
 
 import pytest
 
+from orchestrator.core.cost_forecast import Allowance, estimate_stop_time, forecast_cost
+from orchestrator.core.cost_limits import CostLimit, Spending
 from orchestrator.core.estimates import estimated_end, estimated_start
 from orchestrator.core.model import Job, Wish, World
 from orchestrator.core.pace import HALF_LIFE_S, Pace
 from orchestrator.core.plan import plan
+from orchestrator.core.projects import Project
 from orchestrator.core.states import Desired, JobState
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
 from workers.contract.messages import NodePlace
@@ -48,6 +51,29 @@ def running(goal: int | None = 1000, name: str = "a", **changes: Any) -> Job:
 def test_the_end(given: Job, seconds: float | None) -> None:
     at = estimated_end(given, NOW)
     assert (at and round(at - NOW)) == seconds
+
+
+SWEEP = Allowance(job(id="set"), CostLimit(50), Spending(40, 360))
+NEXT_MONTH = Allowance(Project("vision"), CostLimit(50).in_month(NOW), Spending(40, 0.001))
+
+
+@pytest.mark.parametrize(
+    ("given", "shared", "seconds", "stop"),
+    [
+        (running(cost_limit=CostLimit(6)), [], 140, (240, 28)),
+        (running(cost_limit=CostLimit(26)), [], 900, None),
+        (running(cost_limit=CostLimit(6)), [SWEEP], 100, (200, None)),
+        (running(10**8), [NEXT_MONTH], 10**8 - 100, None),
+        (running(cost_limit=CostLimit(6), spec=spec(success={"steps": 1000}, timeouts={"run_hours": 0.01})), [], 36, None),
+        (running(cost_limit=CostLimit(2.6, reached=True), state=JobState.SUSPENDED, reason="CostLimitReached"), [], None, (100, 28)),
+        (running(None, cost_limit=CostLimit(6)), [], None, None),
+    ],
+)
+def test_the_end_at_a_cost_limit(given: Job, shared: list[Allowance], seconds: int | None, stop: tuple[int, float | None] | None) -> None:
+    forecast = forecast_cost(given, Spending(2.5, 90), shared, "USD", NOW)  # 1,000 steps cost 25
+    at = estimate_stop_time(given, forecast, NOW)
+    assert (at and round(at - NOW)) == seconds
+    assert (forecast.stop and (forecast.stop.step, forecast.stop.enough)) == stop
 
 
 def test_the_pace_follows_a_change_of_speed_or_size() -> None:

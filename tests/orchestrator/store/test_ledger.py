@@ -11,9 +11,11 @@ from keepstep.protocol.report import StepTimes
 from keepstep.reasons import Reason
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
+from orchestrator.core.ledger.booking import classify_extra_nodes
 from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import FAILURES
+from orchestrator.core.states import JobState
 from tests.orchestrator import make
 from tests.orchestrator.store.placed_jobs import DONE, START, Placed, sheet
 from tests.orchestrator.store.values import FENCE
@@ -38,12 +40,12 @@ def test_the_verdict_comes_from_the_last_attempt_that_trained(job: Placed) -> No
     [
         ({"data_wait": 300, "between_steps": 200}, "data_wait", "Load the next batch in the background"),
         ({"data_wait": 200, "between_steps": 300}, "between_steps", "Evaluate less often"),
-        ({"data_wait": 200, "startup": 300}, "startup", "Run fewer, longer jobs"),
+        ({"recovery": 300}, "recovery", "See what failed with `keepstep incidents job-a"),
     ],
 )
 def test_the_advice_is_about_the_largest_waste(job: Placed, spent: dict[str, Any], kind: str, advice: str) -> None:
     ranks = (RankReport(0, 0, "n0", 0, 0, 1, RankState.RUNNING, recent_times=StepTimes(100, 100, data_wait=50)),)
-    job.report(sheet(productive=500, **spent), ranks=ranks)
+    job.report(sheet(productive=500, steps=100, **spent), ranks=ranks)
     ledger = job.costs().ledger(job.store.job(job.id))
     assert (ledger.verdict.kind, ledger.largest_waste.kind, ledger.largest_waste.next_step[: len(advice)]) == ("data", kind, advice)
 
@@ -59,12 +61,61 @@ def test_the_unsaved_steps_of_a_failed_job_are_written_off_over_several_hours(jo
     assert totals.goodput() == pytest.approx(2 / 3 * (3 - lost_hours) / 3)
 
 
-def test_the_next_failure_ends_the_cost_of_an_incident(job: Placed) -> None:
-    job.report(sheet(productive=3 * HOUR))
-    first = Incident(job.id, 1, 0, START + 2 * HOUR, "hang", FailureClass.USER, "", FollowUp.RESTART, stacks={0: "main"})
-    job.store.save_step(JobStep(job.store.job(job.id), None, incidents=(first, replace(first, generation=1, at=first.at + 9))), FENCE)
-    assert (job.store.incident(job.id, 1, 0), job.store.brief_incidents(job.id)[0]) == (first, replace(first, stacks={}))
-    assert job.costs().of_incident(first).held_s == pytest.approx(9)
+@pytest.mark.parametrize(
+    ("spent", "state"),
+    [
+        ({"startup": 300, "steps": 100}, JobState.SUCCEEDED),
+        ({"moving": 300, "steps": 100}, JobState.RUNNING),
+        ({"between_steps": 300, "steps": 100}, JobState.FAILED),
+        ({"between_steps": 300, "steps": 1}, JobState.RUNNING),
+    ],
+)
+def test_no_advice_where_the_owner_cannot_act(job: Placed, spent: dict[str, Any], state: JobState) -> None:
+    job.report(sheet(productive=500, **spent))
+    ledger = job.costs().ledger(replace(job.store.job(job.id), state=state))
+    assert (ledger.largest_waste.next_step, ledger.verdict.next_step) == ("", "")
+
+
+@pytest.mark.parametrize(
+    ("outages", "expected"),
+    [
+        pytest.param([(100, 110), (200, 230)], [20, 60], id="by their length"),
+        pytest.param([(100, 140), (110, 140)], [20, 60], id="the next failure ends one"),
+        pytest.param([(1010, 1020), (5000, 5010)], [80, 0], id="the node's clock is ahead"),
+        pytest.param([(100, 130), (5000, None)], [30, 50], id="unsaved steps belong to the last"),
+    ],
+)
+def test_incidents_divide_what_was_lost_to_failures(job: Placed, outages: list[tuple[int, int | None]], expected: list[int]) -> None:
+    job.report(sheet(productive=920, recovery=20, repeated_steps=60))
+    hang = Incident(job.id, 1, 0, START, "hang", FailureClass.USER, "", FollowUp.RESTART, stacks={0: "main"}, lost_steps=5)
+    incidents = tuple(replace(hang, generation=n, at=START + at, recovered_at=end and START + end) for n, (at, end) in enumerate(outages))
+    job.store.save_step(JobStep(job.store.job(job.id), None, incidents=incidents), FENCE)
+    assert (job.store.incident(job.id, 1, 0), job.store.brief_incidents(job.id)[0]) == (incidents[0], replace(incidents[0], stacks={}))
+    assert [job.costs().of_incident(incident).held_s for incident in incidents] == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        pytest.param({"idle": {2}}, {2: "spare"}, id="spare"),
+        pytest.param({"next_index": 2}, {2: "spare"}, id="spare just granted"),
+        pytest.param({"draining": {1}}, {2: "moving"}, id="planned drain"),
+        pytest.param({"draining": {1}, "sick": {1: "XID"}}, {2: "recovery"}, id="warms up for a sick node"),
+        pytest.param({"gone": {1}, "next_index": 2, "missing": 1}, {2: "recovery"}, id="just granted for a lost node"),
+        pytest.param({"draining": {2}, "sick": {2: "XID"}}, {2: "recovery"}, id="the sick node hands over"),
+        pytest.param({"gone": {2}, "sick": {2: "XID"}}, {}, id="it has left"),
+        pytest.param({"lineup": None, "idle": {2}}, {2: "spare"}, id="coordinator of 0.2"),
+    ],
+)
+def test_nodes_that_do_not_train(changes: dict[str, Any], expected: dict[int, str]) -> None:
+    report = NodeReport(frozenset({0, 1, 2}), 3, lineup=frozenset({0, 1}))
+    assert classify_extra_nodes({0, 1, 2}, replace(report, **changes)) == expected
+
+
+def test_attempts_hold_nodes_until_they_end(job: Placed) -> None:
+    assert job.store.ledger.holding_attempts() == [(job.store.attempt(job.id, 1), "", "default")]
+    job.report(sheet(productive=10), **DONE)
+    assert job.store.ledger.holding_attempts() == []
 
 
 def test_a_job_of_less_than_a_second(job: Placed) -> None:
@@ -79,7 +130,7 @@ def test_a_price_changes_in_the_middle(job: Placed) -> None:
     job.report(sheet(productive=5400, recovery=1800, steps=400), **DONE)
     old, new = Price(gpu_hour=2), Price(gpu_hour=10, valid_from="2027-01-16")
     totals = job.totals(old, new)
-    assert (totals.cost(), totals.cost(FAILURES), totals.cost_per_1000_steps, totals.goodput()) == pytest.approx((32, 10, 80, 0.75))
+    assert (totals.cost(), totals.cost(FAILURES), totals.cost_per_1000_steps, totals.goodput()) == pytest.approx((32, 10, 80, 22 / 32))
     assert (job.totals(new).cost(), job.totals(new).missing_prices) == (pytest.approx(30), {"gpu_hour for H100"})
     days, _ = job.costs(old, new).usage("day")
     assert [(day.key, day.totals.held_s, day.totals.steps) for day in days] == [("2027-01-15", 1800, 100), ("2027-01-16", 5400, 300)]

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from tests.workers.make import NOW, group, spec
-from workers.contract.messages import Failure, FailureClass
+from workers.contract.messages import CheckpointRecord, Failure, FailureClass
 from workers.policy.budget import OUT_OF_MEMORY_BUDGET, TABLE, back_off, charge
 from workers.policy.causes import Cause
+from workers.policy.checkpoint_schedule import interval
 from workers.policy.group import Group, Stage, new_group
 from workers.policy.verdict import Verdict
 
@@ -198,3 +199,12 @@ def test_failures_of_earlier_attempts_count() -> None:
 
 def test_the_message_of_a_user_error_names_the_limit() -> None:
     assert charge(training(), NOW, verdict(USER))[1] == ("UserError", "")
+
+
+@pytest.mark.parametrize(("drill", "factor"), [("kill", 1), (None, 0.5**0.5)])
+def test_only_real_failures_shorten_the_checkpoint_interval(drill: str | None, factor: float) -> None:
+    given = replace(spec(), checkpoint=replace(spec().checkpoint, every_seconds="auto"))
+    saved = CheckpointRecord("job-x", 1, 0, 10, "/step-10", 1, 1, 2, NOW, write_seconds=2)
+    before = group(Stage.TRAINING, given=given, checkpoints=(saved,))
+    after, _ = charge(before, NOW, replace(verdict(INFRASTRUCTURE), drill=drill))
+    assert interval(after, NOW) == pytest.approx(factor * interval(before, NOW))

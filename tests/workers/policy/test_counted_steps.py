@@ -48,8 +48,8 @@ def test_an_incident_has_only_known_figures(loaded: int | None, lost: int | None
     (incident,) = decision.group.incidents
     assert (incident.lost_steps, incident.recovery_seconds, incident.recovered_at) == (lost, seconds, NOW - 1)
     assert (decision.actions, decision.group.best_step, decision.group.stepping) == ((), None, False)
-    assert "own loading took 10.0 of 20.0 s" in recovery_advice(incident)
-    assert ("Repeating lost steps took 9.0 of 20.0 s" if lost else "are unknown") in recovery_advice(incident)
+    assert "own loading took 10 s of 20 s" in recovery_advice(incident)
+    assert ("Repeating lost steps took 9 s of 20 s" if lost else "are unknown") in recovery_advice(incident)
 
 
 @pytest.mark.parametrize(("load_s", "is_named"), [(15, True), (1, False)])
@@ -59,7 +59,7 @@ def test_a_slow_restore_is_not_called_loading(load_s: float, is_named: bool) -> 
     assert (incident.phases_ms["load"], incident.phases_ms["restore"]) == (load_s * 1000, (18 - load_s) * 1000)
     assert bool(recovery_advice(incident)) == is_named
     waited = replace(incident, phases_ms={"stop": 9000, "first_step": 1000})
-    assert "ready took 9.0 of 10.0 s. A spare" in recovery_advice(replace(waited, action=FollowUp.REPLACE))
+    assert "ready took 9 s of 10 s. A spare" in recovery_advice(replace(waited, action=FollowUp.REPLACE))
     assert not recovery_advice(replace(waited, action=FollowUp.RESTART))
 
 

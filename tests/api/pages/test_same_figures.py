@@ -1,0 +1,122 @@
+"""One fact has one figure in pages, commands, REST and Prometheus. The expected figures are counted by hand."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from datetime import datetime
+
+import pytest
+
+from orchestrator.core.actions import JobStep
+from orchestrator.core.cost_limits import CostLimit
+from orchestrator.core.ledger.periods import HOUR, Meter, Period, Share
+from orchestrator.core.ledger.prices import Price
+from orchestrator.core.model import Event
+from orchestrator.core.pace import Pace, Progress
+from orchestrator.core.states import JobState
+from tests.api.cli.calls import keepstep
+from tests.api.conftest import Running
+from tests.api.pages.conftest import Visitor
+from tests.api.pages.histories import incident
+from tests.api.server_state import set_prices
+from tests.orchestrator import make
+from workers.contract.messages import FollowUp
+from workers.contract.timesheet import Bucket
+
+JOB = "job-aaaaaaaaaaaa"
+USAGE = "/usage?first=2027-01-01&last=2027-01-31&group_by=job"
+
+
+@pytest.fixture(autouse=True)
+def moved_job(server: Running) -> None:
+    """A GPU costs 0.10 per second. Of 100 USD, 60 are new steps, 20 unmeasured, 10 a spare and 3 the start.
+
+    The fault costs 7: 4 while the replacement warms up, and 3 during the move."""
+    set_prices(server, Price(gpu_hour=HOUR / 10))
+    start = make.NOW
+    training = Share(2, 0)
+    replacing = (training, Share(1, 0, booked_as=Bucket.RECOVERY))
+    periods = (
+        Period(0, start, (training,), 275, {Bucket.STARTUP: 15, Bucket.UNMEASURED: 100, Bucket.PRODUCTIVE: 160}, 160),
+        Period(1, start + 275, (training, Share(1, 0, booked_as=Bucket.SPARE)), 100, {Bucket.PRODUCTIVE: 100}, 100),
+        Period(2, start + 375, replacing, 40, {Bucket.PRODUCTIVE: 40}, 40),
+        Period(3, start + 415, replacing, 10, {Bucket.RECOVERY: 10}),
+    )
+    pace = Pace(Progress(300, 300), Progress(300, 300))
+    spec = make.spec(success={"steps": 1000})
+    job = make.job(JobState.RUNNING, JOB, spec=spec, attempt=1, step=300, pace=pace, started_at=start, cost_limit=CostLimit(120.1))
+    meter = Meter(server.control.clock.now() + HOUR, periods[-1:])  # so no time is unbooked, however slow the test is
+    attempt = make.attempt(job_id=JOB, created_at=start, meter=meter)
+    fault = replace(incident(start + 416, job_id=JOB, action=FollowUp.REPLACE), recovered_at=start + 425)
+    server.control.store.add_job(job, Event(JOB, start, "Submitted", ""), None, "")
+    server.control.store.save_step(JobStep(job, attempt, incidents=(fault,), periods=periods), server.control.leadership.require())
+
+
+def read_page(visitor: Visitor, path: str) -> str:
+    return " ".join(re.sub("<[^>]+>", " ", visitor.get(path).raise_for_status().text).split())
+
+
+def read_output(*words: str) -> str:
+    return " ".join(keepstep(*words).stdout.split())
+
+
+def test_rest_and_prometheus(server: Running) -> None:
+    for totals in (server.http.get(f"/api/v1/jobs/{JOB}/ledger").json(), server.http.get("/api/v1/usage").json()["total"]):
+        assert [totals[name] for name in ("cost", "goodput", "cost_of_failures", "held_seconds")] == pytest.approx([100, 0.6, 7, 425])
+    assert server.http.get(f"/api/v1/jobs/{JOB}/incidents/1/0").json()["cost"] == pytest.approx(7)
+    costs = dict(re.findall(r'keepstep_cost\{bucket="(\w+)".* (.+)', server.http.get("/metrics").text))
+    assert [float(costs[name]) for name in ("productive", "recovery", "spare")] == pytest.approx([60, 7, 10])
+
+
+@pytest.mark.parametrize("command", [("ledger", JOB), ("usage",)])
+def test_commands(command: tuple[str, ...]) -> None:
+    text = read_output(*command)
+    assert "goodput 60.0 % of the cost went into new steps lost to failures 7.00 USD (7.0 %) other overhead 13.00 USD (13.0 %)" in text
+    assert "training new steps 5 min 60.00 60.0 %" in text
+    assert "spare nodes - 10.00 10.0 % recovering from failures 10 s 7.00 7.0 %" in text
+    assert "total 7 min 5 s 100.00" in text
+
+
+@pytest.mark.parametrize(
+    ("path", "figures"),
+    [
+        (f"/jobs/{JOB}", ["Goodput 60.0%", "Training new steps 60.0% 5 min", "Lost to failures $7.00", "36 s $7.00", "Spare nodes 10.0%"]),
+        (f"/jobs/{JOB}/incidents/1/0", ["Cost $7.00"]),
+        (f"/jobs/{JOB}/attempts", ["7 min 5 s", "60.0% $100.00"]),
+        ("/jobs", ["60.0% 0 $100.00"]),
+        (USAGE, ["Goodput 60.0%", "Training new steps $60.00 60.0%", "Lost to failures 7.0% $7.00", "$7.00 $13.00 60.0%"]),
+    ],
+)
+def test_pages(visitor: Visitor, path: str, figures: list[str]) -> None:
+    text = read_page(visitor, path)
+    assert [figure for figure in figures if figure not in text] == []
+
+
+def test_the_page_exports_what_the_command_does(visitor: Visitor) -> None:
+    assert "csv=true" in visitor.get(USAGE).text
+    assert visitor.get(f"{USAGE}&csv=true").text == keepstep("usage", "--csv").stdout
+
+
+def test_the_end_respects_the_cost_limit(server: Running, visitor: Visitor) -> None:
+    before = server.control.clock.now()
+    end = datetime.fromisoformat(server.http.get(f"/api/v1/jobs/{JOB}").json()["estimated_end_at"]).timestamp()
+    assert before + 100 < end < server.control.clock.now() + 101
+    for text in (read_output("get", JOB), read_page(visitor, f"/jobs/{JOB}")):
+        assert "needs about 240.00 USD, but its limit of 120.10 USD stops it near step 400" in text
+        assert f"keepstep set {JOB} --max-cost 270" in text
+    assert "max_cost in" in read_output("ls")
+    assert "cost limit, near step 400" in read_page(visitor, "/jobs")
+
+
+def test_the_page_raises_the_limit(server: Running, visitor: Visitor) -> None:
+    path = f"/jobs/{JOB}/limit"
+    assert 'value="270"' in visitor.get(path).text
+    assert [visitor.submit(path, max_cost=amount).status_code for amount in ("", "-1", "nan", "270")] == [422, 422, 422, 303]
+    job = server.http.get(f"/api/v1/jobs/{JOB}").json()
+    assert (job["max_cost"], job["cost_stop"]) == (270, None)
+
+
+def test_the_limit_of_the_project_counts_too(server: Running) -> None:
+    server.http.post("/api/v1/projects/default", json={"max_cost": 0.001}).raise_for_status()
+    assert "monthly limit of 0.0010 USD stops it near step 300. To let it finish, ask an admin" in read_output("get", JOB)
