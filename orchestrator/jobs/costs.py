@@ -108,26 +108,31 @@ class Costs(OnBehalf):
         groups = _grouped(self._priced(Selection("member", job_ids=job_ids)) + self._priced(Selection("job", set_ids=job_ids)))
         return {job_id: total(groups[job_id]) for job_id in job_ids}
 
-    def forecast(self, jobs: Sequence[Job]) -> dict[str, CostForecast]:
-        """Return by id what jobs will cost, and where a limit stops them."""
+    def forecast(self, jobs: Sequence[Job], *, only_limited: bool = False) -> dict[str, CostForecast]:
+        """Return by id what jobs will cost, and where a limit stops them. ``only_limited``: spend no queries on jobs without a limit."""
         found = {job.id: CostForecast() for job in jobs}
-        jobs = [job for job in jobs if not job.state.final and remaining_s(job) is not None]
+        jobs = [job for job in jobs if self.currency and not job.state.final and remaining_s(job) is not None]
+        owners = self._find_limited_owners(jobs) if jobs else {}
+        if only_limited:
+            jobs = [job for job in jobs if job.cost_limit or job.member_of in owners or _project_key(job.project) in owners]
         if not jobs or self.currency is None:
             return found
         now = self._clock.now()
         totals = self.of_jobs([job.id for job in jobs])
-        unbooked = self._measure_unbooked(now)
-        shared = self._find_shared_allowances(jobs, unbooked, now)
+        unbooked = self._measure_unbooked([*jobs, *owners.values()], now)
+        shared = {key: self._measure_allowance(owner, unbooked.get(key), now) for key, owner in owners.items()}
         for job in jobs:
             own = _add_booked(totals[job.id], unbooked.get(job.id))
             allowances = [shared[key] for key in (job.member_of, _project_key(job.project)) if key in shared]
             found[job.id] = forecast_cost(job, own, allowances, self.currency, now)
         return found
 
-    def _measure_unbooked(self, now: float) -> dict[str, Spending]:
+    def _measure_unbooked(self, owners: Sequence[Job | Project], now: float) -> dict[str, Spending]:
         """Return by job, set and project what running attempts have spent beyond the ledger, and their lasting rate."""
+        ids = [owner.id for owner in owners if isinstance(owner, Job)]
+        projects = [owner.name for owner in owners if isinstance(owner, Project)]
         found: dict[str, Spending] = {}
-        for attempt, member_of, project in self._store.ledger.holding_attempts():
+        for attempt, member_of, project in self._store.ledger.holding_attempts(ids, projects):
             shares = attempt.meter.open[-1].shares if attempt.meter else ()
             lasting = tuple(share for share in shares if share.booked_as not in (Bucket.RECOVERY, Bucket.MOVING))
             hourly = self.rate(lasting, now).hourly or 0.0
@@ -137,18 +142,17 @@ class Costs(OnBehalf):
                 found[key] = Spending(before.spent + spent, before.hourly + hourly)
         return found
 
-    def _find_shared_allowances(self, jobs: Sequence[Job], unbooked: dict[str, Spending], now: float) -> dict[str, Allowance]:
-        """Return the limits of the sets and projects of ``jobs``, with the keys of ``unbooked``."""
+    def _find_limited_owners(self, jobs: Sequence[Job]) -> dict[str, Job | Project]:
+        """Return the sets and projects of ``jobs`` that have a cost limit."""
         projects = self._store.projects.all()
         owners: dict[str, Job | Project | None] = {_project_key(job.project): projects.get(job.project) for job in jobs}
         owners |= {set_id: self._store.job(set_id) for set_id in {job.member_of for job in jobs} if set_id}
-        found = {}
-        for key, owner in owners.items():
-            if owner is not None and owner.cost_limit is not None:
-                limit = owner.cost_limit.in_month(now) if isinstance(owner, Project) else owner.cost_limit
-                booked = self.sum(select_limited(owner, limit))
-                found[key] = Allowance(owner, limit, _add_booked(booked, unbooked.get(key)))
-        return found
+        return {key: owner for key, owner in owners.items() if owner and owner.cost_limit}
+
+    def _measure_allowance(self, owner: Job | Project, unbooked: Spending | None, now: float) -> Allowance:
+        assert owner.cost_limit is not None
+        limit = owner.cost_limit.in_month(now) if isinstance(owner, Project) else owner.cost_limit
+        return Allowance(owner, limit, _add_booked(self.sum(select_limited(owner, limit)), unbooked))
 
     def require_prices(self) -> None:
         """Raises InvalidSpec if no cost limit could ever be reached."""

@@ -46,7 +46,7 @@ def jobs_page(
 
     jobs, following = here.queries.jobs(state, labels, threads.PAGE, cursor, q, active_first=True, project=project, user=user)
     totals = here.costs.of_jobs([job.id for job in jobs])
-    forecasts = here.costs.forecast(jobs)
+    forecasts = here.costs.forecast(jobs, only_limited=True)
     incidents = here.queries.incident_steps([job.id for job in jobs if not job.state.final])
     all_counts = here.queries.job_counts({}, "")
     return page(

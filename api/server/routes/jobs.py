@@ -156,7 +156,7 @@ def _out(here: UseCases, job: Job) -> answers.Job:
 
 def _all_out(here: UseCases, jobs: list[Job]) -> list[answers.Job]:
     warnings = here.queries.warnings([job.id for job in jobs])
-    forecasts = here.costs.forecast(jobs)
+    forecasts = here.costs.forecast(jobs, only_limited=True)
     return [job_answer(job, warnings[job.id], here.folder_of(job), forecasts[job.id], here.clock.now()) for job in jobs]
 
 

@@ -16,7 +16,7 @@ from orchestrator.adapters.db.statements import upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, LABELS, PAST_LABELS, PERIODS
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.booking import HOLDING, book_late
-from orchestrator.core.ledger.periods import HOUR, Period, Share, write_off
+from orchestrator.core.ledger.periods import HOUR, Buckets, Period, Share, write_off
 from orchestrator.core.ledger.totals import Entry, Selection
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.nodes.records import DAY
@@ -79,11 +79,14 @@ class SqlLedger:
             for group, name, start, shares, steps, *seconds in found
         ]
 
-    def holding_attempts(self) -> list[tuple[Attempt, str, str]]:
-        """Return the attempts that hold nodes, each with its job's set and project. They lack their ranks, which can take megabytes."""
-        query = select_without(ATTEMPTS, ranks="[]").add_columns(JOBS.c.member_of, JOBS.c.project)
+    def holding_attempts(self, ids: Collection[str], projects: Collection[str]) -> list[tuple[Attempt, str, str]]:
+        """Return the attempts that hold nodes for these jobs, sets or projects, each with its set and project.
+
+        They lack their nodes and ranks, which can take megabytes."""
+        query = select_without(ATTEMPTS, nodes="[]", ranks="[]").add_columns(JOBS.c.member_of, JOBS.c.project)
         query = query.join_from(JOBS, ATTEMPTS, (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == JOBS.c.attempt))
         query = query.where(JOBS.c.state.in_([*map(str, ACTIVE)]), ATTEMPTS.c.state.in_([*map(str, HOLDING)]))
+        query = query.where(JOBS.c.id.in_(ids) | JOBS.c.member_of.in_(ids) | JOBS.c.project.in_(projects))
         with reading(self._engine) as connection:
             found = connection.execute(query).all()
         return [(attempt, each.member_of, each.project) for each in found for attempt in readable(Attempt, ATTEMPTS, [each[:-2]])]
@@ -119,7 +122,7 @@ def _write_off(connection: Connection, job: Job, steps: float) -> None:
     """Book the job's newest ``steps`` as lost. They may reach back over several hours and attempts."""
     newest_first = select(PERIODS).where(PERIODS.c.job_id == job.id).order_by(PERIODS.c.attempt.desc(), PERIODS.c.number.desc())
     for found in connection.execute(newest_first).mappings().all():
-        buckets = {bucket: found[bucket.value] for bucket in TIMED_BUCKETS}
+        buckets: Buckets = {bucket: found[bucket.value] for bucket in TIMED_BUCKETS}
         period = Period(found["number"], found["start"], _parsed(found["shares"]), sum(buckets.values()), buckets, found["steps"])
         _save(connection, job, found["attempt"], [write_off(period, steps)])
         if (steps := steps - period.steps) <= TINY_STEPS:

@@ -217,7 +217,7 @@ class Spread(NamedTuple):
     def in_words(self, text: Callable[[float], str | None]) -> str:
         """Return "12 s (11 to 14)". The ends name their units only if one differs."""
         value, low, high = (str(text(each)) for each in self)
-        if len({each.partition(" ")[2] for each in (value, low, high)}) == 1:
+        if len({each.partition(" ")[2] for each in (value, low, high)}) == 1 and value.count(" ") <= 1:
             low, high = low.partition(" ")[0], high.partition(" ")[0]
         return value if low == high else f"{value} ({low} to {high})"
 

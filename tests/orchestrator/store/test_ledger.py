@@ -113,9 +113,11 @@ def test_nodes_that_do_not_train(changes: dict[str, Any], expected: dict[int, st
 
 
 def test_attempts_hold_nodes_until_they_end(job: Placed) -> None:
-    assert job.store.ledger.holding_attempts() == [(job.store.attempt(job.id, 1), "", "default")]
+    expected = [(replace(job.store.attempt(job.id, 1), nodes=()), "", "default")]
+    assert job.store.ledger.holding_attempts([job.id], []) == job.store.ledger.holding_attempts([], ["default"]) == expected
+    assert job.store.ledger.holding_attempts(["job-b"], ["vision"]) == []
     job.report(sheet(productive=10), **DONE)
-    assert job.store.ledger.holding_attempts() == []
+    assert job.store.ledger.holding_attempts([job.id], []) == []
 
 
 def test_a_job_of_less_than_a_second(job: Placed) -> None:
