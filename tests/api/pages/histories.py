@@ -68,7 +68,8 @@ def _attempt(job: Job, number: int, ranks: tuple[RankReport, ...], text: str) ->
         attempt = replace(attempt, state=AttemptState.ENDED, outcome=Outcome.LOST, ended_at=start + LENGTH_S - 60)
     texts = dict.fromkeys(("evidence", "hint", "excerpt", "action_reason", "blamed_node_name"), text)
     stacks = {each: f"process {each} (S)\n  main thread\n    {text if each == 1 else 'all_reduce'} (train.py:8)" for each in range(4)}
-    failure = incident(start + LENGTH_S / 2, job_id=job.id, attempt=number, generation=number, last_step=step - 500, stacks=stacks, **texts)
+    failed_at = start + (LENGTH_S - 36) / 2  # centered, so it gets its attempt's recovery wherever a full hour cuts the periods
+    failure = incident(failed_at, job_id=job.id, attempt=number, generation=number, last_step=step - 500, stacks=stacks, **texts)
     saved = CheckpointRecord(job.id, number, number, step - 100, f"/{job.id}/{step}", 97 * 10**9, 1, len(ranks), start + 0.9 * LENGTH_S, 12)
     periods = stretch([Period(0, start, (Share(GPUS, 0),))], start + LENGTH_S, STEPS)
     booked = tuple(replace(period, buckets=scaled(SHARES, period.seconds)) for period in periods)

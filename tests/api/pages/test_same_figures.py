@@ -69,7 +69,7 @@ def test_rest_and_prometheus(server: Running) -> None:
     assert [float(costs[name]) for name in ("productive", "recovery", "spare")] == pytest.approx([60, 7, 10])
 
 
-@pytest.mark.parametrize("command", [("ledger", JOB), ("usage",)])
+@pytest.mark.parametrize("command", [("usage", JOB), ("usage",)])
 def test_commands(command: tuple[str, ...]) -> None:
     text = read_output(*command)
     assert "goodput 60.0 % of the cost went into new steps lost to failures 7.00 USD (7.0 %) other overhead 13.00 USD (13.0 %)" in text

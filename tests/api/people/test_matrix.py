@@ -31,7 +31,7 @@ def routes(server: Running, of_pages: bool) -> Iterator[tuple[str, str]]:
 def lowest_role(method: str, template: str) -> str:
     path = template.removeprefix("/api/v1")
     changes = method not in ("GET", "HEAD") or (
-        path == template and re.search(r"/(submit|retry|cancel|suspend|resume|drill|delete)$", path)
+        path == template and re.search(r"/(submit|retry|cancel|suspend|resume|drill|delete|limit)$", path)
     )
     if re.match("/(users|audit|admin)", path) or (path.startswith("/projects") and changes):
         return "admin"
@@ -68,7 +68,8 @@ def test_each_route_refuses_who_may_not(team: Team, role: str, of_pages: bool) -
         )
         assert permissions.needs(method, path).is_listed, template
         if of_pages:
-            answer = browser.request(method, path, data={"csrf": csrf} | ({"fault": "kill"} if "drill" in path else {"stage": "edit"}))
+            fields = {"drill": {"fault": "kill"}, "limit": {"max_cost": "5"}}.get(path.rpartition("/")[2], {"stage": "edit"})
+            answer = browser.request(method, path, data={"csrf": csrf} | fields)
         else:
             body = {"fault": "kill"} if path.endswith("drills") else {"max_cost": None} if template.endswith("{ref}") else {}
             answer = client.request(
