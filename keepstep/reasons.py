@@ -126,6 +126,7 @@ class EventReason(StrEnum):
     # Sweeps and costs
     PROMOTED = "Promoted"  # the best members of a sweep go on to the next rung
     COST_WARNING = "CostWarning"  # the job has spent 80 % of its `max_cost`
+    GPU_IDLE = "GpuIdle"  # a GPU of the running job did no work for 3 minutes
     COST_UNKNOWN = "CostUnknown"  # the job has a `max_cost`, but its nodes have no price
     COST_LIMIT_CHANGED = "CostLimitChanged"  # you changed `max_cost`
 
@@ -161,6 +162,7 @@ WARNINGS: dict[str, Affects] = {
     EventReason.RESIZE_REFUSED: Affects.NO_RESUME,
     EventReason.STRANGER_CONNECTED: Affects.NO_RESUME,
     EventReason.VARIABLE_IGNORED: Affects.NO_RESUME,
+    EventReason.GPU_IDLE: Affects.NO_RESUME,
     EventReason.UNTESTED_VERSION: Affects.NO_RESUME,
     EventReason.COST_UNKNOWN: Affects.NO_RESUME,
 }

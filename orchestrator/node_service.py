@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from orchestrator.core.gpu_use import GpuSample
 from orchestrator.core.model import Node, NodeState, Wish
 from orchestrator.core.nodes import verbs
 from orchestrator.core.nodes.advice import Advice, advise
@@ -75,6 +76,10 @@ class NodeService(OnBehalf):
     def usage(self, views: Sequence[NodeView]) -> dict[str, Usage]:
         """Return the newest sample of each reachable node that has one, by name."""
         return self._store.usage([view.record.name for view in views if view.record.reachable])
+
+    def gpu_history(self, name: str) -> list[GpuSample]:
+        """Return the samples of a node's GPUs, oldest first."""
+        return self._store.gpu_history(name)
 
     def history(self, name: str | None, limit: int) -> list[NodeEvent]:
         """Return the newest events of a node, or (None) of the cluster, oldest first."""

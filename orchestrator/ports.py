@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from orchestrator.core.actions import JobStep
+from orchestrator.core.gpu_use import GpuSample
 from orchestrator.core.lease import Lease
 from orchestrator.core.ledger.idle import Hours
 from orchestrator.core.model import Attempt, GroupView, Job, Node, Parent
@@ -144,8 +145,12 @@ class NodeStore(Protocol):
         """Return the newest sample of those nodes that have one."""
         ...
 
-    def save_usage(self, usage: Mapping[str, Usage], fence: int) -> None:
-        """Replace the samples of these nodes. Raises LeaseLost."""
+    def gpu_history(self, name: str) -> list[GpuSample]:
+        """Return the samples of a node's GPUs, oldest first."""
+        ...
+
+    def save_usage(self, usage: Mapping[str, Usage], fence: int, at: float) -> None:
+        """Replace the newest samples of these nodes, and add their GPUs to the history at this Unix time. Raises LeaseLost."""
         ...
 
     def add_capacity(self, hours: Hours, fence: int) -> None:

@@ -1,9 +1,8 @@
 name: char-lm
 framework: pytorch
 command: [python, train.py, --steps, "2000"]
-working_dir: .
 env: {OMP_NUM_THREADS: "1"}
-resources: {nodes: 2, processes_per_node: 1, cpus_per_node: 1, memory_gb: 2}
+resources: {nodes: 2}
 success: {steps: 2000}
 # With a snapshot after every step, a failure repeats at most one. That costs about 6 % of these short steps; the default costs 1 %.
 checkpoint: {every_steps: 100, snapshot_every_steps: 1, keep_last: 3}

@@ -2,7 +2,6 @@
 name: char-lm-sweep
 framework: pytorch
 command: [python, train.py, --steps, "540", --learning-rate, $LR, --width, $WIDTH, --layers, $LAYERS]
-working_dir: .
 env: {OMP_NUM_THREADS: "1"}
 success: {steps: 540}
 sweep:

@@ -1,9 +1,8 @@
 name: fine-tune
 framework: pytorch
 command: python train.py
-working_dir: .
 runtime: {packages: [datasets, peft], inherit: true}
 inputs: {text: "s3://my-bucket/text/"}
 outputs: {model: out/model}
-resources: {nodes: 2, cpus_per_node: 1, memory_gb: 3}
+resources: {nodes: 2, memory_gb: 3}
 checkpoint: {snapshot_every_steps: 1}

@@ -86,3 +86,10 @@ def node_vendor() -> Vendor | None:
 def listed_gpus(env: Mapping[str, str]) -> str:
     """Return the list of GPUs in any vendor's variable. Empty if none of them lists a GPU."""
     return next((env[name] for name, none in NO_GPUS.items() if env.get(name, none) != none), "")
+
+
+def identify_gpus(vendor: Vendor, env: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the GPUs that ``env`` selects, as numbers or UUIDs. Leave out numbers that may differ from those of the vendor's probe."""
+    names = [name.strip() for name in env.get(vendor.visible, "").split(",")]
+    same_order = all(env.get(name) == value for name, value in vendor.numbering)
+    return tuple(name for name in names if name.startswith("GPU-") or (same_order and name.isdecimal()))

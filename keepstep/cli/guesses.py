@@ -1,17 +1,16 @@
-"""Chooses what `keepstep run` was not given: the job's name, its framework, and the number of ranks."""
+"""Finds the framework of a script for `keepstep run`, and reads its option --gpus."""
 
 from __future__ import annotations
 
 import ast
-import contextlib
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from keepstep.client.errors import BadInput
-from keepstep.frameworks.registry import BASES, FRAMEWORKS, one_of, strategy_of
-from keepstep.launcher.translation import BadCommand, find_tool, parse_launch, rank_command
+from keepstep.frameworks.registry import BASES, one_of
+from keepstep.launcher.translation import find_tool, rank_command
 from keepstep.rank.program import parse_python
 
 OWN_MODULES = {row.module: name for name, row in BASES.items() if row.module}
@@ -25,14 +24,6 @@ TRAINERS = {  # patterns for the names that a script uses
     "lightning": r"(pytorch_)?lightning\.(.*\.)?(Trainer|LightningCLI)",
 }
 _GPUS = re.compile(r"(?:(?P<types>[^:]+):)?(?P<count>[0-9]{1,9})|(?P<only_types>[^:]*[A-Za-z][^:]*)")
-
-
-def name_of(command: Sequence[str]) -> str:
-    """Return the name of the script or module, else of the program."""
-    program = parse_python(rank_command("pytorch", command))
-    if program is not None and program.kind == "module":
-        return program.argv[0]
-    return Path(next((word for word in command if word.endswith((".py", ".sh"))), command[0])).stem or "job"
 
 
 def framework_of(command: Sequence[str], folder: Path) -> str:
@@ -97,23 +88,3 @@ def gpus(text: str) -> dict[str, Any]:
         raise BadInput(f"--gpus: must be COUNT or TYPE:COUNT, such as 8 or H100:8, got {text!r}")
     types = found["types"] or found["only_types"]
     return {"gpus_per_node": int(found["count"] or 1)} | ({"gpu_type": [name.strip() for name in types.split(",")]} if types else {})
-
-
-def layout(spec: dict[str, Any], command: Sequence[str]) -> dict[str, Any]:
-    """Return the changes that make a job use all its nodes and GPUs, by dotted name. What ``spec`` sets stays."""
-    framework, resources = spec["framework"], spec.get("resources")
-    if framework not in list(FRAMEWORKS) or not isinstance(resources, dict) or "roles" in spec:
-        return {}
-    chosen: dict[str, Any] = {}
-    strategy = strategy_of(framework, spec.get("strategy"))
-    if strategy.one_process and resources.get("nodes", 1) != 1 and "strategy" not in spec:
-        strategy = next(other for other in FRAMEWORKS[framework].strategies if not other.one_process)
-        chosen["strategy"] = strategy.name
-    if "processes_per_node" in resources:
-        return chosen
-    if count := resources.get("gpus_per_node", 0):
-        chosen["resources.processes_per_node"] = 1 if strategy.one_process or find_tool(command) else count
-    with contextlib.suppress(BadCommand, TypeError, ZeroDivisionError):  # the server explains a bad command or bad resources
-        if (launch := parse_launch(framework, command)) and (ranks := launch.per_node(resources.get("nodes", 1), count) or count):
-            chosen["resources.processes_per_node"] = ranks
-    return chosen

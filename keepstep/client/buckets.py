@@ -21,8 +21,9 @@ BUCKETS = {
     "ending": "ending",
     "unmeasured": "no steps reported",
     "spare": "spare nodes",
+    "idle_gpus": "holding idle GPUs",
 }
-TIMED = tuple(name for name in BUCKETS if name != "spare")  # the others have a cost, but no seconds
+TIMED = tuple(name for name in BUCKETS if name not in ("spare", "idle_gpus"))  # the others have a cost, but no seconds
 FAILURES = ("recovery", "repeated_steps")
 OVERHEAD = tuple(name for name in BUCKETS if name not in ("productive", "unmeasured", *FAILURES))
 Amounts = Mapping[Any, float]  # by bucket

@@ -17,6 +17,7 @@ from typing import Any
 
 import yaml
 
+from keepstep.client.default_folder import needs_folder
 from keepstep.client.duplicate_keys import TWICE, Pairs, doubled
 from keepstep.client.errors import BadInput
 from keepstep.client.field_paths import ENTRIES, split_field_name
@@ -66,6 +67,9 @@ def read(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | No
         spec, base = _parsed(path), Path() if str(path) == "-" else path.parent
     if changes:
         spec, base = changed(spec, changes), Path() if "working_dir" in changes else base
+    is_file = not isinstance(source, Mapping) and Path(source).is_file()
+    if is_file and "working_dir" not in spec and needs_folder(spec, base):
+        spec["working_dir"] = "."
     folder = spec.pop("working_dir", None)
     if folder is not None and spec.get("bundle") is not None:
         raise BadInput("working_dir: give either working_dir or bundle, not both")
@@ -151,7 +155,7 @@ def parse(text: str, source: str) -> dict[str, Any]:
     except yaml.YAMLError as error:
         raise BadInput(f"{source}: not valid YAML: {explain(error)}") from None
     if not isinstance(spec, dict):
-        raise BadInput(f"{source}: must be a mapping of fields such as name, framework, command")
+        raise BadInput(f"{source}: must be a mapping of fields such as framework and command")
     if twice:
         raise BadInput(*dict.fromkeys(f"{_without_secrets(field)}: {TWICE}" for field in twice))
     return spec

@@ -30,6 +30,7 @@ class Strategy:
 
     name: str | None
     one_process: bool = False  # a single process drives all devices of a single node
+    rank_per_gpu: bool = False  # a rank drives one GPU; otherwise the ranks of a node divide its GPUs
     caveat: str = ""  # shown when a job is submitted or planned
     # If set, each rank gets a port of its own in every generation. Takes "host:port" of all ranks, a rank, and the roles of all ranks if
     # they have any. Returns the rank's variables.
@@ -85,7 +86,7 @@ def jax_variables(peers: Sequence[str], rank: int, roles: Sequence[str]) -> dict
 _SITE = os.path.join(os.path.dirname(__file__), "site")
 BASES = {
     "pytorch": FrameworkSpec(
-        strategies=(Strategy("ddp"),),
+        strategies=(Strategy("ddp", rank_per_gpu=True),),
         adapter="keepstep.frameworks.pytorch.adapter:Torch",
         module="torch",
         extra="torch",

@@ -89,13 +89,14 @@ class Launch:
             raise BadCommand(f"{self.tool} asks for {value!r} ranks per node; use a number, or leave the option out")
         return int(value[:9])
 
-    def check(self, nodes: int, per_node: int, gpus: int) -> None:
-        """Raise BadCommand if the options contradict the job's resources."""
+    def check(self, nodes: int, per_node: int | None, gpus: int) -> None:
+        """Raise BadCommand if the options contradict the job's resources. ``per_node``: None if the job leaves that open."""
         asked = self.options.get(name := TOOLS[self.tool].nodes, "-1")
         limits = [int(limit[:9]) if limit.isdecimal() else 0 for limit in asked.split(":")]
         if asked != "-1" and not limits[0] <= nodes <= limits[-1]:
             raise BadCommand(f"{name} of {self.tool} is {asked}, but resources.nodes is {nodes}; change one of them")
-        if (ranks := self.per_node(nodes, gpus)) not in (None, per_node):
+        ranks = self.per_node(nodes, gpus)
+        if per_node is not None and ranks not in (None, per_node):
             raise BadCommand(f"{self.tool} would start {ranks} per node, but resources.processes_per_node is {per_node}; make them equal")
 
 

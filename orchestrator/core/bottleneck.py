@@ -10,6 +10,7 @@ from statistics import median, median_low
 from keepstep.frameworks.registry import base_of
 from keepstep.protocol.report import ENOUGH_STEPS, StepTimes
 from keepstep.units import format_duration
+from orchestrator.core.ledger.totals import USE_ALL_GPUS
 from orchestrator.core.model import Attempt
 from orchestrator.core.spec import JobSpec
 from workers.contract.messages import RankReport
@@ -111,7 +112,17 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> Bottleneck:
         return _missing("communication", advice_for(MEASURE_COMMUNICATION, spec))
     share = min(1.0, median(step.compute for step in steps) / seconds)
     message = f"Computing takes {_percent(share)} of each step. Little time is lost to waiting."
-    return Bottleneck(BottleneckKind.COMPUTE, message, "`keepstep study scaling` shows whether a larger job would pay off.", share)
+    return Bottleneck(BottleneckKind.COMPUTE, message, _advise_on_size(attempt, spec), share)
+
+
+def _advise_on_size(attempt: Attempt | None, spec: JobSpec) -> str:
+    """Never suggest a larger job to one that may not use the GPUs that it has."""
+    meter = attempt.meter if attempt else None
+    if meter is not None and meter.idle_gpus:
+        return USE_ALL_GPUS
+    if spec.has_gpus_without_rank or (meter is not None and meter.had_idle_gpus):
+        return "Check on the job's page that all its GPUs work."
+    return "`keepstep study scaling` shows whether a larger job would pay off."
 
 
 def _data(share: float, spec: JobSpec) -> Bottleneck:

@@ -19,6 +19,8 @@ from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
 from workers.contract.messages import CheckpointRecord, Failure, GroupReport, Incident, NodePlace, Origin, Outcome, RankReport, SaveProgress
 
+IdleGpus = dict[str, list[int]]  # node id -> numbers of the GPUs that a job leaves idle there
+
 
 @dataclass(frozen=True)
 class Chain:
@@ -94,6 +96,7 @@ class Job:
     waits: Waits = field(default_factory=Waits)  # since its submit, without the current one
     project: str = DEFAULT_PROJECT
     user: str = "admin"  # who submitted it
+    chosen: tuple[str, ...] = ()  # dotted names of the spec's fields that the server chose
     turn: Turn = field(default_factory=Turn)
     chain: Chain = field(default_factory=Chain)
     cost_limit: CostLimit | None = None
@@ -257,6 +260,7 @@ class World:
     orphaned_groups: frozenset[tuple[str, int]] = frozenset()  # groups that exist although their attempt has ENDED or is unknown
     in_check: frozenset[str] = frozenset()  # ids of nodes whose health check new jobs wait for
     sick: dict[str, str] = field(default_factory=dict)  # id of a node that KeepStep drains -> its fault
+    idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
     rules: Rules = field(default_factory=Rules)
     sets: dict[str, Job] = field(default_factory=dict)  # sweeps and studies that have not ended; they are not in ``jobs``
     parents: dict[str, Parent] = field(default_factory=dict)  # that ``jobs`` await

@@ -58,7 +58,7 @@ def _add_bookings(steps: dict[str, JobStep], world: World, now: float, at_once: 
     for job in (job for job in world.jobs if job.id in steps):
         try:
             view = world.groups.get((job.id, job.attempt))
-            steps[job.id] = book(steps[job.id], job, world.attempts.get(job.id), view, nodes, now, at_once)
+            steps[job.id] = book(steps[job.id], job, world.attempts.get(job.id), view, nodes, now, at_once, world.idle_gpus.get(job.id, {}))
         except Exception as error:
             errors[job.id] = f"KeepStep still manages this job, but cannot update its ledger: {type(error).__name__}: {error}"
     return errors

@@ -53,12 +53,15 @@ class JobSpec(Section):
     """The spec that a user submits. Unknown fields are refused."""
 
     name: Annotated[str, Visible] = Field(
-        min_length=1, max_length=200,
-        description="1 to 200 visible characters; no '/', no space at either end, not in the form of a job id. Jobs can share a name.",
+        default_factory=str, min_length=1, max_length=200,
+        description="1 to 200 visible characters; no '/', no space at either end, not in the form of a job id. Jobs can share a name."
+        " Default: the name of the script, module or program in `command`.",
     )  # fmt: skip
     framework: Framework = Field(description=f"{one_of(FRAMEWORKS)}. The last two are pytorch, and KeepStep adds its callback.")
     strategy: Strategy | None = Field(
-        default=None, validate_default=True, description=f"How ranks work together; null: the framework's first. {BY_FRAMEWORK}."
+        default=None,
+        validate_default=True,
+        description=f"How ranks work together. Default: the framework's first that suits the number of nodes. {BY_FRAMEWORK}.",
     )
     command: Command = Field(
         description="Program and arguments: a list of 1 to 1000 strings or numbers, the first not empty, no NUL, 128 KiB in all; passed on"
@@ -68,7 +71,7 @@ class JobSpec(Section):
     working_dir: None = Field(
         default=None, exclude=True,
         description="Only in files for the CLI, which uploads the folder as `bundle`. Relative to the job file, or with `-f -` to the"
-        " current folder.",
+        " current folder. Default: the job file's folder, if `command` names a file or module in it; null: upload nothing.",
     )  # fmt: skip
     bundle: str | None = Field(
         default=None,
@@ -240,7 +243,7 @@ class JobSpec(Section):
     @model_validator(mode="after")
     def _resources_fit_the_strategy(self) -> JobSpec:
         r = self.resources
-        if self.one_process:
+        if self.one_process and not self.needs_strategy:
             if r.nodes != 1:
                 raise refuse(f"{self.strategy} runs on one node, not {r.nodes}; set it to 1", "resources.nodes")
             if r.processes_per_node != 1:
@@ -257,7 +260,8 @@ class JobSpec(Section):
     def _the_command_fits_the_resources(self, info: ValidationInfo) -> JobSpec:
         try:
             if info.context != STORED and (launch := parse_launch(self.framework, self.command)):
-                launch.check(self.resources.nodes, self.resources.processes_per_node, self.resources.gpus_per_node)
+                ranks = None if "processes_per_node" in self.resources.left_open else self.resources.processes_per_node
+                launch.check(self.resources.nodes, ranks, self.resources.gpus_per_node)
         except BadCommand as error:
             raise refuse(str(error)[:500], "command") from None
         return self
@@ -300,7 +304,29 @@ class JobSpec(Section):
     def caveat(self) -> str:
         """A limit of the strategy or the resources that the submitter should know; empty if there is none."""
         sharing = sharing_caveat(self.framework, self.resources.processes_per_node, self.resources.gpus_per_node)
-        return strategy_of(self.framework, self.strategy).caveat or sharing
+        return strategy_of(self.framework, self.strategy).caveat or sharing or self._idle_caveat
+
+    @property
+    def has_gpus_without_rank(self) -> bool:
+        """Whether the strategy wants a rank for each GPU, but the job has fewer. Only a measurement shows that they are idle."""
+        wants_more = strategy_of(self.framework, self.strategy).rank_per_gpu
+        return wants_more and self.resources.processes_per_node < self.resources.gpus_per_node
+
+    @property
+    def _idle_caveat(self) -> str:
+        if not self.has_gpus_without_rank:
+            return ""
+        ranks = self.resources.processes_per_node
+        gpus = self.resources.gpus_per_node
+        return (
+            f"resources.processes_per_node = {ranks} is less than gpus_per_node = {gpus}, so you may pay for idle GPUs. "
+            "Make them equal, unless your command uses the other GPUs itself"
+        )
+
+    @property
+    def needs_strategy(self) -> bool:
+        """Whether the spec names no strategy, and the framework's first cannot use its nodes."""
+        return "strategy" not in self.model_fields_set and self.one_process and self.resources.nodes > 1
 
     @property
     def one_process(self) -> bool:

@@ -13,6 +13,7 @@ from pydantic import ValidationError
 from keepstep.client.field_paths import ENTRIES, split_field_name
 from orchestrator.core.spec import JobSpec, dump
 from orchestrator.core.spec_errors import FieldError, InvalidSpec, problems, section_of
+from orchestrator.core.spec_sections import FOLLOW_GPUS
 
 BELONGS_TO = {"strategy": "framework", "left_out": "bundle"}  # reset the first field if only the second one changes
 TWICE = "is changed twice; give one value"
@@ -23,8 +24,10 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
     """Return ``spec`` with new values by dotted name. Raises InvalidSpec.
 
     A mapping changes only the entries that it names. Null removes an entry of env, secrets, labels, inputs or outputs.
+    For ranks, cores and memory, it lets the server choose.
     """
     whole = dump(spec)
+    whole["resources"] |= dict.fromkeys(spec.resources.left_open)
     if spec.roles is not None:
         del whole["resources"]["processes_per_node"]  # follows from roles and nodes
     if "sweep.metric.name" in changes and "sweep.metric.goal" not in changes:  # the old goal may rank the new metric upside down
@@ -38,6 +41,8 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
     for field, other in BELONGS_TO.items():
         if (other,) in changed and (field,) not in changed:
             del whole[field]
+    if isinstance(whole["resources"], dict):
+        whole["resources"] = {name: value for name, value in whole["resources"].items() if value is not None or name not in FOLLOW_GPUS}
     try:
         return JobSpec.model_validate(whole)
     except ValidationError as error:

@@ -14,6 +14,11 @@ from orchestrator.core.spec_values import STORED, AnyNumber, LabelName, LabelVal
 
 HOUR = 3600.0
 MAX_NODES, MAX_WORLD_SIZE = 1024, 8192
+MAX_CPUS = 1024
+DEFAULT_CPUS = 1.0
+DEFAULT_MEMORY_GB = 2.0
+# ``spec_defaults`` chooses these resources. They have factories, so that the schema shows no constant that a client would then send.
+FOLLOW_GPUS = ("processes_per_node", "cpus_per_node", "memory_gb")
 NO_PASSWORD = (
     "must not contain a password, key or signature, because every checkpoint shows it; put credentials into a file on the server and the "
     "nodes, such as ~/.aws/credentials or ~/.config/fsspec/conf.json"
@@ -51,7 +56,11 @@ class Resources(Section):
         default=0, ge=0, le=100, description="Extra nodes kept warm as a replacement, as soon as they are free; 0 to 100."
     )
     processes_per_node: int = Field(
-        default=1, ge=1, le=64, description=f"Ranks on each node, 1 to 64; nodes x processes_per_node is at most {MAX_WORLD_SIZE}."
+        default_factory=lambda: 1,
+        ge=1,
+        le=64,
+        description=f"Ranks on each node, 1 to 64; nodes x processes_per_node is at most {MAX_WORLD_SIZE}. Default: what a leading"
+        " `torchrun` asks for, else one per GPU for a Python command with PyTorch, else 1.",
     )
     gpus_per_node: int = Field(default=0, ge=0, le=64, description="GPUs on each node, 0 to 64. Ranks see only these GPUs.")
     gpu_type: tuple[GpuName, ...] = Field(
@@ -59,11 +68,16 @@ class Resources(Section):
         description="A name such as H100, or a list of up to 16; letters, digits, spaces and . _ -, in any case. Empty: any type. All nodes"
         " of the job have the same type, unless you list several.",
     )  # fmt: skip
-    cpus_per_node: float = Field(default=1, gt=0, le=1024, description="CPU cores on each node, above 0, up to 1024.")
+    cpus_per_node: float = Field(
+        default_factory=lambda: DEFAULT_CPUS,
+        gt=0,
+        le=MAX_CPUS,
+        description=f"CPU cores on each node, above 0, up to {MAX_CPUS}. Default: the GPUs' share of the node, or 1 without GPUs.",
+    )
     memory_gb: float = Field(
-        default=2, gt=0, le=65536,
+        default_factory=lambda: DEFAULT_MEMORY_GB, gt=0, le=65536,
         description="Host memory on each node in GiB (2^30 bytes), above 0, up to 65536. It is reserved. If the job's project has a Unix "
-        "user, it is also a limit, and snapshots count toward it.",
+        "user, it is also a limit, and snapshots count toward it. Default: the GPUs' share of the node, or 2 without GPUs.",
     )  # fmt: skip
     devices_per_node: int | None = Field(
         default=None, ge=1, le=64,
@@ -105,6 +119,11 @@ class Resources(Section):
             ranks = f"{nodes} nodes x {value} processes are {nodes * value} ranks"
             raise refuse(f"{ranks}; the limit is {MAX_WORLD_SIZE}; lower nodes or processes_per_node")
         return value
+
+    @property
+    def left_open(self) -> tuple[str, ...]:
+        """The fields that the server has yet to choose."""
+        return tuple(name for name in FOLLOW_GPUS if name not in self.model_fields_set)
 
     @property
     def world_size(self) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.model import Node
 from orchestrator.core.resources import need_per_node
 from orchestrator.core.scheduling.answers import Waiting
 from orchestrator.core.scheduling.explanations import never_fits
@@ -19,9 +20,13 @@ class KnownNodes:
         self._store, self._clock = store, clock
         self._read: tuple[float, Pool] = 0.0, Pool(())
 
+    def all(self) -> list[Node]:
+        """Return the saved nodes, including those that have left."""
+        return [record.seen for record in self._store.nodes.records().values()]
+
     def labels(self, resources: Resources) -> set[tuple[tuple[str, str], ...]]:
         """Return the labels of each kind of node that could run a job."""
-        pool = idle_pool(record.seen for record in self._store.nodes.records().values())
+        pool = idle_pool(self.all())
         return {tuple(sorted(pool.node(node).labels.items())) for node in pool.usable(need_per_node(resources), 1)}
 
     def never_fit(self, resources: Resources) -> Waiting | None:
@@ -29,7 +34,7 @@ class KnownNodes:
         (at, pool), now = self._read, self._clock.now()
         if abs(now - at) < FRESH_S and never_fits(resources, pool) is None:
             return None
-        nodes = [record.seen for record in self._store.nodes.records().values()]
+        nodes = self.all()
         pool = idle_pool(nodes)
         self._read = now, pool
         return never_fits(resources, pool) if nodes else None

@@ -36,6 +36,7 @@ from orchestrator.core.scheduling.explanations import PLANNED_JOB_ID
 from orchestrator.core.scheduling.queue import as_reported, decide_queue
 from orchestrator.core.spec import JOB_ID, JobSpec, dump, without_values
 from orchestrator.core.spec_changes import with_changes
+from orchestrator.core.spec_defaults import apply_defaults, open_fields, reopen_resources
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.studies.compare import rivals
 from orchestrator.core.verbs import REFUSALS, Effect, Verb, effect
@@ -106,11 +107,15 @@ class Service(OnBehalf):
     def _ownership(self) -> Ownership:
         return Ownership(self._store.projects).acting_for(self.principal)
 
+    def with_defaults(self, spec: JobSpec) -> JobSpec:
+        """Return the spec with the values that the server chooses for today's nodes. Raises InvalidSpec."""
+        return apply_defaults(spec, self._known_nodes.all() if spec.resources.gpus_per_node else ())
+
     def _admitted(self, spec: JobSpec, *, new_storage: bool = True) -> JobSpec:
-        """Return the spec with its project, and with the ids of the jobs whose outputs it reads or that it awaits."""
+        """Return the spec with its defaults and project, and with the ids of the jobs whose outputs it reads or that it awaits."""
         if spec.max_cost is not None and spec.study is None:
             self._costs.require_prices()
-        spec = admit(spec, self._store.projects.all(), self._queries, self._closed)
+        spec = admit(self.with_defaults(spec), self._store.projects.all(), self._queries, self._closed)
         if new_storage and spec.checkpoint.storage is not None and (problem := self._stored.unusable(spec.checkpoint.storage)):
             raise Refused("storage_unusable", problem, "checkpoint.storage")
         spec = self._inputs.resolved(with_parents(spec, self._queries), self._queries, self._ownership)
@@ -118,6 +123,7 @@ class Service(OnBehalf):
 
     def caveat(self, spec: JobSpec) -> str:
         """Return what the submitter should know, such as what a study may cost. Raises like ``plan``."""
+        spec = self.with_defaults(spec)
         if spec.study is None:
             return spec.caveat
         cost = most_cost(without_values(self._admitted(spec))[0], self._known_nodes, self._costs, self._clock.now())
@@ -126,11 +132,12 @@ class Service(OnBehalf):
     def submit(self, spec: JobSpec, idempotency_key: str | None, body_hash: str) -> tuple[Job, bool]:
         """Create a job, or find the one that the same key created before. Return it and whether it is new. ``body_hash``: of the spec
         without secret values. Raises KeyReused, InvalidSpec, Refused ``bundle_not_found``, ``storage_unusable``, ``secrets_locked``."""
+        chosen = open_fields(spec)
         spec = self._admitted(spec)
         origin, now = self.starts_from(spec, planning=False), self._clock.now()
         self._check_bundle(spec)  # last, because clients upload the code when nothing else is wrong
         spec, values = without_values(spec)
-        job = _new_job(self._new_id(), spec, now, origin=origin)
+        job = _new_job(self._new_id(), spec, now, origin=origin, chosen=chosen)
         where = "" if origin is None else f"; starts {_from(origin)}"
         caveat = self.caveat(spec)
         event = Event(job.id, now, str(Reason.SUBMITTED), f"submitted as {spec.name!r}{where}" + (f". {caveat}" if caveat else ""))
@@ -297,7 +304,9 @@ class Service(OnBehalf):
         """
         parent = self.job(ref)
         check(Verb.RETRY, parent)
-        spec, new = without_values(with_changes(parent.spec, changes)) if changes else (parent.spec, {})
+        spec = reopen_resources(parent.spec, parent.chosen)
+        spec, new = without_values(with_changes(spec, changes)) if changes else (spec, {})
+        chosen = open_fields(spec)
         spec = spec.model_copy(update={"project": spec.project or parent.project})
         if not parent.chain.awaits and spec.after == parent.spec.after:  # they have ended, and may be deleted by now
             spec = spec.model_copy(update={"after": ()})
@@ -305,7 +314,7 @@ class Service(OnBehalf):
         origin, now = self._origins.of_retry(parent, step), self._clock.now()
         if spec.bundle != parent.spec.bundle or spec.study:
             self._check_bundle(spec)
-        job = equipped(_new_job(self._new_id(), spec, now, parent=parent.id, origin=origin), parent)
+        job = equipped(_new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen), parent)
         where = "from zero" if origin is None else _from(origin)
         if job.set_state is not None and job.set_state.started:
             where = "the members that have no result, each from its checkpoint"
@@ -313,7 +322,9 @@ class Service(OnBehalf):
             where += f", because NaN has ruined the newest state, of step {ruined}"
         changed = f"; changed: {', '.join(sorted(changes))[:300]}" if changes else ""
         event = Event(job.id, now, str(Reason.SUBMITTED), f"submitted as a retry of job {parent.id}; starts {where}{changed}")
-        asked = hashlib.sha256(json.dumps(["retry", parent.id, step, dump(spec)], sort_keys=True).encode()).hexdigest()
+        request = dump(spec)
+        request["resources"] |= dict.fromkeys(reopen_resources(spec, chosen).resources.left_open)  # they change with the nodes
+        asked = hashlib.sha256(json.dumps(["retry", parent.id, step, request], sort_keys=True).encode()).hexdigest()
         try:
             sealed = self._secrets.of_retry(parent, spec.secrets, new)
         except Locked as error:

@@ -10,6 +10,7 @@ import logging
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
+from dataclasses import replace
 from functools import partial
 from itertools import takewhile
 from typing import Any
@@ -22,13 +23,13 @@ from orchestrator.core.states import AttemptState
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.event_log import log_node_events
 from orchestrator.loop.capacity_meter import CapacityMeter
+from orchestrator.loop.usage_meter import UsageMeter
 from orchestrator.ports import Clock, Monitors, NodeStore
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
 from workers.system.background import start_thread
 
 _log = logging.getLogger(__name__)
 REPORTS_S = 0.5  # passes that follow each other faster reuse the monitors' reports
-USAGE_S = 15.0  # between saves of the nodes' usage
 AMENDED_S = 120.0  # an incident is read again for this long, because its blame may move to a node that turns out to be lost
 MAX_CALLS, MAX_LOAD_CHECKS = 8, 4  # at a time; long checks must leave room for those that jobs wait for
 PARTNERS = 8  # offered to a network check
@@ -49,9 +50,10 @@ class NodePass:
         self._store, self._monitors, self._clock, self._wake, self._submit = store, monitors, clock, wake, submit
         self._calls: dict[str, tuple[Request, Future[Any]]] = {}  # by node
         self._reports: dict[str, HealthReport] = {}
-        self._reports_at = self._usage_at = 0.0
+        self._reports_at = 0.0
         self._incidents_seen = 0
         self._capacity = CapacityMeter(store)
+        self._usage = UsageMeter(store)
 
     def run(self, world: World, fence: int) -> World:
         """Apply the node rules, and return ``world`` with their result. Raises Conflict, LeaseLost, Unavailable."""
@@ -65,14 +67,14 @@ class NodePass:
         incidents = self._store.blaming(self._incidents_seen, now - DAY)
         alarms, bundles = self._store.alarms(), {job.id: job.spec.bundle for job in world.jobs}
         plan = plan_nodes(NodeWorld(records, world.nodes, alarms, busy, self._reports, incidents, checked, cleared, bundles), now)
-        self._save(plan, fence, now)
+        self._save(plan, fence)
         settled = takewhile(lambda found: abs(now - found[1].at) > AMENDED_S, incidents)
         self._incidents_seen = max((number for number, _ in settled), default=self._incidents_seen)
         records |= {change.record.name: change.record for change in plan.changes}
         self._start_calls(records, busy)
         world = apply_cordons(world, records, now, monitored=self._monitors is not None)
         self._capacity.look(world, fence, now)
-        return world
+        return replace(world, idle_gpus=self._usage.look(world, records, self._reports, fence, now))
 
     def _read_reports(self, records: Mapping[str, NodeRecord], now: float) -> None:
         if self._monitors is None or abs(now - self._reports_at) < REPORTS_S:
@@ -101,13 +103,10 @@ class NodePass:
                 del self._calls[name]
         return checked, cleared
 
-    def _save(self, plan: NodePlan, fence: int, now: float) -> None:
+    def _save(self, plan: NodePlan, fence: int) -> None:
         if plan.changes or plan.forget or plan.alarms:
             self._store.save(plan, fence)
             log_node_events(plan.all_events)
-        if self._reports and abs(now - self._usage_at) >= USAGE_S:
-            self._usage_at = now
-            self._store.save_usage({name: report.usage for name, report in self._reports.items()}, fence)
 
     def _start_calls(self, records: Mapping[str, NodeRecord], busy: Collection[str]) -> None:
         running = {name: request for name, (request, future) in self._calls.items() if not future.done()}

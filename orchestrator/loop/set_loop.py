@@ -180,10 +180,11 @@ class SetLoop:
         old, origin = start.follows, job.origin if start.spec.start_from or job.spec.sweep else None
         if old is not None:
             origin = newest_sound(old, self._store.checkpoints(old.id, 200, None)[0]) or old.origin
+        chosen = tuple(name for name in job.chosen if name != "name") if job.spec.sweep else ()
         made = Job(
             new_job_id(), start.spec.name, start.spec, JobState.PENDING, str(Reason.SUBMITTED), "waiting for the scheduler", now,
             parent=old.id if old else None, origin=origin, project=job.project, user=job.user, chain=Chain(winners=job.chain.winners),
-            member_of=job.id, stop_at=start.stop_at,
+            member_of=job.id, stop_at=start.stop_at, chosen=chosen,
         )  # fmt: skip
         where = "" if origin is None else f"; starts from the checkpoint of step {origin.step} of {origin.source}"
         return made, Event(made.id, now, str(Reason.SUBMITTED), f"submitted by {job.kind} {job.id}{where}")

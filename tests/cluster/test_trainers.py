@@ -31,7 +31,6 @@ example.main()
 def example(server: Server, library: str, steps: int = STEPS, wrapper: str = "", **changes: Any) -> Job:
     folder = EXAMPLES / "digits" / f"with_{library}"
     spec = yaml.safe_load((folder / "job.yaml").read_text())
-    del spec["working_dir"]
     spec["command"] += ["--steps", str(steps)]
     script = (folder / "train.py").read_text()
     return server.submit({"train.py": wrapper, "example.py": script} if wrapper else {"train.py": script}, **spec | changes)

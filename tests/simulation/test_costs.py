@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from api.pages.charts.axes import Scale
 from api.pages.views.timeline import Curve, timeline
+from orchestrator.core import gpu_use
 from orchestrator.core.ledger import booking
 from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.ledger.prices import Price
@@ -16,13 +18,14 @@ from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
 from orchestrator.core.states import JobState
 from orchestrator.jobs.costs import Costs, Ledger
 from orchestrator.loop.node_pass import NodePass
-from tests.orchestrator.nodes.fleet import fault
+from tests.orchestrator.nodes.fleet import PASSED, fault
 from tests.simulation.checks import Violation
+from tests.simulation.clock import at_once
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.scenarios import submit, training, trains_again, until
 from workers.agent.coordinator_state import Kept
-from workers.contract.health import RECORDED_MARK, HealthReport
+from workers.contract.health import RECORDED_MARK, GpuUsage, HealthReport, Usage
 from workers.contract.timesheet import Bucket
 
 
@@ -139,6 +142,43 @@ def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failure
     (mark,) = timeline(Scale(job.created_at, run.clock.now()), run.store.attempts(job.id), [incident], [], Curve(), run.clock.now()).marks
     assert (mark.shape, "The job left a sick node" in mark.text) == ("drill" if is_recorded else "move", True)
     assert any(event.message.startswith("training continues after") for event in group.group.events)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("busy", "age_s", "wasted"), [(0, 0, True), (3, 0, False), (None, 0, False), (0, 600, False)], ids=["idle", "slow", "unread", "stale"]
+)
+def test_an_idle_gpu_is_waste(run: Run, monkeypatch: pytest.MonkeyPatch, busy: float | None, age_s: float, wasted: bool) -> None:
+    def reports(_: object) -> dict[str, HealthReport]:
+        usage = Usage(gpus=tuple(GpuUsage(index, busy_percent=percent) for index, percent in enumerate(percents)))
+        return {"node0": HealthReport((), "", run.clock.now() - age_s, usage)}
+
+    def gpu_hours_of_next(seconds: float) -> tuple[float, ...]:
+        before = ledger(run).totals.gpu_hours
+        wait(run, seconds)
+        after = ledger(run).totals.gpu_hours
+        return tuple(after.get(bucket, 0) - before.get(bucket, 0) for bucket in (Bucket.IDLE_GPUS, Bucket.PRODUCTIVE))
+
+    monkeypatch.setattr(gpu_use, "IDLE_AFTER_S", 20)
+    monkeypatch.setattr(booking, "IDLE_AFTER_S", 20)
+    percents = [90.0] * 4
+    run.cluster.labels = {"node0": {"gpu_type": "H100"}}
+    monitors = SimpleNamespace(reports=reports, check=lambda *_: PASSED)
+    run.servers[0] = run.new_server(0, NodePass(run.store.nodes, monitors, run.clock, run.wake, at_once))
+    training(run, gpus_per_node=4)
+    percents[1] = busy
+    assert gpu_hours_of_next(15)[0] == 0
+    wait(run, 20)
+    idle, productive = gpu_hours_of_next(15)
+    assert idle / (idle + productive) == pytest.approx(0.25 if wasted else 0, abs=0.02)
+    percents[1] = 90
+    wait(run, 15)
+    assert gpu_hours_of_next(10)[0] == pytest.approx(0)
+    totals = ledger(run).totals
+    assert totals.gpu_hours.get(Bucket.IDLE_GPUS, 0) * HOUR == pytest.approx(50 if wasted else 0, abs=7)
+    assert sum(totals.gpu_hours.values()) == pytest.approx(4 * totals.held_s / HOUR)
+    warnings = run.store.warnings(run.jobs)[run.jobs[0]]
+    assert [(each.reason, "GPU 1 of node0" in each.message) for each in warnings] == ([("GpuIdle", True)] if wasted else [])
 
 
 @pytest.mark.parametrize("ending", ["a killed rank", "a lost node", "two lost nodes"])

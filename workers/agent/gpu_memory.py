@@ -15,7 +15,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.accelerators.vendors import Vendor, node_vendor
+from keepstep.accelerators.vendors import Vendor, identify_gpus, node_vendor
 from keepstep.launcher.process_tree import os_state
 from keepstep.reasons import EventReason
 from workers.agent.ranks import Ranks
@@ -46,10 +46,9 @@ class Unowned:
 
 def gpus_of_job(reading: Mapping[str, Any], vendor: Vendor, env: Mapping[str, str]) -> dict[str, Any]:
     """Return the GPUs of a probe's reading that ``env`` selects by number, UUID or the start of a UUID. Leave out what is in doubt."""
-    names = [name.strip() for name in env.get(vendor.visible, "").split(",")]
-    numbers = names if all(env.get(name) == value for name, value in vendor.numbering) else []
+    names = identify_gpus(vendor, env)
     uuids = tuple(name for name in names if name.startswith("GPU-"))
-    return {index: gpu for index, gpu in reading.items() if index in numbers or gpu["uuid"].startswith(uuids)}
+    return {index: gpu for index, gpu in reading.items() if index in names or gpu["uuid"].startswith(uuids)}
 
 
 def _unowned(gpu: Mapping[str, Any]) -> Unowned:

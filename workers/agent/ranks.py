@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.accelerators.nccl_config import configures_interface
+from keepstep.accelerators.vendors import NUMBERING, NVIDIA, identify_gpus, node_vendor
 from keepstep.client.exposed_secrets import exposed
 from keepstep.launcher.drills import inject, remove_cgroup
 from keepstep.launcher.process_tree import end_orphans, send_signal
@@ -264,6 +265,8 @@ class Ranks:
         self._files.status_page(number).unlink(missing_ok=True)
         report = RankReport(number, self.index, place.node_id, local_rank, order.generation, None, RankState.LAUNCHED, **known)
         report = replace(report, started_at=time.time(), node_name=place.name, role=self.spec.role_of(number))
+        if local_rank == 0 and self.spec.resources.gpus_per_node:  # as Ray assigned them, whatever the job's `env` claims
+            report = replace(report, node_gpus=identify_gpus(node_vendor() or NVIDIA, {**NUMBERING, **os.environ}))
         last_words = LastWords(has_gpus=bool(self.spec.resources.gpus_per_node))
         self._ranks[number] = WatchedRank(report, order, Window(report.recent_times), self.shm, self._folders, last_words)
         log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number), last_words)

@@ -61,6 +61,8 @@ class GpuUsage:
     memory_percent: float | None = None
     temperature_c: float | None = None
     power_w: float | None = None
+    uuid: str | None = None
+    job_id: str | None = None  # the server adds it
 
 
 @dataclass(frozen=True)
@@ -74,7 +76,7 @@ class WarmUsage:
 
 @dataclass(frozen=True)
 class Usage:
-    """The newest sample, for display only. None: unknown."""
+    """The newest sample. None: unknown."""
 
     cpu_percent: float | None = None
     memory_percent: float | None = None

@@ -222,6 +222,7 @@ class RankReport:
     loaded_at: float | None = None  # when the script asked for its state
     counted: bool = False  # the script reports no steps, so ``step`` counts its optimizer's updates
     loaded_step: int | None = None  # if ``counted``: the optimizer's own count before them; None: ``step`` does not follow such a count
+    node_gpus: tuple[Identifier, ...] = ()  # only for the first rank of a node: numbers or UUIDs of the job's GPUs there
 
     @property
     def serves(self) -> bool:

@@ -23,10 +23,11 @@ class Bucket(StrEnum):
     ENDING = "ending"  # after the last step
     UNMEASURED = "unmeasured"  # the script ran, but reports no steps
     SPARE = "spare"  # nodes that stand by
+    IDLE_GPUS = "idle_gpus"  # GPUs that the job held, but did not use
 
 
 # The others have a cost but no seconds: they hold a part of the job's hardware while the rest does something else.
-TIMED_BUCKETS = tuple(bucket for bucket in Bucket if bucket is not Bucket.SPARE)
+TIMED_BUCKETS: tuple[Bucket, ...] = tuple(bucket for bucket in Bucket if bucket not in (Bucket.SPARE, Bucket.IDLE_GPUS))
 
 
 @dataclass(frozen=True)

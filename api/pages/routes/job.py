@@ -16,6 +16,7 @@ from api.pages.charts import bars, strips
 from api.pages.charts.axes import Scale
 from api.pages.charts.timeline import SHAPES, Point, draw
 from api.pages.views import performance
+from api.pages.views.gpu_chart import build_gpu_chart
 from api.pages.views.headline import headline
 from api.pages.views.incidents import IncidentView, frequent_node, longest
 from api.pages.views.timeline import Curve, main_metric, ranges, timeline
@@ -27,6 +28,7 @@ from orchestrator.core import job_warnings
 from orchestrator.core.at_risk import at_risk
 from orchestrator.core.failure_advice import advise_after_failure
 from orchestrator.core.model import Event, Job
+from orchestrator.core.spec_defaults import chosen_values
 from orchestrator.core.states import JobState
 from orchestrator.errors import Refused, Unavailable
 from orchestrator.jobs.costs import Ledger
@@ -177,6 +179,9 @@ def _overview(
     checkpoints, _ = here.queries.checkpoints(job.id, CHECKPOINTS, None)
     events, _ = here.queries.events(job.id, FEW + 1, None, newest_first=True)
     warnings = _warnings(here, job)
+    gpu_chart = None
+    if attempts and job.spec.resources.gpus_per_node:
+        gpu_chart = build_gpu_chart(here.queries.gpu_history(job.id), offered[span][1].low, now)
     return _page(
         request, "job/page.html", job=job, ledger=ledger, newest=ledger.newest, currency=here.costs.currency,
         headline=headline(job, ledger.totals, forecast, reports, now), rail=strips.rail, main_metric=main_metric(job.metrics),
@@ -186,6 +191,7 @@ def _overview(
         frequent_node=frequent_node(incidents), longest=longest(incidents),
         ranks=ranks, deviations={row.report.rank: row.deviation for row in ranks if row.deviation is not None},
         checkpoints=checkpoints, events=events, outputs=outputs, failure_advice=advise_after_failure(job),
+        gpu_chart=gpu_chart, chosen=chosen_values(job.spec, job.chosen),
         losses=[loss_text(loss.steps, loss.seconds, loss.source) for loss in at_risk(job) or ()],
     )  # fmt: skip
 

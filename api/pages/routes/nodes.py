@@ -11,6 +11,7 @@ from api.pages.forms import Form, validated
 from api.pages.rendering import page, redirect
 from api.pages.routes.job_list import Search
 from api.pages.views import nodes
+from api.pages.views.gpu_chart import build_gpu_chart
 from api.server import threads
 from api.server.answers.nodes import HISTORY
 from api.server.context import Cursor, ServerContext
@@ -18,7 +19,7 @@ from api.server.pagination import page_of
 from api.server.routes.nodes import Name, NodeRequest
 from orchestrator.core.model import Wish
 from orchestrator.core.nodes.advice import raised_alarms
-from orchestrator.core.nodes.records import NodeRecord
+from orchestrator.core.nodes.records import DAY, NodeRecord
 from orchestrator.core.spec_errors import InvalidSpec
 from orchestrator.errors import Refused
 from orchestrator.node_service import NodeService
@@ -37,14 +38,20 @@ def nodes_page(request: Request, here: ServerContext, q: Search = "", cursor: Cu
     on_page, following = page_of(sorted(found, key=lambda record: urgency[record.name]), threads.PAGE, cursor)
     shown = here.nodes.explain(on_page)
     usage = here.nodes.usage(shown)
+    workers = {record.name for record in records if record.seen.cpus or not record.seen.head}
+    urgent = {name for name, level in urgency.items() if level is nodes.Urgency.NEEDS_YOU}
     return page(
         request,
         "nodes/list.html",
         rows=[nodes.row(view, usage.get(view.record.name)) for view in shown],
         job_names=here.queries.job_names({job for view in shown for job in view.jobs}),
         total=len(records),
-        urgent=[*urgency.values()].count(nodes.Urgency.NEEDS_YOU),
-        counts=Counter(urgency[record.name] for record in found),
+        workers=len(workers),
+        shown_workers=sum(record.name in workers for record in on_page),
+        urgent=len(urgent & workers),
+        head_is_urgent=bool(urgent - workers),
+        counts=Counter(urgency[record.name] for record in found if record.name in workers),
+        heads={urgency[record.name] for record in found if record.name not in workers},
         capacity=nodes.capacity(records),
         raised=raised_alarms(here.nodes.alarms()),
         cluster_problem=here.status.cluster_problem(),
@@ -57,11 +64,13 @@ def nodes_page(request: Request, here: ServerContext, q: Search = "", cursor: Cu
 @router.get("/nodes/{name}")
 def node_page(request: Request, here: ServerContext, name: Name) -> Response:
     view = here.nodes.stored_node(name)
+    now = here.clock.now()
     return page(
         request,
         "nodes/node.html",
         row=nodes.row(view, here.nodes.usage([view]).get(view.record.name)),
         job_names=here.queries.job_names(view.jobs),
+        gpu_chart=build_gpu_chart(here.nodes.gpu_history(view.record.name), now - DAY, now),
         actions=nodes.actions(view.record),
         history=here.nodes.history(view.record.name, HISTORY),
         cluster_problem=here.status.cluster_problem(),

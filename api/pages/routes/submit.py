@@ -30,6 +30,7 @@ from orchestrator.adapters.storage.zip_check import BadBundle
 from orchestrator.core.model import Job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_changes import with_changes
+from orchestrator.core.spec_defaults import chosen_values, open_fields, reopen_resources
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.verbs import Verb
 from orchestrator.errors import Forbidden, NotFound, Refused, Unavailable
@@ -63,7 +64,7 @@ def submit_form(request: Request) -> Response:
 def retry_form(here: ServerContext, request: Request, ref: Ref) -> Response:
     parent = here.service.job(ref)
     check(Verb.RETRY, parent)
-    return _editor(request, parent, Draft(spec=spec_form.as_yaml(parent.spec)))
+    return _editor(request, parent, Draft(spec=spec_form.as_yaml(_as_given(parent))))
 
 
 @router.post("/submit")
@@ -122,20 +123,25 @@ def _store(here: UseCases, upload: IO[bytes]) -> str:
 
 
 def _review(here: UseCases, request: Request, parent: Job | None, draft: Draft, spec: JobSpec) -> Response:
-    changes = spec_form.changes(parent.spec, spec) if parent else {}
+    changes = spec_form.changes(_as_given(parent), spec) if parent else {}
     if parent is None:
-        origin = here.service.starts_from(spec)
+        origin = here.service.starts_from(here.service.with_defaults(spec))
     else:
-        spec, origin = with_changes(parent.spec, changes), here.service.retry_starts_from(parent, draft.start_step())
-    plan = plan_answer(here.service.plan(spec), origin, spec.caveat)
-    shown = {"spec": spec, "yaml": spec_form.as_yaml(spec), "changed": sorted(changes), "plan": plan}
+        spec, origin = with_changes(_as_given(parent), changes), here.service.retry_starts_from(parent, draft.start_step())
+    complete = here.service.with_defaults(spec)
+    plan = plan_answer(here.service.plan(complete), origin, complete.caveat, chosen_values(complete, open_fields(spec)))
+    shown = {"spec": complete, "yaml": spec_form.as_yaml(spec), "changed": sorted(changes), "plan": plan}
     return page(request, "submit/review.html", 200, parent=parent, draft=draft, **shown)
+
+
+def _as_given(job: Job) -> JobSpec:
+    return reopen_resources(job.spec, job.chosen)
 
 
 def _start(here: UseCases, parent: Job | None, draft: Draft, spec: JobSpec) -> Job:
     if parent is None:
         return here.service.submit(spec, str(draft.key), fingerprint(spec))[0]
-    return here.service.retry(parent.id, draft.start_step(), str(draft.key), spec_form.changes(parent.spec, spec))[0]
+    return here.service.retry(parent.id, draft.start_step(), str(draft.key), spec_form.changes(_as_given(parent), spec))[0]
 
 
 def _editor(request: Request, parent: Job | None, draft: Draft, status: int = 200, *problems: FieldError) -> Response:

@@ -25,6 +25,7 @@ USES = {
     "setup": ("starting and ending", WASTES["startup"][0]),
     "nodes": ("preparing and changing nodes", (Bucket.PREPARING, Bucket.MOVING)),
     "spare": (BUCKETS[Bucket.SPARE], (Bucket.SPARE,)),
+    "unused": (BUCKETS[Bucket.IDLE_GPUS], (Bucket.IDLE_GPUS,)),
     "unmeasured": (BUCKETS[Bucket.UNMEASURED], (Bucket.UNMEASURED,)),
 }
 FINDINGS = {
@@ -67,7 +68,7 @@ def uses(totals: Totals) -> list[Use]:
     found = []
     for color, (name, buckets) in USES.items():
         seconds = sum(totals.seconds.get(bucket, 0.0) for bucket in buckets)
-        found.append(Use(color, name.capitalize(), _parts(buckets, totals), seconds, totals.basis.share(buckets)))
+        found.append(Use(color, name[0].upper() + name[1:], _parts(buckets, totals), seconds, totals.basis.share(buckets)))
     return [use for use in found if use.share]
 
 

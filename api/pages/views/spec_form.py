@@ -12,13 +12,14 @@ from keepstep.client import job_file
 from keepstep.client.exposed_secrets import exposed
 from orchestrator.core.spec import JobSpec, dump, without_values
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
+from orchestrator.core.spec_sections import FOLLOW_GPUS
 
 EXAMPLE = """\
 name: my-training
 framework: pytorch
 command: [python, train.py]
 working_dir: .
-resources: {nodes: 1, processes_per_node: 1, gpus_per_node: 0}
+resources: {nodes: 1, gpus_per_node: 0}
 checkpoint: {every_steps: 100}
 """
 NO_CODE = "a web page cannot read your folder; choose a zip of it or another job’s code, or remove this line to run without code"
@@ -29,6 +30,11 @@ STAND_IN = "?"  # lets a secret that a retry keeps pass validation
 def as_yaml(spec: JobSpec) -> str:
     """Return the fields that differ from their defaults, with null for secrets and for variables that look like secrets."""
     fields = without_values(spec)[0].model_dump(mode="json", exclude_defaults=True, exclude={"left_out"})
+    given = spec.resources.model_dump(include=set(FOLLOW_GPUS), exclude_unset=True)
+    if given:
+        fields["resources"] = fields.get("resources", {}) | given
+    if spec.needs_strategy:
+        del fields["strategy"]
     if spec.env:
         fields["env"] |= dict.fromkeys(exposed(spec.env))
     if spec.sweep and spec.sweep.metric:  # some metrics have no default goal
@@ -81,4 +87,4 @@ def _flat(spec: JobSpec) -> dict[str, Any]:
     for name, value in dump(spec).items():
         if name != "left_out":  # not in the form
             flat |= {f"{name}.{inner}": item for inner, item in value.items()} if isinstance(value, dict) else {name: value}
-    return flat
+    return flat | {f"resources.{name}": None for name in spec.resources.left_open}

@@ -31,6 +31,7 @@ MEANINGS = {
     "lost": "restarts, and work that was done twice",
     "setup": "before the first step and after the last",
     "nodes": "installing packages, copying inputs, and planned moves",
+    "unused": "GPUs that a job held, but did not use",
     "spare": "nodes that stand by for a faster recovery",
     "unmeasured": "KeepStep cannot tell what these jobs did",
 }
@@ -81,7 +82,7 @@ class Unit:
     def parts(self, totals: Totals) -> list[Part]:
         """Return what the amount was spent on. The shares add up to 1."""
         return [
-            Part(color, name.capitalize(), MEANINGS[color], self.amount(totals, buckets) or 0.0, totals.basis.share(buckets))
+            Part(color, name[0].upper() + name[1:], MEANINGS[color], self.amount(totals, buckets) or 0.0, totals.basis.share(buckets))
             for color, (name, buckets) in USES.items()
             if totals.basis.share(buckets) or self.amount(totals, buckets)
         ]

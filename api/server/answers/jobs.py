@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 from api.server.answers.times import utc, utc_or_none
 from keepstep.client import answers
@@ -21,6 +22,7 @@ from orchestrator.core.recovery_advice import recovery_advice
 from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.sets.state import SetState
 from orchestrator.core.spec import shown
+from orchestrator.core.spec_defaults import chosen_values
 from orchestrator.core.states import JobState
 from workers.contract.messages import Incident, NodePlace, Origin, RankReport
 from workers.contract.profiles import Profile
@@ -44,13 +46,14 @@ def job_answer(job: Job, warnings: Sequence[Event], folder: str, forecast: CostF
         unreachable_since=utc_or_none(job.unreachable_since), checkpoint_progress=_progress(job),
         rank_loss=rank_loss, node_loss=node_loss, cost_stop=_cost_stop(forecast), next_step=advise_after_failure(job),
         estimated_end_at=utc_or_none(estimate_stop_time(job, forecast, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),
+        chosen=chosen_values(job.spec, job.chosen), caveat=job.spec.caveat,
     )  # fmt: skip
 
 
-def plan_answer(place: Placement | Waiting, origin: Origin | None, caveat: str) -> answers.Plan:
+def plan_answer(place: Placement | Waiting, origin: Origin | None, caveat: str, chosen: dict[str, Any]) -> answers.Plan:
     if isinstance(place, Waiting):
         return answers.Plan(
-            fits=False, reason=place.reason, message=place.message, nodes=[], origin=_origin(origin), caveat=caveat,
+            fits=False, reason=place.reason, message=place.message, nodes=[], origin=_origin(origin), caveat=caveat, chosen=chosen,
             estimated_start_at=utc_or_none(place.estimated_start_at),
             victims=[eviction.job_id for eviction in place.claim.evictions] if place.claim else [],
         )  # fmt: skip
@@ -58,7 +61,7 @@ def plan_answer(place: Placement | Waiting, origin: Origin | None, caveat: str) 
     message = f"would start at once on {len(nodes)} node{'' if len(nodes) == 1 else 's'}"
     return answers.Plan(
         fits=True, reason=Reason.PLACED, message=message, nodes=nodes, origin=_origin(origin), caveat=caveat, estimated_start_at=None,
-        victims=[],
+        victims=[], chosen=chosen,
     )  # fmt: skip
 
 

@@ -20,7 +20,8 @@ from keepstep.client import answers
 from keepstep.client.drills import Fault
 from orchestrator.core.model import Job
 from orchestrator.core.spec import JobSpec, without_values
-from orchestrator.core.spec_sections import MAX_WORLD_SIZE
+from orchestrator.core.spec_defaults import chosen_values, open_fields
+from orchestrator.core.spec_sections import FOLLOW_GPUS, MAX_WORLD_SIZE
 from orchestrator.core.spec_values import LabelName, LabelValue, refuse
 from orchestrator.core.states import JobState
 from orchestrator.use_cases import UseCases
@@ -170,13 +171,17 @@ def fingerprint(spec: JobSpec) -> str:
     """Return a hash that is the same for equivalent specs, even if a later version adds fields. Covers only the names of secrets, because a
     short value could be guessed from its hash."""
     known = without_values(spec)[0].model_dump(mode="json", exclude_defaults=True)
+    if spec.resources.gpus_per_node:  # then asking for one rank differs from leaving that open
+        known["resources"] |= spec.resources.model_dump(include=set(FOLLOW_GPUS), exclude_unset=True)
     return hashlib.sha256(json.dumps(known, sort_keys=True).encode()).hexdigest()
 
 
 @router.post("/plan", summary="Plan a job", responses=documented(413, 422), openapi_extra=body(JobSpec))
 def plan(here: ServerContext, spec: Submitted) -> answers.Plan:
     """Validates the job spec, and returns where the job would run if you submitted it now, or why it would wait. Changes nothing."""
-    return plan_answer(here.service.plan(spec), here.service.starts_from(spec), here.service.caveat(spec))
+    names = open_fields(spec)
+    spec = here.service.with_defaults(spec)
+    return plan_answer(here.service.plan(spec), here.service.starts_from(spec), here.service.caveat(spec), chosen_values(spec, names))
 
 
 @router.get("", summary="List jobs", responses=documented(404, 422))

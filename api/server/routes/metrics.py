@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -24,6 +24,7 @@ from orchestrator.core.nodes.records import KEEPSTEP, Alarms
 from orchestrator.errors import Unavailable
 from orchestrator.loop.reconciler import Work
 from orchestrator.node_service import NodeView
+from workers.contract.health import Usage
 from workers.contract.timesheet import Bucket
 
 router = APIRouter(tags=["health"], route_class=threads.Route)
@@ -39,7 +40,9 @@ def metrics(here: ServerContext) -> Response:
         found += _of_loop(here.status.pass_age_s())
         found += _of_jobs(here.queries.figures(), here.clock.now())
         found += _of_usage(here.costs.overall(), here.costs.currency)
-        found += _of_nodes(here.nodes.stored(), here.nodes.alarms())
+        nodes = here.nodes.stored()
+        found += _of_nodes(nodes, here.nodes.alarms())
+        found += _of_gpus(here.nodes.usage(nodes))
     registry = CollectorRegistry()
     registry.register(_Collected([*found, *_of_server(here.status.work(), here.status.database_failures())]))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
@@ -122,6 +125,18 @@ def _of_nodes(views: Sequence[NodeView], alarms: Alarms) -> Iterator[Metric]:
     yield from (nodes, conditions, cordons)
     tripped = alarms.breaker_since is not None
     yield GaugeMetricFamily("keepstep_breaker_tripped", "1 while the circuit breaker stops automatic cordons.", value=tripped)
+
+
+def _of_gpus(usage: Mapping[str, Usage]) -> Iterator[Metric]:
+    labels = ["node", "gpu", "job_id"]
+    busy = GaugeMetricFamily("keepstep_gpu_utilization_ratio", "Share of the time in which a GPU computes, 0 to 1.", labels=labels)
+    memory = GaugeMetricFamily("keepstep_gpu_memory_ratio", "Share of a GPU's memory that is in use, 0 to 1.", labels=labels)
+    for node, sample in usage.items():
+        for gpu in sample.gpus:
+            for family, percent in ((busy, gpu.busy_percent), (memory, gpu.memory_percent)):
+                if percent is not None:
+                    family.add_metric([node, str(gpu.index), gpu.job_id or ""], percent / 100)
+    yield from (busy, memory)
 
 
 def _of_loop(age: float | None) -> Iterator[Metric]:

@@ -2,5 +2,5 @@ name: char-lm-jax
 framework: jax
 command: [python, with_jax/train.py, --steps, "2000"]
 working_dir: ..  # includes the data
-resources: {nodes: 2, processes_per_node: 1, cpus_per_node: 1, memory_gb: 2}
+resources: {nodes: 2}
 checkpoint: {every_steps: 100, snapshot_every_steps: 1, keep_last: 3}

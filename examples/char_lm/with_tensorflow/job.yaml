@@ -3,5 +3,5 @@ framework: tensorflow
 strategy: multi_worker_mirrored
 command: [python, with_tensorflow/train.py, --steps, "2000"]
 working_dir: ..  # has the text
-resources: {nodes: 2, processes_per_node: 1, cpus_per_node: 1, memory_gb: 2}
+resources: {nodes: 2}
 checkpoint: {every_steps: 100, snapshot_every_steps: 1, keep_last: 3}

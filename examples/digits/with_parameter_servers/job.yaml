@@ -3,6 +3,5 @@ framework: tensorflow
 strategy: parameter_server
 roles: {chief: 1, worker: 2, ps: 1}
 command: [python, train.py, --steps, "1000"]
-working_dir: .
-resources: {nodes: 2, cpus_per_node: 1, memory_gb: 2}
+resources: {nodes: 2}
 checkpoint: {every_steps: 100}

@@ -1,6 +1,5 @@
 name: digits-transformers
 framework: transformers
 command: [python, train.py]
-working_dir: .
-resources: {nodes: 2, processes_per_node: 1, cpus_per_node: 1, memory_gb: 2}
+resources: {nodes: 2}
 checkpoint: {snapshot_every_steps: 1, every_steps: 500}

@@ -38,6 +38,8 @@ def job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str
         ("starts from", origin and f"step {origin['step']:,} of {origin['job_id'] or spec['start_from']['path']}"),
         ("command", f"`{shlex.join(spec['command'])}`"),
         ("framework", ", ".join(filter(None, (spec["framework"], spec["strategy"])))),
+        ("defaults", format_settings(job.get("chosen", {}))),
+        ("note", job.get("caveat")),
         ("project", job["project"] + (f", submitted by {job['user']}" if job["user"] else "")),
         ("priority", f"{job['priority']}, {'can' if job['preemptible'] else 'cannot'} be preempted{' yet' * may_become}"),
         ("labels", job["labels"]),
@@ -46,6 +48,11 @@ def job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str
         ("next step", job.get("next_step")),
     ]
     return [(name, value) for name, value in facts if value]
+
+
+def format_settings(values: dict[str, Any]) -> str:
+    """Return fields of a spec as --set takes them."""
+    return ", ".join(f"{name}={value:g}" if isinstance(value, float) else f"{name}={value}" for name, value in values.items())
 
 
 def _progress(job: Job, ranks: Sequence[Rank]) -> Facts:

@@ -15,7 +15,7 @@ import typer
 
 from keepstep.cli.commands import reports, show, watch
 from keepstep.cli.commands.follow import follow
-from keepstep.cli.commands.job_facts import job_facts
+from keepstep.cli.commands.job_facts import format_settings, job_facts
 from keepstep.cli.commands.options import AsJson, JobRef, Reason, StateDir, amount, connect
 from keepstep.client import commands
 from keepstep.client.client import FINAL, Client
@@ -23,11 +23,11 @@ from keepstep.client.drills import FAULTS
 from keepstep.client.errors import BadInput
 from keepstep.client.exposed_secrets import exposed
 from keepstep.client.speed import speed
-from keepstep.frameworks.registry import base_of, sharing_caveat, strategy_of
+from keepstep.frameworks.registry import base_of
 from keepstep.launcher.translation import find_tool
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Job, JobState
+    from keepstep.client.answers import Job, JobState, Plan
     from keepstep.client.job_file import JobFile
     from keepstep.client.upload_survey import Survey
 
@@ -103,11 +103,12 @@ def with_others(read: JobFile, array: str | None, after: list[str] | None) -> Jo
     return replace(read, spec=spec)
 
 
-def send(read: JobFile, detach: bool, wait_for: bool, as_json: bool, state_dir: Path | None) -> None:
-    """Submit a job, and continue as the options of `submit` say."""
+def send(read: JobFile, detach: bool, wait_for: bool, as_json: bool, state_dir: Path | None, guessed: dict[str, str] | None = None) -> None:
+    """Submit a job, and continue as the options of `submit` say. ``guessed``: fields that the command has filled in."""
     client = connect(state_dir)
     upload = _upload(read.upload, as_json)
     made = client.submit(read)
+    _show_choices(made, as_json, guessed)
     _advise(read)
     _print_and_follow(client, made, upload, detach, wait_for, as_json)
 
@@ -143,6 +144,7 @@ def retry(
     client = connect(state_dir)
     upload = _upload(found, as_json)
     made = client.retry(job, step=step, changes=changes, command=command or None, working_dir=found)
+    _show_choices(made, as_json)
     if found is None and "bundle" not in changes:
         from keepstep.cli.local_code import describe_old_code
 
@@ -150,6 +152,17 @@ def retry(
         if remark:
             show.remark(remark)
     _print_and_follow(client, made, upload, detach, wait_for, as_json)
+
+
+def _show_choices(answer: Job | Plan, as_json: bool, guessed: dict[str, str] | None = None) -> None:
+    """Print what the server chose, and its caveat. An older server sends neither."""
+    chosen = (guessed or {}) | answer.get("chosen", {})
+    if chosen and not as_json:
+        show.remark(f"chose {format_settings(chosen)}; change that with --set FIELD=VALUE")
+        if chosen.get("resources.processes_per_node", 1) != 1:
+            show.remark("each rank runs your script. If it starts its own processes or uses all GPUs, set resources.processes_per_node=1")
+    if answer.get("caveat"):
+        show.remark(answer["caveat"])
 
 
 def _advise(read: JobFile) -> None:
@@ -160,11 +173,6 @@ def _advise(read: JobFile) -> None:
         show.remark("command: has shell syntax, so bash runs it, and each restart repeats the script's imports. A plain command is faster")
     if names := exposed(spec.get("env", {})):
         show.remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
-    if caveat := strategy_of(spec["framework"], spec.get("strategy")).caveat:
-        show.remark(f"strategy: {caveat}")
-    resources = spec.get("resources", {})
-    if sharing := sharing_caveat(spec["framework"], resources.get("processes_per_node", 1), resources.get("gpus_per_node", 0)):
-        show.remark(sharing)
     if find_tool(command) and base_of(spec["framework"]) != "pytorch":
         show.remark(
             "command: starts its own ranks, so KeepStep sees them as one and cannot connect nodes. "
@@ -218,6 +226,7 @@ def plan(
     """Check a job spec without submitting it. Shows where the job would run now, or why it would wait."""
     read = _read(_choose_file(file, file_option), settings)
     answer = connect(state_dir).plan(read)
+    _show_choices(answer, as_json)
     _advise(read)
     upload = _upload(read.upload, as_json)
     if as_json:

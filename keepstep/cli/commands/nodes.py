@@ -38,7 +38,7 @@ def nodes(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     extra = {name: cells for name, cells in extra.items() if any(cells)}
     rows = [[n["name"], n["status"], show.age(n["since"]), len(n["jobs"]), *_free(n)] for n in items]
     show.table(
-        ["NAME", "STATUS", "FOR", "JOBS", "FREE CPUS", "GPUS", "GiB", *extra],
+        ["NAME", "STATUS", "FOR", "JOBS", "FREE CPUS", "FREE GPUS", "FREE GiB", *extra],
         [[*row, *cells] for row, *cells in zip(rows, *extra.values(), strict=True)],
         cut=extra.keys() & {"LABELS"},
     )
@@ -212,10 +212,17 @@ def _explain(found: Node) -> None:
 
 
 def _free(found: Node) -> list[str | None]:
+    """Return the cores, GPUs and GiB that a new job could get, each out of the node's total."""
     if not found["cpus"]:
         return [None] * 3
-    pairs = (found["free_cpus"], found["cpus"]), (found["free_gpus"], found["gpus"]), (found["free_memory_gb"], found["memory_gb"])
-    return [f"{round(free, 1):.4g}/{round(total, 1):.4g}" for free, total in pairs]
+    faulty = len({c["subject"] for c in found["conditions"] if c["subject"].startswith("GPU ") and c["action"] in ("cordon", "drain")})
+    faulty = min(faulty, found["gpus"])  # the monitor also sees GPUs that the node does not offer
+    free_gpus = min(found["free_gpus"], found["gpus"] - faulty)
+    pairs = [(found["free_cpus"], found["cpus"]), (free_gpus, found["gpus"]), (found["free_memory_gb"], found["memory_gb"])]
+    if found["wish"] != "schedulable":
+        pairs = [(0, total) for _, total in pairs]
+    cpus, gpus, memory = (f"{round(free, 1):.4g}/{round(total, 1):.4g}" for free, total in pairs)
+    return [cpus, f"{gpus} ({faulty} faulty)" if faulty else gpus, memory]
 
 
 def _labels(found: Node) -> str | None:

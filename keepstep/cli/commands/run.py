@@ -7,7 +7,6 @@ from typing import Annotated, Any
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.jobs import After, Array, Detach, Settings, WaitFor, send, with_others
 from keepstep.cli.commands.options import AsJson, StateDir
 from keepstep.client.errors import BadInput
@@ -34,7 +33,7 @@ def run(
 
     For example: keepstep run --nodes 2 --gpus H100:8 --with datasets -- python train.py --lr 0.001
 
-    Each GPU gets one rank, unless one process uses them all. Ctrl-C and exit codes work as for `submit`.
+    Ranks, cores and memory follow the GPUs. Ctrl-C and exit codes work as for `submit`.
     """
     from keepstep.cli import changes, guesses
     from keepstep.client import commands, job_file
@@ -50,10 +49,9 @@ def run(
     if packages:
         spec["runtime"] = {"packages": packages, "inherit": True}
     spec = job_file.changed(spec, changes.read(settings or ()))
-    chosen: dict[str, Any] = {"name": guesses.name_of(command)} if spec["name"] is None else {}
+    if spec["name"] is None:
+        del spec["name"]
+    guessed = {}
     if spec["framework"] is None:
-        chosen["framework"] = guesses.framework_of(command, Path(spec["working_dir"] or ".").expanduser())
-    chosen |= guesses.layout(spec | chosen, command)
-    if chosen and not as_json:
-        show.remark(f"chose {', '.join(f'{field}={value}' for field, value in chosen.items())}; change that with --set FIELD=VALUE")
-    send(with_others(job_file.read(spec, chosen), array, after), detach, wait_for, as_json, state_dir)
+        guessed["framework"] = guesses.framework_of(command, Path(spec["working_dir"] or ".").expanduser())
+    send(with_others(job_file.read(spec, guessed), array, after), detach, wait_for, as_json, state_dir, guessed)

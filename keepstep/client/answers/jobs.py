@@ -116,6 +116,10 @@ class Job(TypedDict):
     spec: dict[str, Any]
     """The accepted job spec, including defaults. Values of `secrets` are null, and so are values in `env` that look secret: those with
     names that end in TOKEN, PASSWORD, PASSWD, SECRET or KEY, and URLs with a password."""
+    chosen: dict[str, Any]
+    """What the server chose because the spec left it out, by dotted name, such as `resources.processes_per_node`."""
+    caveat: str
+    """A limit of the job's strategy or resources that your script must respect. May be empty."""
     project: str
     user: str
     """Who submitted it. Empty for jobs of version 0.1."""
@@ -256,6 +260,8 @@ class Plan(TypedDict):
     """The checkpoint that `start_from` refers to. null if the job would start from scratch, or from a path that is not uploaded yet."""
     caveat: str
     """A limit of the job's strategy or resources that your script must respect, and what a study may cost. May be empty."""
+    chosen: dict[str, Any]
+    """What the server chose because the spec left it out, by dotted name, such as `resources.processes_per_node`."""
     estimated_start_at: Time | None
     """null if the job fits now, or if KeepStep cannot tell."""
     victims: list[str]

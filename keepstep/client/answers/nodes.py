@@ -78,6 +78,9 @@ class GpuUsage(TypedDict):
     memory_percent: float | None
     temperature_c: float | None
     power_w: float | None
+    uuid: str | None
+    job_id: str | None
+    """The job whose ranks have this GPU. null if there is none, or if KeepStep cannot tell."""
 
 
 class WarmUsage(TypedDict):
@@ -89,7 +92,7 @@ class WarmUsage(TypedDict):
 
 
 class Usage(TypedDict):
-    """The newest sample, for display only. None: unknown."""
+    """The newest sample. None: unknown."""
 
     cpu_percent: float | None
     memory_percent: float | None

@@ -14,13 +14,15 @@ from sqlalchemy import Connection, Engine, Text, bindparam, delete, func, insert
 from orchestrator.adapters.db.audit import add_entries
 from orchestrator.adapters.db.capacity import add_hours
 from orchestrator.adapters.db.engine import reading, writing
+from orchestrator.adapters.db.gpu_history import add_samples, read_samples
 from orchestrator.adapters.db.leases import guard
 from orchestrator.adapters.db.notices import add_notices
 from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.pages import readable
 from orchestrator.adapters.db.rows import clean, fields, row
 from orchestrator.adapters.db.statements import insert_new, upsert
-from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, META, NODE_EVENTS, NODES
+from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, META, NODE_EVENTS, NODE_GPU_SAMPLES, NODES
+from orchestrator.core.gpu_use import GpuSample
 from orchestrator.core.ledger.idle import Hours
 from orchestrator.core.model import Node, NodeState, Wish
 from orchestrator.core.nodes.plan import NodePlan
@@ -101,11 +103,16 @@ class SqlNodes:
         with reading(self._engine) as connection:
             return {name: _USAGE.validate_json(text) for name, text in connection.execute(query)}
 
-    def save_usage(self, usage: Mapping[str, Usage], fence: int) -> None:
+    def save_usage(self, usage: Mapping[str, Usage], fence: int, at: float) -> None:
         rows = [{"node": name, "usage": _USAGE.dump_json(sample).decode()} for name, sample in usage.items()]
         with writing(self._engine) as connection:
             guard(connection, fence)
             connection.execute(update(NODES).where(NODES.c.name == bindparam("node")), rows)
+            add_samples(connection, usage, at)
+
+    def gpu_history(self, name: str) -> list[GpuSample]:
+        with reading(self._engine) as connection:
+            return read_samples(connection, NODE_GPU_SAMPLES, name)
 
     def add_capacity(self, hours: Hours, fence: int) -> None:
         with writing(self._engine) as connection:

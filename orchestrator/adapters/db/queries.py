@@ -12,13 +12,15 @@ from keepstep.reasons import WARNINGS
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import reading
 from orchestrator.adapters.db.feed import SqlFeed
+from orchestrator.adapters.db.gpu_history import read_samples
 from orchestrator.adapters.db.job_lists import matching, page_of_jobs
 from orchestrator.adapters.db.metrics import figures
 from orchestrator.adapters.db.origins import active_with
 from orchestrator.adapters.db.pages import named, readable, select_without
 from orchestrator.adapters.db.rows import clean, value
-from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOBS, LABELS
+from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOB_GPU_SAMPLES, JOBS, LABELS
 from orchestrator.core.access import Permission
+from orchestrator.core.gpu_use import GpuSample
 from orchestrator.core.metrics import JobMetrics
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.states import FINAL, JobState
@@ -140,6 +142,11 @@ class JobQueries:
 
     def attempt(self, job_id: str, number: int) -> Attempt | None:
         return self._one(Attempt, ATTEMPTS, select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.number == number))
+
+    def gpu_history(self, job_id: str) -> list[GpuSample]:
+        """Return the samples of a job's GPUs, oldest first."""
+        with reading(self._engine) as connection:
+            return read_samples(connection, JOB_GPU_SAMPLES, job_id)
 
     def last_timed_attempt(self, job_id: str) -> Attempt | None:
         """Return the newest attempt in which a rank measured its steps."""

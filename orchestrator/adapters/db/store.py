@@ -65,7 +65,21 @@ _log = logging.getLogger(__name__)
 _BUNDLE = re.compile(r'"bundle":"([0-9a-f]{64})"')
 _ATTEMPT_OPEN = sorted(state.value for state in AttemptState if state != AttemptState.ENDED)
 _INTENT = ("desired", "grace_s", "forced")
-_FIXED = ("id", "name", "spec", "created_at", "version", "parent", "origin", "deleting_at", "project", "user", "kind", "member_of")
+_FIXED = (
+    "id",
+    "name",
+    "spec",
+    "created_at",
+    "version",
+    "parent",
+    "origin",
+    "deleting_at",
+    "project",
+    "user",
+    "kind",
+    "member_of",
+    "chosen",
+)
 _OF_OTHERS = ("cost_limit", "stop_at")
 _EXPLANATION = ("reason", "message", "estimated_start_at", "look_again_at", "turn", "pause")
 _BESIDES_RANKS = tuple(column.name for column in ATTEMPTS.columns if column.name not in ("job_id", "number", "ranks"))

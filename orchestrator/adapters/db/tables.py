@@ -116,6 +116,7 @@ JOBS = Table(
     _added_json("chain", "{}"),
     _added_json("cost_limit", "null"),
     _number("stop_at", null=True),
+    _added_json("chosen", "[]"),
     Index(None, "kind", "state"),
     Index(None, "member_of", "state", "created_at", "id", "name"),  # lists leave members out
     Index(None, "member_of", "ended_at", "id"),
@@ -293,6 +294,20 @@ NODES = Table(
     _number("checks_since_pass"),
     _text("usage", null=True),  # the newest sample; it is not part of the record and does not change the version
 )
+
+
+def _gpu_samples(name: str, owner: str) -> Table:
+    return Table(
+        name,
+        METADATA,
+        Column("owner", Text, ForeignKey(owner, ondelete="CASCADE"), primary_key=True),
+        Column("slot", BigInteger, primary_key=True, autoincrement=False),
+        _json("sample"),
+    )
+
+
+NODE_GPU_SAMPLES = _gpu_samples("node_gpu_samples", "nodes.name")
+JOB_GPU_SAMPLES = _gpu_samples("job_gpu_samples", "jobs.id")
 
 NODE_EVENTS = Table(
     "node_events",

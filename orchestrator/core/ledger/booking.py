@@ -8,14 +8,15 @@ Invariants
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 
 from orchestrator.core.actions import JobStep
-from orchestrator.core.ledger.periods import HOUR, TINY_S, Meter, Period, Share, Waits, added, fill, stretch, without
+from orchestrator.core.gpu_use import IDLE_AFTER_S, warn_of_idle_gpus
+from orchestrator.core.ledger.idle import Labels
+from orchestrator.core.ledger.periods import HOUR, TINY_S, Meter, Period, Share, Waits, added, fill, split_work, stretch, without
 from orchestrator.core.lost_attempts import ON_PURPOSE
-from orchestrator.core.model import Attempt, GroupView, Job, Node
+from orchestrator.core.model import Attempt, GroupView, IdleGpus, Job, Node
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.core.unsaved_work import with_lost_work
 from orchestrator.core.without_group import waiting_since
@@ -32,11 +33,18 @@ HOLDING = (AttemptState.PLANNED, AttemptState.ACTIVE, AttemptState.ENDING)
 
 
 def book(
-    step: JobStep, job: Job, before: Attempt | None, view: GroupView | None, nodes: Mapping[str, Node], now: float, at_once: bool
+    step: JobStep,
+    job: Job,
+    before: Attempt | None,
+    view: GroupView | None,
+    nodes: Mapping[str, Node],
+    now: float,
+    at_once: bool,
+    idle: IdleGpus,
 ) -> JobStep:
     """Return ``step`` with its bookings. ``job``, ``before``: job and attempt before the decision. ``nodes``: by id.
 
-    ``at_once``: postpone nothing."""
+    ``at_once``: postpone nothing. ``idle``: the GPUs that the job leaves idle now."""
     if step.job.state is not job.state:
         step = replace(step, job=replace(step.job, waits=waits_until(job, before, now)))
         step = with_lost_work(step) if step.job.state is JobState.FAILED else step
@@ -44,20 +52,24 @@ def book(
     if attempt is None:
         return step
     if before is None or before.number != attempt.number:
-        first = Period(0, attempt.created_at, _shares(attempt, (), {}, nodes, ()))
+        first = Period(0, attempt.created_at, _shares(attempt, Meter(now, ()), nodes, ()))
         return replace(step, attempt=replace(attempt, meter=Meter(now, (first,))))
     meter = before.meter
     if meter is None or view is None or before.state not in HOLDING or not (at_once or step.changed or abs(now - meter.read_at) >= EVERY_S):
         return step
     gone, extra = _node_roles(attempt, view, meter)
-    same_nodes = (attempt.nodes, gone, extra) == (before.nodes, meter.gone, meter.extra)
+    idle_gpus = {node_id: len(numbers) for node_id, numbers in idle.items()}
+    same_nodes = (attempt.nodes, gone, extra, idle_gpus) == (before.nodes, meter.gone, meter.extra, meter.idle_gpus)
     shares = meter.open[-1].shares
-    meter = replace(_read(meter, before, view, now), gone=gone, extra=extra)
+    meter = replace(_read(meter, before, view, now), gone=gone, extra=extra, idle_gpus=idle_gpus)
+    if idle and not meter.had_idle_gpus:
+        meter = replace(meter, had_idle_gpus=True)
+        step = replace(step, events=(*step.events, warn_of_idle_gpus(before, idle, now)))
     routine = not step.events and attempt.state is before.state and same_nodes
     if routine and not at_once and abs(attempt.created_at + meter.held_s - meter.open[-1].end) < POST_S:
         return replace(step, attempt=replace(attempt, meter=meter), changed=True)
     if not same_nodes:
-        shares = _shares(attempt, gone, extra, nodes, shares)
+        shares = _shares(attempt, meter, nodes, shares)
     attempt, periods = _post(attempt, meter, shares)
     run_ended = view.report.run_ended if view.report is not None else None
     return replace(step, attempt=attempt, periods=periods, run_ended=run_ended, changed=True)
@@ -119,17 +131,18 @@ def classify_extra_nodes(indexes: set[int], report: NodeReport) -> dict[int, Buc
     return buckets
 
 
-def _shares(
-    attempt: Attempt, gone: tuple[int, ...], extra: Mapping[int, Bucket], nodes: Mapping[str, Node], earlier: tuple[Share, ...]
-) -> tuple[Share, ...]:
-    """Sum up the nodes that are not ``gone`` by labels and bucket. One that Ray does not list now counts as the most common kind."""
+def _shares(attempt: Attempt, meter: Meter, nodes: Mapping[str, Node], earlier: tuple[Share, ...]) -> tuple[Share, ...]:
+    """Sum up the nodes that are not gone by labels and bucket. One that Ray does not list now counts as the most common kind."""
     usual = max(earlier, key=lambda share: share.cpus).labels if earlier else ()
-    kinds = Counter(
-        (tuple(sorted(nodes[place.node_id].labels.items())) if place.node_id in nodes else usual, extra.get(place.index))
-        for place in attempt.nodes
-        if place.index not in gone
-    )
-    shares = (Share(count * attempt.gpus_per_node, count * attempt.cpus_per_node, *kind) for kind, count in kinds.items())
+    kinds: dict[tuple[Labels, Bucket | None], list[str]] = {}
+    for place in attempt.nodes:
+        if place.index not in meter.gone:
+            labels = tuple(sorted(nodes[place.node_id].labels.items())) if place.node_id in nodes else usual
+            kinds.setdefault((labels, meter.extra.get(place.index)), []).append(place.node_id)
+    shares = []
+    for kind, ids in kinds.items():
+        idle_gpus = sum(meter.idle_gpus.get(node_id, 0) for node_id in ids)
+        shares.append(Share(len(ids) * attempt.gpus_per_node, len(ids) * attempt.cpus_per_node, *kind, idle_gpus))
     return tuple(sorted(shares, key=lambda share: (share.labels, share.booked_as or "")))
 
 
@@ -175,6 +188,12 @@ def _guesses(attempt: Attempt, meter: Meter) -> tuple[tuple[Bucket, float], ...]
     return (sheet.pending, sheet.pending_s), (Bucket.UNMEASURED if meter.sheet else Bucket.STARTUP, meter.unreported_s)
 
 
+def _only_adds_idle_gpus(old: tuple[Share, ...], new: tuple[Share, ...]) -> bool:
+    if sum(share.idle_gpus for share in new) <= sum(share.idle_gpus for share in old):
+        return False
+    return [replace(share, idle_gpus=0) for share in old] == [replace(share, idle_gpus=0) for share in new]
+
+
 def _post(attempt: Attempt, meter: Meter, shares: tuple[Share, ...]) -> tuple[Attempt, tuple[Period, ...]]:
     """Return the attempt with ``meter``, and its changed periods. Those to delete have no length. ``shares``: what it holds from now on."""
     sheet = meter.sheet or Timesheet()
@@ -182,6 +201,8 @@ def _post(attempt: Attempt, meter: Meter, shares: tuple[Share, ...]) -> tuple[At
     settled_until = attempt.created_at + sum(settled.values())
     periods = stretch(meter.open, attempt.created_at + meter.held_s, steps - meter.steps)
     periods = fill(periods, without(settled, meter.closed), settled_until, _guesses(attempt, meter))
+    if _only_adds_idle_gpus(periods[-1].shares, shares):  # they were already idle while we measured
+        periods[-1:] = split_work(periods[-1], IDLE_AFTER_S, shares)
     dropped = [Period(period.number, period.start, ()) for period in meter.open[len(periods) :]]
     changed = (*(period for period in periods if period not in meter.open), *dropped)
     if shares != periods[-1].shares:

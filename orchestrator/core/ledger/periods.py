@@ -29,6 +29,7 @@ class Share:
     cpus: float
     labels: tuple[tuple[str, str], ...] = ()
     booked_as: Bucket | None = None
+    idle_gpus: int = 0  # the part of ``gpus`` that was measured as idle
 
 
 @dataclass(frozen=True)
@@ -64,6 +65,8 @@ class Meter:
     watched_s: float = 0.0  # of the GroupView at ``read_at``
     gone: tuple[int, ...] = ()  # indexes of the attempt's nodes that are lost or have left it
     extra: dict[int, Bucket] = field(default_factory=dict)  # by index: the nodes that it pays for, but that do not train
+    idle_gpus: dict[str, int] = field(default_factory=dict)  # how many are idle now, by node id
+    had_idle_gpus: bool = False
 
     @property
     def held_s(self) -> float:
@@ -134,6 +137,19 @@ def fill(periods: Sequence[Period], settled: Buckets, settled_until: float, gues
             at += seconds
         result.append(replace(period, buckets=added(*parts)))
     return result
+
+
+def split_work(period: Period, seconds: float, shares: tuple[Share, ...]) -> list[Period]:
+    """Return the period and the one that follows it with ``shares``. That one takes over up to ``seconds`` of its work."""
+    work = {bucket: amount for bucket, amount in period.buckets.items() if bucket in (*STEPPING, Bucket.UNMEASURED)}
+    work_s = sum(work.values())
+    seconds = min(seconds, work_s, period.seconds)
+    if not seconds:
+        return [period, period.following(shares)]
+    moved = scaled(work, seconds / work_s)
+    steps = period.steps * seconds / work_s
+    first = replace(period, seconds=period.seconds - seconds, buckets=without(period.buckets, moved), steps=period.steps - steps)
+    return [first, replace(first.following(shares), seconds=seconds, buckets=moved, steps=steps)]
 
 
 def write_off(period: Period, steps: float) -> Period:

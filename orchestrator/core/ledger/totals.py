@@ -6,11 +6,12 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 
 from keepstep.client.buckets import ShareBasis
-from orchestrator.core.ledger.periods import HOUR, Buckets, Share
+from orchestrator.core.ledger.periods import HOUR, Buckets, Share, added, scaled, without
 from orchestrator.core.ledger.prices import Rate
 from workers.contract.timesheet import Bucket
 
 FAILURES = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
+USE_ALL_GPUS = "Lower resources.gpus_per_node, or give each GPU work: check processes_per_node and the device that each rank uses."
 NOTABLE = 0.05  # smaller shares get no advice
 # Kind of waste -> its buckets, what people call it, and the remedy. That is empty if the job's owner can do nothing about it.
 WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
@@ -28,6 +29,7 @@ WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
     "between_steps": ((Bucket.BETWEEN_STEPS,), "Work between steps", "Evaluate less often, or in a smaller job of its own."),
     "moving": ((Bucket.MOVING,), "Moving to other nodes", ""),
     "spare": ((Bucket.SPARE,), "Spare nodes", "Lower resources.spare_nodes if a slower recovery is acceptable."),
+    "idle_gpus": ((Bucket.IDLE_GPUS,), "Holding idle GPUs", USE_ALL_GPUS),
     "unmeasured": ((Bucket.UNMEASURED,), "Work without reported steps", "Call `run.step()` in the script to see where this time goes."),
 }
 
@@ -128,13 +130,25 @@ def total(priced: Iterable[tuple[Entry, Rate]]) -> Totals:
         gpus = sum(share.gpus for share in entry.shares)
         cpus = sum(share.cpus for share in entry.shares)
         clock = None if entry.booked_as else HOUR  # the training part already has these seconds
+        billed = _separate_idle_gpus(entry)
         for amounts, hourly in ((result.seconds, clock), (result.gpu_hours, gpus), (result.cpu_hours, cpus), (result.costs, rate.hourly)):
             if hourly is not None:
-                for bucket, seconds in entry.buckets.items():
+                buckets = entry.buckets if amounts is result.seconds else billed
+                for bucket, seconds in buckets.items():
                     amounts[bucket] = amounts.get(bucket, 0.0) + seconds * hourly / HOUR
         result.steps += entry.steps
         result.missing_prices |= rate.missing
     return result
+
+
+def _separate_idle_gpus(entry: Entry) -> Buckets:
+    """Move the idle GPUs' share of the work to their own bucket. A failure or a wait keeps its whole cost, because it is the cause."""
+    idle = sum(share.idle_gpus for share in entry.shares)
+    if not idle:
+        return entry.buckets
+    work = {bucket: entry.buckets.get(bucket, 0.0) for bucket in (Bucket.PRODUCTIVE, Bucket.UNMEASURED)}
+    wasted = scaled(work, idle / sum(share.gpus for share in entry.shares))
+    return added(without(entry.buckets, wasted), {Bucket.IDLE_GPUS: sum(wasted.values())})
 
 
 def _part(amounts: Buckets, buckets: Iterable[Bucket]) -> float:

@@ -26,6 +26,8 @@ def why_not(pool: Pool, need: Need, count: int) -> tuple[Reason, str]:
 
 
 def _too_few(pool: Pool, need: Need, count: int) -> str:
+    if need.gpus and pool.nodes and not pool.gpus_by_type:
+        return "the nodes that take jobs have no GPUs"
     selector, large = need.selector, pool.large_enough(need)
     matching, offer = pool.matching(selector), _offer(pool, selector)
     if large >= count:

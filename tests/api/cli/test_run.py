@@ -11,6 +11,7 @@ import pytest
 from keepstep.cli import guesses
 from keepstep.client.commands import SHELL, words
 from keepstep.client.errors import BadInput
+from orchestrator.core.spec_defaults import derive_name
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 
@@ -71,13 +72,13 @@ def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path
     spec, said = submitted(
         server, "run", "--nodes", "2", "--gpus", "H100:8", "--with", "datasets", "--", "python", "train.py", "--lr", "0.10"
     )
-    assert "chose name=train, framework=pytorch, resources.processes_per_node=8" in said
+    assert "chose framework=pytorch, name=train, resources.processes_per_node=8" in said
     assert (spec["name"], spec["framework"], spec["command"]) == ("train", "pytorch", ["python", "train.py", "--lr", "0.10"])
     assert [spec["resources"][name] for name in ("nodes", "gpus_per_node", "processes_per_node", "gpu_type")] == [2, 8, 8, ["H100"]]
     assert (spec["runtime"]["packages"], spec["runtime"]["inherit"], bool(spec["bundle"])) == (["datasets"], True, True)
     for options, strategy, ranks in (
         (["--framework=tensorflow", "--", "python"], "mirrored", 1),
-        (["--framework=tensorflow", "--nodes=2", "--", "python"], "multi_worker_mirrored", 4),
+        (["--framework=tensorflow", "--nodes=2", "--", "python"], "multi_worker_mirrored", 1),
         (["--set=resources.processes_per_node=2", "--", "python"], "ddp", 2),
         (["--", "torchrun"], "ddp", 4),
         (["--", "torchrun", "--nproc-per-node=2"], "ddp", 2),
@@ -107,7 +108,7 @@ def test_name_and_framework_follow_the_script(tmp_path: Path, command: str, name
     (tmp_path / "main.py").write_text("import transformers\nfrom lab import model")
     (tmp_path / "lab" / "__main__.py").write_text("from . import model")
     (tmp_path / "lab" / "model.py").write_text("import main, jax.numpy")
-    assert (guesses.name_of(words(command)), guesses.framework_of(words(command), tmp_path)) == (name, framework)
+    assert (derive_name(words(command)), guesses.framework_of(words(command), tmp_path)) == (name, framework)
 
 
 def test_two_frameworks_need_a_choice(tmp_path: Path) -> None:

@@ -1,18 +1,25 @@
-"""What the commands, the API and the pages say about GPU types and node labels."""
+"""What the commands, the API and the pages say about GPUs and node labels."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from keepstep.client import Client
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
+from orchestrator.core.states import JobState
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
+from tests.api.monitoring import scrape
 from tests.api.pages.conftest import Visitor
+from tests.api.server_state import change_job
+from tests.orchestrator import make
+from tests.orchestrator.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
+from workers.contract.health import GpuUsage, HealthReport, Usage
 
 
 @pytest.fixture
@@ -51,3 +58,69 @@ def test_a_job_that_no_node_can_run_says_so_and_starts_when_one_joins(server: Ru
     assert Client().get(submitted.stdout.strip())["message"] == "starting attempt 1 on node2"
     assert keepstep("node", "cordon", "node2", "-r", "new fan").returncode == 0
     assert server.submit(resources=resources)["reason"] == "Submitted"  # a cordon is temporary
+
+
+def test_the_smallest_job_gets_the_same_defaults_everywhere(server: Running, cluster: SimCluster, visitor: Visitor, tmp_path: Path) -> None:
+    see_nodes(server, cluster)
+    file = tmp_path / "code" / "job.yaml"
+    file.parent.mkdir()
+    file.with_name("train.py").touch()
+    file.write_text("{framework: pytorch, command: python train.py, resources: {gpus_per_node: 2}}")
+    texts = [keepstep("plan", "-f", str(file)).stderr, keepstep("submit", "-d", "-f", str(file)).stderr, keepstep("get", "train").stdout]
+    for text in (*texts, visitor.get("/jobs/train").text):
+        for setting in ("name=train", "resources.processes_per_node=2", "resources.memory_gb=28"):
+            assert setting in text
+    assert "idle GPUs" in keepstep("submit", "-d", "-f", str(file), "--set", "resources.processes_per_node=1").stderr
+
+
+def test_new_nodes_do_not_change_a_repeated_request(server: Running, cluster: SimCluster) -> None:
+    def post(path: str, **body: object) -> int:
+        return server.http.post(f"/api/v1/{path}", json=body, headers={"Idempotency-Key": path}).status_code
+
+    spec = server.spec(name="a", resources={"gpus_per_node": 2})
+    assert post("jobs", **spec) == 201
+    job_id = Client().get("a")["id"]
+    change_job(server, job_id, state=JobState.FAILED)
+    assert post(f"jobs/{job_id}/retry") == 201
+    see_nodes(server, cluster)
+    assert (post("jobs", **spec), post(f"jobs/{job_id}/retry")) == (200, 200)
+    assert post("jobs", **spec | {"resources": {"gpus_per_node": 2, "processes_per_node": 1}}) == 409
+
+
+@pytest.mark.parametrize(
+    ("given", "changes", "expected"),
+    [({}, {}, (4, 57)), ({"processes_per_node": 1, "memory_gb": 2}, {}, (1, 2)), ({"memory_gb": 2}, {"memory_gb": None}, (4, 57))],
+)
+def test_a_retry_chooses_again(
+    server: Running, cluster: SimCluster, given: dict[str, int], changes: dict[str, None], expected: tuple[int, int]
+) -> None:
+    see_nodes(server, cluster)
+    job_id = server.submit(framework="pytorch", command="python /a.py", resources=given)["id"]
+    change_job(server, job_id, state=JobState.FAILED)
+    resources = Client().retry(job_id, changes={"resources": {"gpus_per_node": 4, **changes}})["spec"]["resources"]
+    assert (resources["processes_per_node"], resources["memory_gb"]) == expected
+
+
+def test_pages_and_prometheus_show_gpu_use(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
+    see_nodes(server, cluster)
+    job_id = server.submit(command=["train", "1000"], resources={"gpus_per_node": 2})["id"]
+    control = server.control
+    control.reconciler.once()
+    gpus = (GpuUsage(0, None, 90, 50, job_id=job_id), GpuUsage(1, None, 30, 50, job_id=job_id), GpuUsage(2, None, 0), GpuUsage(3))
+    control.store.nodes.save_usage({"node0": Usage(gpus=gpus)}, control.leadership.require(), control.clock.now())
+    assert "Use: 60% (30% to 90%). Memory: 50%" in visitor.get(f"/jobs/{job_id}").text
+    assert "Use: 40% (0% to 90%)" in visitor.get("/nodes/node0").text
+    use = {tuple(dict(labels).values()): value for (name, labels), value in scrape(server).items() if "gpu_utilization" in name}
+    assert use == {("0", job_id, "node0"): 0.9, ("1", job_id, "node0"): 0.3, ("2", "", "node0"): 0}
+
+
+def test_a_dead_gpu_is_not_free_and_the_head_is_not_counted(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
+    store = server.control.store.nodes
+    now = server.control.clock.now()
+    nodes = [*cluster.nodes(), make.node("head", cpus=0, head=True)]
+    reports = {"node0": HealthReport((replace(fault(), subject="GPU 1"),), "", now)}
+    store.save(plan_nodes(NodeWorld(store.records(), nodes, reports=reports), now), None)
+    assert "0/4 (1 faulty)" in keepstep("nodes").stdout
+    page = visitor.get("/nodes").text
+    assert "1 of 2 nodes needs you" in page
+    assert "The head and 1 node are fine" in page

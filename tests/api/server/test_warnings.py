@@ -35,7 +35,7 @@ def test_a_warning_stays_after_the_job_has_succeeded(server: Running) -> None:
         assert "warning" not in keepstep(*command, other).stderr
     for command in (("get",), ("wait",), ("logs", "-f")):
         assert json.loads(keepstep(*command, "--json", job).stdout.splitlines()[-1])["warnings"][0]["message"] == TEXT
-    assert not missing(page_text(server, job), "1 warning about resuming this job", "A restart loses <ema>. Pass it to run.restore.")
+    assert not missing(page_text(server, job), "1 warning about this job", "A restart loses <ema>. Pass it to run.restore.")
     assert "warning" not in page_text(server, other)
 
 

@@ -171,7 +171,7 @@ WITH_SECRETS = [
         (WITH_ROLES | {"resources": {"processes_per_node": 2}}, "resources.processes_per_node", "4 per node"),
         (WITH_ROLES | {"resources": {"nodes": 2, "min_nodes": 1}}, "resources.min_nodes", "cannot shrink"),
         ({"framework": "plain", "strategy": "ddp"}, "strategy", "leave it out"),
-        ({"framework": "tensorflow", "resources": {"nodes": 2}}, "resources.nodes", "one node"),
+        ({"framework": "tensorflow", "strategy": "mirrored", "resources": {"nodes": 2}}, "resources.nodes", "one node"),
         ({"framework": "tensorflow", "resources": {"processes_per_node": 2}}, "resources.processes_per_node", "devices_per_node"),
         (
             {"framework": "tensorflow", "resources": {"gpus_per_node": 1, "devices_per_node": 2}},

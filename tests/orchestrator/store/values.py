@@ -50,7 +50,7 @@ def new_job(number: int = 0, **fields: Any) -> Job:
 
 def retried(job: Job) -> Job:
     """A job that was submitted as a retry and is being deleted."""
-    job = replace(job, project="vision", user="ann")
+    job = replace(job, project="vision", user="ann", chosen=("name",))
     return replace(job, parent=job_id(7), origin=Origin(job_id(7), "/store/x/checkpoints/step-5", 5), deleting_at=T0 + 13)
 
 

@@ -1,0 +1,46 @@
+"""Decides whether a job file without ``working_dir`` uploads its own folder.
+
+A job that runs code from its image or from shared storage uploads nothing, because its file may lie in a huge or private folder.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from keepstep.client import commands
+from keepstep.client.errors import BadInput
+
+
+def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:
+    """Return whether the job has no other code, and names something in ``folder``. Raises BadInput if that would upload a home folder."""
+    if spec.get("bundle") is not None:
+        return False
+    runtime = spec.get("runtime")
+    runtime_has_files = isinstance(runtime, dict) and (runtime.get("requirements") or runtime.get("project"))
+    if not runtime_has_files and not _names_local_code(spec.get("command"), folder):
+        return False
+    if Path(os.path.expanduser("~")).resolve().is_relative_to(folder.resolve()):
+        raise BadInput(
+            "working_dir: is required here, because the default would upload your home folder with its keys. "
+            "Move the job to a folder of its own, or set `working_dir: .` to upload it anyway, or `working_dir: null` to upload nothing"
+        )
+    return True
+
+
+def _names_local_code(command: Any, folder: Path) -> bool:
+    try:
+        words = commands.words(command) if isinstance(command, str) else [str(word) for word in command]
+    except (TypeError, ValueError):  # the server explains a bad command
+        return False
+    if words[-2:-1] == ["-c"]:  # a shell may change its folder, so only files that exist count
+        words = [word.strip("\"';()") for word in words[-1].split()]
+    elif any(word.endswith((".py", ".sh")) and not word.startswith(("/", "-")) for word in words):
+        return True  # even if it is misspelled, so that the error can name the nearest file
+    modules = [module.partition(".")[0] for option, module in pairwise(words) if option == "-m"]
+    if any(os.path.isdir(folder / module) or os.path.isfile(folder / f"{module}.py") for module in modules if module.isidentifier()):
+        return True
+    return any(os.path.isfile(folder / word) for word in words if not os.path.isabs(word))

@@ -1,0 +1,48 @@
+"""Follows the usage that the nodes' monitors report: saves it, and finds the GPUs that jobs leave idle."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from orchestrator.core.gpu_use import SAMPLE_S, HeldGpu, assign_jobs, find_idle, track_unused
+from orchestrator.core.model import IdleGpus, World
+from orchestrator.core.nodes.records import NodeRecord
+from orchestrator.ports import NodeStore
+from workers.contract.health import HealthReport, Usage
+
+LOOK_S = 5.0
+STALE_S = 90.0  # an older report or look says nothing about the GPUs now
+
+
+class UsageMeter:
+    """Remembers unused GPUs only in memory, so a new server measures them again."""
+
+    def __init__(self, store: NodeStore) -> None:
+        self._store = store
+        self._unused_since: dict[HeldGpu, float] = {}
+        self._idle: dict[str, IdleGpus] = {}
+        self._looked_at = 0.0
+
+    def look(
+        self, world: World, records: Mapping[str, NodeRecord], reports: Mapping[str, HealthReport], fence: int, now: float
+    ) -> dict[str, IdleGpus]:
+        """Return the idle GPUs by job id. ``records`` and ``reports`` are by node name. Raises LeaseLost, Unavailable."""
+        if abs(now - self._looked_at) > STALE_S:
+            self._unused_since = {}
+            self._idle = {}
+        if not reports or abs(now - self._looked_at) < LOOK_S:
+            return self._idle
+        is_sample_due = now // SAMPLE_S != self._looked_at // SAMPLE_S
+        self._looked_at = now
+        names = {record.seen.id: name for name, record in records.items() if record.reachable and name in reports}
+        usage = assign_jobs({node_id: _current_usage(reports[name], now) for node_id, name in names.items()}, world)
+        self._unused_since = track_unused(self._unused_since, usage, world, now)
+        self._idle = find_idle(self._unused_since, now)
+        if usage and is_sample_due:
+            self._store.save_usage({names[node_id]: sample for node_id, sample in usage.items()}, fence, now)
+        return self._idle
+
+
+def _current_usage(report: HealthReport, now: float) -> Usage:
+    return report.usage if abs(now - report.at) <= STALE_S else replace(report.usage, gpus=())

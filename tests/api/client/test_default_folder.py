@@ -1,0 +1,41 @@
+"""When a job file without `working_dir` uploads its folder."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from keepstep.client import job_file
+from keepstep.client.errors import BadInput
+
+
+@pytest.mark.parametrize(
+    ("text", "uploads"),
+    [
+        ("command: python train.py", True),
+        ("command: python trian.py", True),
+        ("command: python -m train", True),
+        ("command: python train.py | tee log", True),
+        ("command: [tool, --config, job.yaml]", True),
+        ("command: tool\nruntime: {requirements: needs.txt}", True),
+        ("command: python train.py\nworking_dir: null", False),
+        ("command: python train.py\nbundle: abc", False),
+        ("command: python /app/train.py\nruntime: {image: mine}", False),
+        ("command: cd /shared && python other.py", False),
+        ("command: python -m installed", False),
+        ("command: 5", False),
+    ],
+)
+def test_the_folder_goes_along_if_the_job_needs_it(tmp_path: Path, text: str, uploads: bool) -> None:
+    (tmp_path / "train.py").touch()
+    (tmp_path / "job.yaml").write_text(text)
+    assert (job_file.read(tmp_path / "job.yaml").upload is not None) is uploads
+
+
+def test_a_home_folder_is_uploaded_only_on_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "job.yaml").write_text("command: python train.py")
+    with pytest.raises(BadInput, match="would upload your home folder"):
+        job_file.read(tmp_path / "job.yaml")
+    assert job_file.read(tmp_path / "job.yaml", {"working_dir": str(tmp_path)}).upload is not None
