@@ -10,6 +10,7 @@ import pytest
 from keepstep.client import Client
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
 from orchestrator.core.states import JobState
+from orchestrator.core.studies import rule
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import scrape
@@ -124,3 +125,13 @@ def test_a_dead_gpu_is_not_free_and_the_head_is_not_counted(server: Running, clu
     page = visitor.get("/nodes").text
     assert "1 of 2 nodes needs you" in page
     assert "The head and 1 node are fine" in page
+
+
+def test_each_job_of_a_comparison_gets_its_own_defaults(server: Running, cluster: SimCluster) -> None:
+    see_nodes(server, cluster)
+    common = {"framework": "pytorch", "command": "python /train.py", "success": {"steps": 1000}}
+    first, second = (common | {"resources": {"gpus_per_node": gpus}} for gpus in (2, 4))
+    answer = server.http.post("/api/v1/jobs", json=first | {"study": {"kind": "compare", "others": [second]}})
+    assert answer.status_code == 201, answer.text
+    trials = rule.planned(server.control.service.job(answer.json()["id"]).spec).values()
+    assert {trial.resources.processes_per_node for trial in trials} == {2, 4}
