@@ -57,6 +57,7 @@ def test_a_kill_without_return_counts_as_such(kills: ModuleType, goodput: Module
     assert (seen.kills, seen.costs, seen.goodput) == (1, [], pytest.approx(0.5))
 
 
+@pytest.mark.slow
 def test_a_snapshot_and_a_checkpoint_are_measured(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
     checkpoint = __import__("checkpoint")
@@ -129,6 +130,7 @@ def test_a_70b_model_on_8192_ranks_commits_a_small_manifest(monkeypatch: pytest.
     assert (found["descriptions that a new rank reads"], found["a summary, bytes"] < 300) == (2, True)
 
 
+@pytest.mark.slow
 def test_short_jobs_first_shorten_the_mean_wait_and_waste_little() -> None:
     rows = scheduler.made_up(4, 300)
     fifo, short = (scheduler.figures(*scheduler.replay(rows, 4, Rules(order), 20.0)) for order in ("fifo", "least_run_time"))
@@ -136,5 +138,6 @@ def test_short_jobs_first_shorten_the_mean_wait_and_waste_little() -> None:
     assert 0 < fifo["waste"] < short["waste"] < 0.01
 
 
+@pytest.mark.slow
 def test_small_jobs_that_fit_beside_a_claim_do_not_use_up_the_search_for_victims() -> None:
     assert busy_queue.measure(1000, 1500, 3)["claims"] > 30

@@ -48,17 +48,20 @@ def test_no_part_of_a_rank_brings_more_than_its_framework(module: str) -> None:
     assert _imported(module) & (HEAVY - {"pydantic"}) == set()
 
 
+@pytest.mark.slow
 def test_the_launcher_needs_only_numpy_and_xxhash() -> None:
     modules = ", ".join(f"keepstep.launcher.{module.name}" for module in pkgutil.iter_modules(launcher.__path__))
     added = _imported(f"{modules}, keepstep.run, keepstep.frameworks.plain") - _imported("numpy.random, xxhash")
     assert {name for name in added - sys.stdlib_module_names if not name.startswith("_")} == {"keepstep"}
 
 
+@pytest.mark.slow
 def test_an_agent_without_a_cluster_brings_no_ray() -> None:
     """Ray reads its settings when it is imported, which is too early before those of the cluster are known."""
     assert "ray" not in _imported("workers.agent.actor")
 
 
+@pytest.mark.slow
 def test_a_server_brings_no_ray() -> None:
     """Ray ends a process by abort() when another cluster answers at its address: that may only ever be the driver."""
     at_start = ["api.server.serve", "orchestrator.bootstrap", "orchestrator.maintenance", "orchestrator.adapters.db.store"]
@@ -71,6 +74,7 @@ def test_the_command_line_brings_nothing_that_only_servers_need() -> None:
     assert _imported("keepstep.cli.main") & (HEAVY | {"numpy", "fsspec", "yaml", "cryptography", "workers"}) == set()
 
 
+@pytest.mark.slow
 def test_a_program_that_imports_a_heavy_one_is_caught() -> None:
     assert "sqlalchemy" in _imported("orchestrator.adapters.db.tables")
 

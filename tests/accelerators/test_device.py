@@ -14,6 +14,7 @@ from tests.accelerators.gpu_jobs import GIVEN_TWO
 from tests.keepstep.warm import Warm
 
 
+@pytest.mark.slow
 def test_each_rank_gets_its_own_device(simulated: Warm, shm: Path) -> None:
     ranks = simulated.run(shm, 2, f"{PROGRAMS}/show_device.py", [0, 0])
     assert [rank["device="] for rank in ranks] == ["sim:0", "sim:1"]
@@ -28,6 +29,7 @@ def test_a_script_on_a_mac_stays_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> 
     assert choose_device(0) == CPU
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("chosen", "devices"), [({}, ["sim:0", "sim:1"]), ({"CHOSEN": "5"}, ["sim:0", "sim:0"])])
 def test_a_script_may_choose_its_gpu(simulated: Warm, shm: Path, chosen: dict[str, str], devices: list[str]) -> None:
     assert [rank["device="] for rank in simulated.run(shm, 2, f"{PROGRAMS}/use_gpus.py keepstep", [0, 0], **GIVEN_TWO | chosen)] == devices

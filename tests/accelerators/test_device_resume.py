@@ -18,6 +18,8 @@ from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import staged, store_checkpoint
 from tests.keepstep.warm import Warm
 
+pytestmark = pytest.mark.slow
+
 
 def after(step: int) -> dict[str, Any]:
     return {"step": step, "source": "memory"}
@@ -63,7 +65,6 @@ def test_attributes_come_back_on_the_device_or_on_a_cpu(simulated: Warm, shm: Pa
     assert (callback.device.type, [one.tolist()[0] for one in callback.history]) == ("cpu", [1, 2, 4])
 
 
-@pytest.mark.slow
 def test_metrics_come_back_in_place(simulated: Warm, shm: Path) -> None:
     simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py metric", [0])
     (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py metric", [0], after(1))

@@ -15,6 +15,8 @@ from tests.accelerators.forks import TRAINS, add_plugin, run_job, warm_launcher
 from workers.contract.health import Usage
 from workers.health import warming
 
+pytestmark = pytest.mark.slow
+
 STARTS = "import simulated_device; torch.ones(1, device='sim')"
 BY_PLUGIN = "a plugin or site hook starts PyTorch's accelerator while pytorch loads"
 # What the check sees of a started JAX, without the seconds that its import takes.
@@ -45,7 +47,6 @@ def test_a_plugin_that_starts_the_device_makes_ranks_start_cold(tmp_path: Path, 
     assert f"they need a new interpreter: {BY_PLUGIN}" in events
 
 
-@pytest.mark.slow
 def test_a_warm_launcher_that_has_started_the_device_exits(tmp_path: Path, site: Path) -> None:
     add_plugin(site, STARTS)
     with warm_launcher(tmp_path) as warm:
@@ -53,7 +54,6 @@ def test_a_warm_launcher_that_has_started_the_device_exits(tmp_path: Path, site:
         assert warm.process() is None
 
 
-@pytest.mark.slow
 def test_a_launcher_frees_the_device_that_a_library_started(tmp_path: Path, site: Path) -> None:
     (tmp_path / "held").touch()
     # Not on PYTHONPATH, where it would count as the script's own module.

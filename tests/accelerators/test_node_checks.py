@@ -13,6 +13,8 @@ from workers.agent.tcp_ports import PortBlock
 from workers.health.check_runner import LOOPBACK, CheckRunner, Rendezvous
 from workers.health.files import load_config
 
+pytestmark = pytest.mark.slow
+
 
 def free_port() -> int:
     block = PortBlock(LOOPBACK)

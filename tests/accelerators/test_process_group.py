@@ -14,6 +14,7 @@ from tests.workers.local_ranks import Ranked
 from workers.system.processes import sweep
 
 
+@pytest.mark.slow
 def test_the_group_takes_cpu_tensors_and_keeps_the_name_of_its_backend(simulated: Warm, shm: Path) -> None:
     ranks = simulated.run(shm, 2, f"{PROGRAMS}/show_group.py keepstep", [0, 0])
     assert [(rank["sum="], rank["backend="]) for rank in ranks] == [("3", "simccl")] * 2

@@ -7,6 +7,8 @@ import pytest
 from tests.accelerators.devices import PROGRAMS
 from tests.keepstep.warm import Warm
 
+pytestmark = pytest.mark.slow
+
 RULES = (
     *("separate_memory", "race_check", "late_pinned_copy", "own_random_state"),
     *("poisoned_fork", "device_count", "collectives_refuse_cpu_tensors", "wait_counter"),

@@ -15,6 +15,8 @@ from tests.accelerators.waits import check_download, check_steps_do_not_wait, ch
 from tests.keepstep.restored import read_snapshot
 from tests.keepstep.warm import Warm
 
+pytestmark = pytest.mark.slow
+
 KILLED = -9
 
 
@@ -49,7 +51,7 @@ def test_a_copy_in_the_background_skips_frozen_tensors_and_gets_over_a_damaged_o
     assert (rank["downloads="], rank["in_background="]) == ("1 1 1 1 0 0 1 0 0 0", "True")
 
 
-@pytest.mark.parametrize("case", ["", pytest.param("side", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("case", ["", "side"])
 def test_only_the_updates_stream_waits_for_a_copy_in_the_background(simulated: Warm, shm: Path, case: str) -> None:
     rank = train_in_background(simulated, shm, case)
     assert rank["kept="] == "1 2 3 4 5 6 7"
@@ -65,17 +67,14 @@ def test_a_copy_in_the_background_waits_for_state_on_its_way_to_the_host(simulat
     assert train_in_background(simulated, shm, "offloads")["kept="] == "1 2 3 4 5 6 7"
 
 
-@pytest.mark.slow
 def test_frozen_weights_are_compared_in_the_background(simulated: Warm, shm: Path) -> None:
     assert train_in_background(simulated, shm, "frozen")["kept="] == "1 2 3 4 5 6 7"
 
 
-@pytest.mark.slow
 def test_a_copy_is_dropped_if_late_metrics_show_that_training_has_diverged(simulated: Warm, shm: Path) -> None:
     assert train_in_background(simulated, shm, "diverges")["kept="] == "1 2 4 5 6 7"
 
 
-@pytest.mark.slow
 def test_a_failed_script_gives_up_a_copy_on_a_stuck_device(simulated: Warm, shm: Path) -> None:
     train_in_background(simulated, shm, "fails", code=1)
     assert max(one.step for one in holdings(shm, [0], verify=False)) == 3

@@ -7,6 +7,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 import keepstep
 from api.server.errors import CODES
 from docs import generate
@@ -29,12 +31,14 @@ def refusals(path: Path) -> Iterator[str]:
             yield from texts[:1]
 
 
+@pytest.mark.slow
 def test_codes() -> None:
     files = [path for folder in ("api", "orchestrator") for path in (ROOT / folder).rglob("*.py")]
     known = {code for path in files for code in refusals(path)} | set(REFUSALS) | set(CODES.values())
     assert known == set(re.findall(r"`([a-z]+(?:_[a-z]+)*)`", section("reference/rest-api.md", "| status | codes |")))
 
 
+@pytest.mark.slow
 def test_the_generated_reference_is_up_to_date() -> None:
     stale = [page.name for page, text in generate.pages().items() if text != page.read_text()]
     assert stale == [], "run `make reference`"

@@ -24,7 +24,7 @@ from orchestrator.core.model import NodeState
 from orchestrator.errors import Unavailable
 from tests.cluster.conftest import wait_for
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def _marked(cluster: embedded_cluster.Cluster) -> set[psutil.Process]:
@@ -158,7 +158,6 @@ answer = ray.get(Parent.options(lifetime="detached", name="parent").remote().sta
 """
 
 
-@pytest.mark.slow
 def test_two_live_side_by_side_and_one_goes_with_all_that_it_started_and_alone(
     cluster: embedded_cluster.Cluster, nodes: RayCluster, state_dir: Path, tmp_path: Path
 ) -> None:
@@ -181,7 +180,6 @@ def test_two_live_side_by_side_and_one_goes_with_all_that_it_started_and_alone(
     assert not embedded_cluster.stop(tmp_path)
 
 
-@pytest.mark.slow
 def test_a_control_service_that_is_silent_is_unavailable_until_it_speaks(cluster: embedded_cluster.Cluster, nodes: RayCluster) -> None:
     gcs = _one(cluster, "gcs_server")
     gcs.suspend()

@@ -19,6 +19,8 @@ from tests.accelerators.devices import FOUR_GPUS, SIMULATED, skip_without_compil
 from tests.cluster.conftest import KEEPSTEP
 from tests.users import lay_traps
 
+pytestmark = pytest.mark.slow
+
 INCIDENT = {"recovery_seconds": 0.2, "message": "rank 1 was killed by SIGKILL"}
 INTERRUPTED = Trained("ab" * 32, "To be", 0, [INCIDENT])
 UNBROKEN = replace(INTERRUPTED, incidents=[])
@@ -45,7 +47,6 @@ def test_what_proves_nothing_fails(interrupted: Trained, uninterrupted: Trained,
 
 
 @pytest.mark.cluster
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("device", [pytest.param("GPUs (sim)", marks=pytest.mark.exhaustive), "CPUs"])
 def test_the_demo_itself(tmp_path: Path, device: str) -> None:
@@ -70,7 +71,6 @@ def test_the_demo_itself(tmp_path: Path, device: str) -> None:
     assert hashes[0] == hashes[1]
 
 
-@pytest.mark.slow
 def test_the_demo_refuses_too_few_gpus() -> None:
     skip_without_compiler()
     env = os.environ | SIMULATED | {"CUDA_VISIBLE_DEVICES": "0"}

@@ -16,7 +16,7 @@ import pytest
 from tests.cluster.conftest import Job, Server, kill, wait_for
 from workers.logs.parts import PART_BYTES
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
 
 
 def assert_all_free(server: Server, job: Job) -> None:
@@ -88,7 +88,6 @@ def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer
     assert_all_free(server, job)
 
 
-@pytest.mark.slow
 def test_daemons_and_helpers_end_with_their_rank_their_agent_and_their_job(server: Server) -> None:
     hidden = f"{os.getpid()}.{time.monotonic_ns()}"  # its environment is empty, so we find it by its argument
     job = server.counting("0:3:orphan", env={"HIDDEN": hidden})
@@ -155,7 +154,6 @@ def test_one_plain_process_has_no_rank_finds_its_files_again_and_leaves_no_zombi
     assert (incident["cause"], incident["signal"]) == ("signal", 9)
 
 
-@pytest.mark.slow
 def test_every_generation_has_a_store_of_its_own(server: Server) -> None:
     script = """
 import os, time
@@ -187,7 +185,6 @@ if int(os.environ["KEEPSTEP_GENERATION"]) < 3:
     assert len(ports) == 4
 
 
-@pytest.mark.slow
 def test_a_flood_and_binary_bytes_harm_neither_ranks_nor_disk_nor_what_follows(server: Server) -> None:
     job = server.counting("1:5:flood,0:5:binary")
     wait_for("rank 1 goes on after its flood", lambda: "step=9 " in server.log_tail(job, 1))
@@ -211,7 +208,6 @@ def assert_undisturbed(job: Job) -> None:
     assert job.log(0).count("finished") == 1, "no double run"
 
 
-@pytest.mark.slow
 def test_the_server_is_killed_while_jobs_wait_start_end_and_are_cancelled(server: Server) -> None:
     ends, cancelled = server.counting(), server.counting(env={"DEAF": "1"}, timeouts={"grace_s": 4})
     wait_for("some steps", lambda: "step=8 " in ends.log(0) and "step=8 " in cancelled.log(0))

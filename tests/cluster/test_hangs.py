@@ -11,7 +11,7 @@ import pytest
 from tests.cluster.conftest import Server, wait_for
 from tests.machine_speed import stretch_by_load
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
 
 SLEEPS = """
 import os, threading, time
@@ -60,7 +60,6 @@ LOCKED = SLEEPS.replace("time.sleep(3600)", "threading.Event().wait()").replace(
 )
 
 
-@pytest.mark.slow
 def test_a_rank_that_is_stuck_is_ended_on_proof_and_long_before_the_limit(server: Server) -> None:
     job = server.submit({"train.py": LOCKED}, timeouts={"deadlock_s": 2}, resources={"nodes": 2}, checkpoint={})
     ended = job.wait()
@@ -90,7 +89,6 @@ while run.steps < 40:
 """
 
 
-@pytest.mark.slow
 def test_a_success_says_that_interrupted_work_was_not_repeated(server: Server) -> None:
     job = server.submit({"train.py": AFTER_STEP}, resources={"nodes": 1}, checkpoint={"snapshot_every_steps": 1})
     wait_for("it evaluates", lambda: "evaluates" in job.log(0))
@@ -105,7 +103,6 @@ def test_a_success_says_that_interrupted_work_was_not_repeated(server: Server) -
 QUIET = "import os, time\nprint('up', flush=True)\ntime.sleep(1000 if os.environ['KEEPSTEP_GENERATION'] < '9' else 0)\n"
 
 
-@pytest.mark.slow
 def test_a_silent_script_without_steps_is_not_restarted_forever(server: Server) -> None:
     job = server.submit({"train.py": QUIET}, framework="plain", resources={"nodes": 1}, checkpoint={}, timeouts={"silence_s": 1})
     ended = job.wait()

@@ -22,7 +22,7 @@ from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.core.states import JobState
 from workers.system.processes import CLUSTER_MARK
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 COMMAND = [sys.executable, "-m", "keepstep.cli.main"]
 
 
@@ -61,7 +61,6 @@ def marked(cluster_id: str) -> list[int]:
     return found
 
 
-@pytest.mark.slow
 def test_server_stops_and_comes_back_while_a_job_goes_on_and_down_leaves_nothing(environment: dict[str, str], tmp_path: Path) -> None:
     state = tmp_path / "state"
     spec = tmp_path / "job.json"
@@ -122,7 +121,6 @@ def test_a_port_in_use_is_reported_before_anything_starts(environment: dict[str,
     assert not (tmp_path / "state" / "cluster.json").exists()
 
 
-@pytest.mark.slow
 def test_server_whose_cluster_cannot_be_had_back_says_so_and_still_ends(environment: dict[str, str], tmp_path: Path) -> None:
     server, address = up(environment)
     (tmp_path / "state" / "cluster.log").unlink()

@@ -8,7 +8,7 @@ import pytest
 
 from tests.cluster.conftest import FINAL, Server, kill, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
 
 PLAIN = {"framework": "plain", "resources": {"nodes": 1, "processes_per_node": 2}, "checkpoint": {}}
 
@@ -47,7 +47,6 @@ while os.environ["RANK"] == "1":
 """
 
 
-@pytest.mark.slow
 def test_success_needs_all_ranks(server: Server) -> None:
     for code, state in ((0, "SUCCEEDED"), (3, "FAILED")):
         job = server.submit({"train.py": LATE.format(code=code)}, **PLAIN)
@@ -86,7 +85,6 @@ def test_what_cannot_start_fails_in_seconds_without_restarts(server: Server, cas
     assert rank is None or incident["blamed_rank"] == rank
 
 
-@pytest.mark.slow
 def test_arguments_arrive_byte_for_byte_also_after_a_restart(server: Server) -> None:
     argv = ["a b", "{'k':{'n':1}}", "", "--x=$HOME", "é\n", "*", '"', "\\", "-rf", "训练🚀"]
     show = "import json, os, sys, time\nprint('argv=' + json.dumps(sys.argv[1:]), flush=True)\n"
@@ -118,7 +116,6 @@ print(api.WHOSE, state["w"], flush=True)
 """
 
 
-@pytest.mark.slow
 def test_a_project_with_packages_named_like_ours_survives_a_kill(server: Server) -> None:
     """``orchestrator`` has no ``__init__.py``."""
     files = {"api.py": "WHOSE = 'mine'", "orchestrator/plan.py": "STEPS = 300", "workers/__init__.py": "", "workers/net.py": "GAIN = 2"}
@@ -167,7 +164,6 @@ def test_a_program_that_fails_on_nan_goes_back_to_the_state_before(server: Serve
     assert "step=40 w=40.0" in job.log(0)
 
 
-@pytest.mark.slow
 def test_ranks_that_leave_with_0_before_the_end_have_not_succeeded(server: Server) -> None:
     swallows = "try:\n    raise ValueError('bad data')\nexcept ValueError as error:\n    print('ignored', error)\n"
     asks = server.submit({"train.py": swallows}, success={"files": ["model.pt"]}, **PLAIN)

@@ -69,6 +69,7 @@ def variables(objects: list[Object]) -> dict[str, str]:
     return found["data"] | {name: b64decode(value).decode() for name, value in of_kind(objects, "Secret")["keepstep"]["data"].items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [OLDEST, NEWEST])
 def test_schemas(objects: list[Object], version: str) -> None:
     for each in objects:

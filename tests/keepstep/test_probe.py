@@ -32,6 +32,7 @@ def free_port() -> int:
         return int(listener.getsockname()[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("framework", "ranks"),
     [("pytorch", 2), ("plain", 1), ("plain", 3), pytest.param("jax", 2, marks=LONG), pytest.param("tensorflow", 2, marks=LONG)],
@@ -117,6 +118,7 @@ def test_implausible_values_are_unknown(value: str) -> None:
     assert read_probe(PROBE_MARK + record(Probe)) == Probe()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("piece", "times"),
     [("", 1), ("[1]", 1), ("{", 1), ('{"a":', 100_000), ("{\0\ud800", 1), ('{"a":' + "[" * 1990 + "MARK", 2000), ("{MARK", 50_000)],

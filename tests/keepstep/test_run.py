@@ -194,6 +194,7 @@ def test_phases(shm: Path) -> None:
         run.phase("nap").__enter__()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("confirmed", "expected"), [(5, [16, 20, 25]), (3, [16, 18, 21, 24])])
 def test_a_restart_keeps_the_interval_that_rank_0_confirms(
     shm: Path, monkeypatch: pytest.MonkeyPatch, confirmed: int, expected: list[int]
@@ -250,6 +251,7 @@ def test_torchruns_variables_place_a_rank_without_keepstep() -> None:
     assert (found.place.rank, found.place.world_size, found.place.local_rank, found.shm) == (3, 4, 1, None)
 
 
+@pytest.mark.slow
 def test_importing_workers_imports_no_framework() -> None:
     code = "import sys, workers, keepstep.run, workers.checkpoint.catalog, workers.checkpoint.writer, keepstep.snapshot.slots;"
     code += "print([m for m in ('ray','torch','tensorflow','keras','jax','sqlalchemy','fastapi','pydantic') if m in sys.modules])"
@@ -301,6 +303,7 @@ def test_after_sigterm_the_end_keeps_the_last_step_of_a_script_that_knew(shm: Pa
     assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (step, phase)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["optimizer.step()", "next(iter(loader))"])
 def test_a_torch_step_that_never_ended_is_not_kept(shm: Path, end: str) -> None:
     from torchdata.stateful_dataloader import StatefulDataLoader
@@ -343,6 +346,7 @@ print(page.phase, page.step)
 """
 
 
+@pytest.mark.slow
 def test_a_child_that_the_script_forks_ends_as_itself(shm: Path) -> None:
     StatusPage.create(shm / "board-0", 0, 0)
     variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "2", "PYTHONPATH": os.environ.get("PYTHONPATH", "")}

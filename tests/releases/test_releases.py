@@ -85,6 +85,7 @@ def test_its_checkpoints_load_and_export(release: Path, server: Running, tmp_pat
         assert optimizer.state[network[0].bias]["step"] == checkpoint.step
 
 
+@pytest.mark.slow
 def test_its_backup_restores_into_postgresql(release: Path, postgres: PostgresServer, tmp_path: Path) -> None:  # noqa: F811
     shutil.copytree(release / "storage", tmp_path / "storage")
     settings = Settings(state_dir=tmp_path, database_url=postgres.new_database())

@@ -66,6 +66,7 @@ def test_waiting_and_being_suspended_cost_nothing(run: Run) -> None:
     assert (found.totals.held_s, found.totals.cost(), found.totals.goodput()) == (0, 0, None)
 
 
+@pytest.mark.slow
 def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
     submitted_at = run.clock.now()
     job_id, _ = training(run, nodes=2).key
@@ -98,6 +99,7 @@ def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
     assert totals.cost([Bucket.SPARE]) == pytest.approx(totals.held_s - (granted - attempt.created_at))
 
 
+@pytest.mark.slow
 def test_a_lost_node_costs_nothing_while_the_job_waits_for_another(run: Run) -> None:
     group = training(run, nodes=4)
     run.cluster.down = {"node1"}
@@ -109,6 +111,7 @@ def test_a_lost_node_costs_nothing_while_the_job_waits_for_another(run: Run) -> 
     assert totals.cost() == pytest.approx(3 * totals.held_s + lost_at - attempt.created_at, abs=1)
 
 
+@pytest.mark.slow
 def test_a_node_that_comes_back_costs_again(run: Run) -> None:
     group = training(run, nodes=4)
     run.cluster.unplugged["node1"] = run.clock.now()
@@ -199,6 +202,7 @@ def test_steps_that_a_failed_job_could_not_save_count_as_lost(run: Run, ending: 
     assert (Bucket.REPEATED_STEPS in totals.seconds) == (ending == "two lost nodes")
 
 
+@pytest.mark.slow
 def test_a_cancel_while_unreachable_counts_until_the_group_is_removed(run: Run) -> None:
     silent_at = training(run).trained_at
     run.cluster.groups[run.jobs[0], 1].silent_until = silent_at + HOUR
@@ -209,6 +213,7 @@ def test_a_cancel_while_unreachable_counts_until_the_group_is_removed(run: Run) 
     assert totals.seconds[Bucket.UNMEASURED] == pytest.approx(attempt.ended_at - silent_at)
 
 
+@pytest.mark.slow
 def test_a_job_that_ends_while_the_server_is_down_stops_counting(run: Run) -> None:
     short_job(run)
     wait(run, 3)
@@ -218,6 +223,7 @@ def test_a_job_that_ends_while_the_server_is_down_stops_counting(run: Run) -> No
     assert 30 > ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down", ["server", "ray"])
 def test_a_cluster_that_vanished_unseen_invents_no_time(run: Run, down: str) -> None:
     run.cluster.vanish(training(run).key)
@@ -242,6 +248,7 @@ def test_a_clock_jump_changes_nothing(run: Run, jump: float, after_s: float) -> 
     assert ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at)
 
 
+@pytest.mark.slow
 def test_a_job_pays_for_both_timesheets_if_all_state_is_lost(run: Run) -> None:
     group = training(run)
     for agent in group.reserved:

@@ -26,6 +26,7 @@ def lineup(group: SimGroup) -> list[str]:
     return sorted(place.node_id for place in group.group.spec.nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asked", [ONE_TYPE, ONE_RACK, MIXED])
 @pytest.mark.parametrize("trouble", ["down", "draining"])
 def test_a_replacement_is_like_the_other_nodes(run: Run, asked: dict[str, Any], trouble: str) -> None:
@@ -44,6 +45,7 @@ def test_a_job_that_lists_both_types_takes_the_other_one_if_it_must(run: Run) ->
     assert lineup(group) == ["node0", "node3"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asked", [ONE_TYPE, ONE_RACK])
 def test_a_job_shrinks_beside_other_nodes_and_grows_back_on_its_own_kind(run: Run, asked: dict[str, Any]) -> None:
     label(run, "H100", "H100", "A100", "A100")
@@ -55,6 +57,7 @@ def test_a_job_shrinks_beside_other_nodes_and_grows_back_on_its_own_kind(run: Ru
     until(run, lambda: lineup(group) == ["node0", "node1"])
 
 
+@pytest.mark.slow
 def test_a_spare_is_not_recalled_for_a_job_that_cannot_use_it(run: Run) -> None:
     label(run, "A100", "A100", "H100", "H100")
     owner, group = training(run, nodes=1, spare_nodes=1, **ONE_TYPE), training(run, nodes=2, **ONE_TYPE)
@@ -71,6 +74,7 @@ def test_the_checker_finds_a_spare_of_another_type(run: Run, monkeypatch: pytest
         training(run, nodes=1, spare_nodes=1, **ONE_TYPE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "asked"), [(2, ONE_TYPE), (5, ONE_RACK), (8, MIXED | ONE_RACK)])
 def test_labels_hold_in_a_storm(seed: int, asked: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR)

@@ -212,6 +212,7 @@ PAIRS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("moment", "fault"), PAIRS)
 def test_every_fault_at_every_moment(moment: str, fault: str) -> None:
     run = Run(seed=0, nodes=4)

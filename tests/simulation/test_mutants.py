@@ -98,6 +98,7 @@ def test_what_a_mutant_replaces_still_exists(broken: Patch, monkeypatch: pytest.
     broken(monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("broken", "rule"), [pytest.param(*mutant, marks=[pytest.mark.slow] * (mutant[0] in AFTER_MANY_SEEDS)) for mutant in MUTANTS.items()]
 )
@@ -131,6 +132,7 @@ def lose_the_only_node(seed: int) -> None:
         run.engine.dispose()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_relaunch_breaks_no_rule(seed: int) -> None:
     lose_the_only_node(seed)

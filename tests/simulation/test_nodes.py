@@ -11,6 +11,7 @@ from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.scenarios import submit, training, trains_again, until
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", ["replicated", "sharded"])
 def test_a_lost_node_is_replaced_from_memory(run: Run, script: str) -> None:
     group = training(run, script, nodes=3)
@@ -51,6 +52,7 @@ def test_a_node_that_comes_back_in_time_keeps_its_place(run: Run) -> None:
     assert [(i.action, i.restored_from, i.lost_steps) for i in group.group.incidents] == [("restart_in_place", "memory", 0)]
 
 
+@pytest.mark.slow
 def test_a_replacement_comes_before_an_older_jobs_spare_and_the_queue(run: Run) -> None:
     run.cluster.down = {"node3"}
     submit(run, nodes=1, spare_nodes=1)
@@ -64,6 +66,7 @@ def test_a_replacement_comes_before_an_older_jobs_spare_and_the_queue(run: Run) 
     assert run.job(run.jobs[2]).state is JobState.PENDING
 
 
+@pytest.mark.slow
 def test_two_jobs_that_each_lost_a_node_do_not_wait_for_each_other_forever(run: Run) -> None:
     groups = [training(run, nodes=2), training(run, nodes=2)]
     run.cluster.down = {"node0", "node2"}
@@ -71,6 +74,7 @@ def test_two_jobs_that_each_lost_a_node_do_not_wait_for_each_other_forever(run: 
     until(run, lambda: {run.job(job_id).state for job_id in run.jobs} == {JobState.RUNNING, JobState.PENDING})
 
 
+@pytest.mark.slow
 def test_a_job_saves_before_it_shrinks_for_a_drain(run: Run) -> None:
     group = training(run, "elastic", nodes=4, min_nodes=1)
     run.cluster.draining = {"node1"}
@@ -78,6 +82,7 @@ def test_a_job_saves_before_it_shrinks_for_a_drain(run: Run) -> None:
     assert (group.group.spec.lineup, group.group.checkpoint_step) == ((0, 2, 3), group.group.restore.step)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("priority", "gets_it"), [(50, True), (49, False)])
 def test_an_idle_spare_goes_to_a_job_that_lacks_a_node(run: Run, priority: int, gets_it: bool) -> None:
     owner, group = training(run, nodes=1, spare_nodes=1), training(run, nodes=2, priority=priority)
@@ -92,6 +97,7 @@ def test_a_cordoned_spare_is_exchanged(run: Run) -> None:
     until(run, lambda: [agent.node_id for agent in group.reserved] == ["node0", "node2"])
 
 
+@pytest.mark.slow
 def test_a_spare_waits_for_a_job_with_a_higher_priority(run: Run) -> None:
     training(run, nodes=1, preemptible=False)
     submit(run, nodes=4, priority=90)

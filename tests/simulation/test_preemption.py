@@ -19,6 +19,8 @@ from tests.simulation.group import SimGroup
 from tests.simulation.scenarios import submit, training, trains_again, until
 from workers.policy.group import Stage
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def run() -> Iterator[Run]:

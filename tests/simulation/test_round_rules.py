@@ -19,6 +19,7 @@ from workers.state.round_rules import PATIENCE_S, RETRY_S, TRIES, Answer, Call, 
 FEWEST_SEEDS = 40
 
 
+@pytest.mark.slow
 def test_a_common_step_always_exists_and_advances(request: pytest.FixtureRequest) -> None:
     one, many = request.config.getoption("--sim-seed"), request.config.getoption("--sim-seeds")
     for seed in range(max(FEWEST_SEEDS, many)) if one is None else [one]:
@@ -62,6 +63,7 @@ def _has_no_margin(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(round_rules, "MAX_MISSES", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutate", "weather", "found"),
     [

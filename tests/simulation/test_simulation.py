@@ -8,6 +8,8 @@ import pytest
 
 from tests.simulation.driver import Run
 
+pytestmark = pytest.mark.slow
+
 QUICK_SEEDS = 6  # the others are slow tests
 
 

@@ -6,6 +6,8 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from keepstep.reasons import Reason
 from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.local_ranks import ranked
@@ -15,6 +17,8 @@ from workers.policy.budget import charge
 from workers.policy.group import Stage
 from workers.policy.incidents import new_incident
 from workers.policy.verdict import judge
+
+pytestmark = pytest.mark.slow
 
 SAVES_100_TIB = """
 import keepstep, numpy

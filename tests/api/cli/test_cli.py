@@ -22,6 +22,7 @@ from tests.api.conftest import TOKEN, Running
 from tests.api.job_logs import Logs
 
 
+@pytest.mark.slow
 def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:
     code = tmp_path / "code"
     code.mkdir()
@@ -149,6 +150,7 @@ def test_retry(server: Running) -> None:
     assert (keepstep("retry", job_id, "--step", "5").returncode, job_id in keepstep("get", child["id"]).stdout) == (2, True)
 
 
+@pytest.mark.slow
 def test_json_output_is_valid_json(server: Running, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "keepstep.cli.main", "submit", "--json", "--wait", "-f", str(job_file(tmp_path))]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as waits:
@@ -215,6 +217,7 @@ def test_names_that_occur_twice_in_a_file(tmp_path: Path, text: str, fields: lis
     assert notices == [f"{field}: is given twice; remove one" for field in fields]
 
 
+@pytest.mark.slow
 def test_errors_say_what_to_do(server: Running, tmp_path: Path) -> None:
     assert "no job has the id or name 'nobody'" in keepstep("get", "nobody").stderr
     assert "that token is unknown, revoked or expired" in keepstep("ls", KEEPSTEP_TOKEN="wrong-token-of-some-length").stderr
@@ -228,6 +231,7 @@ def test_errors_say_what_to_do(server: Running, tmp_path: Path) -> None:
     assert keepstep("submit", "-f", str(tmp_path / "none.yaml")).returncode == 2
 
 
+@pytest.mark.slow
 def test_logs_of_any_bytes_into_any_terminal(server: Running) -> None:
     logs = Logs(server)
     logs.write("🚀 \x1b[1mbold[/bold]\n".encode() + b"\xff\xfe\n")
@@ -240,6 +244,7 @@ def test_logs_of_any_bytes_into_any_terminal(server: Running) -> None:
     assert "CANCELLED" in followed.stderr
 
 
+@pytest.mark.slow
 def test_timestamps_are_local_for_people_and_utc_in_json(server: Running) -> None:
     logs = Logs(server, ranks=2)
     logs.write(b"no time\n", rank=1)

@@ -57,6 +57,7 @@ def jobs(server: Running) -> tuple[str, str]:
     return ids[0], ids[1]
 
 
+@pytest.mark.slow
 def test_every_command_fits_and_breaks_nothing_that_is_copied(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
     calls = server_commands(tmp_path, *jobs)
     del calls["delete"], calls["retry"], calls["submit"], calls["run"]  # their output differs between two runs

@@ -94,6 +94,7 @@ def left_running(settings: Settings, cluster: str) -> SqlStore:
     return store
 
 
+@pytest.mark.slow
 def test_down_marks_jobs_as_taken_down_and_allows_a_new_cluster(head: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     settings, elsewhere = load(tmp_path), load(tmp_path, ray_address="127.0.0.1:1")
     store = left_running(settings, embedded_name(settings))

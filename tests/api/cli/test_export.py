@@ -26,6 +26,8 @@ from workers.checkpoint.damage import corrupt_byte
 from workers.contract.messages import CheckpointRecord
 from workers.coordinator.checkpoint_listing import read_origin
 
+pytestmark = pytest.mark.slow
+
 Stored = tuple[str, list[CheckpointRecord]]
 WITHOUT_TORCH = (
     "import sys; sys.modules.update(dict.fromkeys(['torch', 'safetensors', 'ml_dtypes', 'api', 'workers', 'fsspec', 'pydantic']));"
@@ -54,7 +56,6 @@ def test_export_takes_the_newest_intact_checkpoint(stored: Stored, tmp_path: Pat
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["w.safetensors"]
 
 
-@pytest.mark.slow
 def test_only_dcp_needs_torch(server: Running, tmp_path: Path) -> None:
     import torch
     from safetensors.torch import load_file
@@ -97,7 +98,6 @@ def test_a_job_starts_from_a_path(server: Running, code: Path, tmp_path: Path) -
     assert "does not match its checksum" in str(catalog.stage(str(tar), tmp_path, "staged", [0], 1))
 
 
-@pytest.mark.slow
 def test_a_job_starts_from_a_bucket(server: Running, code: Path, s3_url: str, tmp_path: Path) -> None:  # noqa: F811
     import fsspec
 

@@ -58,6 +58,7 @@ def test_ranges(server: Running, headers: dict[str, str], status: int, body: byt
     assert (answer.status_code, answer.json()["code"].encode() if status == 416 else answer.content) == (status, body)
 
 
+@pytest.mark.slow
 def test_a_download_continues_where_it_broke_off_with_little_memory(server: Running, tmp_path: Path) -> None:
     data = random.Random(0).randbytes(1 << 20) * 48
     job, target, seen = job_with_outputs(server, {"w": data}).name, tmp_path / "model", list[int]()

@@ -78,6 +78,7 @@ def jobs(server: Running) -> tuple[str, str]:
     return ids[0], ids[1]
 
 
+@pytest.mark.slow
 def test_no_command_lets_a_job_control_the_terminal(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
     calls = server_commands(tmp_path, *jobs)
     known = {command.name or command.callback.__name__ for command in app.registered_commands if command.callback is not None}

@@ -90,6 +90,7 @@ def test_tabs_share_a_poll(server: Running, visitor: Visitor, stranger: Visitor,
         assert visitor.poll(PATH).status_code == status
 
 
+@pytest.mark.slow
 def test_templates_are_compiled_before_the_first_request(request: pytest.FixtureRequest) -> None:
     rendering.TEMPLATES.cache.clear()
     request.getfixturevalue("server")

@@ -60,6 +60,7 @@ def test_rest_has_the_same_facts(server: Running) -> None:
     assert server.http.get(f"{path}/events?newest_first=true").json()["items"] == server.http.get(f"{path}/events").json()["items"][::-1]
 
 
+@pytest.mark.slow
 def test_every_state_gives_its_reason(server: Running) -> None:
     for state in JobState:
         job = trained(server, 1, 1, state=state, reason="Other", message="the reason", metrics={"loss": float("nan")})
@@ -145,6 +146,7 @@ def test_hanging_storage_costs_only_the_curve(server: Running, monkeypatch: pyte
         back.set()
 
 
+@pytest.mark.slow
 def test_many_long_metric_names_keep_the_page_small(server: Running) -> None:
     job, names = trained(server, 50), [f"{number:03}".ljust(255, "&") for number in range(498)]
     series = from_values(np.array([50_001.0]), np.array([server.control.clock.now()]), np.ones(1))

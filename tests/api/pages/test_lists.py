@@ -101,6 +101,7 @@ def test_numbers_in_node_names_sort_by_value(server: Running, visitor: Visitor) 
     assert re.findall(r"r\d+-n\d+", text(visitor.get("/nodes"))) == names
 
 
+@pytest.mark.slow
 def test_each_action_needs_a_reason_and_is_recorded(server: Running, visitor: Visitor) -> None:
     server.control.reconciler.once()
     events = {

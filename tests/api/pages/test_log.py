@@ -26,6 +26,7 @@ def numbered(count: int) -> bytes:
     return b"".join(b"step=%d\n" % step for step in range(count))
 
 
+@pytest.mark.slow
 def test_the_last_lines_by_rank_and_by_text(server: Running, visitor: Visitor) -> None:
     logs = Logs(server, ranks=2)
     logs.write(numbered(3000))

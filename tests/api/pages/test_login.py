@@ -31,6 +31,7 @@ def routes() -> Iterator[tuple[str, str]]:
             yield from ((method, re.sub(r"{.*?}", "1", route.path)) for method in route.methods)
 
 
+@pytest.mark.slow
 def test_every_page_needs_a_session_and_every_form_its_csrf_value(stranger: Visitor, visitor: Visitor) -> None:
     for method, path in routes():
         assert auth.PAGES.match(path), path

@@ -54,6 +54,7 @@ def test_there_is_no_way_back(server: Running, body: dict[str, Any]) -> None:
     assert server.http.post(f"/api/v1/jobs/{job_id}", json=body).status_code == 422
 
 
+@pytest.mark.slow
 def test_lists_say_whose_jobs_they_are(team: Team) -> None:
     other = team.server.submit()["id"]
     hers = team.add("ada", "admin").post("/jobs", json=team.server.spec()).json()["id"]

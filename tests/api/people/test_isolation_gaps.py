@@ -34,6 +34,7 @@ def test_gaps(role: str, project: str, object_store: bool, words: list[str]) -> 
     assert all(part in gap for part, gap in zip(words, gaps, strict=True))
 
 
+@pytest.mark.slow
 def test_the_admins_page_names_them(team: Team) -> None:
     team.tokens["admin"] = TOKEN
     browser = team.browser("admin")

@@ -52,6 +52,7 @@ def expected(role: str, method: str, template: str, is_foreign: bool) -> str:
     return "allowed" if lowest_role(method, template) == "viewer" or re.search("/(cancel|suspend|resume)$", template) else "forbidden"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("of_pages", [False, True], ids=["api", "pages"])
 @pytest.mark.parametrize("role", ROLES)
 def test_each_route_refuses_who_may_not(team: Team, role: str, of_pages: bool) -> None:

@@ -110,6 +110,7 @@ def test_nor_the_id_of_an_upload(team: Team, ann: httpx.Client, eve: httpx.Clien
     assert [client.delete(f"/uploads/{upload['id']}").status_code for client in (eve, ann)] == [404, 204]
 
 
+@pytest.mark.slow
 def test_a_poll_never_gets_another_users_page(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
     job = submit(team, ann, name="classified").json()["id"]
     own, foreign = team.browser("ann"), team.browser("eve")
@@ -143,6 +144,7 @@ def test_an_own_jobs_id_opens_only_its_folder_and_the_server_fetches_no_web_addr
     assert submit(team, ann, inputs={"x": str(work)}).status_code == 201
 
 
+@pytest.mark.slow
 def test_a_link_does_not_replace_the_session_of_another_user(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
     browser = team.browser("ann")
     assert browser.get(eve.post("/login-links", json={}).json()["path"]).status_code == 403

@@ -57,6 +57,7 @@ def way_back(browser: httpx.Client, sub: str) -> str:
     return httpx.post(there, data={"sub": sub}, trust_env=False, verify=False).headers["location"]
 
 
+@pytest.mark.slow
 def test_a_known_user_signs_in_and_can_be_revoked(team: Team) -> None:
     browser = team.browser()
     assert "/login/sso" in browser.get("/login").text
@@ -67,6 +68,7 @@ def test_a_known_user_signs_in_and_can_be_revoked(team: Team) -> None:
     assert browser.get("/jobs").status_code == 303
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sub", "why"),
     [("forger", "has not verified"), ("silent", "has not verified"), ("stranger", "has no user stranger@"), ("admin", "no email address")],
@@ -78,6 +80,7 @@ def test_others_learn_why_not(team: Team, sub: str, why: str) -> None:
     assert why in str(team.audit(action="LoginFailed")[0]["detail"])
 
 
+@pytest.mark.slow
 def test_the_providers_answer_works_only_in_the_browser_that_asked(team: Team) -> None:
     victim = team.browser()
     victim.get("/login/sso")

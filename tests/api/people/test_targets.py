@@ -126,6 +126,7 @@ class Mailbox:
         return self.answer
 
 
+@pytest.mark.slow
 def test_mail_and_chat(post: Post) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]

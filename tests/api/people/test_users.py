@@ -31,6 +31,7 @@ def test_a_token_is_stored_hashed_with_its_last_use(team: Team) -> None:
     assert not any(team.tokens["ann"].encode() in file.read_bytes() for file in team.server.state_dir.glob("keepstep.db*"))
 
 
+@pytest.mark.slow
 def test_tokens_end_one_by_one_with_their_sessions_and_links(team: Team) -> None:
     ann, eve = team.add("ann", "viewer"), team.add("eve", "operator")
     first, second = ann.get("/tokens").json()["items"][0], ann.post("/tokens", json={"name": "ci", "days": 3000}).json()
@@ -48,6 +49,7 @@ def test_a_token_expires(team: Team) -> None:
     assert team.client(token).get("/me").status_code == 401
 
 
+@pytest.mark.slow
 def test_a_login_link_signs_in_as_its_user_and_a_session_makes_no_tokens(team: Team) -> None:
     link, browser = team.add("ann", "viewer").post("/login-links").json()["path"], team.browser()
     browser.get(link)
@@ -81,6 +83,7 @@ def test_from_an_empty_server_to_a_user_who_has_logged_in(team: Team, tmp_path: 
         assert keepstep(*command.split()).returncode == 0, command
 
 
+@pytest.mark.slow
 def test_the_audit_log_has_who_what_and_why_and_outlives_job_and_user(team: Team) -> None:
     ann = team.add("ann", "submitter", "vision")
     job = ann.post("/jobs", json=team.server.spec(secrets={"KEY": "hidden-value"})).json()["id"]
@@ -114,6 +117,7 @@ def test_an_exec_is_recorded_with_its_command(team: Team, cluster: Any) -> None:
     assert [entry["detail"] for entry in team.audit(action="JobExec")] == ["user ann ran a command beside rank 0: cat /etc/hosts"]
 
 
+@pytest.mark.slow
 def test_failed_logins_are_recorded_but_cannot_fill_the_database(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
     team.browser().sign_in("wrong")
     for _ in range(20):

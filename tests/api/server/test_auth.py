@@ -45,6 +45,7 @@ def _answer_before_the_body(server: Running, method: str, path: str, authorizati
     return answer
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("prompt_refusals")
 def test_no_route_answers_without_the_token(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     compared: list[tuple[int, int]] = []
@@ -68,6 +69,7 @@ def test_token_in_the_address_does_not_count(server: Running) -> None:
     assert httpx.get(f"{server.address}/api/v1/jobs?token={TOKEN}", trust_env=False).status_code == 401
 
 
+@pytest.mark.slow
 def test_a_flood_of_wrong_tokens_delays_only_its_senders_and_fills_no_log(
     server: Running, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -202,6 +202,7 @@ def test_flipped_bytes_are_found(server: Running) -> None:
     assert left_over(server) == []
 
 
+@pytest.mark.slow
 def test_bombs(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orchestrator.adapters.storage.zip_check.MAX_UNPACKED", 50 * 1024**2)
     bomb = zip_of(("zeros", bytes(60 * 1024**2)))
@@ -238,6 +239,7 @@ def test_a_second_directory_behind_a_zip64_record_is_refused(server: Running, mo
     assert left_over(server) == []
 
 
+@pytest.mark.slow
 def test_limit_holds_without_a_content_length(server: Running) -> None:
     sent = 0
 
@@ -271,6 +273,7 @@ def test_stalled_uploads_do_not_block_other_requests(server: Running) -> None:
         assert put(server, GOOD).status_code == 200
 
 
+@pytest.mark.slow
 def test_a_stalled_upload_times_out(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(body, "STALLED_S", 0.1)
     with stalled(server, 1) as (upload,), upload.makefile("rb") as answer:
@@ -280,6 +283,7 @@ def test_a_stalled_upload_times_out(server: Running, monkeypatch: pytest.MonkeyP
     assert left_over(server) == []
 
 
+@pytest.mark.slow
 def test_an_upload_may_be_slow_but_not_drip(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(body, "STALLED_S", 1.0)
     monkeypatch.setattr(body, "STALLED_BYTES", len(GOOD) // 10)

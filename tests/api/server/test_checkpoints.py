@@ -89,6 +89,7 @@ def test_a_download_of_damaged_data_is_aborted(ask: Ask, job: tuple[str, list[Ch
     assert (refused.status_code, refused.json()["code"]) == (409, "checkpoint_damaged")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leave", [socket.socket.close, lambda client: None], ids=["gone", "reads nothing"])
 def test_stalled_downloads_block_nothing(server: Running, leave: Callable[[socket.socket], None]) -> None:
     job_id = server.submit()["id"]
@@ -114,6 +115,7 @@ def run(*arguments: str) -> Any:
     return CliRunner().invoke(app, ["checkpoints", *arguments])
 
 
+@pytest.mark.slow
 def test_the_command(job: tuple[str, list[CheckpointRecord]], tmp_path: Path) -> None:
     name, records = job
     assert "not verified yet" in run(name).stdout

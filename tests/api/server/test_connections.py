@@ -73,6 +73,7 @@ def long_log(server: Running) -> str:
     return f"/api/v1/jobs/{job_id}/logs?rank=0"
 
 
+@pytest.mark.slow
 def test_an_unread_response_times_out(server: Running, monkeypatch: pytest.MonkeyPatch, long_log: str) -> None:
     monkeypatch.setattr(connections, "UNREAD_S", 1)
     with server.connection() as client:
@@ -85,6 +86,7 @@ def test_an_unread_response_times_out(server: Running, monkeypatch: pytest.Monke
             time.sleep(0.1)
 
 
+@pytest.mark.slow
 def test_a_slow_reader_gets_the_whole_response(server: Running, monkeypatch: pytest.MonkeyPatch, long_log: str) -> None:
     for limit in ("REQUEST_S", "LINGER_S"):
         monkeypatch.setattr(connections, limit, 0.1)
@@ -137,6 +139,7 @@ def test_no_connection_escapes_the_limits_as_a_websocket(monkeypatch: pytest.Mon
     assert config.ws_protocol_class is None
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("prompt_refusals")
 def test_what_anyone_can_send_is_not_logged(server: Running, caplog: pytest.LogCaptureFixture) -> None:
     for sent in (

@@ -14,6 +14,8 @@ import pytest
 
 from tests.api.conftest import Running
 
+pytestmark = pytest.mark.slow
+
 BROWSER = shutil.which("chromium")
 OPTIONS = [
     "--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update",
@@ -31,7 +33,6 @@ def test_the_page_names_no_other_host(server: Running) -> None:
     assert "://" not in page.headers["Content-Security-Policy"]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(BROWSER is None, reason="no chromium on PATH")
 def test_a_browser_shows_every_call(server: Running, tmp_path: Path) -> None:
     seen = tmp_path / "requests.json"

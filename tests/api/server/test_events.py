@@ -63,6 +63,7 @@ def test_an_idle_stream_sends_keepalives(server: Running, monkeypatch: pytest.Mo
         assert any(line == ": waiting" for line in answer.iter_lines())
 
 
+@pytest.mark.slow
 def test_the_command_follows_to_the_end(server: Running) -> None:
     job = server.submit()["id"]
     command = [sys.executable, "-m", "keepstep.cli.main", "events", "-f", job]

@@ -78,6 +78,7 @@ ATTACKS: dict[str, Callable[[Path, Path], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_a_checkpoint_leads_nowhere_else(server: Running, job: tuple[str, list[CheckpointRecord]], tmp_path: Path, attack: str) -> None:

@@ -79,6 +79,7 @@ def interrupted(data: Path) -> str:
     return Client().uploads()[0]["input"]
 
 
+@pytest.mark.slow
 def test_an_upload_reaches_a_job_and_stays_while_the_job_needs_it(server: Running, data: Path) -> None:
     line = CliRunner().invoke(app, ["upload", str(data)], catch_exceptions=False).stdout
     (upload,) = Client().uploads()
@@ -105,6 +106,7 @@ def test_a_second_call_continues_inside_a_large_file(server: Running, data: Path
     assert on_a_node(server, server.submit(inputs={"data": source})["id"]) == FILES
 
 
+@pytest.mark.slow
 def test_an_upload_outlives_its_server(data: Path, upgraded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stages: list[str] = []
     with ExitStack() as stack:
@@ -167,6 +169,7 @@ def test_damaged_requests_store_nothing(server: Running) -> None:
     assert server.http.put(route, content=manifest).json()["missing"] == [checksum(b"x")]
 
 
+@pytest.mark.slow
 def test_uploads_work_in_a_bucket(s3_url: str) -> None:  # noqa: F811
     uploads, manifest = Uploads(s3_url), Manifest({"a": 1}, 1, [checksum(b"x")]).encode()
     begun, (part,) = uploads.announce(upload_id("a", manifest), manifest)
@@ -176,6 +179,7 @@ def test_uploads_work_in_a_bucket(s3_url: str) -> None:  # noqa: F811
     assert uploads.all() == []
 
 
+@pytest.mark.slow
 def test_a_bad_input_is_refused_at_submit(server: Running, s3_url: str) -> None:  # noqa: F811
     server.submit(name="waits")
     for source, text in (

@@ -57,6 +57,7 @@ def test_an_unreadable_job_record_is_reported_and_affects_no_other_job(server: R
     assert server.http.get("/metrics").status_code == 200
 
 
+@pytest.mark.slow
 def test_suspend_and_resume(server: Running) -> None:
     job = server.submit(name="rests")
     path = f"/api/v1/jobs/{job['id']}"
@@ -226,6 +227,7 @@ def test_same_key_and_body_is_the_same_job(server: Running) -> None:
     assert len(server.http.get("/api/v1/jobs").json()["items"]) == 1
 
 
+@pytest.mark.slow
 def test_twenty_at_once_with_one_key_make_one_job(server: Running) -> None:
     def post(_: int) -> httpx.Response:
         return httpx.post(

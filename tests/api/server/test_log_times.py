@@ -75,6 +75,7 @@ def test_damaged_times_cost_no_output(server: Running) -> None:
         assert logs.read(rank=0, timestamps=True).split()[1::2] == text.split()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
 def test_time_order_holds_over_blocks_parts_and_broken_connections(server: Running) -> None:
     logs, chance, written = Logs(server, ranks=3), random.Random(0), []
@@ -119,6 +120,7 @@ def test_time_order_holds_if_a_log_rotates_while_it_is_read(server: Running) -> 
     assert (first + b"".join(sent)).split() == [b"%d" % number for number in range(1, 101)]
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_logs(server: Running) -> None:
     logs, data = Logs(server, ranks=32), (b"x" * 9999 + b"\n") * 100
     for rank in range(32):

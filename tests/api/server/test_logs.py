@@ -38,6 +38,7 @@ def test_whole_log_of_all_ranks_and_generations_in_order(server: Running) -> Non
     assert logs.read(generation=2) == "[rank 0] g2\n"
 
 
+@pytest.mark.slow
 def test_binary_bytes_are_shown_and_nothing_behind_them_is_lost(server: Running) -> None:
     logs = Logs(server)
     noise = os.urandom(1_000_000)

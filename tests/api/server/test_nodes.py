@@ -103,6 +103,7 @@ def test_a_sick_node_is_explained_in_80_columns(server: Running, cluster: SimClu
     assert json.loads(keepstep(*command.split(), "--json").stdout)
 
 
+@pytest.mark.slow
 def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiver: Receiver, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     control, url = server.control, f"http://127.0.0.1:{receiver.server_port}/top-secret"

@@ -26,6 +26,7 @@ def trial(fp32: bool, seed: int = 0) -> dict[str, str]:
     return {"KEEPSTEP_TRIAL": json.dumps({"last_step": 3, "seed": seed, "fp32": fp32})}
 
 
+@pytest.mark.slow
 def test_autocast_with_a_scaler_resumes_exactly(warm: Warm, shm: Path) -> None:
     straight, _ = broken_and_uninterrupted(warm, shm, 2, 14, "train_mixed.py STEPS float16", {1: 1, 6: 6, 7: 7})
     scales = [float(straight[f"step={step}"].split()[-1]) for step in range(1, 15)]
@@ -33,6 +34,7 @@ def test_autocast_with_a_scaler_resumes_exactly(warm: Warm, shm: Path) -> None:
     assert scales[6:] != sorted(scales[6:], reverse=True), "the scale must grow after the last kill"
 
 
+@pytest.mark.slow
 def test_a_trial_is_short_seeded_and_can_force_fp32(warm: Warm) -> None:
     mixed, again, other, full = (
         warm.run(None, 1, "train_mixed.py 100 bfloat16", [0], **each)[0]

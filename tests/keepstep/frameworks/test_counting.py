@@ -11,6 +11,8 @@ from tests.workers.make import order, silent
 from workers.agent.rank_reports import Window
 from workers.agent.watched_rank import WatchedRank
 
+pytestmark = pytest.mark.slow
+
 
 def watched(warm: Warm, shm: Path, style: str, await_step: int = 1) -> WatchedRank:
     warm.run(shm, 1, f"never_calls.py {style}", [0])

@@ -18,6 +18,8 @@ from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share
 
+pytestmark = pytest.mark.slow
+
 TWO_DEVICES = {"KEEPSTEP_FRAMEWORK": "tensorflow", "KEEPSTEP_STRATEGY": "mirrored", "KEEPSTEP_DEVICES": "2"}
 
 
@@ -33,7 +35,6 @@ def from_memory(step: int) -> dict[str, object]:
     return {"step": step, "source": "memory", "staged": None}
 
 
-@pytest.mark.slow
 def test_torch_killed_twice(warm: Warm, shm: Path, tmp_path: Path) -> None:
     straight = alone("train_torch.py", "12", cwd=tmp_path)
     assert not list(tmp_path.iterdir())  # alone it leaves nothing behind
@@ -75,7 +76,6 @@ def test_two_ranks_with_gloo(warm: Warm, shm: Path, tmp_path: Path) -> None:
     assert {h.step for h in holdings(shm, [0, 1], verify=True) if h.valid} >= {9}
 
 
-@pytest.mark.slow
 def test_sigterm_ends_both_ranks_after_the_same_step_with_a_last_snapshot(shm: Path, groups: list[Group]) -> None:
     group = Group(shm, 2, KEEPSTEP_SNAPSHOT_EVERY="100")
     groups.append(group)
@@ -105,7 +105,6 @@ def test_an_exception_keeps_the_last_good_snapshot(warm: Warm, shm: Path) -> Non
     assert pinned_steps(shm, [0]) == {0: 6}
 
 
-@pytest.mark.slow
 def test_a_checkpoint_request_pins_that_step(shm: Path, groups: list[Group]) -> None:
     group = Group(shm, 1, KEEPSTEP_SNAPSHOT_EVERY="100")
     groups.append(group)
@@ -122,7 +121,6 @@ def test_a_checkpoint_request_pins_that_step(shm: Path, groups: list[Group]) -> 
     assert {h.step for h in holdings(shm, [0], verify=True)} == {3, 8}
 
 
-@pytest.mark.slow
 def test_keras_in_the_middle_of_an_epoch(warm_tensorflow: Warm, shm: Path, tmp_path: Path) -> None:
     """The script restores. In the next test, the callback does."""
     (straight,) = warm_tensorflow.run(tmp_path, 1, "train_keras.py 3", [0], **TWO_DEVICES)

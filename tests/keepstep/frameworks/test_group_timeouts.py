@@ -9,6 +9,8 @@ import pytest
 from tests.accelerators.devices import PROGRAMS
 from tests.keepstep.warm import Warm
 
+pytestmark = pytest.mark.slow
+
 NEVER = "7 days, 0:00:00"
 
 

@@ -17,6 +17,8 @@ from tests.workers.make import ended
 from workers.contract.secrets import Secrets
 from workers.policy.verdict import judge
 
+pytestmark = pytest.mark.slow
+
 USE = f"{PROGRAMS}/use_gpus.py"
 NOT_READY = {"DRIVER_ERROR": "802"}
 
@@ -60,20 +62,17 @@ def test_a_script_may_hide_all_gpus(warm: Warm, shm: Path, driver: dict[str, str
     assert warm.run(shm, 1, f"{USE} keepstep", [0], **GIVEN_TWO | driver | NOT_READY, CHOSEN="")[0]["device="] == "cpu"
 
 
-@pytest.mark.slow
 def test_tensorflow_does_not_fall_back(warm_tensorflow: Warm, shm: Path, driver: dict[str, str]) -> None:
     warm_tensorflow.run(shm, 1, f"{USE} keepstep", [1], **GIVEN_TWO | driver | NOT_READY, KEEPSTEP_FRAMEWORK="tensorflow")
     assert verdict_on(warm_tensorflow)[0] == "hardware"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trainer", ["lightning", "transformers"])
 def test_trainers_do_not_fall_back(warm_trainers: Warm, shm: Path, driver: dict[str, str], trainer: str) -> None:
     warm_trainers.run(shm, 1, f"{USE} {trainer}", [1], **GIVEN_TWO | driver | NOT_READY)
     assert verdict_on(warm_trainers)[0] == "hardware"
 
 
-@pytest.mark.slow
 def test_jax_does_not_fall_back(tmp_path: Path, shm: Path, driver: dict[str, str]) -> None:
     with closing(Warm(tmp_path, framework="jax", JAX_PLATFORMS="", **GIVEN_TWO | driver | NOT_READY)) as launcher:
         launcher.run(shm, 1, f"{USE} jax", [1])

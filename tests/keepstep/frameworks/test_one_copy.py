@@ -91,6 +91,7 @@ def test_each_byte_is_copied_once_and_only_missing_tensors_are_made(shm: Path, s
     assert (traffic.copied, traffic.allocated) == (4 * WEIGHT, new * WEIGHT)
 
 
+@pytest.mark.slow
 def test_nothing_keeps_a_view_of_the_snapshot(shm: Path) -> None:
     before = trained(Resets(256, 2), 2) | {"keeper": Keeper(1.0)}
     save(shm, before)

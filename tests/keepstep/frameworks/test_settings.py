@@ -88,6 +88,7 @@ def approx(used: list[tuple[float, ...]]) -> list[Any]:
     return [pytest.approx(settings, rel=1e-6) for settings in used]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [{}, {"rate": 0.02}, {"length": 24, "weight_decay": 0.5}], ids=str)
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_training_continues_like_a_run_that_had_the_new_settings_from_the_start(shm: Path, name: str, change: dict[str, Any]) -> None:

@@ -11,6 +11,8 @@ import pytest
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted, trained
 from tests.keepstep.warm import Warm
 
+pytestmark = pytest.mark.slow
+
 
 def test_accumulation_windows_with_a_step_per_micro_batch(warm: Warm, shm: Path) -> None:
     straight = broken_and_uninterrupted(warm, shm, 2, 8, "train_parts.py STEPS micro workers", {4: 4, 5: 5})

@@ -15,6 +15,8 @@ from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.trial_facts import FACTS_MARK, read_facts
 from tests.keepstep.warm import Warm
 
+pytestmark = pytest.mark.slow
+
 EXAMPLE = Path(__file__).parents[3] / "examples" / "char_lm"
 WORKERS = {"KEEPSTEP_STRATEGY": "multi_worker_mirrored"}
 TWO_DEVICES = {"JAX_NUM_CPU_DEVICES": "2"}
@@ -100,12 +102,10 @@ def test_jax(warm_jax: Warm, shm: Path, bound: str, expected: list[tuple[float, 
     assert (facts.gradient_bytes, facts.global_batch) == (32_000_000 if bound == "size" else 40, 8)
 
 
-@pytest.mark.slow
 def test_jax_on_two_devices(warm_jax_devices: Warm, shm: Path) -> None:
     assert_shares(trial(warm_jax_devices, shm, 1, "jax_measured.py host", 16), SMALL)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["fingerprints", "profiles", "no-trial"])
 def test_without_a_profile_communication_is_unknown(warm_jax_devices: Warm, shm: Path, obstacle: str) -> None:
     if obstacle == "no-trial":

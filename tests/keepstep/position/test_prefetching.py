@@ -161,6 +161,7 @@ FAST += [(iter, "stateful, generator, per epoch"), (lined_up, "stateful, generat
 SLOW = [pytest.param(wrap, way, marks=pytest.mark.slow) for wrap, way in zip(WRAPS, WAYS, strict=False)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wrap", "way"), FAST + SLOW)
 def test_no_sample_is_skipped_or_repeated(shm: Path, wrap: Wrap, way: str) -> None:
     repeated = check_restarts(shm, wrap, way, [4, 6, 7, 10])
@@ -174,6 +175,7 @@ def test_all_ways_with_restarts_everywhere(shm: Path, wrap: Wrap, way: str, ever
     check_restarts(shm, wrap, way, range(every, STEPS, every))
 
 
+@pytest.mark.slow
 def test_a_loop_that_fetches_its_next_batch_before_the_step_ends(shm: Path) -> None:
     def fetching_early(step: int, last: int) -> list[Any]:
         run, data, trained = start(shm, step), Batches(40, 2), []
@@ -203,6 +205,7 @@ def unseen(batches: Any) -> Iterator[Any]:
     return threaded(batches, queue.SimpleQueue)
 
 
+@pytest.mark.slow
 def test_an_unknown_handover_is_followed_by_the_values_in_the_loop(shm: Path) -> None:
     assert check_restarts(shm, unseen, "skips", [4, 9]) == 0
 
@@ -279,6 +282,7 @@ def test_a_sampler_that_forgets_its_order_is_reported(shm: Path) -> None:
     assert "The sampler of data cannot save its order" in warnings(shm)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [torch.utils.data.DistributedSampler, StatefulDistributedSampler])
 @pytest.mark.parametrize("wrap", [iter, threaded])
 def test_a_later_epoch_resumes_in_the_order_that_set_epoch_gave_it(shm: Path, kind: Any, wrap: Wrap) -> None:
@@ -302,6 +306,7 @@ def test_a_later_epoch_resumes_in_the_order_that_set_epoch_gave_it(shm: Path, ki
     assert samples(13, 17) == undisturbed[13:]
 
 
+@pytest.mark.slow
 def test_validation_may_share_the_generator_of_training(shm: Path) -> None:
     def samples(restored: int | None, last: int) -> list[Any]:
         run, generator, trained = torch_run(shm, restored), torch.Generator().manual_seed(1), []

@@ -11,6 +11,8 @@ from keepstep.snapshot.slots import holdings
 from tests.keepstep.local_runs import note_texts
 from tests.keepstep.warm import Warm
 
+pytestmark = pytest.mark.slow
+
 ALL = "1 2 3 4 5 6"
 
 
@@ -28,8 +30,8 @@ def warning(shm: Path) -> str:
     ("how", "ranks"),
     [
         ("closure", 1),
-        pytest.param("scaler", 1, marks=pytest.mark.slow),
-        pytest.param("zero", 2, marks=pytest.mark.slow),
+        ("scaler", 1),
+        ("zero", 2),
         pytest.param("compiled", 1, marks=pytest.mark.exhaustive),
     ],
 )
@@ -38,7 +40,6 @@ def test_the_update_waits_for_the_copy(warm: Warm, shm: Path, how: str, ranks: i
     assert (rank["kept="], rank["threads="], warning(shm)) == (ALL, ALL, "")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["ddp", "fully_shard"])
 def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: Warm, shm: Path, how: str) -> None:
     whole = train(warm, shm, f"{how} nothing 1", 2)
@@ -46,7 +47,6 @@ def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: Warm, shm: Pa
     assert train(warm, shm, f"{how} nothing 1", 2, step=5)["weights="] == whole["weights="]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "change", ["data", "moment_data", "numpy", "dlpack", "replaced", "loaded", "evaluate", "free", "replay", "fork", "to_local"]
 )
@@ -59,15 +59,15 @@ def test_an_announced_change_waits_for_the_copy(warm: Warm, shm: Path, change: s
     ("arguments", "name"),
     [
         ("plain counted 4", "model/0.weight"),
-        pytest.param("plain moment 4", "optimizer/state/#0/exp_avg", marks=pytest.mark.slow),
+        ("plain moment 4", "optimizer/state/#0/exp_avg"),
         ("plain kernel 4", "model/0.weight"),
         ("plain old_data 4", "model/0.weight"),
-        pytest.param("plain old_numpy 4", "model/0.weight", marks=pytest.mark.slow),
-        pytest.param("plain from_numpy 4", "model/0.weight", marks=pytest.mark.slow),
-        pytest.param("fully_shard old_data 4", "model/0.weight", marks=pytest.mark.slow),
+        ("plain old_numpy 4", "model/0.weight"),
+        ("plain from_numpy 4", "model/0.weight"),
+        ("fully_shard old_data 4", "model/0.weight"),
         ("plain there_and_back 4", "model/0.weight"),
         ("plain one_element 4", "model/0.weight"),  # only the sums of a checkpoint's snapshot find it
-        pytest.param("fully_shard counted 4", "model/0.weight", marks=pytest.mark.slow),
+        ("fully_shard counted 4", "model/0.weight"),
     ],
 )
 def test_any_other_change_costs_that_snapshot_and_makes_copies_block(warm: Warm, shm: Path, arguments: str, name: str) -> None:

@@ -93,6 +93,7 @@ class Marked(torch.Tensor):
     pass
 
 
+@pytest.mark.slow
 def test_subclasses_and_the_compiler_see_the_original_attributes(run: Run) -> None:
     model = Scaled(8, 8)
     run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))

@@ -62,6 +62,7 @@ def mutate(draw: st.DrawFn, tree: Any) -> Any:
     return draw(trees)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.data())
 def test_an_outline_reads_what_flatten_would_or_nothing(data: st.DataObject) -> None:
@@ -106,6 +107,7 @@ def test_trees_that_look_alike_have_other_outlines(before: Any, after: Any) -> N
     assert outline(before).read(before) is not None
 
 
+@pytest.mark.slow
 @given(trees)
 def test_scalars_are_put_back(tree: Any) -> None:
     scalars: list[Any] = []
@@ -229,6 +231,7 @@ class Training:
         assert same(found.own["parts"]["extra"], self.extra)
 
 
+@pytest.mark.slow
 def test_every_change_of_a_state_is_in_the_next_snapshot(shm: Path) -> None:
     training = Training(shm)
     model, optimizer = training.model, training.optimizer

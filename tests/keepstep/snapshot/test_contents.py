@@ -139,6 +139,7 @@ def test_format_1_is_verified_downloaded_and_loaded(tmp_path: Path) -> None:
         keepstep.load(damaged).read()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [3, 2])
 def test_format_1_is_restored_and_resized(warm: Warm, shm: Path, ranks: int) -> None:
     folder, restore = staged(shm, str(OLD), 3, ranks)

@@ -308,6 +308,7 @@ def save_slowly(shm: Path, storage: Path) -> tuple[int, int]:
         os._exit(0)
 
 
+@pytest.mark.slow
 def test_a_save_that_is_killed_at_any_moment_counts_whole_or_not_at_all(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """kill -9 at 20 moments of a save: the last complete state is restored, and the skipped one is reported."""
     monkeypatch.setattr(pinned, "PIECE_BYTES", 1024)

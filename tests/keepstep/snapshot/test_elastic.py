@@ -18,6 +18,8 @@ from tests.workers.state.ports import listening
 from workers.checkpoint.catalog import stage
 from workers.state.keeping import Relay
 
+pytestmark = pytest.mark.slow
+
 
 def staged(shm: Path, url: str, ranks: int) -> tuple[Path, dict[str, Any]]:
     """Stage the checkpoint in a node's memory for this many ranks."""
@@ -64,7 +66,6 @@ def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: 
 DERIVED = {1: "", 3: " New random seeds for ranks from 2 on: draw, python, torch"}
 
 
-@pytest.mark.slow
 def test_a_whole_model_is_cut_and_shards_become_whole(warm: Warm, shm: Path, tmp_path: Path) -> None:
     """One rank without sharding to two with it, and back."""
     (first,) = warm.run(shm, 1, "train_sharded.py 3 plain elastic", [0])
@@ -95,7 +96,6 @@ def test_without_consent_or_with_a_part_of_its_own_it_is_refused(warm: Warm, shm
         assert message in warm.text(0)
 
 
-@pytest.mark.slow
 def test_gradients_of_shards_in_an_open_window(warm: Warm, shm: Path, tmp_path: Path) -> None:
     command = "train_sharded.py STEPS fsdp elastic window"
     straight = warm.run(None, 2, command.replace("STEPS", "4"), [0, 0])

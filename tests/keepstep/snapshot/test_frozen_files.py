@@ -110,6 +110,7 @@ def traffic(do: Callable[[], object]) -> tuple[int, int]:
     return after.read_chars - before.read_chars, after.write_chars - before.write_chars
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", Part)
 def test_later_checkpoints_write_only_what_changes(shm: Path, tmp_path: Path, part: Part) -> None:
     job = Job(shm, str(tmp_path), 2, part)

@@ -202,6 +202,7 @@ def test_each_old_rank_is_a_sign_of_life(shm: Path, monkeypatch: pytest.MonkeyPa
     assert (board.read().progress, watched.signs.shown != before) == (6, True)
 
 
+@pytest.mark.slow
 def test_real_agents_resume_a_checkpoint_of_three_ranks_with_two(shm: Path, tmp_path: Path) -> None:
     for rank in range(3):
         own = OwnState({"state": {"w": np.full(9, 7.0)}}, random_state(), elastic=True)

@@ -18,6 +18,8 @@ from workers.checkpoint.owner import Fenced, FolderOwner, claim
 from workers.checkpoint.writer import commit, write_share
 from workers.coordinator.checkpoint_listing import read_catalog
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("s3fs", reason="needs keepstep[s3]")
 
 

@@ -155,6 +155,7 @@ def test_flipped_byte_is_found_in_its_part(shm: Path, part: str, place: int) -> 
     assert steps(shm) == {1: True}
 
 
+@pytest.mark.slow
 def test_flipped_byte_of_the_header_is_found(shm: Path) -> None:
     """No flipped header byte may make one step's data pass as another's. Only the pin may differ."""
     snapshots = writer(shm)

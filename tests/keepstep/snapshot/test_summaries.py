@@ -112,6 +112,7 @@ LAYOUTS: dict[str, Callable[[int], list[Box]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_any_layout_is_found_beside_another_of_the_same_shape(job: Job, layout: str) -> None:
     job.save(OLD, lambda rank: OwnState({"a": shard(rows(rank, OLD), array=-WHOLE), "b": shard(*LAYOUTS[layout](rank))}))
@@ -157,6 +158,7 @@ def test_one_rank_that_differs_is_found(job: Job, change: Callable[[OwnState], A
         assert len(job.described) <= 3
 
 
+@pytest.mark.slow
 def test_an_array_without_a_digest_is_still_compared(job: Job) -> None:
     job.save(OLD, lambda rank: OwnState({"pieces": {"x": np.full(2, rank == ODD)}}))
     with pytest.raises(StateError, match="at pieces/x differs"):

@@ -33,6 +33,7 @@ def round_trip(tree: Any) -> Any:
     return unflatten(json.loads(json.dumps(skeleton)), [materialize(spec, found[spec.path]) for spec in specs])
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(trees)
 def test_round_trip(tree: Any) -> None:
@@ -93,6 +94,7 @@ def test_state_that_contains_itself_is_refused() -> None:
         flatten(tree)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=3), st.integers(0, 1000), max_size=20), st.integers(1, 5))
 def test_partition_is_total_and_balanced(sizes: dict[str, int], parts: int) -> None:
     owner = partition(sizes, parts)

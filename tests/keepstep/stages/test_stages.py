@@ -127,6 +127,7 @@ def restarted(shm: Path, afters: list[int], script: Callable[[Run], Any], **opti
     return [script(start(shm, after, **options)) for after in afters][-1]
 
 
+@pytest.mark.slow
 def test_the_last_step_of_a_stage_is_kept_between_two_regular_snapshots(shm: Path) -> None:
     assert restarted(shm, [0, 4], lambda run: (add_up(run, [1, 10]), run.job_steps), every=100) == ([3, 30], 6)
     assert "Stage 2 (" in note_texts(shm, "StageStarted")
@@ -169,11 +170,13 @@ def test_a_name_keeps_a_stage_when_all_else_changes(shm: Path, monkeypatch: pyte
     assert add_up(start(shm, after=2), [10]) == [12]
 
 
+@pytest.mark.slow
 def test_a_finished_stage_that_trains_on_says_so(shm: Path) -> None:
     assert restarted(shm, [0, 6], lambda run: add_up(run, [1, 10], 4 if run.steps else 3)) == [4, 40]
     assert "had finished at its step 3, but it trains on" in note_texts(shm, "LoopStartsOver")
 
 
+@pytest.mark.slow
 def test_a_model_that_changes_after_its_stage_does_not_pass_for_its_result(shm: Path) -> None:
     results = []
 
@@ -192,6 +195,7 @@ def test_a_model_that_changes_after_its_stage_does_not_pass_for_its_result(shm: 
     assert results == [3, 3, 3, 3]
 
 
+@pytest.mark.slow
 def test_processes_continue_the_steps_and_the_metrics_of_the_job(shm: Path, tmp_path: Path) -> None:
     for amount in (1, 10):
         run = start(shm, restarts=amount == 1)
@@ -254,12 +258,13 @@ def seeds(warm: Warm, shm: Path, tmp_path: Path) -> Seeds:
     return Seeds(warm, shm, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "kills"),
     [
         ("1,2,3", [2, 5, 6, 13]),
-        pytest.param("1,2,3 skip", [7, 15], marks=pytest.mark.slow),
-        pytest.param("1,2 processes", [7], marks=pytest.mark.slow),
+        ("1,2,3 skip", [7, 15]),
+        ("1,2 processes", [7]),
         pytest.param("1,2,3 processes skip own_group", [2, 5, 6, 13], marks=pytest.mark.exhaustive),
     ],
 )

@@ -118,6 +118,7 @@ def test_a_waiting_job_reserves_only_nodes_that_the_job_can_use(first: Job, node
     assert placed([first, want("b"), want("c")], cluster(*nodes)) == expected
 
 
+@pytest.mark.slow
 def test_a_job_starts_exactly_if_some_set_of_nodes_suits_it() -> None:
     dice = random.Random(1)
     for _ in range(200):

@@ -16,6 +16,7 @@ from tests.orchestrator.make import spec
 from workers.contract.messages import CheckpointCheck, CheckpointRecord
 
 
+@pytest.mark.slow
 def test_a_retry_is_a_new_job_that_continues_from_the_newest_checkpoint(place: Place) -> None:
     parent = failed_job(place, secrets={"TOKEN": "hunter2"})
     assert error_code(place.service.retry, place.submit().id) == "job_not_final"
@@ -78,6 +79,7 @@ def test_a_retry_skips_states_that_nan_has_ruined(place: Place, marks: list[dict
     assert place.service.retry_starts_from(place.service.job(job.id), 20) is not None
 
 
+@pytest.mark.slow
 def test_a_retry_starts_from_the_requested_step(place: Place) -> None:
     parent = failed_job(place)
     known = place.store.checkpoints(parent.id, 9, None)[0]
@@ -98,6 +100,7 @@ def test_a_retry_starts_from_the_requested_step(place: Place) -> None:
     assert error_code(place.service.retry, parent.id) == "no_sound_checkpoint"
 
 
+@pytest.mark.slow
 def test_a_retry_of_a_retry_that_made_nothing_starts_where_that_one_did(place: Place) -> None:
     parent = failed_job(place)
     child, _ = place.service.retry(parent.id)
@@ -121,6 +124,7 @@ def test_a_retry_of_a_job_without_checkpoints_starts_from_zero(place: Place) -> 
     assert place.store.events(child.id, 9, None)[0][0].message == f"submitted as a retry of job {job.id}; starts from zero"
 
 
+@pytest.mark.slow
 def test_a_retry_continues_with_other_settings(place: Place) -> None:
     parent = failed_job(place, secrets={"TOKEN": "hunter2", "OLD": "x"}, env={"LR": "1e-3"})
     same, _ = place.service.retry(parent.id)
@@ -141,6 +145,7 @@ def test_a_retry_continues_with_other_settings(place: Place) -> None:
         place.service.retry(parent.id, None, "key", {"priority": 8})
 
 
+@pytest.mark.slow
 def test_a_job_starts_from_a_checkpoint_of_another(place: Place) -> None:
     source = failed_job(place, name="source")
     for ref in (source.id, "source"):
@@ -158,6 +163,7 @@ def test_a_job_starts_from_a_checkpoint_of_another(place: Place) -> None:
     assert older.step == 20
 
 
+@pytest.mark.slow
 def test_a_start_that_is_not_possible_names_its_field(place: Place) -> None:
     source = failed_job(place)
 
@@ -210,6 +216,7 @@ def test_a_retry_finds_checkpoints_that_were_never_reported(place: Place) -> Non
     assert not {c.url for c in listed} & set(old)
 
 
+@pytest.mark.slow
 def test_what_an_attempt_left_in_storage_is_listed_when_it_is_over(place: Place) -> None:
     job = place.submit(command=["train", "45"], checkpoint={"keep_last": 9})
     place.look(4)

@@ -45,6 +45,7 @@ def test_a_second_cancel_may_only_shorten_the_grace(place: Place) -> None:
     assert messages == ["KeepStep cancelled the job", *(f"KeepStep shortened the grace period to {s} s" for s in (40, 5))]
 
 
+@pytest.mark.slow
 def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> None:
     job = place.submit(command=["train", "60"], timeouts={"grace_s": 2})
     place.look(8)
@@ -69,6 +70,7 @@ def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> Non
     assert f"resuming from the checkpoint of step {rests.best_step}" in [e.message for e in events]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("looks", range(14))
 def test_a_job_can_suspend_and_resume_at_any_moment(place: Place, looks: int) -> None:
     job = place.submit(command=["train", "30"], timeouts={"grace_s": 2})
@@ -82,6 +84,7 @@ def test_a_job_can_suspend_and_resume_at_any_moment(place: Place, looks: int) ->
     assert place.service.job(job.id).state is JobState.SUCCEEDED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("looks", range(8))
 def test_resume_while_it_is_being_suspended_makes_no_second_group(place: Place, looks: int) -> None:
     job = place.submit(command=["train", "60"], timeouts={"grace_s": 4})
@@ -128,6 +131,7 @@ def test_every_verb_does_what_its_table_says(place: Place, verb: Verb, at: Stand
         assert (place.service.job(job.id) == before) == (said is Effect.ALREADY)
 
 
+@pytest.mark.slow
 def test_only_an_ended_job_that_keeps_nothing_pinned_is_deleted(place: Place, tmp_path: Path) -> None:
     other, job = place.submit(), place.submit()
     folder = tmp_path / "jobs" / job.id

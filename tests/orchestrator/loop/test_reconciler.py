@@ -59,6 +59,7 @@ def test_a_job_that_cannot_be_saved_does_not_block_others(place: Place) -> None:
     assert (loop.errors, sorted(place.cluster.groups)) == (1, [(good.id, 1)])
 
 
+@pytest.mark.slow
 def test_an_unreadable_row_keeps_its_group_and_does_not_block_others(place: Place) -> None:
     bad, good = place.submit(), place.submit()
     place.look(3)

@@ -76,6 +76,7 @@ def test_a_running_job_is_stopped_and_later_resumes_at_no_cost(place: Place, sav
     assert (again.state, again.attempt, again.failures) == (JobState.SUCCEEDED, 2, ())
 
 
+@pytest.mark.slow
 def test_the_next_server_completes_a_down_that_was_interrupted(place: Place) -> None:
     job, _ = trains(place)
 

@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from dataclasses import replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -14,6 +15,8 @@ from orchestrator.core.projects import ANY_TYPE, Project
 from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.scheduling.scheduler import Schedule
 from tests.orchestrator.scheduling.floor import node_rooms, wants
+
+pytestmark = pytest.mark.slow
 
 NAMES = ("a", "b", "c")
 HOUR = 3600.0

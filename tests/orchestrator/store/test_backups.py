@@ -60,6 +60,7 @@ def backup(sqlite_store: SqlStore, tmp_path: Path) -> Path:
     return tmp_path / "backup.db"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("into", ["sqlite", "postgresql"])
 def test_every_row_comes_back_and_no_id_is_used_twice(
     url: str, engine: Engine, store: SqlStore, into: str, tmp_path: Path, request: pytest.FixtureRequest
@@ -89,6 +90,7 @@ def test_every_row_comes_back_and_no_id_is_used_twice(
     assert not list(tmp_path.rglob(".*"))
 
 
+@pytest.mark.slow
 def test_a_backup_beside_a_writer_holds_one_moment(url: str, store: SqlStore, tmp_path: Path) -> None:
     enough = threading.Event()
 
@@ -134,6 +136,7 @@ def test_a_job_goes_on_after_the_attempts_that_it_had_since_the_backup(
         assert {attempt.state for attempt in rows(engine)["attempts"]} == {AttemptState.ENDED}
 
 
+@pytest.mark.slow
 def test_a_job_that_was_deleted_since_does_not_train_again(backup: Path, tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "storage/jobs" / job_id(1))
     done, _ = restore(target := settings(tmp_path), backup, force=False)
@@ -163,6 +166,7 @@ def test_a_wrong_url_is_named(backup: Path, tmp_path: Path, wrong: str) -> None:
         restore(settings(tmp_path, wrong), backup, force=True)
 
 
+@pytest.mark.slow
 def test_the_next_leader_outranks_all_servers_since_the_backup_and_keeps_to_the_cluster(sqlite_store: SqlStore, tmp_path: Path) -> None:
     source = settings(tmp_path, f"sqlite:///{tmp_path}/keepstep.db")
     with maintenance.database(source.database_url) as engine:
@@ -223,6 +227,7 @@ def test_a_backup_of_a_newer_version_is_refused(backup: Path, tmp_path: Path) ->
         restore(settings(tmp_path), backup, force=False)
 
 
+@pytest.mark.slow
 def test_nothing_is_restored_while_storage_cannot_be_read(backup: Path, tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "storage/jobs")
     (tmp_path / "storage/jobs").write_text("not a folder")

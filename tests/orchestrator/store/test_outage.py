@@ -47,6 +47,7 @@ for number in count():
 """
 
 
+@pytest.mark.slow
 def test_fifty_submit_while_others_read_and_steps_are_saved(store: SqlStore) -> None:
     busy = new_job(4000)
     store.add_job(busy, submitted(busy), None, "h")
@@ -85,6 +86,7 @@ def test_fifty_submit_while_others_read_and_steps_are_saved(store: SqlStore) -> 
     assert len(store.jobs(None, {}, 200, None)[0]) == 51
 
 
+@pytest.mark.slow
 def test_a_killed_writer_leaves_whole_decisions(url: str, store: SqlStore) -> None:
     with subprocess.Popen([sys.executable, "-c", WRITER, url], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -213,6 +215,7 @@ def test_a_standby_responds_but_is_not_writable(postgres: PostgresServer) -> Non
     standby.close()
 
 
+@pytest.mark.slow
 def test_a_postgresql_server_that_restarts_is_unavailable_and_then_works(postgres: PostgresServer) -> None:
     engine = open_engine(postgres.new_database())
     upgrade(engine)

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.states import JobState
 from orchestrator.jobs.sets import Reports
 from tests.orchestrator.sets.conftest import Lab
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_sweep_from_its_limit_to_its_retry_and_deletion(store: SqlStore, tmp_path: Path) -> None:

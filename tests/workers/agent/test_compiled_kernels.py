@@ -45,6 +45,7 @@ def _scan_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compiled_kernels, "REST_FACTOR", 1)
 
 
+@pytest.mark.slow
 def test_whole_files_reach_a_new_node_and_those_of_a_killed_compiler_go(tmp_path: Path) -> None:
     async def run() -> None:
         first = led_spec(tmp_path)
@@ -88,6 +89,7 @@ def pack(tmp: Path, storage: str, files: dict[str, str]) -> str:
     return storage
 
 
+@pytest.mark.slow
 def test_through_an_object_store_triton_finds_its_files_in_the_new_folder(tmp_path: Path, s3_url: str) -> None:  # noqa: F811
     old, new = tmp_path / "old", tmp_path / "new"
     assert kernels.find(s3_url, 0) is None

@@ -25,6 +25,8 @@ from workers.contract.orders import (
 )
 from workers.contract.secrets import Secrets
 
+pytestmark = pytest.mark.slow
+
 SECRET = "hunter2-hunter2"
 DAEMON = "env -i setsid sleep 600 & echo $! $$ $PPID.; "
 

@@ -59,6 +59,7 @@ def after_first_launch(gpu: Path, script: str, then: Callable[[Led], Awaitable[N
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_a_restart_waits_for_the_memory_of_ended_ranks_only(gpu: Path) -> None:
     async def restart(group: Led) -> None:
         (agent,) = group.agents
@@ -74,6 +75,7 @@ def test_a_restart_waits_for_the_memory_of_ended_ranks_only(gpu: Path) -> None:
     after_first_launch(gpu, NO_STEP, restart)
 
 
+@pytest.mark.slow
 def test_the_node_is_blamed_if_the_job_cannot_train_beside_what_is_left(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
 
@@ -91,6 +93,7 @@ def test_the_node_is_blamed_if_the_job_cannot_train_beside_what_is_left(gpu: Pat
     after_first_launch(gpu, NO_STEP, restart)
 
 
+@pytest.mark.slow
 def test_a_job_that_trains_beside_what_is_left_waits_only_once(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
 
@@ -105,6 +108,7 @@ def test_a_job_that_trains_beside_what_is_left_waits_only_once(gpu: Path, monkey
     after_first_launch(gpu, STEPS, restart)
 
 
+@pytest.mark.slow
 def test_a_script_without_steps_fits_if_it_runs_for_long(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
     monkeypatch.setattr(gpu_memory, "FITS_S", 0)

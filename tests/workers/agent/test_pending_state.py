@@ -19,6 +19,8 @@ from workers.contract.agent_messages import Fetch, RestoreOrder
 from workers.contract.orders import FetchParts
 from workers.policy.actions import AllowRestore
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import os, time
 import numpy as np

@@ -25,6 +25,7 @@ for _ in range(3):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "code", "steps"),
     [

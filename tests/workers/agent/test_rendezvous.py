@@ -16,6 +16,8 @@ from keepstep.protocol.report import Source
 from tests.workers.local_ranks import Ranked, ranked
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def time_to_import_torch(monkeypatch: pytest.MonkeyPatch) -> None:

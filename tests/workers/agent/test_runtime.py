@@ -17,6 +17,8 @@ from workers.agent.warm_launchers import WarmLauncher
 from workers.checkpoint.writer import commit, write_share
 from workers.preparation.runtime import Runtime
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import importlib.util, json, os, shutil, sys, time, numpy, keepstep
 run = keepstep.start()

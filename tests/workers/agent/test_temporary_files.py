@@ -31,6 +31,7 @@ async def printed(group: Led, home: Path) -> Path:
     return Path(log.read_text().strip())
 
 
+@pytest.mark.slow
 def test_what_killed_ranks_and_their_helpers_leave_goes_with_the_group(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path), SHARES) as group:

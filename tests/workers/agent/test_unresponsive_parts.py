@@ -43,6 +43,7 @@ def test_a_launcher_that_does_not_answer_is_ended_with_its_ranks(tmp_path: Path,
     assert asyncio.run(run()) == []
 
 
+@pytest.mark.slow
 def test_a_launcher_that_still_imports_is_not_asked_to_stop_what_it_does_not_have(tmp_path: Path) -> None:
     """It would answer after the import only, which takes longer than the patience with one that does not answer."""
 
@@ -64,6 +65,7 @@ def test_a_launcher_that_still_imports_is_not_asked_to_stop_what_it_does_not_hav
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_an_exception_with_undecodable_bytes_is_saved_and_reported(tmp_path: Path) -> None:
     async def run() -> str:
         async with ranked(tmp_path, "raise FileNotFoundError('caf\\udce9.txt')\n") as one:
@@ -116,6 +118,7 @@ def test_a_new_agent_frees_what_a_killed_one_had_staged(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["snap-0-0"]
 
 
+@pytest.mark.slow
 def test_many_ranks_with_large_secrets_are_launched_by_a_launcher_that_pauses(tmp_path: Path) -> None:
     """More orders than the way to it holds."""
 

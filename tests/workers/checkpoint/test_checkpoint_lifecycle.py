@@ -31,6 +31,8 @@ from workers.coordinator.checkpoint_listing import read_catalog
 from workers.policy import checkpoint_schedule
 from workers.policy.checkpoint_schedule import save_progress
 
+pytestmark = pytest.mark.slow
+
 
 def parts(storage: Path) -> list[str]:
     return [str(p) for p in storage.rglob("*.part")]

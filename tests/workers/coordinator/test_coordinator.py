@@ -23,6 +23,8 @@ from workers.system import clock
 if TYPE_CHECKING:
     from tests.workers.local_group import Group
 
+pytestmark = pytest.mark.slow
+
 RAY_SENDS = 100 * 1024  # bytes of an argument, its own addition included
 
 

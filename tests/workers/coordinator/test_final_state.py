@@ -29,6 +29,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("last_update", "ruined"), [("1", False), ("np.nan", True)])
 def test_an_error_in_the_script_leaves_a_checkpoint_of_the_last_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last_update: str, ruined: bool

@@ -37,6 +37,7 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return __import__("coordinator")
 
 
+@pytest.mark.slow
 def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
     async def work(job: Any) -> None:
         await job.train(2.1)  # the server has got the ranks by then
@@ -57,6 +58,7 @@ def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
     bench.with_job(512, work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("forgetful", "outcome"), [(KEEPERS - 1, None), (KEEPERS, Outcome.LOST)])
 def test_a_successor_needs_one_keeper(bench: ModuleType, forgetful: int, outcome: Outcome | None) -> None:
     async def work(job: Any) -> None:
@@ -125,6 +127,7 @@ def test_a_consequence_is_not_judged_before_a_slow_heartbeat_is_overdue() -> Non
     assert decide_group(leader.group, look(status(0, VICTIM), *quiet), NOW + 5).reason == "WaitingForCulprit"
 
 
+@pytest.mark.slow
 def test_a_poll_does_not_repeat_the_answer_of_an_order(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path)) as one:

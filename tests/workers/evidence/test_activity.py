@@ -11,6 +11,8 @@ from tests.workers.local_ranks import ranked
 from workers.evidence.stacks import take_stacks
 from workers.policy.hangs import Activity, activity, is_certain
 
+pytestmark = pytest.mark.slow
+
 BEGINS = """
 import fcntl, os, select, signal, socket, subprocess, sys, threading, time, multiprocessing
 from concurrent.futures import ThreadPoolExecutor
@@ -109,7 +111,6 @@ time.sleep(600)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("deadlock", [True, False])
 def test_a_deadlock_of_two_collectives_differs_from_waiting_for_a_sleeping_rank(tmp_path: Path, deadlock: bool) -> None:
     async def run() -> bool:

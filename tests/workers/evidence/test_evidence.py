@@ -69,6 +69,7 @@ def verdict_of(reports: object) -> Verdict:
     return found
 
 
+@pytest.mark.slow
 def test_an_oom_kill_is_distinguished_from_other_kills(tmp_path: Path, small_cgroup: Path) -> None:
     async def run() -> Verdict:
         async with ranked(tmp_path, EATS) as one:
@@ -153,6 +154,7 @@ def test_folders_with_room_and_folders_that_are_gone_are_not_full(tmp_path: Path
     assert describe_full_disks([str(tmp_path), str(tmp_path / "gone")]) is None
 
 
+@pytest.mark.slow
 def test_a_removed_working_directory_is_not_the_programs_fault(tmp_path: Path) -> None:
     async def run() -> Verdict:
         async with ranked(tmp_path, "import time; time.sleep(60)") as one:
@@ -190,6 +192,7 @@ stuck()
 """
 
 
+@pytest.mark.slow
 def test_stacks_are_taken_from_sleeping_busy_and_stopped_processes_and_their_children(tmp_path: Path) -> None:
     async def run() -> tuple[RankStacks, ...]:
         async with ranked(tmp_path, STUCK, ranks=3) as one:
@@ -215,6 +218,7 @@ def test_stacks_are_taken_from_sleeping_busy_and_stopped_processes_and_their_chi
     assert f"process {stopped.children[0].pid} (S)" in stopped.text
 
 
+@pytest.mark.slow
 def test_a_process_that_is_gone_or_no_python_has_no_stack_and_says_why() -> None:
     with subprocess.Popen(["sleep", "60"]) as process:
         (other,) = take_stacks({3: process.pid})
@@ -280,6 +284,7 @@ threading.Event().wait()
 """
 
 
+@pytest.mark.slow
 def test_output_and_cpu_time_are_signs_of_life_of_a_script_without_steps(tmp_path: Path) -> None:
     async def run() -> None:
         async with ranked(tmp_path, QUIET, silence_s=60.0) as one:
@@ -291,6 +296,7 @@ def test_output_and_cpu_time_are_signs_of_life_of_a_script_without_steps(tmp_pat
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_signs_of_life_are_not_watched_without_the_option(tmp_path: Path) -> None:
     async def run() -> dict[int, float]:
         async with ranked(tmp_path, "import time; time.sleep(60)") as one:
@@ -323,6 +329,7 @@ def drilled(home: Path, fault: str, **changes: object) -> tuple[str, Verdict]:
     return asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_the_oom_drill_is_a_true_kill_by_the_kernel(tmp_path: Path, small_cgroup: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.evidence.out_of_memory.VMSTAT", Path("/proc/vmstat"))  # the kill may come before the new cgroup was seen
     said, verdict = drilled(tmp_path, "oom")
@@ -333,6 +340,7 @@ def test_the_oom_drill_is_a_true_kill_by_the_kernel(tmp_path: Path, small_cgroup
     assert not Path(folder[1]).exists(), "its cgroup goes with it"
 
 
+@pytest.mark.slow
 def test_the_oom_drill_says_so_where_it_cannot_have_a_cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keepstep.snapshot.cgroups.ROOT", tmp_path / "none")
     said, verdict = drilled(tmp_path, "oom")
@@ -345,6 +353,7 @@ def test_the_exit_drill_is_a_true_exit(tmp_path: Path) -> None:
     assert (verdict.kind, verdict.exit_code, verdict.drill) == (FailureClass.INFRASTRUCTURE, 35, "exit")
 
 
+@pytest.mark.slow
 def test_the_hang_drill_pauses_a_process_that_still_lives(tmp_path: Path) -> None:
     async def run() -> None:
         async with ranked(tmp_path, LOOPS, silence_s=60.0) as one:
@@ -359,6 +368,7 @@ def test_the_hang_drill_pauses_a_process_that_still_lives(tmp_path: Path) -> Non
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "rank", "changes", "reason"),
     [

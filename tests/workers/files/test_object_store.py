@@ -31,6 +31,8 @@ from workers.policy.group import Stage
 from workers.policy.restart import decide_group
 from workers.system import processes
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("s3fs", reason="needs keepstep[s3]")
 SCRIPT = """
 import os, pathlib, time

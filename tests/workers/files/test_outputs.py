@@ -100,6 +100,7 @@ def test_a_file_that_changes_or_an_old_attempt_leaves_no_manifest(tmp_path: Path
     assert read_output(str(tmp_path), "model") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("victim", "generation"), [("coordinator", "0"), ("agent", "1")])
 def test_a_kill_while_outputs_are_stored_only_delays_success(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, victim: str, generation: str

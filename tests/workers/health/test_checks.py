@@ -29,6 +29,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("failing", "status"), [((), "passed"), (SOLO_CHECKS, "failed")])
 def test_each_check_notices_corrupted_data(folder: Path, failing: tuple[str, ...], status: str) -> None:
     results = CheckRunner(CONFIG, str(folder), failing=failing).run(CheckLevel.QUICK)
@@ -36,6 +37,7 @@ def test_each_check_notices_corrupted_data(folder: Path, failing: tuple[str, ...
     assert [path for path in folder.rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.slow
 def test_an_unusable_folder_missing_storage_and_slow_memory(folder: Path) -> None:
     (folder / "tmp").touch()
     results = CheckRunner(replace(CONFIG, minimum_gb_per_second={"memory": 1e6}), str(folder / "unmounted")).run(CheckLevel.QUICK)
@@ -43,6 +45,7 @@ def test_an_unusable_folder_missing_storage_and_slow_memory(folder: Path) -> Non
     assert "is not a folder" in results[0].message
 
 
+@pytest.mark.slow
 def test_a_check_does_not_run_while_its_last_process_lives(folder: Path) -> None:
     with closing(Child()) as survivor:
         results = CheckRunner(CONFIG, "", killed={"disk": survivor}).run(CheckLevel.QUICK)

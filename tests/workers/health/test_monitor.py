@@ -66,6 +66,7 @@ def monitor() -> Iterator[NodeMonitor]:
         yield monitor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted({path.stem for path in EXAMPLES.iterdir()} - {"nvml-hangs"}))
 def test_a_recorded_fault(monitor: NodeMonitor, name: str) -> None:
     recording = load_recording(EXAMPLES / f"{name}.yaml")
@@ -103,6 +104,7 @@ def test_a_hanging_child_ends_with_a_killed_monitor() -> None:
     eventually(lambda: os_state(child) in (None, "Z"))
 
 
+@pytest.mark.slow
 def test_a_recording_of_this_machine_can_be_played(tmp_path: Path) -> None:
     command = [str(Path(sys.executable).with_name("keepstep")), "record", str(tmp_path / "node.yaml"), "--seconds", "0"]
     subprocess.run(command, check=True)

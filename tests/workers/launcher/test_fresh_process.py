@@ -46,6 +46,7 @@ def by_hand(command: list[str], folder: Path, env: dict[str, str]) -> dict[str, 
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "differences"),
     [

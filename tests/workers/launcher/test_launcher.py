@@ -6,6 +6,8 @@ import os
 import signal
 from collections.abc import Callable
 
+import pytest
+
 from keepstep.launcher.process_tree import os_state
 from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Killed, Report, decode, encode
 from tests.workers.launcher_process import Launched, lives, wait_end, wait_stop
@@ -96,6 +98,7 @@ def test_a_reserve_that_was_killed_is_not_missed(launcher: Launched) -> None:
     assert lives(pid)
 
 
+@pytest.mark.slow
 def test_a_reserve_that_is_not_needed_ends_with_the_launcher(launch: Callable[[list[str]], Launched]) -> None:
     for end in (Launched.close, lambda one: one.process.kill()):
         launcher = launch(["python", "case.py"])
@@ -121,6 +124,7 @@ def test_the_end_of_the_socket_ends_all(launch: Callable[[list[str]], Launched])
     assert (lives(pid), lives(daemon)) == (False, False)
 
 
+@pytest.mark.slow
 def test_ranks_end_with_a_killed_launcher(launch: Callable[[list[str]], Launched]) -> None:
     launcher = launch(["python", "case.py"])
     number, pid = launcher.start("sleep")

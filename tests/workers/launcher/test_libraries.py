@@ -98,6 +98,7 @@ print(preloaded, sys.modules["peft"].HOME)
 JOIN = "import torch.distributed as d; d.init_process_group('gloo', store=d.HashStore(), rank=0, world_size=1)"
 
 
+@pytest.mark.slow
 def test_a_variable_that_an_installed_package_sets_takes_effect(
     launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -130,6 +130,7 @@ def test_a_program_that_cannot_be_executed(
     assert (error.type, error.message) == (type, words)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("script", "type"), [("none.py", "FileNotFoundError"), ("bad.py", "SyntaxError")])
 def test_a_script_that_cannot_be_read(launch: Callable[[list[str]], Launched], script: str, type: str) -> None:
     launcher = launch(["python", script])
@@ -187,6 +188,7 @@ print(workers.WHOSE, orchestrator.jobs.WHOSE, api.WHOSE, keepstep.start("plain")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_path", [False, True])
 def test_a_project_may_have_packages_named_like_ours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_path: bool) -> None:
     """Beside the script, or on the PYTHONPATH of the job, where the launcher itself would find them too."""

@@ -49,6 +49,7 @@ def touch(memory: mmap.mmap, first: int, pages: int) -> int:
     return faults() - before
 
 
+@pytest.mark.slow
 def test_pages_that_a_rank_has_written_cost_the_next_no_fault(memory: mmap.mmap) -> None:
     waits, ready = os.pipe()
     rank = os.fork()

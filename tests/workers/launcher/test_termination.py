@@ -71,6 +71,7 @@ sys.exit(child.wait())
 PY = sys.executable
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -107,6 +108,7 @@ def known(one: Any) -> list[int]:
     return [launcher, *map(int, Path(f"/proc/{launcher}/task/{launcher}/children").read_text().split())]
 
 
+@pytest.mark.slow
 def test_a_helper_that_does_not_end_is_killed_with_the_grace(tmp_path: Path) -> None:
     """And until then its rank has not ended."""
     deaf = f"{PY} -c 'import signal, time; signal.signal(15, signal.SIG_IGN); print(\"up\"); time.sleep(600)'"

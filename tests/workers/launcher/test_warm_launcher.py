@@ -25,6 +25,8 @@ from workers.contract.secrets import Secrets
 from workers.health import warming
 from workers.system.processes import group_processes
 
+pytestmark = pytest.mark.slow
+
 PORTRAIT = (Path(__file__).parents[1] / "scripts/portrait.py").read_text()
 HIDES_A_DAEMON = """
 import subprocess, time
@@ -140,7 +142,6 @@ def test_a_broken_one_makes_the_start_cold(
     wait_for("it ends", lambda: warm.process() is None)
 
 
-@pytest.mark.slow
 def test_it_ends_with_its_last_node(tmp_path: Path, warm: WarmLauncher) -> None:
     run(tmp_path, warm)
     (raylet,) = (warm.home / RAYLETS).iterdir()
@@ -149,7 +150,6 @@ def test_it_ends_with_its_last_node(tmp_path: Path, warm: WarmLauncher) -> None:
     wait_for("it ends", lambda: warm.process() is None)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_another_user_gets_no_fork_even_if_the_socket_is_open(tmp_path: Path, warm: WarmLauncher) -> None:
     script = f"""
@@ -163,7 +163,6 @@ print(len(connection.recv(1)))
     assert run(tmp_path, warm, script)[0] == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
 def test_torch_has_the_jobs_threads_folders_and_seeds(tmp_path: Path, warm: WarmLauncher) -> None:
     job = {"framework": "pytorch", "cpus_per_node": 4}
@@ -175,7 +174,6 @@ def test_torch_has_the_jobs_threads_folders_and_seeds(tmp_path: Path, warm: Warm
     assert not set(first[0]) & set(second[0])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("warm", WARMABLE, indirect=True)
 def test_a_monitor_warms_each_framework_for_a_gpu_job(tmp_path: Path, warm: WarmLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(warming, "SHM", tmp_path)
@@ -191,7 +189,6 @@ def test_a_monitor_warms_each_framework_for_a_gpu_job(tmp_path: Path, warm: Warm
     wait_for("it ends when it is turned off", lambda: warm.process() is None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
 def test_a_secret_that_a_library_reads_at_import_reaches_it(tmp_path: Path, warm: WarmLauncher) -> None:
     script = "import transformers, huggingface_hub.constants as hub; print(len(hub.ENDPOINT))"

@@ -258,6 +258,7 @@ def test_times_count_toward_the_size_and_go_with_their_log(tmp_path: Path) -> No
     assert [file.read_bytes() for file in log.parent.iterdir()] == [GONE]
 
 
+@pytest.mark.slow
 def test_a_launch_makes_room_for_its_logs(tmp_path: Path) -> None:
     logs = [tmp_path / log_name(1, n, 0) for n in range(8)]
     for path in logs:
@@ -335,6 +336,7 @@ class Stuck:
         monkeypatch.setattr(log_parts.LogParts, "write", lambda *piece: (self.go.wait(), write(*piece))[1])
 
 
+@pytest.mark.slow
 def test_storage_that_hangs_stops_neither_rank_nor_agent_and_the_gap_is_marked(
     pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -415,6 +417,7 @@ def store(parts: log_parts.LogParts, lines: list[bytes]) -> None:
         parts.write(b"".join(lines[at : at + 50_000]), 0, 1)
 
 
+@pytest.mark.slow
 def test_on_a_small_disk_the_oldest_output_makes_room_for_the_newest(small_disk: Path) -> None:
     path = small_disk / "rank-0.log"
     parts = log_parts.LogParts(path)

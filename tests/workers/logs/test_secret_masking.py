@@ -42,6 +42,7 @@ def streamed(mask: Mask, parts: list[bytes]) -> bytes:
     return b"".join([*map(stream.feed, parts), stream.end()])
 
 
+@pytest.mark.slow
 @given(values, chunks, st.data())
 def test_no_secret_passes_at_any_chunk_boundary(hidden: list[str], parts: list[bytes], data: st.DataObject) -> None:
     parts = [piece for part in parts for piece in (part, data.draw(st.sampled_from(hidden)).encode())]
@@ -52,6 +53,7 @@ def test_no_secret_passes_at_any_chunk_boundary(hidden: list[str], parts: list[b
     assert not [value for value in hidden if len(value) >= 6 and value.encode() in out]
 
 
+@pytest.mark.slow
 @given(chunks)
 def test_what_holds_no_value_comes_out_as_it_went_in(parts: list[bytes]) -> None:
     whole = b"".join(parts)

@@ -49,6 +49,7 @@ def test_buckets(values: dict[int, float], points: int, expected: list[list[floa
     np.testing.assert_equal(coarsen(series, level_for(series, points))[:, [STEP, MEAN, MIN, MAX]], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_any_range_equals_the_steps_that_count_after_restarts_and_rollbacks(node: Node, seed: int) -> None:
     chance, truth, step = random.Random(seed), dict[int, dict[str, float]](), 0
@@ -77,6 +78,7 @@ def test_a_rollback_removes_steps_before_the_next_value_arrives(node: Node) -> N
     assert node.read()["loss"][:, STEP].tolist() == [1, 2]
 
 
+@pytest.mark.slow
 def test_a_stale_attempt_changes_nothing_in_an_object_store(tmp_path: Path, s3_url: str) -> None:
     old, new = Node(tmp_path / "old", s3_url), Node(tmp_path / "new", s3_url, attempt=2)
     old.restart_rank(7)  # the server did not see this generation, so the next attempt has a lower one
@@ -88,6 +90,7 @@ def test_a_stale_attempt_changes_nothing_in_an_object_store(tmp_path: Path, s3_u
     assert old.read()["loss"][:, MEAN].tolist() == [1, 2, -1, -1]
 
 
+@pytest.mark.slow
 def test_the_buffer_bridges_an_outage_until_it_is_full_and_then_wraps(node: Node) -> None:
     def wide(step: int) -> dict[str, float]:
         return dict.fromkeys(map(str, range(100)), step)

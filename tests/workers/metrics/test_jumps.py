@@ -99,6 +99,7 @@ def test_no_jump(name: str, old: Array, new: Array) -> None:
     assert jumps(name, old, new) == []
 
 
+@pytest.mark.slow
 def test_any_length_of_history_will_do() -> None:
     for at in range(45):
         for name, values in (("loss", LOSS), ("lr", WARMED), ("loss", 0 * LOSS), ("lr", 0 * LOSS)):
@@ -159,6 +160,7 @@ def kills(recipe: Recipe, steps: Sequence[int], kinds: Sequence[str], repeats: S
                     yield kind, count, {jump.metric for jump in find_jumps(old, new, Resume(step))}
 
 
+@pytest.mark.slow
 def test_random_kills_on_noisy_curves_raise_no_alarm() -> None:
     chance = random.Random(1)
     for recipe in chance.sample([recipe for recipe in recipes() if recipe.batch <= 32], 10):

@@ -77,6 +77,7 @@ def copies(node: Node) -> int:
     return sum(doing.startswith("copying inputs/data: 0.0 MiB of") for doing in node.done)
 
 
+@pytest.mark.slow
 def test_jobs_that_start_together_share_one_read_only_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     fill(bucket, {"other/x": b"x"})
     fill("s3://bucket/data2", {"neighbor": b"x"})
@@ -172,6 +173,7 @@ prepare_node(preparation, True)
 """
 
 
+@pytest.mark.slow
 def test_the_copy_of_a_killed_agent_is_made_again(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     node = new_node()
     assert subprocess.run([sys.executable, "-c", KILLED, node.folder, bucket], cwd=Path(__file__).parents[3]).returncode == -9
@@ -232,6 +234,7 @@ def test_an_input_never_replaces_the_jobs_own_files(new_node: Callable[[], Node]
         node.prepare(reading(tmp_path, fill(str(tmp_path / "data"))))
 
 
+@pytest.mark.slow
 def test_an_agent_reports_changed_data(tmp_path: Path) -> None:
     fields = {"inputs": (InputSpec("data", fill(str(tmp_path / "data"))),)}
 

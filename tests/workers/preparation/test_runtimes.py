@@ -77,6 +77,7 @@ def test_a_runtime_has_its_packages_and_keepstep_and_nothing_of_the_node(node: N
     assert writable == {"__pycache__"}
 
 
+@pytest.mark.slow
 def test_other_nodes_and_retries_keep_the_first_versions(new_node: Callable[..., Node], index: Index, tmp_path: Path) -> None:
     first = job(tmp_path, packages=("tool",))
     new_node().prepare(first)
@@ -88,6 +89,7 @@ def test_other_nodes_and_retries_keep_the_first_versions(new_node: Callable[...,
     assert version(new_node().prepare(job(tmp_path, packages=("tool",))), "base") == "2.0"
 
 
+@pytest.mark.slow
 def test_nodes_that_resolve_at_once_all_take_one_lock(new_node: Callable[..., Node], tmp_path: Path) -> None:
     nodes = [new_node(), new_node(UV_FIND_LINKS=str(tmp_path))]
     (tmp_path / wheel("base", "2.0")[0]).write_bytes(wheel("base", "2.0")[1])
@@ -96,6 +98,7 @@ def test_nodes_that_resolve_at_once_all_take_one_lock(new_node: Callable[..., No
         assert len({version(runtime, "base") for runtime in pool.map(lambda node: node.prepare(given), nodes)}) == 1
 
 
+@pytest.mark.slow
 def test_only_the_first_node_asks_the_index_unless_it_is_lost(
     new_node: Callable[..., Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,6 +112,7 @@ def test_only_the_first_node_asks_the_index_unless_it_is_lost(
     assert version(second.prepare(job(tmp_path, packages=("base",)), is_first=False), "base") == "1.0"
 
 
+@pytest.mark.slow
 def test_ten_jobs_that_start_together_build_once(node: Node, index: Index, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resolving, "REUSE_S", 1e12)
     jobs = [job(tmp_path, {"train.py": str(n)}, {"env": {"LR": str(n)}}, packages=("tool",)) for n in range(10)]
@@ -150,6 +154,7 @@ def test_a_spare_prepares_before_it_gets_any_order(index: Index, tmp_path: Path,
     assert b"inputs/data has 1 files" in spare.preparation._log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "runtime"),
     [
@@ -172,6 +177,7 @@ def test_the_cache_goes_by_content(new_node: Callable[..., Node], tmp_path: Path
     assert version(new_node().prepare(first), "mine") == "1.0a"
 
 
+@pytest.mark.slow
 def test_setup_sees_no_more_than_the_key_covers_and_changes_no_other_environment(node: Node, tmp_path: Path) -> None:
     plain = node.prepare(job(tmp_path, packages=("base",)))
     edit = 'test -z "$LR"; test "$TOKEN" = hunter2hunter2; echo "VERSION = 7" >> $VIRTUAL_ENV/lib/*/site-packages/base.py'
@@ -181,6 +187,7 @@ def test_setup_sees_no_more_than_the_key_covers_and_changes_no_other_environment
         node.prepare(job(tmp_path, {"build.sh": "cat notes.txt", "notes.txt": ""}, setup=("sh", "build.sh")))
 
 
+@pytest.mark.slow
 def test_a_project_gets_the_versions_of_its_lock(node: Node, index: Index, tmp_path: Path) -> None:
     (project := tmp_path / "project").mkdir()
     (project / "pyproject.toml").write_text('[project]\nname = "p"\nversion = "1"\nrequires-python = ">=3.11"\ndependencies = ["tool"]\n')
@@ -199,6 +206,7 @@ def test_a_project_gets_the_versions_of_its_lock(node: Node, index: Index, tmp_p
         node.prepare(job(tmp_path, files, project="sub"))
 
 
+@pytest.mark.slow
 def test_inheriting_installs_only_what_is_missing_or_differs(node: Node, index: Index, tmp_path: Path) -> None:
     index.publish("trainer", "1.0", ["torch>=2", "pathspec<0.2"])
     index.publish("torch", "99.0")
@@ -217,6 +225,7 @@ def test_inheriting_installs_only_what_is_missing_or_differs(node: Node, index: 
     assert "warning: the inherited hatchling needs pathspec" in log_of(given)
 
 
+@pytest.mark.slow
 def test_an_existing_environment_is_used_and_not_changed(node: Node, index: Index, tmp_path: Path) -> None:
     uv, venv = find_uv_bin(), tmp_path / "theirs"
     subprocess.run([uv, "venv", "-qn", "-p", sys.executable, venv], check=True)
@@ -227,6 +236,7 @@ def test_an_existing_environment_is_used_and_not_changed(node: Node, index: Inde
     assert (output(runtime, "show-tool"), version(runtime, "xxhash")) == (f"1.0 {runtime.env['VIRTUAL_ENV']}", "3.0")
 
 
+@pytest.mark.slow
 def test_the_framework_comes_in_its_tested_version_unless_the_job_chooses(node: Node, index: Index, tmp_path: Path) -> None:
     for number in ("2.5.0", "2.13.0", "99.0"):
         index.publish("torch", number)
@@ -234,6 +244,7 @@ def test_the_framework_comes_in_its_tested_version_unless_the_job_chooses(node: 
         assert version(node.prepare(job(tmp_path, changes={"framework": "pytorch"}, packages=packages)), "torch") == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("runtime", "said"),
     [
@@ -267,6 +278,7 @@ def test_an_outage_of_the_index_is_not_the_users(new_node: Callable[..., Node], 
     assert not isinstance(caught.value, UnusableJob)
 
 
+@pytest.mark.slow
 def test_a_file_that_changed_in_the_index_is_refused(new_node: Callable[..., Node], index: Index, tmp_path: Path) -> None:
     new_node().prepare(given := job(tmp_path, packages=("base",)))
     index.publish("base", "1.0", padding=b"tampered")
@@ -274,6 +286,7 @@ def test_a_file_that_changed_in_the_index_is_refused(new_node: Callable[..., Nod
         new_node().prepare(given)
 
 
+@pytest.mark.slow
 def test_the_login_for_an_index_is_a_secret_that_no_file_shows(new_node: Callable[..., Node], index: Index, tmp_path: Path) -> None:
     index.login = "me:hunter2hunter2"
     secret = {"UV_DEFAULT_INDEX": index.url.replace("//", f"//{index.login}@")}
@@ -286,6 +299,7 @@ def test_the_login_for_an_index_is_a_secret_that_no_file_shows(new_node: Callabl
     assert not any(b"hunter2" in file.read_bytes() for file in Path(given.storage_url).rglob("*.*") if file.is_file())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["base @ {}/files/base-1.0-py3-none-any.whl", "--extra-index-url {}/simple\nbase"])
 def test_a_token_in_a_requirement_is_stored_nowhere(new_node: Callable[..., Node], index: Index, tmp_path: Path, line: str) -> None:
     with serving_index() as private:
@@ -314,6 +328,7 @@ def test_settings_that_a_stranger_put_above_the_nodes_folders_do_not_count(node:
     assert version(node.prepare(job(tmp_path, packages=("base",))), "base") == "1.0"
 
 
+@pytest.mark.slow
 def test_the_result_of_setup_is_for_its_secrets_and_the_same_on_all_nodes(
     new_node: Callable[..., Node], index: Index, tmp_path: Path
 ) -> None:
@@ -327,6 +342,7 @@ def test_the_result_of_setup_is_for_its_secrets_and_the_same_on_all_nodes(
         new_node().prepare(given, TOKEN="bob")
 
 
+@pytest.mark.slow
 def test_an_environment_that_a_job_has_changed_is_not_used_again(node: Node, tmp_path: Path) -> None:
     first = node.prepare(job(tmp_path, packages=("base",)))
     refused = subprocess.run(["pip", "install", "tool"], env=dict(first.env), capture_output=True, text=True, check=False)
@@ -336,6 +352,7 @@ def test_an_environment_that_a_job_has_changed_is_not_used_again(node: Node, tmp
     assert node.prepare(job(tmp_path, packages=("base",))).python != first.python
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["the time limit", "the job leaves", "the builder is killed"])
 def test_a_build_that_ends_early_is_never_used(node: Node, tmp_path: Path, end: str) -> None:
     pid, go = tmp_path / "pid", tmp_path / "go"
@@ -363,6 +380,7 @@ def test_a_build_that_ends_early_is_never_used(node: Node, tmp_path: Path, end: 
     assert node.builds == 2
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small disk")
 def test_on_a_full_disk_unused_runtimes_make_room(node: Node, index: Index, tmp_path: Path) -> None:
     for name in ("one", "two"):

@@ -95,6 +95,7 @@ def make(tmp_path: Path) -> Iterator[Make]:
         yield lambda sizes: Nodes(stack, tmp_path, sizes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sizes",
     [
@@ -147,6 +148,7 @@ def test_new_groups_protect_the_restored_step_again_and_then_reuse_its_old_parit
     assert held_parity(nodes.shm[0]) == (HeldParity(1, 3, ((2, 1),)), HeldParity(2, 3, ((2, 1),)))
 
 
+@pytest.mark.slow
 def test_only_rows_that_changed_are_sent_again(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = make([[12 * BLOCK]] * 4)
     nodes.protect(1)
@@ -160,6 +162,7 @@ def test_only_rows_that_changed_are_sent_again(make: Make, monkeypatch: pytest.M
     assert [nodes.accepted(rank, 4) for rank in range(4)] == [nodes.original(rank, 4) for rank in range(4)]
 
 
+@pytest.mark.slow
 def test_a_reused_file_follows_a_state_that_grows_and_shrinks(make: Make) -> None:
     nodes = make(EVEN)
     for step, blocks in enumerate((4, 4, 9, 9, 1, 1), 1):

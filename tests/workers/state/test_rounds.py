@@ -25,6 +25,8 @@ from workers.state.channel import Channel
 from workers.state.parity_file import held_parity
 from workers.state.round_rules import Answer, Call
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import os, time
 import numpy as np
