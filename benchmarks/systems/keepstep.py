@@ -31,11 +31,13 @@ class KeepStep:
     extra_node: Literal["free", "spare"] | None = None
     runtime: Mapping[str, Any] | None = None
     memory_gb: int = 1
+    gpus_per_node: int = 0
 
     @contextmanager
     def up(self, folder: Path) -> Iterator[Service]:
         with (folder / "output").open("w") as output:
             command = [*KEEPSTEP, "up", "--nodes", str(self.nodes + bool(self.extra_node)), "--port", "0", "--state-dir", str(folder)]
+            command += ["--gpus-per-node", str(self.gpus_per_node)]
             with program(*command, env=environment(), output=output):
                 try:
                     record = folder / "server.json"

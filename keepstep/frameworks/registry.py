@@ -44,6 +44,7 @@ class FrameworkSpec:
     """A row. Only ``strategies`` is required."""
 
     strategies: tuple[Strategy, ...]  # the default first
+    title: str = ""  # its name in a sentence
     adapter: str | None = None  # "module:class" of an ``Adapter``
     module: str | None = None  # a script that has imported it uses this framework
     extra: str | None = None  # keepstep[extra] installs it
@@ -87,6 +88,7 @@ _SITE = os.path.join(os.path.dirname(__file__), "site")
 BASES = {
     "pytorch": FrameworkSpec(
         strategies=(Strategy("ddp", rank_per_gpu=True),),
+        title="PyTorch",
         adapter="keepstep.frameworks.pytorch.adapter:Torch",
         module="torch",
         extra="torch",
@@ -128,6 +130,7 @@ BASES = {
                 adapter="keepstep.frameworks.tensorflow.parameter_server:ParameterServer",
             ),
         ),
+        title="TensorFlow",
         adapter="keepstep.frameworks.tensorflow.adapter:TensorFlow",
         module="tensorflow",
         extra="tensorflow",
@@ -140,6 +143,7 @@ BASES = {
     ),
     "jax": FrameworkSpec(
         strategies=(Strategy("data_parallel", peer_variables=jax_variables),),
+        title="JAX",
         adapter="keepstep.frameworks.jax.adapter:Jax",
         module="jax",
         extra="jax",
@@ -155,9 +159,13 @@ BASES = {
 _TRAINER = replace(BASES["pytorch"], base="pytorch")
 FRAMEWORKS = BASES | {
     "transformers": replace(
-        _TRAINER, extra="transformers", packages=("transformers", "accelerate"), libraries=("keepstep.transformers", "deepspeed")
+        _TRAINER,
+        title="Transformers",
+        extra="transformers",
+        packages=("transformers", "accelerate"),
+        libraries=("keepstep.transformers", "deepspeed"),
     ),
-    "lightning": replace(_TRAINER, extra="lightning", packages=("lightning",), libraries=("keepstep.lightning",)),
+    "lightning": replace(_TRAINER, title="Lightning", extra="lightning", packages=("lightning",), libraries=("keepstep.lightning",)),
 }
 WARMABLE = tuple(name for name, row in BASES.items() if row.preload)  # a node can keep a warm launcher for these
 

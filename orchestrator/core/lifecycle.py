@@ -390,6 +390,8 @@ def _settle(d: JobDecision) -> None:
     job, attempt = d.job, d.attempt
     if attempt.outcome is Outcome.SUCCEEDED:
         d.job_is(JobState.SUCCEEDED, Reason.COMPLETED, attempt.message, ended_at=attempt.ended_at)
+    elif job.state is JobState.CANCELLING and job.is_at_target:
+        d.job_is(JobState.SUCCEEDED, Reason.COMPLETED, "reached the target of its study", ended_at=d.now)
     elif job.state is JobState.CANCELLING:
         d.job_is(
             JobState.CANCELLED, Reason.CANCELLED, f"cancelled; all its processes have ended{unsaved_remark(job, attempt)}", ended_at=d.now

@@ -102,7 +102,7 @@ class Job:
     cost_limit: CostLimit | None = None
     set_state: SetState | None = None  # None unless it is a sweep or a study
     member_of: str = ""  # id of its set
-    stop_at: int | None = None  # the step of its next rung
+    stop_at: int | None = None  # the step of its next rung; for a trial, the one by which it had reached its target
 
     @property
     def kind(self) -> Literal["job", "sweep", "study"]:
@@ -112,6 +112,11 @@ class Job:
     def results_id(self) -> str:
         """Id of the job that has its outputs, curves and checkpoints. For a sweep, that is its best member."""
         return self.set_state.best.job_id if self.set_state and self.set_state.best else self.id
+
+    @property
+    def is_at_target(self) -> bool:
+        """Whether it is a trial that its study stops because it has reached the target. Members with rungs have ``success.steps``."""
+        return self.spec.trial is not None and self.stop_at is not None and self.spec.success.steps is None
 
     @property
     def preemptible(self) -> bool:

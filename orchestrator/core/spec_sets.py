@@ -127,14 +127,14 @@ class Study(Section):
     steps: int = Field(default=100, ge=1, le=10**6, description="The most steps of each trial, 1 to 10^6; for resume, 3 to 2000.")
     minutes: float = Field(default=30, gt=0, le=10_000, description="The longest run of each trial, above 0, up to 10000.")
     seed: int = Field(default=0, ge=0, lt=2**32, description="The seed of the trials, 0 to 2^32 - 1.")
-    repeats: int = Field(default=3, ge=1, le=10, description="For scaling and compare: how often each variant runs, 1 to 10.")
+    repeats: int = Field(default=3, ge=1, le=10, description="How often each variant runs to measure its speed, 1 to 10.")
     metric: str = Field(default="loss", min_length=1, max_length=200, description="The metric to compare, 1 to 200 characters.")
     tolerance: float = Field(default=0.02, gt=0, le=1, description="For precision: the largest relative difference, above 0, up to 1.")
     nodes: tuple[Annotated[int, Field(ge=1, le=MAX_NODES)], ...] = Field(
         default=(), strict=False, max_length=8, description=f"For scaling: 2 to 8 numbers of nodes, each 1 to {MAX_NODES}."
     )
     batch: Literal["fixed", "grows"] | None = Field(
-        default=None, description="For scaling: whether the global batch is fixed or grows with the nodes; null: KeepStep finds out."
+        default=None, description="Whether the global batch is fixed, or for scaling grows with the nodes; null: KeepStep finds out."
     )
     others: tuple[dict[str, JsonValue], ...] = Field(
         default=(), strict=False, max_length=7, description="For compare: 1 to 7 more job specs. They get the secrets of this one."

@@ -23,6 +23,7 @@ from orchestrator.core.ledger.periods import HOUR, Share, Waits
 from orchestrator.core.ledger.prices import Price, Rate, rate
 from orchestrator.core.ledger.totals import Entry, Selection, Totals, Waste, split_entry, total
 from orchestrator.core.model import Attempt, Job
+from orchestrator.core.node_labels import GPU_TYPE, label
 from orchestrator.core.projects import Project
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.ports import Clock
@@ -161,6 +162,11 @@ class Costs(OnBehalf):
 
     def sum(self, selection: Selection) -> Totals:
         return total(self._priced(selection))
+
+    def gpu_types(self, job_id: str) -> frozenset[str]:
+        """Return the known types of the GPUs that a job has held."""
+        shares = (share for entry, _ in self._priced(Selection(job_ids=[job_id])) for share in entry.shares if share.gpus)
+        return frozenset(label(dict(share.labels), GPU_TYPE) for share in shares) - {""}
 
     def rate(self, shares: tuple[Share, ...], at: float) -> Rate:
         """Return the price of an hour at ``at`` (Unix seconds)."""

@@ -56,6 +56,7 @@ class Measurements:
         return replace(
             trial, totals=self._costs.sum(Selection(job_ids=[job.id])), events=events, incidents=store.brief_incidents(job.id),
             checkpoint=next(iter(store.checkpoints(job.id, 1, None)[0]), None), logs=self._logs(trial),
+            gpu_types=self._costs.gpu_types(job.id),
         )  # fmt: skip
 
     def _logs(self, trial: Trial) -> dict[tuple[int, int], str]:

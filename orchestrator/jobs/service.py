@@ -39,6 +39,7 @@ from orchestrator.core.spec_changes import with_changes
 from orchestrator.core.spec_defaults import apply_defaults, open_fields, reopen_resources
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.studies.compare import rivals
+from orchestrator.core.studies.trials import study_name
 from orchestrator.core.verbs import REFUSALS, Effect, Verb, effect
 from orchestrator.errors import Conflict, Gone, KeyReused, Locked, NotFound, Refused, Unavailable
 from orchestrator.jobs.admission import admit
@@ -140,7 +141,7 @@ class Service(OnBehalf):
         job = _new_job(self._new_id(), spec, now, origin=origin, chosen=chosen)
         where = "" if origin is None else f"; starts {_from(origin)}"
         caveat = self.caveat(spec)
-        event = Event(job.id, now, str(Reason.SUBMITTED), f"submitted as {spec.name!r}{where}" + (f". {caveat}" if caveat else ""))
+        event = Event(job.id, now, str(Reason.SUBMITTED), f"submitted as {job.name!r}{where}" + (f". {caveat}" if caveat else ""))
         return self._add(equipped(job, None), event, idempotency_key, body_hash, self._secrets.seal(values))
 
     def starts_from(self, spec: JobSpec, planning: bool = True) -> Origin | None:
@@ -223,7 +224,8 @@ class Service(OnBehalf):
         def wanted(job: Job) -> tuple[Job, str]:
             asked = job.desired is Desired.CANCEL
             if force and not job.state.final:
-                return replace(job, desired=Desired.CANCEL, grace_s=0.0, forced=True), f"{who} cancelled the job without a final checkpoint"
+                text = "its study stops it at the target" if job.is_at_target else f"{who} cancelled the job without a final checkpoint"
+                return replace(job, desired=Desired.CANCEL, grace_s=0.0, forced=True), text
             known_s = grace_of(job, self._queries.attempt(job.id, job.attempt))
             if asked and (job.state.final or grace_s is None or grace_s >= known_s):
                 return job, ""
@@ -526,7 +528,8 @@ def _from(origin: Origin) -> str:
 
 
 def _new_job(job_id: str, spec: JobSpec, now: float, **facts: Any) -> Job:
-    return Job(job_id, spec.name, spec, JobState.PENDING, str(Reason.SUBMITTED), "waiting for the scheduler", now, **facts)
+    name = study_name(spec, spec.study) if spec.study else spec.name
+    return Job(job_id, name, spec, JobState.PENDING, str(Reason.SUBMITTED), "waiting for the scheduler", now, **facts)
 
 
 def new_job_id() -> str:

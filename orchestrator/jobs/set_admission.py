@@ -17,6 +17,7 @@ from orchestrator.core.spec import JobSpec, dump, without_values
 from orchestrator.core.spec_errors import FieldError, InvalidSpec, problems
 from orchestrator.core.spec_values import SUBMITTED
 from orchestrator.core.states import JobState
+from orchestrator.core.studies.compare import require_length
 from orchestrator.core.studies.rule import planned
 from orchestrator.jobs.known_nodes import KnownNodes
 
@@ -44,7 +45,10 @@ def with_members_checked(spec: JobSpec, admitted: Callable[[JobSpec], JobSpec], 
     if (study := spec.study) is None:
         return spec
     others = tuple(dump(_other(other, spec, f"study.others.{number}.", admitted)) for number, other in enumerate(study.others))
-    spec = spec.model_copy(update={"study": study.model_copy(update={"others": others})})
+    study = study.model_copy(update={"others": others})
+    spec = spec.model_copy(update={"study": study})
+    if study.kind == "compare":
+        require_length(spec, study)
     for trial in {each.resources.nodes: each for each in planned(without_values(spec)[0]).values()}.values() if not others else ():
         admitted(trial.model_copy(update={"after": spec.after}))
         if study.nodes and (unfit := nodes.never_fit(trial.resources)) is not None:

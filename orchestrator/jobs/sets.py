@@ -37,6 +37,7 @@ class Reports:
             raise Refused("not_a_set", f"job {job.id} is neither a sweep nor a study, so it has no report; try `keepstep usage {job.id}`")
         found = self._of_sweep(job, limit) if job.spec.sweep else self._store.sets.findings(job.id)
         found = found or findings("unknown" if job.state.final else "running", f"{job.message.rstrip('.')}.")
+        found.setdefault("bars", [])  # release 0.2 stored none
         return Report(
             **found, job_id=job.id, name=job.name, kind=job.spec.study.kind if job.spec.study else job.kind, state=job.state.value,
             cost=self._costs.of_jobs([job.id])[job.id].cost() if self._costs.currency else None, currency=self._costs.currency,

@@ -130,7 +130,7 @@ class SetLoop:
         decided, moves = decide(job, roster, parents, hold(job, {}, projects, now), now)
         if decided.state is JobState.SUCCEEDED and decided.results_id != job.id:  # they are about the result that people will use
             moves.events[:0] = [_inherited(job, event, now) for event in self._store.warnings([decided.results_id])[decided.results_id]]
-        if decided != job or moves.members or moves.starts or moves.cancels or moves.events:
+        if decided != job or moves.members or moves.starts or moves.promotions or moves.cancels or moves.events:
             new = [self._member(decided, start, now) for start in moves.starts]
             self._store.sets.save(decided, moves, new, fence)
             log_events(*moves.events, *(event for _, event in new))

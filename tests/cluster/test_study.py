@@ -51,7 +51,7 @@ def command(server: Server, folder: Path, dtype: str, *options: str) -> list[str
         ("float16", "--json", 1, '"parts_at": 1,'),
         ("bfloat16", "--metric=los", 3, "one that it has: loss"),
         ("float32", "--steps=1", 3, "found no autocast"),
-        ("mistyped", "--seed=3", 3, "small-fp32 ended as FAILED"),
+        ("mistyped", "--seed=3", 3, "small-precision-fp32 ended as FAILED"),
     ],
 )
 @pytest.mark.exhaustive
@@ -65,7 +65,7 @@ def test_a_script_without_steps_is_cancelled(server: Server, tmp_path: Path) -> 
     spec = {"name": "silent", "framework": "plain", "command": ["sleep", "900"], "timeouts": {"start_s": 10}}
     (tmp_path / "job.json").write_text(json.dumps(spec))
     assert "no step within timeouts.start_s" in subprocess.run(call, capture_output=True, text=True, check=False).stdout
-    assert [job["state"] for job in server.get("/jobs", member_of="silent")["items"]] == ["CANCELLED"]
+    assert [job["state"] for job in server.get("/jobs", member_of="silent-precision")["items"]] == ["CANCELLED"]
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
@@ -133,10 +133,11 @@ def test_resume(server: Server, tmp_path: Path, arguments: str, code: int, words
 
 @pytest.mark.exhaustive
 def test_preflight_measures_every_line(server: Server) -> None:
-    job = server.example("char_lm", ["python", "train.py", "--layers", "1"], study={"kind": "preflight", "steps": 30})
+    study = {"kind": "preflight", "steps": 30, "total_steps": 2000, "repeats": 2}
+    job = server.example("char_lm", ["python", "train.py", "--layers", "1"], study=study)
     assert job.wait(300)["state"] == "SUCCEEDED"
     verdicts = {check["name"]: check["verdict"] for check in server.get(f"/jobs/{job.id}/report")["data"]["checks"]}
-    assert (len(verdicts), verdicts["resume"], "unknown" in verdicts.values()) == (9, "ok", False), verdicts
+    assert (len(verdicts.keys() - {"waiting for ranks"}), verdicts["resume"], "unknown" in verdicts.values()) == (9, "ok", False), verdicts
 
 
 @pytest.mark.exhaustive
@@ -148,3 +149,4 @@ def test_compare_stops_at_the_target_and_kills_each_job_once(server: Server) -> 
     assert study.wait(300)["state"] == "SUCCEEDED"
     jobs = server.get(f"/jobs/{study.id}/report")["data"]["jobs"]
     assert [(each["steps_to_target"], each["recovery_seconds"] > 0) for each in jobs] == [(39, True), (10, True)]
+    assert {trial["state"] for trial in server.get("/jobs", member_of="rate-0.02-compare")["items"]} == {"SUCCEEDED"}

@@ -16,10 +16,11 @@ from keepstep.client.errors import BadInput, ServerDown
 from keepstep.units import format_amount
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Job, Report
+    from keepstep.client.answers import Bar, Job, Report
 
 Html = Annotated[Path | None, typer.Option(metavar="FILE", help="Also write the report as one page with charts, which you can send on.")]
 QUIET_S = 10.0  # between lines of progress
+BAR_WIDTH = 24  # characters
 SHOWN = 20  # members, when a sweep ends
 
 
@@ -46,6 +47,7 @@ def print_report(client: Client, found: Report, html: Path | None, as_json: bool
             else:
                 show.table([column.upper() if column.islower() else column for column in table["columns"]], table["rows"])
             print()
+        _print_bars(found.get("bars", []))  # a server of release 0.2 sends none
         spent = (
             [("trials cost" if found["kind"] != "sweep" else "cost", f"{format_amount(cost)} {found['currency']}")]
             if (cost := found["cost"])
@@ -59,6 +61,13 @@ def print_report(client: Client, found: Report, html: Path | None, as_json: bool
             raise BadInput(
                 f"--html: {html} cannot be written ({error.strerror}); try `keepstep report {found['job_id']} --html FILE`"
             ) from error
+
+
+def _print_bars(bars: list[Bar]) -> None:
+    if bars:
+        rows = [(bar["name"], "#" * max(1, round(BAR_WIDTH * bar["share"])), bar["total"]) for bar in bars]
+        show.table(["JOB", "FULL RUN", "TOTAL COST"], rows)
+        print()
 
 
 def progress(client: Client, job: Job, until: Callable[[], bool] = lambda: False) -> Job:

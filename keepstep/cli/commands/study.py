@@ -103,13 +103,15 @@ def compare(
     steps: Annotated[int | None, typer.Option(min=20, help="The most steps of each trial. Default: 100, or 10000 with --until.")] = None,
     hours: Annotated[str | None, typer.Option(metavar="H,H,...", help="Hours of people's work that each job would need.")] = None,
     wage: Annotated[float | None, typer.Option(help="The cost of one such hour.")] = None,
-    repeats: Repeats = 3, total_steps: TotalSteps = None, seed: Seed = 0, minutes: Minutes = 30,
+    total_steps: Annotated[int | None, typer.Option(min=1, help="Steps of the first job's full run. Default: success.steps.")] = None,
+    same_batch: Annotated[bool, typer.Option("--same-batch", help="All jobs have one global batch, if KeepStep cannot see it.")] = False,
+    repeats: Repeats = 3, seed: Seed = 0, minutes: Minutes = 30,
     html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
 ) -> None:  # fmt: skip
     """Compare frameworks or settings on one task.
 
-    Measures each job's start, speed, communication, time and cost to the target, and recovery from a real kill. Then projects the total
-    cost of the full run.
+    Measures each job's start, speed, way to the target and recovery from a real kill. Then prices the same work in each, and names the job
+    whose full run costs least. Without --total-steps and success.steps, that run ends at the target.
 
     Exit codes: 0 it has an answer, which may be a tie; 3 it has none; 2 not accepted.
     """
@@ -121,6 +123,7 @@ def compare(
         if not metric or "," in value:
             raise BadInput(f"--until: {until!r} must be METRIC=VALUE, such as loss=2.0")
         options |= {"metric": metric, "until": _numbers("--until", value, float)[0]}
+    options["batch"] = "fixed" if same_batch else None
     options["hours"] = _numbers("--hours", hours, float) if hours else []
     _run(files, _Output(html, detach, dry_run, as_json, state_dir), "compare", seed=seed, minutes=minutes, **options)
 
@@ -128,18 +131,18 @@ def compare(
 @study.command()
 def preflight(
     file: SpecFile,
-    steps: Steps = 100, metric: Metric = "loss", total_steps: TotalSteps = None, minutes: Minutes = 30,
+    steps: Steps = 100, repeats: Repeats = 3, metric: Metric = "loss", total_steps: TotalSteps = None, minutes: Minutes = 30,
     html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
 ) -> None:  # fmt: skip
     """Go through the checklist before a long run.
 
-    Checks data loading, small files, bandwidth, latency, the checkpoint interval, resume, mixed precision and memory for snapshots, and
-    estimates time and cost.
+    Checks data loading, small files, bandwidth, latency, the checkpoint interval, resume, mixed precision and memory for snapshots.
+    Answers yes or no, with a range for time and cost.
 
-    Exit codes: 0 ready, or only warnings; 1 a problem; 3 the job did not run; 2 not accepted.
+    Exit codes: 0 yes, perhaps with warnings; 1 no; 3 the job did not run; 2 not accepted.
     """
     output = _Output(html, detach, dry_run, as_json, state_dir)
-    _run([file], output, "preflight", steps=steps, metric=metric, total_steps=total_steps, minutes=minutes)
+    _run([file], output, "preflight", steps=steps, repeats=repeats, metric=metric, total_steps=total_steps, minutes=minutes)
 
 
 def _numbers(option: str, text: str, kind: Callable[[str], T]) -> list[T]:

@@ -60,7 +60,7 @@ from keepstep.client.answers.nodes import (
 )
 from keepstep.client.answers.people import AuditEntry, NewToken, NewUser, Preemption, Project, Token, User, UserRole
 from keepstep.client.answers.problems import FieldProblem, Problem
-from keepstep.client.answers.reports import Chart, Findings, Line, Report, Table
+from keepstep.client.answers.reports import Bar, Chart, Findings, Line, Report, Table
 from keepstep.client.answers.targets import NewTarget, Target, TargetTest
 from keepstep.client.answers.uploads import Upload, UploadProgress
 
@@ -70,6 +70,7 @@ __all__ = [
     "AttemptState",
     "AttemptTotals",
     "AuditEntry",
+    "Bar",
     "Budget",
     "Chart",
     "Check",

@@ -35,6 +35,18 @@ class Chart(TypedDict):
     lines: list[Line]
 
 
+class Bar(TypedDict):
+    """The total cost of one job's full run."""
+
+    name: str
+    share: float
+    """The length of the bar, from 0 to 1 for the highest total."""
+    total: str
+    """With its unit and range."""
+    detail: str
+    """The steps, the hardware and its price."""
+
+
 class Findings(TypedDict):
     """What a sweep or a study has found."""
 
@@ -42,6 +54,8 @@ class Findings(TypedDict):
     """The answer, as a stable code for programs. `unknown` if there is none, `running` until then."""
     message: str
     """The answer in plain words."""
+    bars: list[Bar]
+    """For a comparison, the lowest total first. Otherwise empty."""
     tables: list[Table]
     charts: list[Chart]
     notes: list[str]

@@ -10,8 +10,8 @@ from keepstep.units import format_duration
 
 
 def findings(verdict: str, message: str, **parts: Any) -> Findings:
-    """``parts``: tables, charts, notes and data."""
-    found = Findings(verdict=verdict, message=message, tables=[], charts=[], notes=[], data={})
+    """``parts``: bars, tables, charts, notes and data."""
+    found = Findings(verdict=verdict, message=message, bars=[], tables=[], charts=[], notes=[], data={})
     found.update(parts)  # type: ignore[typeddict-item]
     return found
 

@@ -60,7 +60,7 @@ class Moves:
     state: SetState
     members: list[Member] = field(default_factory=list)  # that have changed
     starts: list[Start] = field(default_factory=list)
-    promotions: dict[str, int | None] = field(default_factory=dict)  # job id -> its next rung
+    promotions: dict[str, int | None] = field(default_factory=dict)  # job id -> its new ``stop_at``
     requests: dict[str, Desired] = field(default_factory=dict)  # by job id
     kills: dict[str, int] = field(default_factory=dict)  # job id -> rank
     events: list[Event] = field(default_factory=list)

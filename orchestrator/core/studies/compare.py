@@ -2,49 +2,60 @@
 
     total cost = hours of the nodes x their price + hours of people x their wage + cost of failures
 
-A failure costs the measured recovery and the start of a new process on another node. Work since the last snapshot counts as one step.
+All jobs are priced for equal work, and the lowest total wins.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
-from statistics import fmean, median
-from typing import Any
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 
-from keepstep.client.answers import Chart, Findings
+from keepstep.client.answers import Bar, Findings
+from keepstep.frameworks.registry import FRAMEWORKS
 from orchestrator.core.cost_limits import money
 from orchestrator.core.ledger.periods import HOUR
-from orchestrator.core.sets.findings import digits, duration, findings, line, share, table
+from orchestrator.core.sets.findings import digits, findings, share
 from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.spec_sets import Study
 from orchestrator.core.spec_values import STORED
-from orchestrator.core.studies.trials import (
-    Curve,
-    Spread,
-    Trial,
-    Trials,
-    Unusable,
-    flat,
-    full_price,
-    known_mean,
-    timing,
-    total_steps,
-    trial_spec,
-)
+from orchestrator.core.states import JobState
+from orchestrator.core.studies import equal_work
+from orchestrator.core.studies.compare_report import Row, build_tables, collect_figures, draw_curves
+from orchestrator.core.studies.equal_work import WINDOW, ComparedJob, EqualWork, RunLength, describe_target
+from orchestrator.core.studies.full_run import METHOD, RunEstimate, describe_range, estimate_run
+from orchestrator.core.studies.trials import Spread, Trial, Trials, Unusable, flat, study_name, timing, trial_spec
 
-WINDOW = 10  # values per mean, because single steps are noisy
 NOISE = 0.05  # smaller differences never count
+LETTERS = "abcdefgh"
 KILL_AFTER, KILL_STEPS = 10, 20
-POINTS = 200  # of a curve in the chart
-Row = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class CostRanking:
+    """The jobs' full runs by letter. ``totals``: the lowest first; in money, or without prices in GPU or CPU hours."""
+
+    work: EqualWork
+    runs: Mapping[str, RunEstimate]
+    rows: Mapping[str, Row]
+    totals: Mapping[str, Spread]
+    format_total: Callable[[float], str]
+
+    @property
+    def leaders(self) -> list[str]:
+        """The cheapest job, and those within its noise: their ranges overlap, or they differ by NOISE at most."""
+        best = min(self.totals.values())
+        return [key for key, total in self.totals.items() if total.low <= best.high or total.value <= (1 + NOISE) * best.value]
 
 
 def rivals(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     """Return the jobs by letter. The others have the study's name, project, secrets and labels, so that their trials are found with it."""
     shared = {"name": spec.name, "project": spec.project, "secrets": spec.secrets, "labels": spec.labels}
     others = (JobSpec.model_validate_json(json.dumps(other), context=STORED).model_copy(update=shared) for other in study.others)
-    return dict(zip("abcdefgh", (spec, *others), strict=False))
+    return dict(zip(LETTERS, (spec, *others), strict=False))
 
 
 def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
@@ -58,174 +69,210 @@ def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     }
 
 
-def reached(curve: Curve, metric: str, target: float) -> int | None:
-    """Return the index of the point at which the mean of the last WINDOW values has reached ``target``.
-
-    A loss must fall. Any other metric must cross the target, coming from its first value."""
-    known = [(index, point.value) for index, point in enumerate(curve) if point.value is not None]
-    window = WINDOW if len(curve) > 1 and curve[1].step - curve[0].step < WINDOW else 1  # rare values are means already
-    sign = 1 if "loss" in metric.lower() or (known and known[0][1] >= target) else -1
-    for end in range(window, len(known) + 1):
-        if sign * fmean(value for _, value in known[end - window : end]) <= sign * target:
-            return known[end - 1][0]
-    return None
+def require_length(spec: JobSpec, study: Study) -> None:
+    """Raise InvalidSpec if nothing says where the full run ends."""
+    if study.until is None and equal_work.find_length(rivals(spec, study), study) is None:
+        text = "is required to price the full run, because no job has success.steps. Give the steps of the first job"
+        raise InvalidSpec(FieldError("study.total_steps", f"{text}: `keepstep study compare FILES --total-steps N`"))
 
 
 def conclude(trials: Trials) -> Findings:
-    study, currency, jobs = trials.study, trials.cluster.currency, rivals(trials.spec, trials.study)
-    runs, failed = _run(trials, [*jobs])
-    names = [trials.spec.name, *(str(other["name"]) for other in study.others)]
-    labels = {key: name if names.count(name) == 1 else f"{name} ({key})" for key, name in zip(jobs, names, strict=True)}
-    hours = dict(zip(jobs, study.hours, strict=False))
-    rows = [_row(labels[key], jobs[key], own, trials.run(f"{key}_kill"), hours.get(key), trials) for key, own in runs.items()]
-    verdict, winner, message = _judge(rows, study, currency)
-    notes = [*failed, *_notes(trials, rows)]
-    return findings(
-        verdict, " ".join([message, *failed]), tables=_tables(rows, study, currency), notes=[*filter(None, notes)],
-        charts=_charts({labels[key]: own[-1] for key, own in runs.items()}, study), data={"winner": winner, "jobs": [*map(flat, rows)]},
-    )  # fmt: skip
-
-
-def _run(trials: Trials, keys: Sequence[str]) -> tuple[dict[str, list[Trial]], list[str]]:
-    """Return the trials by job, and why jobs are missing. A job that fails once does not run again."""
-    runs, failed, study = {key: list[Trial]() for key in keys}, dict[str, str](), trials.study
-    for name in (name for name in trials.planned if not name.endswith("_kill")):
-        if name[0] not in failed:
-            try:
-                timing(trial := trials.run(name), may_be_cancelled=study.until is not None and _has_reached(trials.ended[name], study))
-                if study.until is not None and not trial.curve:
-                    raise Unusable(
-                        f"{trial.job.name} reported no metric {study.metric!r}. It has: {', '.join(trial.job.metrics) or 'none'}."
-                    )
-                runs[name[0]].append(trial)
-            except Unusable as error:
-                failed[name[0]] = str(error)
-        if len(keys) - len(failed) < 2:
-            raise Unusable(" ".join(failed.values()))
-    return {key: own for key, own in runs.items() if key not in failed}, [*failed.values()]
-
-
-def _has_reached(trial: Trial, study: Study) -> bool:
-    return study.until is not None and reached(trial.curve, study.metric, study.until) is not None
-
-
-def _row(name: str, spec: JobSpec, runs: Sequence[Trial], killed: Trial, hours: float | None, trials: Trials) -> Row:
-    study, timings = trials.study, [timing(each, may_be_cancelled=True) for each in runs]
-    hourly, step_s = full_price(runs, spec), median(each.step_s for each in timings)
-    start = Spread.of([each.start_s for each in timings])
-    recovery_s = next((each.recovery_seconds for each in killed.incidents if each.drill and each.recovery_seconds is not None), None)
-    found = [None if study.until is None else reached(each.curve, study.metric, study.until) for each in runs]
-    needed = [each.curve[index].step - each.first_step for each, index in zip(runs, found, strict=True) if index is not None]
-    target = (
-        Spread.of([t.seconds_for(steps) - t.end_s for t, steps in zip(timings, needed, strict=True)]) if len(needed) == len(runs) else None
-    )
-    steps = total_steps(spec, study, runs[0].first_step)[0]
-    full = Spread.of([each.seconds_for(steps) for each in timings])
-    failures = trials.cluster.failures_per_node_hour * spec.resources.nodes * full.value / HOUR
-    is_fatal = recovery_s is None and any(each.drill for each in killed.incidents)  # a restart or preemption can forestall the kill
-    lost_s = failures * (full.value / 2 if is_fatal else (recovery_s or 0.0) + start.value + step_s)
-    people = (hours or 0.0) * (study.wage or 0.0)
-    return {
-        "name": name, "framework": spec.framework, "nodes": spec.resources.nodes, "global_batch": runs[0].facts.global_batch,
-        "first_step_seconds": start, "steps_per_second": Spread.of([1 / each.step_s for each in timings]),
-        "communication": known_mean([each.communication for each in timings]), "recovery_seconds": recovery_s,
-        "recovery_failed": is_fatal,
-        "trials_at_target": len(needed), "steps_to_target": Spread.of(needed) if target else None, "seconds_to_target": target,
-        "cost_to_target": target.times(hourly / HOUR) if target and hourly is not None else None,
-        "steps": steps, "seconds": full, "expected_failures": failures, "cost_of_people": None if hours is None else people,
-        "cost_of_nodes": None if hourly is None else full.value * hourly / HOUR,
-        "cost_of_failures": None if hourly is None else lost_s * hourly / HOUR,
-        "total_cost": None if hourly is None else Spread(*((seconds + lost_s) * hourly / HOUR + people for seconds in full)),
-    }  # fmt: skip
-
-
-def _judge(rows: Sequence[Row], study: Study, currency: str | None) -> tuple[str, str | None, str]:
-    """Return the verdict, the winner and a sentence for each criterion. The first that applies decides."""
-    in_money, priced = lambda amount: money(amount, currency), all(row["total_cost"] for row in rows)
-    whole = ("total_cost", "costs least over the full run", in_money) if priced else ("seconds", "ends the full run first", duration)
-    criteria: list[tuple[str, str, Callable[[float], str | None]]] = [whole]
-    goal = f"{study.metric} {study.until or 0:g}"
-    if study.until is not None:
-        first = ("cost_to_target", f"reaches {goal} at the lowest cost", in_money) if priced else None
-        criteria.insert(bool(study.hours), first or ("seconds_to_target", f"reaches {goal} first", duration))
-    missed = [row["name"] for row in rows if study.until is not None and row["seconds_to_target"] is None]
-    if not (rows := [row for row in rows if row["name"] not in missed]):
-        return "unknown", None, f"No job reached {goal} in every trial. Raise --steps or --minutes, or choose an easier target."
-    judged = [_best(rows, *criterion, repeats=study.repeats) for criterion in criteria]
-    late = [f"{', '.join(missed)} did not reach {goal} in every trial; raise --steps or --minutes."] if missed else []
-    return "winner" if judged[0][0] else "tie", judged[0][0], " ".join([*(text for _, text in judged), *late])
-
-
-def _best(rows: Sequence[Row], key: str, claim: str, text: Callable[[float], str | None], repeats: int) -> tuple[str | None, str]:
-    """A difference counts if the ranges of the repeats do not overlap, and it is above NOISE."""
-    first, *others = sorted((row for row in rows if row[key]), key=lambda row: row[key].value)
-    close = [row for row in others if row[key].low <= first[key].high or row[key].value <= (1 + NOISE) * first[key].value]
-    figures = ", ".join(f"{text(row[key].value)} for {row['name']}" for row in others)
-    sentence = f"{first['name']} {claim}: {text(first[key].value)}{f', against {figures}' if others else ''}."
-    if close:
-        return None, f"{sentence} The difference to {' and '.join(row['name'] for row in close)} is within the noise."
-    return first["name"], sentence + " With one trial each, the noise is unknown." * (repeats == 1 and bool(others))
-
-
-def _tables(rows: Sequence[Row], study: Study, currency: str | None) -> list[Any]:
-    def in_money(amount: float | None) -> str | None:
-        return None if amount is None else money(amount, currency)
-
-    def cells(label: str, key: str, text: Callable[[Any], str | None], missing: str = "-") -> list[str | None]:
-        return [label, *(missing if row[key] is None else _ranged(row[key], text) for row in rows)]
-
-    measured: list[list[str | None]] = [
-        cells("framework", "framework", str), cells("nodes", "nodes", str), cells("global batch", "global_batch", str, "unknown"),
-        cells("time to the first step", "first_step_seconds", duration), cells("steps per second", "steps_per_second", digits),
-        cells("communication", "communication", share, "not measured"),
-        ["recovery from a kill", *("failed" if r["recovery_failed"] else duration(r["recovery_seconds"]) or "not measured" for r in rows)],
-    ]  # fmt: skip
-    for label, text in (("steps", digits), ("seconds", duration), ("cost", in_money)) if study.until is not None else ():
-        title = f"{label.replace('seconds', 'time')} to {study.metric} {study.until:g}"
-        measured.append(cells(title, f"{label}_to_target", text, "-" if label == "cost" else "not reached"))
-    projected = [
-        cells("steps", "steps", digits), cells("time", "seconds", duration), cells("expected failures", "expected_failures", _chance),
-        *(cells(f"cost of {part}", f"cost_of_{part}", in_money) for part in ("nodes", "failures", "people")),
-        cells("total cost", "total_cost", in_money),
-    ]  # fmt: skip
-    return [
-        table(title, ["job", *(row["name"] for row in rows)], body) for title, body in (("Measured", measured), ("The full run", projected))
-    ]
-
-
-def _chance(count: float) -> str:
-    return digits(count) if count >= 0.01 else "below 0.01"
-
-
-def _ranged(value: Any, text: Callable[[Any], str | None]) -> str | None:
-    return value.in_words(text) if isinstance(value, Spread) else text(value)
-
-
-def _charts(trials: dict[str, Trial], study: Study) -> list[Chart]:
-    curves = {name: trial.curve[:: 1 + len(trial.curve) // POINTS] for name, trial in trials.items() if trial.curve}
-    starts = {name: timing(trials[name], may_be_cancelled=True).start_s - curve[0].at for name, curve in curves.items()}
-    by_time = [line(name, ((starts[name] + point.at, point.value) for point in curve)) for name, curve in curves.items()]
-    by_step = [line(name, ((point.step, point.value) for point in curve)) for name, curve in curves.items()]
-    charts = []
-    for x, lines in (("seconds since the start", by_time), ("step", by_step)) if curves else ():
-        ends = [point[0] for each in lines for point in each["points"]]
-        target = [] if study.until is None else [line("target", ((end, study.until) for end in (min(ends), max(ends))), guide=True)]
-        charts.append(Chart(title=f"{study.metric} by {'step' if x == 'step' else 'time'}", x=x, y=study.metric, lines=[*lines, *target]))
-    return charts
-
-
-def _notes(trials: Trials, rows: Sequence[Row]) -> list[str]:
     study = trials.study
+    specs = rivals(trials.spec, study)
+    length = equal_work.find_length(specs, study)
+    if length is None and study.until is None:  # release 0.2 accepted such a study
+        raise Unusable(f"No job has success.steps, so the full run has no length. Run {_retry_command(trials, 'total_steps=N')}.")
+    jobs, failures = _run_trials(trials, specs, length)
+    ranking = _choose_ranking(trials, jobs, length)
+    verdict, message = _judge(trials, jobs, ranking)
+    winner = jobs[ranking.leaders[0]].name if verdict == "winner" else None
+    rows = [*ranking.rows.values()]
+    measured, projected = build_tables(rows, study, trials.cluster.currency)
+    return findings(
+        verdict,
+        " ".join([message, *failures]),
+        bars=[] if verdict == "unknown" else _build_bars(jobs, ranking, trials.cluster.currency),
+        tables=[measured] if verdict == "unknown" else [measured, projected],
+        charts=draw_curves({job.name: job.runs[-1] for job in jobs.values()}, study),
+        notes=_write_notes(trials, jobs, ranking),
+        data={"winner": winner, "equal_work": ranking.work.basis, "jobs": [*map(flat, rows)]},
+    )
+
+
+def _run_trials(trials: Trials, specs: Mapping[str, JobSpec], length: RunLength | None) -> tuple[dict[str, ComparedJob], list[str]]:
+    """Return the jobs by letter, and why others are missing. A job that fails once does not run again.
+
+    Raises Unusable as soon as more trials cannot lead to an answer."""
+    names = [trials.spec.name, *(str(other["name"]) for other in trials.study.others)]
+    labels = {key: name if names.count(name) == 1 else f"{name} ({key})" for key, name in zip(specs, names, strict=True)}
+    jobs: dict[str, ComparedJob] = {}
+    failures: dict[str, str] = {}
+    for name in trials.planned:
+        key = name[0]
+        if name.endswith("_kill") or key in failures:
+            continue
+        job = jobs.get(key) or ComparedJob(labels[key], specs[key], (), ())
+        try:
+            jobs[key] = _add_trial(job, trials.run(name), trials.study)
+        except Unusable as error:
+            jobs.pop(key, None)
+            failures[key] = str(error)
+        if len(specs) - len(failures) < 2:
+            raise Unusable(" ".join(failures.values()))
+        if length and length.key in failures:
+            raise Unusable(f"{failures[length.key]} That job sets the length of the full run, so fix it or leave it out.")
+        if length:
+            _require_equal_work(trials, jobs)
+    return jobs, [*failures.values()]
+
+
+def _add_trial(job: ComparedJob, trial: Trial, study: Study) -> ComparedJob:
+    distances = [*job.distances]
+    if study.until is not None:
+        if not trial.curve:
+            raise Unusable(
+                trial.failure or f"{trial.job.name} reported no metric {study.metric!r}. It has: {', '.join(trial.job.metrics) or 'none'}."
+            )
+        distances.append(equal_work.measure_distance(trial, study.metric, study.until))
+        if distances[-1].has_reached and trial.job.state is JobState.CANCELLED:  # release 0.2 did not mark these trials
+            trial = replace(trial, job=replace(trial.job, stop_at=trial.curve[-1].step))
+    timing(trial)
+    return ComparedJob(job.name, job.spec, [*job.runs, trial], distances)
+
+
+def _require_equal_work(trials: Trials, jobs: Mapping[str, ComparedJob]) -> None:
+    """Raise Unusable if the steps of one job cannot be converted into those of another."""
+    study = trials.study
+    with_target = _retry_command(trials, "until=VALUE")
+    for job in jobs.values():
+        if any(distance.is_instant for distance in job.distances):
+            text = f"{job.name} was at {describe_target(study)} from its first values, so KeepStep cannot tell how fast it learns."
+            raise Unusable(f"{text} Choose a harder target: {with_target}.")
+        if job.batch is None and study.until is None and not equal_work.has_same_batch(jobs, study):
+            raise Unusable(
+                f"KeepStep cannot see the batch size of {job.name}, so it cannot price equal work."
+                f" If all jobs have the same global batch, run {_retry_command(trials, 'batch=fixed')}."
+                f" If not, give the {study.metric} to reach: {_retry_command(trials, 'until=VALUE', 'steps=10000')}."
+            )
+
+
+def _choose_ranking(trials: Trials, jobs: Mapping[str, ComparedJob], length: RunLength | None) -> CostRanking:
+    """Prefer equal samples. Early progress says little about a long run, so it counts only if it changes the answer."""
+    study = trials.study
+    arrived = [key for key, job in jobs.items() if not job.missed_target]
+    if length is None or not arrived:
+        return _rank_jobs(trials, jobs, equal_work.match_target(jobs, study))
+    samples = equal_work.match_samples(jobs, length, study)
+    by_samples = _rank_jobs(trials, jobs, samples) if samples else None
+    if by_samples and study.until is None:
+        return by_samples
+    if length.key not in arrived:
+        if samples is None:
+            raise Unusable(_describe_miss(trials, [jobs[length.key].name]))
+        length = RunLength(arrived[0], samples.steps[arrived[0]][0])
+    by_progress = _rank_jobs(trials, jobs, equal_work.match_progress(jobs, length, study))
+    return by_samples if by_samples and set(by_samples.leaders) == set(by_progress.leaders) else by_progress
+
+
+def _rank_jobs(trials: Trials, jobs: Mapping[str, ComparedJob], work: EqualWork) -> CostRanking:
+    study = trials.study
+    people = {key: hours * (study.wage or 0.0) for key, hours in zip(LETTERS, study.hours, strict=False)}
+    runs: dict[str, RunEstimate] = {}
+    rows: dict[str, Row] = {}
+    for key, job in jobs.items():
+        killed = trials.run(f"{key}_kill")
+        runs[key] = estimate_run(job.spec, job.runs, work.steps[key], trials.cluster, killed)
+        rows[key] = collect_figures(job, killed, runs[key], people.get(key))
+    if all(run.cost for run in runs.values()):
+        costs = {key: row["total_cost"] for key, row in rows.items()}
+        return CostRanking(work, runs, rows, _sort_totals(costs), partial(money, currency=trials.cluster.currency))
+    hours = {key: run.seconds.times(_count_devices(jobs[key].spec) / HOUR) for key, run in runs.items()}
+    unit = "GPU hours" if any(job.spec.resources.gpus_per_node for job in jobs.values()) else "CPU hours"
+    return CostRanking(work, runs, rows, _sort_totals(hours), lambda amount: f"{digits(amount)} {unit}")
+
+
+def _sort_totals(totals: Mapping[str, Spread]) -> dict[str, Spread]:
+    return dict(sorted(totals.items(), key=lambda item: item[1]))
+
+
+def _count_devices(spec: JobSpec) -> float:
+    resources = spec.resources
+    return (resources.nodes + resources.spare_nodes) * (resources.gpus_per_node or resources.cpus_per_node)
+
+
+def _judge(trials: Trials, jobs: Mapping[str, ComparedJob], ranking: CostRanking) -> tuple[str, str]:
+    """Return the verdict and the message. A job that missed the target loses only if its steps so far already cost more."""
+    missed = [job.name for job in jobs.values() if job.missed_target]
+    if any(jobs[key].missed_target for key in ranking.leaders):
+        return "unknown", _describe_miss(trials, missed)
+    hardware = {(job.spec.resources.gpus_per_node > 0, run.gpu_types) for job in jobs.values() for run in job.runs}
+    if len(hardware) > 1 and not all(run.cost for run in ranking.runs.values()):
+        text = "The trials ran on different hardware, and a price is missing."
+        return "unknown", f"{text} Add `prices` to the server's settings, then run {_retry_command(trials)}."
+
+    best, *others = ranking.totals
+    amounts = {key: ranking.format_total(total.value) for key, total in ranking.totals.items()}
+    against = " and ".join(f"{amounts[key]} for {_label_job(jobs[key])}" for key in others)
+    figures = f"its full run costs {amounts[best]}, against {against}."
+    close = " and ".join(jobs[key].name for key in ranking.leaders[1:])
+    if close:
+        sentences = [f"No clear winner. {_label_job(jobs[best])} is within the noise of {close}: {figures}"]
+    else:
+        sentences = [f"Use {_label_job(jobs[best])}: {figures}"]
+    sentences.append(f"Each job is priced for {ranking.work.text}.")
+    if missed:
+        sentences.append(f"{' and '.join(missed)} did not reach {describe_target(trials.study)} in every trial, and may cost more.")
+    if trials.study.repeats == 1:
+        sentences.append("With one trial each, the noise is unknown.")
+    return "tie" if close else "winner", " ".join(sentences)
+
+
+def _describe_miss(trials: Trials, names: Sequence[str]) -> str:
+    study = trials.study
+    longer = _retry_command(trials, "steps=N", "minutes=M")
+    text = f"{' and '.join(names)} did not reach {describe_target(study)} in every trial, so KeepStep cannot price equal work."
+    return f"{text} Choose an easier target, or allow more than {study.steps:,} steps and {study.minutes:g} min: {longer}."
+
+
+def _retry_command(trials: Trials, *changes: str) -> str:
+    options = "".join(f" --set study.{change}" for change in changes)
+    return f"`keepstep retry {shlex.quote(study_name(trials.spec, trials.study))}{options}`"
+
+
+def _label_job(job: ComparedJob) -> str:
+    return f"{job.name} ({FRAMEWORKS[job.spec.framework].title or job.spec.framework})"
+
+
+def _build_bars(jobs: Mapping[str, ComparedJob], ranking: CostRanking, currency: str | None) -> list[Bar]:
+    highest = max(ranking.totals.values()).value
     return [
-        f"Each job ran {study.repeats} time{'s' * (study.repeats > 1)}. Figures are medians, with the lowest and highest."
-        f" A difference counts if these ranges do not overlap, and it is above {share(NOISE)}.",
-        f"A job has reached the target when the mean of its last {WINDOW} values has." * (study.until is not None),
-        "The jobs have different global batches, so their steps are not the same work."
-        * (len({r["global_batch"] for r in rows} - {None}) > 1),
-        next(filter(None, (total_steps(job, study)[1] for job in rivals(trials.spec, study).values())), ""),
-        "Total cost = hours of the nodes x price + hours of people x wage + cost of failures. A failure costs the measured"
-        " recovery, one start and one step. If the job did not recover from its kill, it costs half of the run.",
-        trials.cluster.note,
-        "The work of people is not counted. Add it with --hours and --wage." * (not study.hours),
-        "The server has no price for these nodes, so costs are missing." * any(row["total_cost"] is None for row in rows),
+        Bar(
+            name=_label_job(jobs[key]),
+            share=total.value / highest if highest else 0.0,
+            total=total.in_words(ranking.format_total),
+            detail=f"{ranking.runs[key].steps:,} steps on {ranking.runs[key].describe_hardware(currency)}",
+        )
+        for key, total in ranking.totals.items()
     ]
+
+
+def _write_notes(trials: Trials, jobs: Mapping[str, ComparedJob], ranking: CostRanking) -> list[str]:
+    study = trials.study
+    notes = [f"{describe_range(study.repeats)} A difference counts if the ranges do not overlap, and it is above {share(NOISE)}."]
+    if study.until is not None:
+        notes.append(f"A job has reached the target when the mean of its last {WINDOW} values has.")
+    elif len({job.batch for job in jobs.values()} - {None}) > 1:
+        notes.append("A larger batch may need more samples for the same result. Measure that with --until.")
+    for key, job in jobs.items():
+        if job.spec.success.steps not in (None, ranking.runs[key].steps):
+            notes.append(
+                f"{job.name} is priced for {ranking.runs[key].steps:,} steps, but its success.steps is {job.spec.success.steps:,}."
+            )
+        if ranking.rows[key]["recovery_failed"]:
+            notes.append(f"{job.name} did not recover from its kill, so each failure costs half of its run.")
+    notes += [METHOD, trials.cluster.note]
+    if not all(run.cost for run in ranking.runs.values()):
+        notes.append("The server has no price for some of these nodes, so only the hours of the hardware count.")
+    elif not study.hours:
+        notes.append("The work of people is not counted. Add it with --hours and --wage.")
+    return notes

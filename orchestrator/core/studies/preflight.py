@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import asdict, astuple, dataclass
+from decimal import ROUND_CEILING, Context
 from itertools import pairwise
 from typing import Literal
 
@@ -18,14 +18,24 @@ from orchestrator.core.sets.findings import digits, duration, findings, line, sh
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_sets import Study
 from orchestrator.core.studies import precision, resume
-from orchestrator.core.studies.trials import Timing, Trial, Trials, Unusable, full_price, timing, total_steps, trial_spec
+from orchestrator.core.studies.full_run import (
+    METHOD,
+    NO_LENGTH,
+    RunEstimate,
+    best_interval,
+    checkpoint_interval,
+    describe_range,
+    estimate_run,
+)
+from orchestrator.core.studies.trials import Timing, Trial, Trials, Unusable, flat, timing, total_steps, trial_spec
 
 Verdict = Literal["ok", "warning", "problem", "unknown"]
 WARN, CRITICAL = THRESHOLDS[BottleneckKind.DATA], 0.2  # shares of a step
 MANY_FILES, SMALL_BYTES = 10_000, 1_000_000
 SLOTS = 3  # snapshots that a rank keeps in shared memory
 RESUME_STEPS = 40
-ROUGH = "Time and cost come from one trial of {:,} steps. KeepStep does not check that your script ends at the step that you gave."
+HEADROOM = 0.25  # of a limit above the range; about the largest error in docs/benchmarks.md
+UNCHECKED_END = "KeepStep does not check that your script ends at the step that you gave."
 NOTHING = "Nothing to do."
 NO_PROBE = "The probe did not measure it. Look at the log of the trial `probe`."
 
@@ -42,39 +52,75 @@ class Check:
 
 
 def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
-    """The trial in mixed precision is the job as it is, so it also gives the speed."""
+    """The trial in mixed precision is the job as it is, so it is the first of those that give the speed."""
     plain = trial_spec(spec, study, "probe")
     changes = {"trial": None, "command": ("python", "-m", "keepstep.probe"), "start_from": None, "framework": base_of(spec.framework)}
     probe = {} if spec.roles else {"probe": plain.model_copy(update=changes)}
-    return precision.planned(spec, study) | probe | resume.planned(spec, study.model_copy(update={"steps": min(study.steps, RESUME_STEPS)}))
+    repeats = {name: trial_spec(spec, study, name) for name in _name_repeats(study)}
+    resumes = resume.planned(spec, study.model_copy(update={"steps": min(study.steps, RESUME_STEPS)}))
+    return precision.planned(spec, study) | probe | resumes | repeats
 
 
 def conclude(trials: Trials) -> Findings:
-    timed = timing(trial := trials.run("mixed"))
+    spec = trials.spec
+    trial = trials.run("mixed")
+    timed = timing(trial)
     probe = (read_probe(trials.run("probe").log) if "probe" in trials.planned else None) or Probe()
-    spec, bottleneck = trials.spec, _bottleneck(trials.spec, trial, timed, probe)
-    steps, guessed = total_steps(spec, trials.study, trial.first_step)
     checks = [
-        _data(spec, timed), _files(probe, timed), _bandwidth(spec, trial, timed, probe), _latency(spec, timed, probe),
-        _interval(trials, trial, timed), _resume(trials), _precision(trials), _memory(spec, trial, probe),
-        _estimate(trials, trial, timed, steps),
-    ]  # fmt: skip
+        _data(spec, timed),
+        _files(probe, timed),
+        *_check_exchange(spec, trial, timed, probe),
+        _latency(spec, timed, probe),
+        _interval(trials, trial, timed),
+        _resume(trials),
+        _precision(trials),
+        _memory(spec, trial, probe),
+    ]
+    run = _project_run(trials, trial)
+    checks.append(_check_limits(spec, run, trials.cluster.currency))
+    bottleneck = _bottleneck(spec, trial, timed, probe)
     verdict = next((each for each in ("problem", "warning") if any(check.verdict == each for check in checks)), "ready")
-    groups = ((word, [check.name for check in checks if check.verdict == each]) for each, word in _WORDS.items())
-    headline = " ".join(f"{word}: {', '.join(names)}." for word, names in groups if names)
+    method = [describe_range(trials.study.repeats), METHOD, UNCHECKED_END] if run else []
+    figures = {
+        "steps": run and run.steps,
+        "seconds": run and run.seconds,
+        "cost": run and run.cost,
+        "advised_max_cost": _advise_limit(run.cost.high) if run and run.cost else None,
+    }
     return findings(
-        verdict, f"{'The job is ready. ' * (verdict == 'ready')}{headline} {bottleneck.message} {checks[-1].figure}".replace("  ", " "),
+        verdict,
+        _write_answer(checks),
         tables=[table("Checklist", ["check", "verdict", "figure", "next step"], [astuple(check)[:4] for check in checks])],
         charts=_step_times(trial),
-        notes=[*filter(None, (ROUGH.format(trials.study.steps), guessed, trials.cluster.note))],
-        data={
-            "bottleneck": bottleneck.kind.value, "checks": [*map(asdict, checks)], "steps": steps, "seconds": timed.seconds_for(steps),
-            "cost": _cost(trial, spec, timed.seconds_for(steps)), "probe": asdict(probe),
-        },
-    )  # fmt: skip
+        notes=[bottleneck.message, *method, trials.cluster.note],
+        data={"bottleneck": bottleneck.kind.value, "checks": [*map(asdict, checks)], "probe": asdict(probe), **flat(figures)},
+    )
 
 
-_WORDS = {"problem": "Fix first", "warning": "Worth a look", "unknown": "Not checked"}
+def _name_repeats(study: Study) -> list[str]:
+    return [f"speed{number}" for number in range(2, study.repeats + 1)]
+
+
+def _project_run(trials: Trials, first: Trial) -> RunEstimate | None:
+    steps = total_steps(trials.spec, trials.study, first.first_step)
+    if steps is None:
+        return None
+    runs = [first, *map(trials.run, _name_repeats(trials.study))]
+    return estimate_run(trials.spec, runs, [steps] * len(runs), trials.cluster, trials.ended.get("disturbed"))
+
+
+def _write_answer(checks: list[Check]) -> str:
+    """The last check is that of time and cost."""
+    has_problem = any(check.verdict == "problem" for check in checks)
+    sentences = ["No, the job is not ready." if has_problem else "Yes, the job is ready."]
+    for verdict, words in (("problem", "Fix first"), ("warning", "Worth a look"), ("unknown", "Not checked")):
+        names = [check.name for check in checks if check.verdict == verdict]
+        if names:
+            sentences.append(f"{words}: {', '.join(names)}.")
+    sentences.append(checks[-1].figure)
+    if checks[-1].next_step != NOTHING:
+        sentences.append(checks[-1].next_step)
+    return " ".join(sentences)
 
 
 def _graded(value: float, warn: float = WARN, critical: float = CRITICAL) -> Verdict:
@@ -98,7 +144,7 @@ def _bottleneck(spec: JobSpec, trial: Trial, timed: Timing, probe: Probe) -> Bot
         return found
     if needed_s + (probe.latency_seconds or 0.0) >= timed.parts.communication / 4:
         return found
-    text = f"Computing limits the speed. Ranks wait for each other in {share(found.share)} of each step, but the network explains little."
+    text = f"Computing limits the speed. Ranks wait for each other in {share(found.share)} of each step."
     return Bottleneck(BottleneckKind.COMPUTE, text, "")
 
 
@@ -121,24 +167,38 @@ def _files(probe: Probe, timed: Timing) -> Check:
     return _check("small files", verdict, figure, "Pack them into files of 100 MB or more, such as tar or Parquet shards.", probe.files)
 
 
-def _bandwidth(spec: JobSpec, trial: Trial, timed: Timing, probe: Probe) -> Check:
-    """The verdict follows the measured wait, because computing hides a part of the exchange."""
+def _check_exchange(spec: JobSpec, trial: Trial, timed: Timing, probe: Probe) -> list[Check]:
+    """The verdict follows the measured wait, because computing hides a part of the exchange.
+
+    A wait that is far longer than the exchange gets a line of its own."""
     if spec.resources.world_size == 1 and not spec.resources.devices_per_node:
-        return Check("bandwidth", "ok", "One rank exchanges nothing.")
-    gradients, speed, needed_s, parts = trial.facts.gradient_bytes, probe.bus_bytes_per_second, _exchange_s(spec, trial, probe), []
-    if speed:
-        parts.append(f"The ranks exchange {size(speed)}/s.")
-    if gradients and needed_s:
-        parts.append(f"{size(gradients)} of gradients take {duration(needed_s)}, and a step {duration(timed.step_s)}.")
-    if timed.communication is not None:
-        parts.append(f"Waiting for other ranks takes {share(timed.communication)} of each step.")
-    taken = timed.communication if timed.communication is not None else needed_s and min(1.0, needed_s / timed.step_s)
-    if taken is None:
-        return Check("bandwidth", "unknown", " ".join(parts) or "The exchange was not measured.", "Run `keepstep study scaling`.")
+        return [Check("bandwidth", "ok", "One rank exchanges nothing.")]
+    needed_s = _exchange_s(spec, trial, probe)
+    needed = None if needed_s is None else min(1.0, needed_s / timed.step_s)
+    wait = timed.communication
+    parts = []
+    if probe.bus_bytes_per_second:
+        parts.append(f"The ranks exchange {size(probe.bus_bytes_per_second)}/s.")
+    if needed_s:
+        parts.append(
+            f"{size(trial.facts.gradient_bytes or 0)} of gradients take {duration(needed_s)}, and a step {duration(timed.step_s)}."
+        )
     remedy = "Use a faster network, fewer nodes or larger batches, or accumulate gradients."
-    if needed_s is not None and needed_s < taken * timed.step_s / 4:
-        remedy = "The bandwidth explains little of this. Look at the latency, and for a slow rank in `keepstep get JOB --ranks`."
-    return _check("bandwidth", _graded(taken), " ".join(parts), remedy, taken)
+    if wait is not None and needed is not None and needed < wait / 4:
+        rest = wait - needed - (probe.latency_seconds or 0.0) / timed.step_s
+        return [_check("bandwidth", _graded(needed), " ".join(parts), remedy, needed), _check_waiting(trial, max(0.0, rest))]
+    if wait is not None:
+        parts.append(f"Waiting for other ranks takes {share(wait)} of each step.")
+    taken = needed if wait is None else wait
+    if taken is None:
+        return [Check("bandwidth", "unknown", " ".join(parts) or "The exchange was not measured.", "Run `keepstep study scaling`.")]
+    return [_check("bandwidth", _graded(taken), " ".join(parts), remedy, taken)]
+
+
+def _check_waiting(trial: Trial, wait: float) -> Check:
+    figure = f"Besides the exchange of gradients, ranks wait for each other in {share(wait)} of each step."
+    remedy = f"Give each rank equal work and cores of its own. Look for a slow one in `keepstep get {trial.job.id} --ranks`."
+    return _check("waiting for ranks", _graded(wait), figure, remedy, wait)
 
 
 def _latency(spec: JobSpec, timed: Timing, probe: Probe) -> Check:
@@ -152,15 +212,14 @@ def _latency(spec: JobSpec, timed: Timing, probe: Probe) -> Check:
 
 
 def _interval(trials: Trials, trial: Trial, timed: Timing) -> Check:
-    """Compare with the optimum of Young (1974): sqrt(2 x time of a write x mean time between failures)."""
-    given, between_s = trials.spec.checkpoint, HOUR / trials.cluster.failures_per_node_hour / trials.spec.resources.nodes
+    given = trials.spec.checkpoint
+    between_s = trials.cluster.seconds_between_failures(trials.spec.resources.nodes)
     expected = f"Expect a failure every {duration(between_s)}."
     if trial.checkpoint is None:
         return Check("checkpoint interval", "problem", f"The trial wrote no checkpoint. {expected}", "Pass the state to `run.restore`.")
     write_s = trial.checkpoint.write_seconds
-    best_s = max(2 * write_s, math.sqrt(2 * write_s * between_s))
-    by_steps = given.every_steps * timed.step_s if isinstance(given.every_steps, int) else given.every_steps
-    every_s = min((best_s if each == "auto" else float(each) for each in (by_steps, given.every_seconds) if each), default=None)
+    best_s = best_interval(write_s, between_s)
+    every_s = checkpoint_interval(trials.spec, timed.step_s, best_s)
     remedy = f"Set checkpoint.every_steps to auto. The best interval is about {duration(best_s)}."
     if every_s is None:
         return Check("checkpoint interval", "problem", f"The job asks for no checkpoints. {expected}", remedy)
@@ -206,22 +265,29 @@ def _memory(spec: JobSpec, trial: Trial, probe: Probe) -> Check:
     return _check(name, "ok" if most <= free else "warning" if 2 * state <= free else "problem", figure, remedy, most)
 
 
-def _cost(trial: Trial, spec: JobSpec, seconds: float) -> float | None:
-    hourly = full_price([trial], spec)
-    return hourly and hourly * seconds / HOUR
+def _advise_limit(highest: float) -> float:
+    """Return ``highest`` with HEADROOM, rounded up to two digits."""
+    return float(Context(prec=2, rounding=ROUND_CEILING).create_decimal(str(highest * (1 + HEADROOM))))
 
 
-def _estimate(trials: Trials, trial: Trial, timed: Timing, steps: int) -> Check:
-    spec, seconds = trials.spec, timed.seconds_for(steps)
-    cost = _cost(trial, spec, seconds)
-    price = "; the nodes have no price" if cost is None else f" and cost {money(cost, trials.cluster.currency)}"
-    figure = f"{steps:,} steps take {duration(seconds)}{price}."
-    if seconds > (spec.timeouts.run_s or math.inf):
-        return Check("time and cost", "problem", figure, f"Raise timeouts.run_hours, which is {spec.timeouts.run_hours:g}.", seconds)
-    if cost is not None and cost > (spec.max_cost or math.inf):
-        return Check("time and cost", "problem", figure, f"Raise max_cost, which is {spec.max_cost:g}.", seconds)
-    unlimited = cost is not None and spec.max_cost is None
-    return Check("time and cost", "ok", figure, "Set max_cost a little above that." if unlimited else NOTHING, seconds)
+def _check_limits(spec: JobSpec, run: RunEstimate | None, currency: str | None) -> Check:
+    """A limit below the estimate is a problem. One inside its range is a warning."""
+    if run is None:
+        return Check("time and cost", "unknown", "There is no estimate.", NO_LENGTH)
+    figure = f"{run.steps:,} steps take {run.seconds.in_words(duration)}"
+    if run.cost:
+        figure += f" and cost {run.cost.in_words(lambda amount: money(amount, currency))}"
+    figure += f" on {run.describe_hardware(currency)}." if run.cost else f" on {run.hardware}. The nodes have no price."
+    verdict: Verdict = "ok"
+    advice = []
+    limits = (("timeouts.run_hours", spec.timeouts.run_hours, run.seconds.times(1 / HOUR)), ("max_cost", spec.max_cost, run.cost))
+    for name, limit, needed in limits:
+        if limit is not None and needed is not None and needed.high > limit:
+            advice.append(f"Raise {name} from {limit:.12g} to {_advise_limit(needed.high):.12g}.")
+            verdict = "problem" if needed.value > limit or verdict == "problem" else "warning"
+    if spec.max_cost is None and run.cost and run.cost.high:
+        advice.append(f"Set `max_cost: {_advise_limit(run.cost.high):.12g}`, which leaves at least {share(HEADROOM)} to spare.")
+    return Check("time and cost", verdict, figure, " ".join(advice) or NOTHING, run.seconds.value)
 
 
 def _step_times(trial: Trial) -> list[Chart]:

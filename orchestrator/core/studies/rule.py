@@ -20,6 +20,7 @@ from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_sets import Study
 from orchestrator.core.states import Desired, JobState
 from orchestrator.core.studies import compare, precision, preflight, resume, scaling
+from orchestrator.core.studies.equal_work import reached
 from orchestrator.core.studies.trials import Needs, Trial, Trials, Unusable
 
 KILL_AGAIN_S = 60.0  # the server may have died between saving a kill and doing it
@@ -68,13 +69,16 @@ def conclude(found: Findings, moves: Moves) -> None:
 
 
 def _tend(trial: Trial, study: Study, moves: Moves, now: float) -> None:
-    """Kill a rank at the first pause of a trial. At the second one, suspend and resume it. Cancel it once it can show no more."""
+    """Kill a rank at the first pause of a trial. At the second one, suspend and resume it. Stop it once it can show no more."""
     job = trial.job
     if job.spec.trial is None or job.desired is Desired.CANCEL:
         return
     pauses = job.spec.trial.pauses
     is_silent = job.state is JobState.RUNNING and not job.best_step and now - (job.started_at or now) > job.spec.timeouts.start_s
-    if is_silent or (not pauses and study.until is not None and compare.reached(trial.curve, study.metric, study.until)):
+    if is_silent:
+        moves.requests[job.id] = Desired.CANCEL
+    elif not pauses and study.until is not None and reached(trial.curve, study.metric, study.until):
+        moves.promotions[job.id] = trial.curve[-1].step  # saved before the request, so that the trial ends as a success
         moves.requests[job.id] = Desired.CANCEL
     elif job.state is JobState.SUSPENDED and job.desired is Desired.SUSPEND and len(pauses) > 1:
         moves.requests[job.id] = Desired.RUN

@@ -18,6 +18,7 @@ from orchestrator.core.sets.findings import digits, duration, findings, line, sh
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_changes import with_changes
 from orchestrator.core.spec_sets import Study
+from orchestrator.core.studies.full_run import METHOD, NO_LENGTH, RunEstimate, describe_range, estimate_run
 from orchestrator.core.studies.trials import (
     Spread,
     Timing,
@@ -25,7 +26,6 @@ from orchestrator.core.studies.trials import (
     Trials,
     Unusable,
     flat,
-    full_price,
     known_mean,
     timing,
     total_steps,
@@ -47,7 +47,6 @@ class Size:
 
     nodes: int
     timings: Sequence[Timing]
-    hourly: float | None
     batch: float
 
     @property
@@ -70,20 +69,25 @@ def conclude(trials: Trials) -> Findings:
     counts = [own[0].facts.global_batch for own in by_nodes.values()]
     grows, how = _batch(counts, trials.study)
     sizes = [
-        Size(nodes, [*map(timing, own)], full_price(own, trials.spec), (count if all(counts) else 0) or (nodes if grows else 1))
+        Size(nodes, [*map(timing, own)], (count if all(counts) else 0) or (nodes if grows else 1))
         for (nodes, own), count in zip(by_nodes.items(), counts, strict=True)
     ]
-    steps, guessed = total_steps(trials.spec, trials.study, by_nodes[sizes[0].nodes][0].first_step)
+    steps = total_steps(trials.spec, trials.study, by_nodes[sizes[0].nodes][0].first_step)
     given = trials.spec.resources.nodes
     nearest = min(sizes, key=lambda size: abs(size.nodes - given))
-    samples = steps * nearest.batch * (given / nearest.nodes if grows else 1)
-    rows = [_row(size, sizes[0], samples, known=all(counts)) for size in sizes]
+    runs: dict[int, RunEstimate] = {}
+    if steps is not None:
+        samples = steps * nearest.batch * (given / nearest.nodes if grows else 1)
+        for size in sizes:
+            own = by_nodes[size.nodes]
+            runs[size.nodes] = estimate_run(trials.spec, own, [samples / size.batch] * len(own), trials.cluster)
+    rows = [_row(size, sizes[0], runs.get(size.nodes), known=all(counts)) for size in sizes]
     chosen = rows[0]
     for row in rows[1:]:
         if row["efficiency"] >= WORTH and row["throughput_low"] > chosen["throughput_high"]:
             chosen = row
     unit = "samples/s" if all(counts) else f"steps/s{' x nodes' * grows}"
-    notes = [how.partition(". ")[2], guessed, *failed, *_method(trials.study, steps, given, grows), _unpriced(rows)]
+    notes = [how.partition(". ")[2], *failed, *_method(trials, steps, given, grows), _unpriced(rows)]
     data = {"recommended_nodes": chosen["nodes"], "batch": "grows" if grows else "fixed", "throughput_unit": unit, "sizes": rows}
     return findings(
         "scales" if all(row["efficiency"] >= POOR for row in rows) and not failed else "limited",
@@ -120,15 +124,14 @@ def _batch(counts: Sequence[int | None], study: Study) -> tuple[bool, str]:
     return True, f"KeepStep cannot see the global batch, and assumes that it grows with the nodes (or else use --batch fixed). {risk}"
 
 
-def _row(size: Size, base: Size, samples: float, known: bool) -> dict[str, Any]:
-    throughput, steps = size.throughput, samples / size.batch
+def _row(size: Size, base: Size, run: RunEstimate | None, known: bool) -> dict[str, Any]:
+    throughput = size.throughput
     speedup = throughput.times(1 / base.throughput.value)
     efficiency = speedup.times(base.nodes / size.nodes)
-    seconds = Spread.of([each.seconds_for(steps) for each in size.timings])
-    spreads = {"throughput": throughput, "speedup": speedup, "efficiency": efficiency, "seconds": seconds}
-    spreads |= {"cost": seconds.times(size.hourly / HOUR)} if size.hourly is not None else {}
+    spreads = {"throughput": throughput, "speedup": speedup, "efficiency": efficiency}
     return flat({
-        "nodes": size.nodes, "global_batch": round(size.batch) if known else None, "steps": round(steps), "cost": None,
+        "nodes": size.nodes, "global_batch": round(size.batch) if known else None,
+        "steps": run and run.steps, "seconds": run and run.seconds, "cost": run and run.cost,
         "step_seconds": median(each.step_s for each in size.timings), "start_seconds": median(each.start_s for each in size.timings),
         "communication": known_mean([each.communication for each in size.timings]),
         "data_wait": known_mean([each.data_wait for each in size.timings]),
@@ -146,7 +149,8 @@ def _cause(size: Size, base: Size) -> str:
 
 def _advice(row: dict[str, Any], base: dict[str, Any], currency: str | None) -> str:
     price = "" if row["cost"] is None else f" and costs {money(row['cost'], currency)}"
-    text = f"Use {counted(row['nodes'], 'node')}: the full run takes {duration(row['seconds'])}{price}."
+    full_run = "" if row["seconds"] is None else f": the full run takes {duration(row['seconds'])}{price}"
+    text = f"Use {counted(row['nodes'], 'node')}{full_run}."
     if row is base:
         return f"{text} No larger size is clearly faster at an efficiency of {share(WORTH)} or more."
     return f"{text} It trains {digits(row['speedup'])} times as fast as {base['nodes']}, at an efficiency of {share(row['efficiency'])}."
@@ -165,18 +169,18 @@ def _poor(rows: Sequence[dict[str, Any]]) -> list[str]:
     return [f"{text} The cause is {row['cause']}{f', which takes {share(taken)} of each step' if taken else ''}. {CAUSES[row['cause']]}."]
 
 
-def _method(study: Study, steps: int, given: int, grows: bool) -> list[str]:
-    spread = f"Each size ran {study.repeats} times, for up to {study.steps:,} steps. Figures are medians, with the lowest and highest."
+def _method(trials: Trials, steps: int | None, given: int, grows: bool) -> list[str]:
     same = f" on {counted(given, 'node')}. Other sizes train on as many samples" * grows
+    full_run = [NO_LENGTH] if steps is None else [f"The full run is {steps:,} steps{same}.", METHOD, trials.cluster.note]
     return [
-        spread if study.repeats > 1 else "Each size ran once, so the spread is unknown. Raise --repeats.",
-        f"The full run is {steps:,} steps{same}. Its time includes one start, but no queue, preparation, failure or later evaluation.",
+        f"Each trial ran for up to {trials.study.steps:,} steps. {describe_range(trials.study.repeats)}",
+        *full_run,
         f"KeepStep recommends the largest size that is clearly faster, at an efficiency of {share(WORTH)} or more.",
     ]
 
 
 def _unpriced(rows: Sequence[dict[str, Any]]) -> str:
-    return "The server has no price for these nodes, so costs are missing." * any(row["cost"] is None for row in rows)
+    return "The server has no price for these nodes, so costs are missing." * any(row["seconds"] and row["cost"] is None for row in rows)
 
 
 def _table(rows: Sequence[dict[str, Any]], chosen: dict[str, Any], unit: str, currency: str | None) -> Any:
@@ -197,9 +201,12 @@ def _charts(rows: Sequence[dict[str, Any]], currency: str | None) -> list[Chart]
         return Line(name="measured" if name == "speedup" else "projected", points=points, guide=False)
 
     ideal = line("ideal", ((row["nodes"], row["nodes"] / rows[0]["nodes"]) for row in rows), guide=True)
+    speedup = Chart(title="Speed-up", x="nodes", y="speed-up", lines=[measured("speedup"), ideal])
+    if rows[0]["seconds"] is None:
+        return [speedup]
     unit, length = ("hours", HOUR) if rows[0]["seconds"] >= 2 * HOUR else ("minutes", 60.0)
     charts = [
-        Chart(title="Speed-up", x="nodes", y="speed-up", lines=[measured("speedup"), ideal]),
+        speedup,
         Chart(title="Time to finish", x="nodes", y=unit, lines=[measured("seconds", 1 / length)]),
     ]
     return (

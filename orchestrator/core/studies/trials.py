@@ -25,7 +25,6 @@ from workers.contract.timesheet import Bucket
 
 RESTARTS = 3  # for the kill of a study, and for real failures
 PRIOR_NODE_HOURS = 24_000 / 6.5  # per failure: Kokolis et al., "Revisiting Reliability in Large-Scale ML Research Clusters", HPCA 2025
-DEFAULT_TOTAL = 10_000  # steps of a full run whose length we do not know
 FEWEST_TIMED = 5  # steps
 
 
@@ -53,6 +52,9 @@ class Cluster:
         """The mean of a gamma prior that is worth one failure, so that a young cluster gets a published rate."""
         return (self.failures + 1) / (self.node_hours + PRIOR_NODE_HOURS)
 
+    def seconds_between_failures(self, nodes: int) -> float:
+        return HOUR / self.failures_per_node_hour / nodes
+
     @property
     def note(self) -> str:
         seen = f"{self.failures} failure{'s' * (self.failures != 1)} in {self.node_hours:,.1f} node hours of the last 30 days"
@@ -74,6 +76,7 @@ class Trial:
     incidents: Sequence[Incident] = ()
     checkpoint: Checkpoint | None = None
     logs: Mapping[tuple[int, int], str] = field(default_factory=dict)
+    gpu_types: frozenset[str] = frozenset()
 
     @property
     def ranks(self) -> list[RankReport]:
@@ -98,6 +101,16 @@ class Trial:
         """The price of its nodes; None unless all have one."""
         cost, held_s = self.totals.cost(), self.totals.held_s
         return cost / held_s * HOUR if cost is not None and held_s and not self.totals.missing_prices else None
+
+    @property
+    def recovery_s(self) -> float | None:
+        """How long it took to recover from the study's kill."""
+        return next((each.recovery_seconds for each in self.incidents if each.drill and each.recovery_seconds is not None), None)
+
+    @property
+    def recovery_failed(self) -> bool:
+        """False without a kill, which a restart or a preemption can forestall."""
+        return self.recovery_s is None and any(each.drill for each in self.incidents)
 
     @property
     def failure(self) -> str | None:
@@ -162,15 +175,20 @@ class Trials:
         return self.ended[name]
 
 
+def study_name(spec: JobSpec, study: Study) -> str:
+    """Return NAME-KIND, so that the name in ``spec`` still finds the real job."""
+    return member_name(spec, study.kind)
+
+
 def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
-    """Return ``spec`` as a short run under the name NAME-``name``. ``trial``: more fields of that section. Raises InvalidSpec.
+    """Return ``spec`` as a short run under the name NAME-KIND-``name``. ``trial``: more fields of that section. Raises InvalidSpec.
 
     The trial keeps its number of ranks, survives NaN, need not finish the job's work, and stays out of the job's storage."""
     snapshots = 1 if trial.get("fingerprints") else spec.checkpoint.snapshot_every_steps
     checkpoint = CheckpointSection(every_steps=None, snapshot_every_steps=snapshots)
     plain: dict[str, Any] = {"study": None, "after": (), "max_cost": None, "success": Success(), "outputs": {}, "checkpoint": checkpoint}
     changes = {
-        "name": member_name(spec, name),
+        "name": member_name(spec, f"{study.kind}-{name}"),
         "trial": {"steps": study.steps, "seed": study.seed, **trial},
         "resources": {"min_nodes": None, "spare_nodes": 0},
         "restart": {"stop_on_nan": False, "max_infrastructure": max(spec.restart.max_infrastructure, RESTARTS)},
@@ -179,10 +197,10 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
     return with_changes(spec.model_copy(update=plain), changes)
 
 
-def timing(trial: Trial, may_be_cancelled: bool = False) -> Timing:
-    """Return the speed of a trial, also if its time ran out. Raises Unusable."""
+def timing(trial: Trial) -> Timing:
+    """Return the speed of a trial, also if its time ran out or it was stopped at the target. Raises Unusable."""
     job, times = trial.job, [rank.times for rank in trial.ranks if rank.times and rank.times.steps >= FEWEST_TIMED]
-    was_stopped = job.reason == Reason.RUN_TIMEOUT or (may_be_cancelled and job.state is JobState.CANCELLED)
+    was_stopped = job.reason == Reason.RUN_TIMEOUT or job.is_at_target
     if trial.failure and not (was_stopped and times):
         raise Unusable(trial.failure)
     times = [one for one in times if one.communication is not None] or times  # in TensorFlow, only rank 0 measures it
@@ -214,6 +232,9 @@ class Spread(NamedTuple):
     def times(self, factor: float) -> Spread:
         return Spread(*(factor * each for each in self))
 
+    def plus(self, amount: float) -> Spread:
+        return Spread(*(amount + each for each in self))
+
     def in_words(self, text: Callable[[float], str | None]) -> str:
         """Return "12 s (11 to 14)". The ends name their units only if one differs."""
         value, low, high = (str(text(each)) for each in self)
@@ -227,17 +248,9 @@ def known_mean(values: Sequence[float | None]) -> float | None:
     return fmean(known) if known and len(known) == len(values) else None
 
 
-def full_price(trials: Sequence[Trial], spec: JobSpec) -> float | None:
-    """Return the price per hour of the real job ``spec`` at the size of these trials. Unlike them, it pays for spare nodes."""
-    hourly = known_mean([each.hourly for each in trials])
-    return hourly and hourly * (1 + spec.resources.spare_nodes / trials[0].job.spec.resources.nodes)
-
-
-def total_steps(spec: JobSpec, study: Study, first_step: int = 0) -> tuple[int, str]:
-    """Return the steps of the full run, and a note if that is a guess."""
-    if steps := study.total_steps or max(0, (spec.success.steps or 0) - first_step):
-        return steps, ""
-    return DEFAULT_TOTAL, f"The job has no success.steps, so times and costs are for {DEFAULT_TOTAL:,} steps. Set --total-steps."
+def total_steps(spec: JobSpec, study: Study, first_step: int) -> int | None:
+    """Return the steps of the full run; None if neither the study nor the job gives them."""
+    return study.total_steps or max(0, (spec.success.steps or 0) - first_step) or None
 
 
 def flat(row: Mapping[str, Any]) -> dict[str, Any]:

@@ -34,8 +34,8 @@ def swept(server: Running, text: str = "tune") -> str:
     return str(job_id)
 
 
-def studied(server: Running, kind: str, text: str = "llama") -> str:
-    """Return the id of a study of the kind scaling, compare or preflight."""
+def studied(server: Running, kind: str, text: str = "llama", has_bars: bool = True) -> str:
+    """Return the id of a study of the kind scaling, compare or preflight. Release 0.2 stored no bars."""
 
     def figures(trial: JobSpec) -> Figures:
         nodes = trial.resources.nodes
@@ -44,6 +44,8 @@ def studied(server: Running, kind: str, text: str = "llama") -> str:
     others = [{"name": f"{text}-jax", "framework": "jax"}] * (kind == "compare")
     fields = {"scaling": {"nodes": [1, 2, 4, 8]}, "compare": {"until": 2.0}}.get(kind, {})
     found, _ = concluded(study(kind, *others, job={"name": text}, **fields), figures)
+    if not has_bars:
+        del found["bars"]  # type: ignore[misc]
     job = server.control.service.job(server.submit(name=text, study={"kind": "preflight"})["id"])
     assert job.set_state is not None
     ended = replace(job, state=JobState.SUCCEEDED, message=found["message"], ended_at=server.control.clock.now())

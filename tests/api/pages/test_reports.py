@@ -35,6 +35,31 @@ def test_a_report_needs_nothing_else_and_escapes_text(server: Running, visitor: 
     assert (page.status_code, HOSTILE in page.text) == (200, False)
 
 
+@pytest.mark.parametrize(("has_bars", "printed", "drawn"), [(True, [19, 24], ["80.0", "100.0"]), (False, [], [])])
+def test_bars_show_the_totals_unless_the_report_is_older(
+    server: Running, visitor: Visitor, has_bars: bool, printed: list[int], drawn: list[str]
+) -> None:
+    job_id = studied(server, "compare", has_bars=has_bars)
+    done = keepstep("report", job_id)
+    assert "Use llama-jax (JAX): " in done.stdout
+    assert [len(bar) for bar in re.findall("#+", done.stdout)] == printed
+    for page in (visitor.get(f"/jobs/{job_id}"), server.http.get(f"/api/v1/jobs/{job_id}/report/html")):
+        assert (page.status_code, re.findall(r'<rect width="([\d.]+)%" height="18"', page.text)) == (200, drawn)
+
+
+def test_a_study_and_its_retry_leave_the_name_to_the_job(server: Running, tmp_path: Path) -> None:
+    job = server.submit(name="lm")
+    file = str(job_file(tmp_path, name="lm"))
+    keepstep("study", "compare", file, file, "--total-steps", "500", "-d")
+    server.control.service.cancel("lm-compare")
+    server.control.set_loop.once()
+    retry = json.loads(keepstep("retry", "lm-compare", "--set", "study.batch=fixed", "-d", "--json").stdout)
+    server.control.set_loop.once()
+    assert (retry["name"], retry["spec"]["study"]["batch"]) == ("lm-compare", "fixed")
+    assert server.control.service.job("lm-compare-a1").member_of == retry["id"]
+    assert server.control.service.job("lm").id == job["id"]
+
+
 def test_a_study_says_what_it_may_cost_and_a_dry_run_starts_nothing(server: Running, tmp_path: Path) -> None:
     file = str(job_file(tmp_path, resources={"gpus_per_node": 8}))
     done = keepstep("study", "scaling", "-f", file, "--nodes", "1,2", "--minutes", "10", "--dry-run")
@@ -57,6 +82,7 @@ def test_an_array_after_a_job(server: Running, tmp_path: Path) -> None:
         ("submit -f FILE --array 5", "--array"),
         ("study scaling -f FILE --nodes 2", "at least two different numbers"),
         ("study scaling -f FILE --nodes 1,two", "--nodes"),
+        ("study compare FILE FILE", "--total-steps N"),
         ("study compare FILE FILE --until loss", "METRIC=VALUE"),
         ("study compare FILE FILE --hours 1,2", "together with hours"),
     ],

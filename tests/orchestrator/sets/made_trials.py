@@ -10,6 +10,7 @@ from keepstep.client.answers import Findings
 from keepstep.protocol.report import RankPhase, StepTimes
 from keepstep.protocol.trial_facts import Probe, TrialFacts, to_line
 from orchestrator.core.ledger.totals import Totals
+from orchestrator.core.model import Checkpoint
 from orchestrator.core.spec import JobSpec, dump
 from orchestrator.core.states import JobState
 from orchestrator.core.studies.rule import KINDS, planned
@@ -31,13 +32,17 @@ class Figures:
     batch: int | None = 64
     learns: float = 100.0
     recovery_s: float | None = 5.0
+    start_s: float = START_S
+    gpu_type: str = "H100"
+    is_priced: bool = True
+    saves: bool = False
     fails: bool = False
     probe: Probe | None = None
 
 
 def study(kind: str, *others: dict[str, Any], job: dict[str, Any] | None = None, **fields: Any) -> JobSpec:
     whole = {"success": {"steps": 10_001}}
-    section = {"kind": kind, "others": [dump(make.spec(**whole, **other)) for other in others], **fields}
+    section = {"kind": kind, "others": [dump(make.spec(**other)) for other in others], **fields}
     return make.spec(study=section, **whole | (job or {}))
 
 
@@ -64,12 +69,16 @@ def _trial(spec: JobSpec, given: Figures) -> Trial:
         replace(RankReport(rank, rank, "n", 0, 0, 1, RankState.RUNNING, RankPhase.STEP), times=times, recent_times=times)
         for rank in range(spec.resources.nodes)
     )
-    seconds = {Bucket.STARTUP: START_S, Bucket.PRODUCTIVE: steps * step_s}
-    costs = {bucket: each * spec.resources.nodes * NODE_HOUR / 3600 for bucket, each in seconds.items()}
+    seconds = {Bucket.STARTUP: given.start_s, Bucket.PRODUCTIVE: steps * step_s}
+    units = spec.resources.nodes * max(1, spec.resources.gpus_per_node)
+    costs = {bucket: each * units * NODE_HOUR / 3600 for bucket, each in seconds.items()}
+    totals = Totals(seconds, costs=costs) if given.is_priced else Totals(seconds, missing_prices=frozenset({"gpu_hour"}))
     kill = Incident("job-a", 1, 0, 0.0, "signal", FailureClass.INFRASTRUCTURE, "", FollowUp.RESTART, drill="kill")
     return Trial(
         make.job(JobState.SUCCEEDED, spec=spec, best_step=steps, attempt=1), make.attempt(ranks=ranks),
-        [Point(step, step * step_s, given.learns / step) for step in range(1, steps + 1)], Totals(seconds, costs=costs),
+        [Point(step, step * step_s, given.learns / step) for step in range(1, steps + 1)], totals,
         incidents=[replace(kill, recovery_seconds=given.recovery_s)] if spec.trial.pauses else [],
         logs={(0, 0): to_line(TrialFacts(10**9, given.batch, 3 * 10**9))},
+        checkpoint=Checkpoint("job-a", 1, 0, steps, "", 10**9, 1, 1, 0.0, write_seconds=2.0) if given.saves else None,
+        gpu_types=frozenset([given.gpu_type] if spec.resources.gpus_per_node else []),
     )  # fmt: skip

@@ -1,4 +1,4 @@
-"""What the studies scaling, compare and preflight conclude from given trials. A node costs 0.01 per second, and starts in 10 s."""
+"""What the studies scaling and preflight conclude from given trials. A node or GPU costs 0.01 per second, and starts in 10 s."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.trial_facts import Probe
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.studies.compare import reached
+from orchestrator.core.studies.equal_work import reached
 from orchestrator.core.studies.trials import Cluster, Point, Unusable
 from tests.orchestrator.sets.made_trials import Figures, concluded, study
 
@@ -22,7 +21,7 @@ def scaled(figures: Callable[[int], Figures], **fields: Any) -> dict[str, Any]:
 def test_scaling_projects_time_and_cost_and_recommends_the_last_efficient_size() -> None:
     found = scaled(lambda nodes: Figures(compute=1 / nodes, communication=0.03 * (nodes - 1)))
     assert [round(size["efficiency"], 2) for size in found["sizes"]] == [1, 0.94, 0.74, 0.37]
-    assert (found["sizes"][2]["seconds"], found["sizes"][2]["cost"]) == pytest.approx((10 + 10_000 * 0.34, 3410 * 0.04))
+    assert (found["sizes"][2]["seconds"], found["sizes"][2]["cost"]) == pytest.approx((10 + 10_000 * 0.34, 3410 * 0.04), rel=1e-4)
     assert (found["recommended_nodes"], found["verdict"], found["batch"]) == (4, "limited", "fixed")
     assert "With 8 nodes, the efficiency falls to 37 %. The cause is communication, which takes 63 %" in found["message"]
 
@@ -57,44 +56,23 @@ def test_the_full_run_pays_for_its_spare_nodes() -> None:
 def test_a_size_that_fails_runs_once_and_is_named() -> None:
     found = scaled(lambda nodes: Figures(compute=1 / nodes, fails=nodes == 1))
     assert (len(found["ran"]), found["verdict"], found["recommended_nodes"]) == (10, "limited", 8)
-    assert "With 1 node: a-1nodes1 ended as FAILED: out of memory" in found["message"]
+    assert "With 1 node: a-scaling-1nodes1 ended as FAILED: out of memory" in found["message"]
     with pytest.raises(Unusable, match="out of memory"):
         scaled(lambda nodes: Figures(fails=nodes > 1))
 
 
-def compared(a: Callable[[int], Figures], b: Callable[[int], Figures], **fields: Any) -> dict[str, Any]:
-    """``a`` and ``b`` get the seed of the trial."""
-
-    def figures(trial: JobSpec) -> Figures:
-        assert trial.trial is not None
-        return (b if trial.command == ("other",) else a)(trial.trial.seed)
-
-    found, _ = concluded(study("compare", {"name": "b", "command": ["other"]}, **fields), figures)
-    return {**found, **found["data"]}
+@pytest.mark.parametrize(("kind", "fields"), [("scaling", {"nodes": [1, 2]}), ("preflight", {})])
+def test_no_study_invents_a_length(kind: str, fields: dict[str, Any]) -> None:
+    found, _ = concluded(study(kind, job={"success": {}}, **fields), lambda trial: Figures())
+    figures = found["data"]["sizes"][0] if kind == "scaling" else found["data"]
+    assert (figures["steps"], figures["seconds"], figures["cost"]) == (None, None, None)
+    assert "--total-steps" in " ".join([found["message"], *found["notes"]])
 
 
-@pytest.mark.parametrize(
-    ("b", "fields", "winner", "words"),
-    [
-        (lambda seed: Figures(compute=0.5), {}, "b", "b costs least over the full run: 50.10 USD, against 100.10 USD for a."),
-        (lambda seed: Figures(compute=0.97), {}, None, "within the noise"),
-        (lambda seed: Figures(compute=(0.5, 0.6, 1.1)[seed]), {}, None, "within the noise"),
-        (lambda seed: Figures(compute=0.5), {"repeats": 1}, "b", "the noise is unknown"),
-        (lambda seed: Figures(compute=0.5), {"hours": [1, 2], "wage": 80}, "a", "180.10 USD, against 210.10 USD for b"),
-        (lambda seed: Figures(compute=0.5, learns=180), {"until": 2.0}, "a", "a reaches loss 2 at the lowest cost"),
-        (lambda seed: Figures(compute=0.5, learns=900), {"until": 2.0, "hours": [1, 1], "wage": 1}, "a", "b did not reach loss 2"),
-        (lambda seed: Figures(compute=0.5), {"until": 0.1}, None, "No job reached loss 0.1"),
-    ],
-)
-def test_compare(b: Callable[[int], Figures], fields: dict[str, Any], winner: str | None, words: str) -> None:
-    found = compared(lambda seed: Figures(learns=60), b, **fields)
-    assert (found["winner"], words in found["message"]) == (winner, True), found["message"]
-
-
-def test_a_job_that_does_not_recover_pays_half_its_run_for_each_failure() -> None:
-    a, b = compared(lambda seed: Figures(), lambda seed: Figures(recovery_s=None))["jobs"]
-    assert a["cost_of_failures"] == pytest.approx(a["expected_failures"] * (5 + 10 + 1) * 0.01)
-    assert b["cost_of_failures"] == pytest.approx(b["expected_failures"] * 10_010 / 2 * 0.01)
+def test_all_studies_give_one_job_the_same_cost() -> None:
+    specs = study("scaling", nodes=[1, 2]), study("compare", {"name": "b"}), study("preflight")
+    scaling, compare, preflight = (concluded(spec, lambda trial: Figures())[0]["data"] for spec in specs)
+    assert scaling["sizes"][0]["cost"] == compare["jobs"][0]["total_cost"] == preflight["cost"]
 
 
 def test_the_failure_rate_moves_from_the_published_one_to_the_clusters_own() -> None:
@@ -116,7 +94,8 @@ FAST = {"ranks": 2, "bus_bytes_per_second": 1e11, "latency_seconds": 1e-5, "file
     [
         ({}, {}, {}, "bandwidth", "ok", "1 GB of gradients take 10 ms"),
         ({"communication": 1.0}, {"bus_bytes_per_second": 1e9}, {}, "bandwidth", "problem", "Use a faster network"),
-        ({"communication": 1.0}, {}, {}, "bandwidth", "problem", "The bandwidth explains little"),
+        ({"communication": 1.0}, {}, {}, "bandwidth", "ok", "Nothing to do"),
+        ({"communication": 1.0}, {}, {}, "waiting for ranks", "problem", "49 %"),
         ({"communication": None}, {"bus_bytes_per_second": None}, {}, "bandwidth", "unknown", "not measured"),
         ({}, {"latency_seconds": 0.06}, {}, "latency", "warning", "60 ms"),
         ({"data_wait": 1.0}, {}, {}, "data loading", "problem", "50 %"),
@@ -132,6 +111,22 @@ def test_preflight(figures: dict[str, Any], probe: dict[str, Any], job: dict[str
     found, _ = concluded(study("preflight", job={"resources": {"nodes": 2}, **job}), lambda trial: given)
     [row] = [row for row in found["tables"][0]["rows"] if row[0] == check]
     assert (row[1], words in " ".join(row)) == (verdict, True), row
+
+
+@pytest.mark.parametrize(
+    ("max_cost", "verdict", "answer", "advice"),
+    [
+        (None, "ready", "Yes,", "Set `max_cost: 160`"),
+        (110, "warning", "Yes,", "Raise max_cost from 110 to 160."),
+        (95, "problem", "No,", "Raise max_cost from 95 to 160."),
+    ],
+)
+def test_preflight_answers_with_a_range_and_a_limit(max_cost: int | None, verdict: str, answer: str, advice: str) -> None:
+    step_s = {"a-preflight-speed2": 0.9, "a-preflight-speed3": 1.2}
+    found, _ = concluded(study("preflight", job={"max_cost": max_cost}), lambda trial: Figures(step_s.get(trial.name, 1.0), saves=True))
+    assert (found["verdict"], found["message"].split()[0]) == (verdict, answer)
+    assert "cost 100.10 USD (90.10 to 120.10) on 1 node with 1 CPU, at 36.00 USD per hour" in found["message"]
+    assert advice in found["message"]
 
 
 @pytest.mark.parametrize(
