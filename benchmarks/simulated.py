@@ -147,7 +147,13 @@ def spec(number: int) -> dict[str, Any]:
     """Return the spec of a job that needs two whole nodes."""
     resources = {"nodes": JOB_NODES, "processes_per_node": GPUS, "gpus_per_node": GPUS, "cpus_per_node": GPUS, "memory_gb": 64}
     labels = {"team": f"team-{number % TEAMS}", "run": f"run-{number}"}
-    return {"name": f"job {number}", "framework": "plain", "command": ["python", "train.py"], "resources": resources, "labels": labels}
+    return {
+        "name": f"job {number}",
+        "framework": "plain",
+        "command": ["python", "/code/train.py"],
+        "resources": resources,
+        "labels": labels,
+    }
 
 
 def _job(number: int, at: float) -> Job:

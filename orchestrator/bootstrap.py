@@ -151,6 +151,7 @@ def assemble(
         store, groups, nodes, clock, wake,
         secrets=secrets, bundle_exists=bundles.exists, stored=stored, inventory=inventory, folder_of=folder_of,
         bundle_url=lambda sha256: bundle_url(sha256, places),
+        bundle_files=bundles.list_files,
         inputs=InputChecks(places, one_machine=not ranks_may_outlive_ray), rules=rules, closed=(storage, *closed), costs=costs,
     )  # fmt: skip
     leadership = Leadership(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import hmac
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import Mapping
 from typing import IO, Annotated
 from urllib.parse import parse_qsl
 
 from fastapi import Depends, Request
 from pydantic import ValidationError
-from starlette.formparsers import MultiPartException, MultiPartParser
 
 from api.server import body, sessions
 from api.server.errors import ApiProblem
-from keepstep.client.limits import MAX_PACKED
 from orchestrator.core.spec_errors import InvalidSpec, problems
 
 MAX_FIELDS = 200
-MAX_PARTS = 10  # fields of a form with a file
 FILE = "keepstep.file"  # key in the scope of a request
 
 
@@ -31,26 +28,9 @@ async def fields_of(request: Request) -> dict[str, str]:
 
 async def _parts_of(request: Request) -> dict[str, str]:
     """Return the text fields of a multipart form, and keep its file for ``file_of``. Raises like ``fields_of``."""
-    parser = MultiPartParser(request.headers, _upload(request), max_files=1, max_fields=MAX_PARTS, max_part_size=body.MAX_JSON)
-    try:
-        parts = await parser.parse()
-    except MultiPartException as error:
-        detail = f"a form may have one file, and {MAX_PARTS} fields of {body.MAX_JSON} bytes each. {error.message}"
-        raise ApiProblem(400, "refused", detail) from error
-    except UnicodeError as error:
-        raise ApiProblem(400, "refused", "a form must be encoded in UTF-8") from error
+    parts = await body.read_form(request, max_files=1)
     request.scope[FILE] = next((part.file for part in parts.values() if not isinstance(part, str) and part.filename), None)
     return {name: part for name, part in parts.items() if isinstance(part, str)}
-
-
-async def _upload(request: Request) -> AsyncGenerator[bytes]:
-    size = 0
-    async for chunk in body.chunks_of(request):
-        size += len(chunk)
-        if size > MAX_PACKED + body.MAX_JSON:
-            detail = f"the zip is larger than {MAX_PACKED // 1024**2} MiB; leave data out and read it from shared storage"
-            raise ApiProblem(413, "bundle_too_large", detail)
-        yield chunk
 
 
 def file_of(request: Request) -> IO[bytes] | None:
@@ -70,7 +50,7 @@ async def checked(request: Request) -> dict[str, str]:
     """Return the fields of the form without ``csrf``. Raises ApiProblem 403 if that value belongs to another session."""
     if request.method == "GET":
         return {}
-    multipart = request.headers.get("content-type", "").startswith("multipart/form-data")
+    multipart = body.media_type(request) == body.MULTIPART
     fields = await (_parts_of if multipart else fields_of)(request)
     if not hmac.compare_digest(fields.pop("csrf", "").encode(errors="replace"), sessions.csrf_of(request.scope).encode()):
         raise ApiProblem(403, "form_expired", "this form is out of date, so nothing was changed. Reload its page and try again")

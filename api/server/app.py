@@ -7,7 +7,7 @@ from importlib.metadata import version
 from fastapi import Depends, FastAPI
 
 from api.pages import app as pages
-from api.server import docs, errors
+from api.server import docs, errors, examples
 from api.server.auth import Authentication
 from api.server.context import only_known
 from api.server.credentials import Credentials
@@ -58,14 +58,29 @@ ROUTERS = (
     audit.router,
     login_links.router,
 )
-ABOUT = """KeepStep runs training jobs on a cluster and keeps them going when processes, GPUs and nodes fail.
+ABOUT = f"""KeepStep runs training jobs on a cluster and keeps them going when processes, GPUs and nodes fail.
+
+### From submit to result
+
+Name the server and your token, and pack the code. This is the example in KeepStep's repository, with the defaults of `keepstep up`:
+
+```
+{examples.SETUP}
+```
+
+Submit the job, follow its log until it has ended, and download its model as `model.tar`:
+
+```
+{examples.THREE_CALLS}```
+
+### All calls
 
 - **Authentication:** send `Authorization: Bearer <token>` with every request except `/healthz` and `/readyz`. An admin gives you a
   token. The first admin's is in the file `token` in the server's state folder. If you are [signed in](/login?next=/docs), calls from
   this page need no token.
 - **Permissions:** you get 403 if your role does not allow a request, and 404 for a job of a project that you may not view.
 - **Errors** are `application/problem+json`. `code` is stable, so programs can rely on it.
-- **Lists** return `{"items": [...], "next_cursor": null}`. To get the next page, pass `next_cursor` as `cursor`.
+- **Lists** return `{{"items": [...], "next_cursor": null}}`. To get the next page, pass `next_cursor` as `cursor`.
 - **Times** are ISO 8601 in UTC."""
 
 

@@ -10,18 +10,21 @@ import asyncio
 import json
 import re
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from itertools import islice
 from typing import Any, TypeVar
 
 from fastapi import Depends, Request
 from pydantic import BaseModel, ConfigDict, ValidationError
+from starlette.datastructures import FormData
+from starlette.formparsers import MultiPartException, MultiPartParser
 
 from api.server import threads
 from api.server.errors import ApiProblem, invalid
 from keepstep.client.answers import FieldProblem
 from keepstep.client.duplicate_keys import TWICE, Pairs, doubled
 from keepstep.client.job_file import load_json
+from keepstep.client.limits import MAX_PACKED
 from orchestrator.core import spec_errors
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_values import SUBMITTED
@@ -32,6 +35,8 @@ MAX_ENTRIES = 5000  # in all lists and mappings of a body together; the largest 
 ENTRY = re.compile(rb'(?:[^",\[{]++|"[^"\\]*+(?:\\.[^"\\]*+)*+(?:"|\\?\Z))*+(?:[,\[{]|\Z)', re.DOTALL)
 LARGE = 16 * 1024  # bytes; larger bodies are parsed in a thread
 STALLED_S, STALLED_BYTES = 30.0, 16 * 1024  # a client that sends fewer bytes in this time has stalled
+MULTIPART = "multipart/form-data"
+MAX_PARTS = 10  # text fields of a multipart form
 Model = TypeVar("Model", bound=BaseModel)
 
 
@@ -40,9 +45,14 @@ def json_body(model: type[Model], required: bool = True) -> Callable[[Request], 
 
     async def read(request: Request) -> Model:
         body = await bounded(request) or (b"" if required else b"{}")
-        return parsed(model, body) if len(body) < LARGE else await threads.BODIES.ask(parsed, model, body)
+        return await parse_json(model, body)
 
     return read
+
+
+async def parse_json(model: type[Model], body: bytes | bytearray) -> Model:
+    """Validate a body without blocking other requests. Raises ApiProblem 422."""
+    return parsed(model, body) if len(body) < LARGE else await threads.BODIES.ask(parsed, model, body)
 
 
 def parsed(model: type[Model], body: bytes | bytearray) -> Model:
@@ -103,6 +113,33 @@ async def bounded(request: Request) -> bytearray:
         if len(body) > MAX_JSON:
             raise ApiProblem(413, "body_too_large", f"a body may have {MAX_JSON} bytes; put long text into a file of the bundle")
     return body
+
+
+def media_type(request: Request) -> str:
+    """Return the Content-Type without its parameters."""
+    return request.headers.get("content-type", "").partition(";")[0].strip().lower()
+
+
+async def read_form(request: Request, max_files: int) -> FormData:
+    """Read a multipart form. Large files go to disk, without a name. Raises ApiProblem if it is too large, malformed or stalls."""
+    parser = MultiPartParser(request.headers, _form_chunks(request), max_files=max_files, max_fields=MAX_PARTS, max_part_size=MAX_JSON)
+    try:
+        return await parser.parse()
+    except MultiPartException as error:
+        detail = f"a form may have one archive of code, and {MAX_PARTS} fields of {MAX_JSON} bytes each. {error.message}"
+        raise ApiProblem(400, "refused", detail) from error
+    except UnicodeError as error:
+        raise ApiProblem(400, "refused", "a form must be encoded in UTF-8") from error
+
+
+async def _form_chunks(request: Request) -> AsyncGenerator[bytes]:
+    size = 0
+    async for chunk in chunks_of(request):
+        size += len(chunk)
+        if size > MAX_PACKED + MAX_JSON:
+            detail = f"the code is larger than {MAX_PACKED // 1024**2} MiB; leave data out and read it from shared storage"
+            raise ApiProblem(413, "bundle_too_large", detail)
+        yield chunk
 
 
 def _problems(error: ValidationError, model: type[BaseModel]) -> list[FieldProblem]:

@@ -19,7 +19,7 @@ from fastapi.responses import HTMLResponse
 from fastapi.staticfiles import StaticFiles
 from pydantic import TypeAdapter
 
-from api.server import threads
+from api.server import examples, threads
 from api.server.answers.openapi import describe_fields, with_names
 from api.server.routes import jobs, live, nodes, profiles, projects, targets, users
 from keepstep.client.answers import Problem
@@ -88,6 +88,8 @@ def described(app: FastAPI) -> dict[str, Any]:
         [(model, "validation", TypeAdapter(model)) for model in models], ref_template="#/components/schemas/{model}"
     )
     components["schemas"].update(definitions["$defs"])
+    for name, example in examples.BODIES.items():
+        components["schemas"][name]["examples"] = [example]
     describe_fields(components["schemas"])
     components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer"}}
     schema["security"] = [{"token": []}]

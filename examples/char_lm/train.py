@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import json
 import math
 import os
 from pathlib import Path
@@ -36,6 +37,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--deterministic", action="store_true", help="on GPUs, use only kernels that give the same bits in every run")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--sample", type=int, default=200, help="characters to generate at the end")
+    # A run alone saves nothing by default: a job is not allowed to bring an old output along with its code.
+    output = Path("out/model") if "KEEPSTEP_JOB_ID" in os.environ else None
+    parser.add_argument("--output", type=Path, default=output, metavar="FOLDER", help="for the model; default in a job: out/model")
     return parser.parse_args()
 
 
@@ -47,6 +51,14 @@ def read_text(file: Path | None) -> tuple[np.ndarray, np.ndarray]:
     token_of = np.zeros(256, dtype=np.int64)
     token_of[alphabet] = np.arange(len(alphabet))
     return alphabet, token_of[characters]
+
+
+def save_model(network: Transformer, alphabet: np.ndarray, args: argparse.Namespace) -> None:
+    """Write the weights, and what it takes to build the network again. Token i stands for the byte ``alphabet[i]``."""
+    args.output.mkdir(parents=True, exist_ok=True)
+    torch.save({name: tensor.cpu() for name, tensor in network.state_dict().items()}, args.output / "weights.pt")
+    config = {"alphabet": alphabet.tolist(), "width": args.width, "layers": args.layers, "heads": args.heads, "context": args.context}
+    (args.output / "config.json").write_text(json.dumps(config))
 
 
 def main() -> None:
@@ -94,6 +106,8 @@ def main() -> None:
     if run.rank == 0 and run.steps >= args.steps:
         digest = hashlib.sha256(b"".join(p.detach().cpu().numpy().tobytes() for p in network.parameters()))
         print(f"weights={digest.hexdigest()}", flush=True)
+        if args.output is not None:
+            save_model(network, alphabet, args)
         network.eval()
         begin = tokens[None, :1]
         written = network.continue_text(begin, args.sample, torch.Generator(run.device).manual_seed(args.seed))

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, cast
+from typing import IO, TYPE_CHECKING, Any, Literal, cast
 from urllib.parse import quote
 
 from keepstep.client.base import PAGE
@@ -52,6 +52,7 @@ if TYPE_CHECKING:
 FINAL = frozenset({"SUCCEEDED", "FAILED", "CANCELLED"})
 POLL_S = 0.5
 RECONNECT_S = 1.0
+CheckpointStep = int | Literal["latest"]  # the latest is the newest intact one
 
 
 class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
@@ -80,19 +81,30 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         to the file, else to the current folder. A null in ``env`` or ``secrets`` takes its value from the environment. Raises BadInput for
         a file or folder that cannot be used, ApiError ``invalid_input`` with one entry of ``errors`` for each bad field.
         """
-        read = _read(job)
-        body = dict(read.spec)
-        return self._make("/jobs", body, body, read.upload)
+        return cast("Job", self._post_job("/jobs", _read(job), key=uuid.uuid4().hex))
 
     def plan(self, job: Mapping[str, Any] | Path | str | JobFile) -> Plan:
-        """Check a job spec and return where it would run now, or why it would wait. Changes nothing, uploads nothing. As ``submit``."""
-        return cast("Plan", self._server.post("/jobs/plan", _read(job).spec, idempotent=True))
+        """Check a job and its code, and return where it would run now, or why it would wait. The server stores nothing. As ``submit``."""
+        return cast("Plan", self._post_job("/jobs/plan", _read(job), key=None))
+
+    def _post_job(self, path: str, job: JobFile, key: str | None) -> Any:
+        """Post a job spec, together with its code unless the server has that."""
+        if job.upload is None:
+            return self._server.post(path, job.spec, key, idempotent=True)
+        from keepstep.client.packing import packed
+
+        spec = job.spec | {"left_out": job.upload.rules()}
+        bundle = packed(job.upload)
+        with bundle.file:
+            if self._server.has_bundle(bundle.sha256):
+                return self._server.post(path, spec | {"bundle": bundle.sha256}, key, idempotent=True)
+            return self._server.post_with_code(path, spec, bundle.file, key)
 
     def retry(
         self,
         job: str,
         *,
-        step: int | None = None,
+        step: CheckpointStep | None = None,
         changes: Mapping[str, Any] | None = None,
         command: Sequence[str] | None = None,
         working_dir: Path | str | Survey | None = None,
@@ -110,26 +122,21 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
             from keepstep.client import job_file
 
             working_dir = job_file.look(working_dir)
+        if working_dir is not None:
+            changed |= self._upload_code(working_dir)
         asked = {"step": step, "set": changed, "command": None if command is None else [*command]}
-        return self._make(_path(job, "retry"), {name: value for name, value in asked.items() if value is not None}, changed, working_dir)
+        body = {name: value for name, value in asked.items() if value is not None}
+        return cast("Job", self._server.post(_path(job, "retry"), body, key=uuid.uuid4().hex))
 
-    def _make(self, path: str, body: dict[str, Any], code_into: dict[str, Any], upload: Survey | None) -> Job:
-        """Post a new job. ``code_into``: ``body``, or the dictionary in it that names the code; it is changed in place. The code is sent
-        only if the server finds nothing else wrong and does not have it."""
-        server, key = self._server, uuid.uuid4().hex
-        if upload is not None:
-            from keepstep.client.packing import packed
+    def _upload_code(self, code: Survey) -> dict[str, Any]:
+        """Upload code unless the server has it. Return the fields of a job spec that name it."""
+        from keepstep.client.packing import packed
 
-            bundle = packed(upload)
-            with bundle.file:
-                code_into |= {"bundle": bundle.sha256, "left_out": upload.rules()}
-                try:
-                    return cast("Job", server.post(path, body, key=key))
-                except ApiError as error:
-                    if error.code != "bundle_not_found":
-                        raise
-                server.upload(bundle.sha256, bundle.file)
-        return cast("Job", server.post(path, body, key=key))
+        bundle = packed(code)
+        with bundle.file:
+            if not self._server.has_bundle(bundle.sha256):
+                self._server.upload(bundle.sha256, bundle.file)
+        return {"bundle": bundle.sha256, "left_out": code.rules()}
 
     # What is there
 
@@ -340,27 +347,29 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         """Return the checkpoints of a job, newest first."""
         return self._all(job, "checkpoints")
 
-    def verify_checkpoint(self, job: str, step: int) -> Checkpoint:
+    def verify_checkpoint(self, job: str, step: CheckpointStep) -> Checkpoint:
         """Read every byte of a checkpoint, which may take minutes, and return it. Its ``problem`` is None if it is sound."""
         return self._checkpoint(job, step, "verify")
 
-    def pin_checkpoint(self, job: str, step: int) -> Checkpoint:
+    def pin_checkpoint(self, job: str, step: CheckpointStep) -> Checkpoint:
         """Keep a checkpoint from being removed as an old one."""
         return self._checkpoint(job, step, "pin")
 
-    def unpin_checkpoint(self, job: str, step: int) -> Checkpoint:
+    def unpin_checkpoint(self, job: str, step: CheckpointStep) -> Checkpoint:
         """Let a checkpoint be removed when it is old."""
         return self._checkpoint(job, step, "unpin")
 
-    def _checkpoint(self, job: str, step: int, verb: str) -> Checkpoint:
+    def _checkpoint(self, job: str, step: CheckpointStep, verb: str) -> Checkpoint:
         return cast("Checkpoint", self._server.post(_path(job, "checkpoints", str(step), verb), timeout=None))
 
-    def download_checkpoint(self, job: str, step: int, target: Path | str | None = None) -> Path:
+    def download_checkpoint(self, job: str, step: CheckpointStep, target: Path | str | None = None) -> Path:
         """Download a checkpoint, a tar of its safetensors files and manifest, and return the file.
 
         ``target``: a file or a folder; None: JOB-step-STEP.tar in the current folder. Every byte is verified on the way. Raises ServerDown,
         and leaves no file, if one is damaged.
         """
+        if step == "latest":
+            step = self._server.get(_path(job, "checkpoints", step))["step"]
         name = f"{job.replace('/', '_')}-step-{step}.tar"
         return self._download(_path(job, "checkpoints", str(step), "download"), name, target)
 
@@ -377,7 +386,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
             part.unlink(missing_ok=True)
         return file
 
-    def read_checkpoint(self, job: str, step: int, into: IO[bytes]) -> None:
+    def read_checkpoint(self, job: str, step: CheckpointStep, into: IO[bytes]) -> None:
         """Write what ``download_checkpoint`` downloads into an open file."""
         self._server.download(_path(job, "checkpoints", str(step), "download"), into)
 
@@ -385,7 +394,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         self,
         job: str,
         target: Path | str,
-        step: int | None = None,
+        step: CheckpointStep | None = None,
         *,
         part: str = "model",
         format: str = "safetensors",
@@ -407,8 +416,6 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         """Return a study as a job that you can ``plan`` and ``submit``. ``options``: more fields of the spec's section ``study``.
 
         Only the kind "compare" takes several jobs. It uploads the code of all but the first now. Raises BadInput."""
-        from keepstep.client.packing import packed
-
         first, *others = map(_read, jobs)
         specs, secrets = [], dict(first.spec.get("secrets") or {})
         for other in others:
@@ -417,9 +424,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
                 if secrets.setdefault(name, value) != value:
                     raise BadInput(f"secrets.{name}: has different values in the jobs, but all trials get the same; rename one")
             if other.upload is not None:
-                with (bundle := packed(other.upload)).file:
-                    self._server.upload(bundle.sha256, bundle.file)
-                spec |= {"bundle": bundle.sha256, "left_out": other.upload.rules()}
+                spec |= self._upload_code(other.upload)
         study = {"kind": kind, **options} | ({"others": specs} if specs else {})
         return replace(first, spec={**first.spec, "secrets": secrets, "sweep": None, "study": study})
 

@@ -16,7 +16,7 @@ from keepstep.snapshot.stored import CheckpointWarning
 from keepstep.snapshot.tree import StateError
 
 if TYPE_CHECKING:
-    from keepstep.client.client import Client
+    from keepstep.client.client import CheckpointStep, Client
 
 
 @dataclass(frozen=True)
@@ -40,12 +40,12 @@ class Export(TypedDict):
     warnings: list[str]
 
 
-def export_job(client: Client, job: str, step: int | None, output: Path, choice: Choice) -> Export:
+def export_job(client: Client, job: str, step: CheckpointStep | None, output: Path, choice: Choice) -> Export:
     """Download a job's checkpoint next to ``output``, export from it, and delete it. Raises BadInput and the errors of the client."""
     with _as_bad_input():
         target = target_of(output, choice.part, choice.format)
     job, notes = client.get(job)["id"], []  # a name may soon mean another job
-    if step is None:
+    if step is None or step == "latest":
         listed = client.checkpoints(job)
         step = next((found["step"] for found in listed if not (found["problem"] or found["ruined"])), None)
         if step is None:

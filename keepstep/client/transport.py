@@ -86,13 +86,16 @@ class Transport:
 
     def post(self, path: str, body: dict[str, Any] | None = None, key: str | None = None, idempotent: bool = False, **options: Any) -> Any:
         """``key``: the Idempotency-Key; without one the call is repeated only where it is ``idempotent`` by itself."""
-        try:
-            content = json.dumps(body or {}).encode()
-        except (TypeError, ValueError, RecursionError) as error:
-            raise BadInput(f"the request cannot be written as JSON: {error}") from error
+        content = _encode_json(body or {})
         headers = {"Content-Type": "application/json", **({"Idempotency-Key": key} if key else {})}
         tries = TRIES if key or idempotent else 1
         return _json(self._send("POST", path, content=content, headers=headers, tries=tries, **options))
+
+    def post_with_code(self, path: str, spec: dict[str, Any], code: IO[bytes], key: str | None) -> Any:
+        """Send a job spec and its zip as one form. The call may be repeated, so one that changes something needs a ``key``."""
+        parts = {"spec": ("job.json", _encode_json(spec)), "code": ("code.zip", code)}
+        headers = {"Idempotency-Key": key} if key else {}
+        return _json(self._send("POST", path, files=parts, headers=headers, timeout=httpx.Timeout(300.0, connect=5.0)))
 
     def put(self, path: str, content: bytes) -> Any:
         """Send bytes, once. Also raises ServerDown if they stall."""
@@ -116,6 +119,14 @@ class Transport:
             cursor = page["next_cursor"]
             if cursor is None:
                 return
+
+    def has_bundle(self, sha256: str) -> bool:
+        """Return whether a job may name this bundle without an upload."""
+        try:
+            self._send("HEAD", f"/bundles/{sha256}", tries=1)
+        except (ApiError, ServerDown):  # an answer to HEAD has no text, so let the upload report any problem
+            return False
+        return True
 
     def upload(self, sha256: str, file: IO[bytes]) -> None:
         """Send a bundle."""
@@ -218,6 +229,13 @@ class Transport:
             raise refused
         after = response.headers.get("Retry-After", "")
         raise ServerDown(str(refused), nothing_listens=False, after_s=float(after) if after.isdecimal() else 1.0)
+
+
+def _encode_json(body: dict[str, Any]) -> bytes:
+    try:
+        return json.dumps(body).encode()
+    except (TypeError, ValueError, RecursionError) as error:
+        raise BadInput(f"the request cannot be written as JSON: {error}") from error
 
 
 def _given(params: dict[str, Any]) -> dict[str, Any]:

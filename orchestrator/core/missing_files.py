@@ -33,7 +33,7 @@ def explained(report: GroupReport, job: Job) -> GroupReport:
 def _why(incident: Incident, job: Job) -> str | None:
     for line in _MISSING.findall(incident.excerpt):
         for path in _paths(line, job.id):
-            if (rule := _rule(path, job.spec.left_out)) is not None:
+            if (rule := find_ignore_rule(path, job.spec.left_out)) is not None:
                 return f"{path} was not uploaded: {rule}; {REMEDY}"
     if incident.kind is FailureClass.USER and (module := _MODULE.search(incident.evidence)):
         more = "" if job.spec.runtime else ", with `inherit: true` to keep the node's packages"
@@ -52,7 +52,7 @@ def _paths(line: str, job_id: str) -> Iterator[str]:
         yield path
 
 
-def _rule(path: str, left_out: Mapping[str, str]) -> str | None:
+def find_ignore_rule(path: str, left_out: Mapping[str, str]) -> str | None:
     """Return the rule that left out the file, the files of its type in that folder, or a folder above it."""
     parts = path.split("/")
     kind = "/".join([*parts[:-1], f"*{posixpath.splitext(path)[1]}"])

@@ -193,7 +193,7 @@ class JobSpec(Section):
     @classmethod
     def _working_dir_is_for_the_client(cls, value: object) -> None:
         if value is not None:
-            raise refuse("works only with `keepstep submit -f`, which uploads the folder; with the REST API, upload a zip and set bundle")
+            raise refuse("needs `keepstep submit`, which uploads the folder, or the code as in `curl -F spec=@job.yaml -F code=@code.zip`")
 
     @field_validator("env")
     @classmethod

@@ -10,7 +10,7 @@ from pydantic.fields import FieldInfo
 from pydantic.json_schema import SkipJsonSchema
 
 from keepstep.client.exposed_secrets import has_url_secret
-from orchestrator.core.spec_values import STORED, AnyNumber, LabelName, LabelValue, refuse, refuse_invisible
+from orchestrator.core.spec_values import STORED, AnyNumber, LabelName, LabelValue, OrLatest, refuse, refuse_invisible
 
 HOUR = 3600.0
 MAX_NODES, MAX_WORLD_SIZE = 1024, 8192
@@ -289,8 +289,8 @@ class StartFrom(Section):
         default=None, min_length=1, max_length=200, validate_default=True,
         description="Id of the job, or its name, 1 to 200 characters; a name means the newest job of that name. Required without `path`.",
     )  # fmt: skip
-    step: int | None = Field(
-        default=None, ge=1, lt=2**53, description="Step of the checkpoint of `job`, from 1 on; null: the newest one that is not damaged."
+    step: Annotated[int | None, Field(ge=1, lt=2**53), OrLatest] = Field(
+        default=None, description="Step of the checkpoint of `job`, from 1 on; `latest` or null: the newest one that is not damaged."
     )
 
     _path_is_visible = field_validator("path", mode="before")(refuse_invisible)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, StringConstraints, ValidationInfo
 from pydantic_core import PydanticCustomError
@@ -25,6 +25,8 @@ RESERVED_ENV = frozenset({
 RESERVED_ENV_PREFIXES = ("KEEPSTEP_", "MASTER_", "TORCHELASTIC_", "RAY_")
 
 AnyNumber = Annotated[float, Field(allow_inf_nan=False)]
+# For the step of a checkpoint, where null means the latest one too.
+OrLatest = BeforeValidator(lambda step: None if step == "latest" else step, json_schema_input_type=int | Literal["latest"] | None)
 
 
 def refuse(message: str, field: str | None = None) -> PydanticCustomError:

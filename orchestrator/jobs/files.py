@@ -5,7 +5,9 @@ A job can write to its folder. So we offer only plain files with plain paths, an
 
 from __future__ import annotations
 
+import posixpath
 import stat
+import tarfile
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
@@ -15,12 +17,14 @@ import xxhash
 from keepstep.client.file_paths import is_plain_path
 from keepstep.snapshot.tree import StateError
 from orchestrator.errors import NotFound, Refused
+from orchestrator.ports import Archive
 from workers.checkpoint.storage import LocalFolder, open_folder
 from workers.files import index, outputs
 from workers.files.tree import is_below, locate, walk
 
 CHUNK = 1 << 20
 MAX_LISTED = 200_000
+END_OF_TAR = bytes(2 * tarfile.BLOCKSIZE)
 
 
 @dataclass(frozen=True)
@@ -72,7 +76,45 @@ class JobFiles:
         """Raises NotFound ``file_not_found``, and like ``below``."""
         if found := next((file for file in self.below(path) if file.path == path), None):
             return found
-        raise NotFound("file_not_found", f"job {self._job_id} has no file {path!r}; `keepstep files {self._job_id}` lists its files")
+        raise self._not_found(path)
+
+    def find(self, path: str) -> list[JobFile]:
+        """Return the file at ``path``, or the files of that folder. Raises like ``get``."""
+        found = self.below(path) if path else []
+        if not found:
+            raise self._not_found(path)
+        return found
+
+    def _not_found(self, path: str) -> NotFound:
+        job = self._job_id
+        if path in (f"{outputs.FOLDER}/{name}" for name in self._names) and not self.below(path):
+            return NotFound("file_not_found", f"job {job} stores {path} only when it succeeds; GET /api/v1/jobs/{job} shows its state")
+        return NotFound(
+            "file_not_found", f"job {job} has no file {path!r}; `keepstep files {job}` and GET /api/v1/jobs/{job}/files list all"
+        )
+
+    def pack_folder(self, folder: str, files: list[JobFile], now: float) -> Archive:
+        """Return the ``files`` of a folder as a tar that unpacks to the folder's name. ``now``: their date, in Unix seconds."""
+        above = folder.removesuffix(posixpath.basename(folder))
+
+        def header(file: JobFile) -> bytes:
+            entry = tarfile.TarInfo(file.path.removeprefix(above))
+            entry.size = file.bytes
+            entry.mtime = int(now)
+            return entry.tobuf(tarfile.GNU_FORMAT, "utf-8")
+
+        def padding(file: JobFile) -> bytes:
+            return bytes(-file.bytes % tarfile.BLOCKSIZE)
+
+        def chunks() -> Generator[bytes]:
+            for file in files:
+                yield header(file)
+                yield from self.read(file, 0, file.bytes, verify=True)
+                yield padding(file)
+            yield END_OF_TAR
+
+        size = sum(len(header(file)) + file.bytes + len(padding(file)) for file in files)
+        return Archive(size + len(END_OF_TAR), chunks())
 
     def check(self, file: JobFile) -> None:
         """Raise Refused ``files_damaged`` if a file that KeepStep has stored is missing or has another size."""

@@ -26,6 +26,7 @@ from orchestrator.core.access import AuditEntry
 from orchestrator.core.cost_limits import CostLimit, money
 from orchestrator.core.holds import hold
 from orchestrator.core.lifecycle import grace_of
+from orchestrator.core.missing_script import explain_missing, find_script
 from orchestrator.core.model import Checkpoint, Event, Job
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import waits
@@ -37,6 +38,7 @@ from orchestrator.core.scheduling.queue import as_reported, decide_queue
 from orchestrator.core.spec import JOB_ID, JobSpec, dump, without_values
 from orchestrator.core.spec_changes import with_changes
 from orchestrator.core.spec_defaults import apply_defaults, open_fields, reopen_resources
+from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.studies.compare import rivals
 from orchestrator.core.studies.trials import study_name
@@ -51,7 +53,7 @@ from orchestrator.jobs.known_nodes import KnownNodes
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.set_admission import equipped, with_members_checked, with_parents
 from orchestrator.jobs.sets import most_cost
-from orchestrator.jobs.start_from import Origins, at_path, no_checkpoint
+from orchestrator.jobs.start_from import NEWEST, Origins, at_path, newest_sound, no_checkpoint
 from orchestrator.loop.observer import Observer
 from orchestrator.people.ownership import Ownership
 from orchestrator.ports import Archive, Clock, Groups, Nodes
@@ -64,7 +66,7 @@ _TRIES = 20  # if the reconciler changes the same job at the same time
 
 class Service(OnBehalf):
     """``bundle_exists`` returns whether a bundle (sha256) was uploaded. ``folder_of`` returns the URL of a job's folder. ``wake`` starts
-    the next reconciler pass. ``closed``: folders that only an admin's jobs may name."""
+    the next reconciler pass. ``closed``: folders that only an admin's jobs may name. ``bundle_files``: see ``Bundles.list_files``."""
 
     def __init__(
         self,
@@ -81,6 +83,7 @@ class Service(OnBehalf):
         inventory: Inventory,
         folder_of: Callable[[Job], str],
         inputs: InputChecks,
+        bundle_files: Callable[[str], list[str] | None] = lambda sha256: None,
         costs: Costs | None = None,
         rules: Rules | None = None,
         closed: Sequence[str] = (),
@@ -90,6 +93,7 @@ class Service(OnBehalf):
         self._observer = Observer(store, groups, nodes, secrets, rules or Rules())
         self._secrets, self._closed = secrets, closed
         self._bundle_exists, self._bundle_url = bundle_exists, bundle_url
+        self._bundle_files = bundle_files
         self._stored, self._inventory = stored, inventory
         self._folder_of, self._inputs = folder_of, inputs
         self._new_id = new_id or new_job_id
@@ -130,13 +134,43 @@ class Service(OnBehalf):
         cost = most_cost(without_values(self._admitted(spec))[0], self._known_nodes, self._costs, self._clock.now())
         return ". ".join(filter(None, (cost, spec.caveat)))
 
+    def check_before_storing(self, spec: JobSpec, files: list[str]) -> None:
+        """Refuse a job whose bundle is not stored yet. ``files``: the names in that bundle. Raises like ``submit``."""
+        self.starts_from(self._admitted(spec))
+        self.check_script(spec, files)
+
+    def check_script(self, spec: JobSpec, files: list[str] | None = None) -> list[str]:
+        """Raise InvalidSpec if the job's code lacks its script, or return warnings where we do not refuse it.
+
+        ``files``: the names in ``spec.bundle``, if that is not stored."""
+        warnings = []
+        for each in _with_rivals(self._admitted(spec)) if spec.study else [spec]:
+            script = find_script(each)
+            if script is None:
+                continue
+            is_given = files is not None and each.bundle == spec.bundle
+            known = files if is_given else self._list_code(each)
+            missing = None if known is None else explain_missing(each, script, known)
+            if missing is None:
+                continue
+            if missing.refuses:
+                raise InvalidSpec(FieldError("command", missing.message))
+            warnings.append(missing.message)
+        return warnings
+
+    def _list_code(self, spec: JobSpec) -> list[str] | None:
+        """Return the names in the job's bundle; None if the principal cannot know them."""
+        if spec.bundle is None:
+            return []
+        return self._bundle_files(spec.bundle) if self._ownership.may_use(spec.bundle) else None
+
     def submit(self, spec: JobSpec, idempotency_key: str | None, body_hash: str) -> tuple[Job, bool]:
         """Create a job, or find the one that the same key created before. Return it and whether it is new. ``body_hash``: of the spec
         without secret values. Raises KeyReused, InvalidSpec, Refused ``bundle_not_found``, ``storage_unusable``, ``secrets_locked``."""
         chosen = open_fields(spec)
         spec = self._admitted(spec)
         origin, now = self.starts_from(spec, planning=False), self._clock.now()
-        self._check_bundle(spec)  # last, because clients upload the code when nothing else is wrong
+        self._check_bundle(spec)  # last, because older clients upload the code when nothing else is wrong
         spec, values = without_values(spec)
         job = _new_job(self._new_id(), spec, now, origin=origin, chosen=chosen)
         where = "" if origin is None else f"; starts {_from(origin)}"
@@ -159,6 +193,7 @@ class Service(OnBehalf):
 
     def _add(self, job: Job, event: Event, key: str | None, asked: str, sealed: str | None) -> tuple[Job, bool]:
         """Save a new job. ``asked``: hash of the request, without the values of secrets."""
+        warnings = self.check_script(job.spec)
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
         key = key and (key if self.principal.token is None else f"{self.principal.user} {key}")  # keys have no spaces
         for spec in _with_rivals(job.spec):
@@ -179,6 +214,8 @@ class Service(OnBehalf):
             raise Refused(
                 "retry_is_active", f"this retry already exists as job {saved.id}, but with different secrets; cancel that job first"
             )
+        for warning in warnings if created else ():
+            self.note(saved, Event(saved.id, event.at, str(EventReason.SCRIPT_NOT_FOUND), warning))
         self.principal.audit(target=saved.id, project=saved.project, detail=event.message if created else "it exists already")
         if created:
             log_events(event)
@@ -406,6 +443,14 @@ class Service(OnBehalf):
             text = f"job {job_id} has no incident in attempt {attempt}, generation {generation}; `keepstep incidents` lists them"
             raise NotFound("incident_not_found", text)
         return found
+
+    def latest_step(self, job: Job) -> int:
+        """Return the step of the newest checkpoint that is neither damaged nor ruined by NaN. Raises NotFound ``checkpoint_not_found``."""
+        checkpoints, _ = self._queries.checkpoints(job.results_id, NEWEST, None)
+        newest = newest_sound(job, checkpoints)
+        if newest is None:
+            raise NotFound("checkpoint_not_found", f"job {job.id} has no intact checkpoint; `keepstep checkpoints {job.id}` lists all")
+        return newest.step
 
     def checkpoint(self, ref: str, step: int) -> Checkpoint:
         """Return the newest checkpoint of a step. Raises NotFound ``job_not_found``, ``checkpoint_not_found``."""

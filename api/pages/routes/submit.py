@@ -5,12 +5,7 @@ Invariants: the form carries all state; only "start" creates a job; each review 
 
 from __future__ import annotations
 
-import hashlib
-import shutil
-import tempfile
 import uuid
-from functools import partial
-from pathlib import Path
 from typing import IO, Literal
 
 from fastapi import APIRouter, Request, Response
@@ -23,8 +18,9 @@ from api.server import threads
 from api.server.answers.jobs import plan_answer
 from api.server.context import Ref, ServerContext
 from api.server.errors import ApiProblem
-from api.server.routes.bundles import LIMITS, STORE_S
+from api.server.routes.bundles import LIMITS
 from api.server.routes.jobs import RetryRequest, fingerprint
+from api.server.submissions import stage_code, store_code
 from keepstep.client.errors import BadInput
 from orchestrator.adapters.storage.zip_check import BadBundle
 from orchestrator.core.model import Job
@@ -103,23 +99,16 @@ async def _chosen_code(here: UseCases, draft: Draft, upload: IO[bytes] | None) -
     if upload is not None and draft.code_of:
         raise InvalidSpec(FieldError("code", "choose either a zip or another job, not both"))
     if upload is not None:
-        return await threads.UPLOADS.within(STORE_S, partial(_store, here, upload))
+        with upload:
+            async with stage_code(upload) as code:
+                await store_code(here, code)
+        return code.sha256
     if not draft.code_of:
         return draft.bundle
     source = await THREADS.run(here.service.job, draft.code_of.strip())
     if source.spec.bundle is None:
         raise InvalidSpec(FieldError("code", f"job {source.id} has no code; choose another job or a zip"))
     return source.spec.bundle
-
-
-def _store(here: UseCases, upload: IO[bytes]) -> str:
-    with upload, tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
-        shutil.copyfileobj(upload, file)
-        file.seek(0)
-        sha256 = hashlib.file_digest(file, "sha256").hexdigest()
-        here.bundles.put(sha256, Path(file.name))
-    here.ownership.sent(sha256)
-    return sha256
 
 
 def _review(here: UseCases, request: Request, parent: Job | None, draft: Draft, spec: JobSpec) -> Response:
@@ -129,7 +118,8 @@ def _review(here: UseCases, request: Request, parent: Job | None, draft: Draft, 
     else:
         spec, origin = with_changes(_as_given(parent), changes), here.service.retry_starts_from(parent, draft.start_step())
     complete = here.service.with_defaults(spec)
-    plan = plan_answer(here.service.plan(complete), origin, complete.caveat, chosen_values(complete, open_fields(spec)))
+    warnings = here.service.check_script(complete)
+    plan = plan_answer(here.service.plan(complete), origin, complete.caveat, chosen_values(complete, open_fields(spec)), warnings)
     shown = {"spec": complete, "yaml": spec_form.as_yaml(spec), "changed": sorted(changes), "plan": plan}
     return page(request, "submit/review.html", 200, parent=parent, draft=draft, **shown)
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import yaml
 
-from api.server import body
+from api.server.submissions import validate_spec
 from keepstep.client import job_file
 from keepstep.client.exposed_secrets import exposed
 from orchestrator.core.spec import JobSpec, dump, without_values
@@ -23,7 +22,6 @@ resources: {nodes: 1, gpus_per_node: 0}
 checkpoint: {every_steps: 100}
 """
 NO_CODE = "a web page cannot read your folder; choose a zip of it or another job’s code, or remove this line to run without code"
-TOO_LARGE = f"has more than {body.MAX_JSON} bytes; put long text into a file of the zip"
 STAND_IN = "?"  # lets a secret that a retry keeps pass validation
 
 
@@ -51,7 +49,7 @@ def read(text: str, bundle: str, parent: JobSpec | None) -> JobSpec:
         raise InvalidSpec(FieldError("working_dir", NO_CODE))
     _fill(fields, "env", parent.env if parent else {})
     kept = _fill(fields, "secrets", dict.fromkeys(parent.secrets if parent else (), STAND_IN))
-    spec = body.parsed(JobSpec, _json(fields))
+    spec = validate_spec(fields)
     return spec.model_copy(update={"secrets": spec.secrets | dict.fromkeys(kept)})
 
 
@@ -62,15 +60,6 @@ def _fill(fields: dict[str, Any], key: str, old: dict[str, str]) -> list[str]:
     names = [name for name in old if section.get(name, "") is None]
     fields[key] = section | {name: old[name] for name in names}  # a copy, or a YAML alias would show the values in another field
     return names
-
-
-def _json(fields: dict[str, Any]) -> bytearray:
-    data = bytearray()
-    for piece in json.JSONEncoder().iterencode(fields):  # piece by piece, because YAML aliases can repeat a long text very often
-        data += piece.encode()
-        if len(data) > body.MAX_JSON:
-            raise InvalidSpec(FieldError("", TOO_LARGE))
-    return data
 
 
 def changes(parent: JobSpec, edited: JobSpec) -> dict[str, Any]:

@@ -50,18 +50,21 @@ def job_answer(job: Job, warnings: Sequence[Event], folder: str, forecast: CostF
     )  # fmt: skip
 
 
-def plan_answer(place: Placement | Waiting, origin: Origin | None, caveat: str, chosen: dict[str, Any]) -> answers.Plan:
+def plan_answer(
+    place: Placement | Waiting, origin: Origin | None, caveat: str, chosen: dict[str, Any], warnings: list[str]
+) -> answers.Plan:
     if isinstance(place, Waiting):
         return answers.Plan(
             fits=False, reason=place.reason, message=place.message, nodes=[], origin=_origin(origin), caveat=caveat, chosen=chosen,
             estimated_start_at=utc_or_none(place.estimated_start_at),
             victims=[eviction.job_id for eviction in place.claim.evictions] if place.claim else [],
+            warnings=warnings,
         )  # fmt: skip
     nodes = _nodes(place.nodes)
     message = f"would start at once on {len(nodes)} node{'' if len(nodes) == 1 else 's'}"
     return answers.Plan(
         fits=True, reason=Reason.PLACED, message=message, nodes=nodes, origin=_origin(origin), caveat=caveat, estimated_start_at=None,
-        victims=[], chosen=chosen,
+        victims=[], chosen=chosen, warnings=warnings,
     )  # fmt: skip
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from fastapi import APIRouter, Path
+from pydantic import Field
 
 from api.server import threads
 from api.server.answers.jobs import checkpoint_answer
@@ -14,11 +15,19 @@ from api.server.errors import documented
 from api.server.pagination import Page
 from api.server.streaming import Stream
 from keepstep.client import answers
+from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/jobs/{ref}/checkpoints", tags=["checkpoints"], responses=documented(404, 422), route_class=threads.Route)
 Step = Annotated[
-    int, Path(ge=0, lt=2**63, description="Step of the checkpoint, 0 to 2^63 - 1. If a step has several checkpoints, the newest is used.")
+    Annotated[int, Field(ge=0, lt=2**63)] | Literal["latest"],
+    Path(description="A step, 0 to 2^63 - 1, or `latest`: the newest checkpoint that is not known to be damaged or ruined by NaN."),
 ]
+
+
+def _resolve(here: UseCases, ref: str, step: Step) -> tuple[str, int]:
+    """Return the job's id, and the step as a number."""
+    job = here.service.job(ref)
+    return job.id, here.service.latest_step(job) if step == "latest" else step
 
 
 @router.get("", summary="List a job's checkpoints")
@@ -28,23 +37,29 @@ def checkpoints(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor
     return Page[answers.Checkpoint](items=[checkpoint_answer(record) for record in items], next_cursor=following)
 
 
+@router.get("/{step}", summary="Get a checkpoint")
+def checkpoint(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
+    """If a step has several checkpoints, all calls use the newest."""
+    return checkpoint_answer(here.service.checkpoint(*_resolve(here, ref, step)))
+
+
 @router.post("/{step}/verify", summary="Verify a checkpoint", dependencies=[no_fields], responses=documented(413))
 def verify(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
     """Reads every byte of the checkpoint, which may take minutes. `problem` describes any damage. Jobs never start from a damaged
     checkpoint."""
-    return checkpoint_answer(here.service.verify_checkpoint(ref, step))
+    return checkpoint_answer(here.service.verify_checkpoint(*_resolve(here, ref, step)))
 
 
 @router.post("/{step}/pin", summary="Pin a checkpoint", dependencies=[no_fields], responses=documented(409, 413))
 def pin(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
     """KeepStep will not remove this checkpoint until you unpin it. Its job cannot be deleted either. Idempotent."""
-    return checkpoint_answer(here.service.pin_checkpoint(ref, step, pinned=True))
+    return checkpoint_answer(here.service.pin_checkpoint(*_resolve(here, ref, step), pinned=True))
 
 
 @router.post("/{step}/unpin", summary="Unpin a checkpoint", dependencies=[no_fields], responses=documented(409, 413))
 def unpin(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
     """KeepStep may remove this checkpoint again. Idempotent."""
-    return checkpoint_answer(here.service.pin_checkpoint(ref, step, pinned=False))
+    return checkpoint_answer(here.service.pin_checkpoint(*_resolve(here, ref, step), pinned=False))
 
 
 @router.get(
@@ -54,7 +69,7 @@ def unpin(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
 )  # fmt: skip
 async def download(here: ServerContext, ref: Ref, step: Step) -> Stream:
     """Verifies the data while sending it. If the checkpoint is damaged, the download ends early, before `Content-Length` bytes."""
-    record, archive = await threads.DOWNLOADS.ask(here.service.checkpoint_archive, ref, step)
-    name = f"{record.job_id}-step-{step}.tar"
+    record, archive = await threads.DOWNLOADS.ask(lambda: here.service.checkpoint_archive(*_resolve(here, ref, step)))
+    name = f"{record.job_id}-step-{record.step}.tar"
     headers = {"Content-Length": str(archive.size), "Content-Disposition": f'attachment; filename="{name}"'}
     return Stream(threads.DOWNLOADS.each(archive.chunks), media_type="application/x-tar", headers=headers)

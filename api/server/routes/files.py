@@ -20,10 +20,14 @@ from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/jobs/{ref}/files", tags=["files"], responses=documented(404, 409, 422), route_class=threads.Route)
 FilePath = Annotated[str, Query(min_length=1, max_length=4096, description="As in the list of files, 1 to 4096 characters.")]
+DownloadPath = Annotated[
+    str, Query(min_length=1, max_length=4096, description="A file or folder, such as `outputs/model`; 1 to 4096 characters.")
+]
 Top = Annotated[str, Query(max_length=4096, description="Only this file or folder, such as `outputs/model`; at most 4096 characters.")]
 Limit = Annotated[int, Query(ge=1, le=5000, description="Maximum number of items per page, 1 to 5000.")]
 Cursor = Annotated[str | None, Query(max_length=40_000, description="`next_cursor` from the previous page, at most 40000 characters.")]
 BINARY = "application/octet-stream"
+TAR = "application/x-tar"
 RANGE = re.compile(r"bytes=(\d{1,18})?-(\d{1,18})?")
 STORAGE = threads.Threads("files")
 
@@ -58,20 +62,31 @@ async def checksum(here: ServerContext, ref: Ref, path: FilePath) -> answers.Fil
 
 
 @router.get(
-    "/download", summary="Download a file", response_class=Stream,
-    responses={200: {"description": "The file", "content": {BINARY: {}}}, 206: {"description": "The range", "content": {BINARY: {}}},
+    "/download", summary="Download a file or a folder", response_class=Stream,
+    responses={200: {"description": "The file, or the folder as a tar", "content": {BINARY: {}, TAR: {}}},
+               206: {"description": "The range", "content": {BINARY: {}}},
                **documented(416)},
 )  # fmt: skip
 async def download_file(
     here: ServerContext,
     ref: Ref,
-    path: FilePath,
+    path: DownloadPath,
     wanted: Annotated[str, Header(alias="Range", description="One range, such as `bytes=1000-`, to continue a download.")] = "",
     if_range: Annotated[str, Header(alias="If-Range", description="An `ETag`. If the file has another, all of it is sent.")] = "",
 ) -> Response:
-    """Without a range, a file that does not match its `xxh3` ends early, before `Content-Length` bytes."""
-    source, file = await STORAGE.ask(_find, here, ref, path)
-    headers = {"Accept-Ranges": "bytes", "Content-Disposition": f"attachment; filename*=UTF-8''{quote(path.rpartition('/')[2], safe='')}"}
+    """A folder comes as NAME.tar, with the files that the list shows, and ignores `Range`. `curl -OJ` saves both under their names.
+    Without a range, the download ends early, before `Content-Length` bytes, if a file does not match its `xxh3`."""
+    path = path.removesuffix("/")
+    name = path.rpartition("/")[2]
+    source = await STORAGE.ask(lambda: here.files_of(here.service.job(ref)))
+    found = await STORAGE.ask(source.find, path)
+    file = found[0]
+    if file.path != path:
+        archive = await STORAGE.ask(source.pack_folder, path, found, here.clock.now())
+        headers = {"Content-Length": str(archive.size), "Content-Disposition": _attachment(f"{name}.tar")}
+        return Stream(threads.DOWNLOADS.each(archive.chunks), 200, headers, TAR)
+    await STORAGE.ask(source.check, file)
+    headers = {"Accept-Ranges": "bytes", "Content-Disposition": _attachment(name)}
     headers |= {"ETag": f'"{file.xxh3}"'} if file.xxh3 else {}
     span = _span(wanted, file.bytes) if if_range in ("", headers.get("ETag")) else None
     start, end = span or (0, file.bytes)
@@ -80,6 +95,12 @@ async def download_file(
         return answer(416, "range_not_satisfiable", detail, headers={"Content-Range": f"bytes */{file.bytes}"})
     headers |= {"Content-Length": str(end - start)} | ({"Content-Range": f"bytes {start}-{end - 1}/{file.bytes}"} if span else {})
     return Stream(threads.DOWNLOADS.each(source.read(file, start, end, verify=not span)), 206 if span else 200, headers, BINARY)
+
+
+def _attachment(name: str) -> str:
+    """Return a Content-Disposition (RFC 6266). Browsers read the exact name. curl reads only the one in plain ASCII."""
+    plain = re.sub(r"[^\w .,=+@()-]", "_", name, flags=re.ASCII)
+    return f"attachment; filename=\"{plain}\"; filename*=UTF-8''{quote(name, safe='')}"
 
 
 def _find(here: UseCases, ref: str, path: str) -> tuple[JobFiles, JobFile]:

@@ -16,17 +16,19 @@ from api.server.body import json_body, no_fields
 from api.server.context import Cursor, Limit, Ref, ServerContext
 from api.server.errors import documented, invalid
 from api.server.pagination import Page
+from api.server.submissions import Submission, describe_body, read_submission, store_code
 from keepstep.client import answers
 from keepstep.client.drills import Fault
 from orchestrator.core.model import Job
 from orchestrator.core.spec import JobSpec, without_values
 from orchestrator.core.spec_defaults import chosen_values, open_fields
 from orchestrator.core.spec_sections import FOLLOW_GPUS, MAX_WORLD_SIZE
-from orchestrator.core.spec_values import LabelName, LabelValue, refuse
+from orchestrator.core.spec_values import LabelName, LabelValue, OrLatest, refuse
 from orchestrator.core.states import JobState
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/jobs", tags=["jobs"], route_class=threads.Route)
+ADMISSION = threads.Threads("admission")
 LABELS = TypeAdapter(dict[LabelName, LabelValue])
 
 
@@ -50,18 +52,15 @@ class RetryRequest(BaseModel):
     """How to run a job again."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
-    step: int | None = Field(
-        None,
-        ge=1,
-        lt=2**53,
-        description="Start from the checkpoint of this step, at least 1. Default: the newest intact checkpoint.",
+    step: Annotated[int | None, Field(ge=1, lt=2**53), OrLatest] = Field(
+        None, description="Start from the checkpoint of this step, at least 1. Default: `latest`, the newest intact checkpoint."
     )
     set: dict[str, JsonValue] = Field(
         default_factory=dict,
         description="Fields of the job spec to change. Use dotted names (`checkpoint.every_steps`, `env.LR`) or part of a job spec "
         '(`{"env": {"LR": "1e-4"}}`). Everything else stays the same. null removes an entry from `env`, `secrets` or `labels`. To run '
         "changed code, set `bundle`. You cannot change `start_from`.",
-        examples=[{"env.LR": "1e-4", "checkpoint.every_steps": 50, "labels.stage": None}],
+        examples=[{"env.LR": "1e-4", "checkpoint.every_steps": 50}],
     )
     command: list[str] | None = Field(None, description="A new `command` for the job spec. Default: the same command.")
 
@@ -104,10 +103,14 @@ class DrillRequest(BaseModel):
     rank: int = Field(0, ge=0, lt=MAX_WORLD_SIZE, description=f"The affected rank, 0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.")
 
 
-Submitted = Annotated[JobSpec, Depends(json_body(JobSpec))]
+Submitted = Annotated[Submission, Depends(read_submission, scope="function")]
 
 
-async def _with_bundle(here: ServerContext, spec: Submitted) -> JobSpec:
+async def _with_bundle(here: ServerContext, submitted: Submitted) -> JobSpec:
+    spec = submitted.spec
+    if submitted.code is not None:
+        await ADMISSION.run(here.service.check_before_storing, spec, submitted.code.files)
+        await store_code(here, submitted.code)
     for bundle in (spec.bundle, *(other.get("bundle") for other in (spec.study.others if spec.study else ()))):
         await _keep_bundle(here, bundle)
     return spec
@@ -139,13 +142,17 @@ Key = Annotated[
 
 @router.post(
     "", status_code=201, summary="Submit a job", response_model=answers.Job,
-    responses={200: {"model": answers.Job, "description": "The existing job with this Idempotency-Key"}, **documented(409, 413, 422)},
-    openapi_extra=body(JobSpec),
+    responses={200: {"model": answers.Job, "description": "The existing job with this Idempotency-Key"}, **documented(400, 409, 413, 422)},
+    openapi_extra=describe_body(),
 )  # fmt: skip
 def submit(
     here: ServerContext, request: Request, response: Response, spec: Annotated[JobSpec, Depends(_with_bundle)], key: Key = None
 ) -> answers.Job:
-    """The body is the job spec. Returns 201 with the new job. If you repeat a request with the same `Idempotency-Key`, returns 200 with the
+    """Send a form with the job file as `spec`, and a zip or tar.gz of your folder's content as `code`:
+    `curl -F spec=@job.yaml -F code=@code.zip`. If the job needs no code or names a `bundle`, the body can be just the spec, in JSON or
+    YAML. Code that lacks the command's script is refused. A script without any code gets an entry in `warnings`.
+
+    Returns 201 with the new job. If you repeat a request with the same `Idempotency-Key`, returns 200 with the
     existing job, or 409 if the body is different. A job that no node can run is accepted with the reason `WaitingForNodes`."""
     job, created = here.service.submit(spec, idempotency_key=key, body_hash=fingerprint(spec))
     return _made(here, request, response, job, created)
@@ -176,12 +183,13 @@ def fingerprint(spec: JobSpec) -> str:
     return hashlib.sha256(json.dumps(known, sort_keys=True).encode()).hexdigest()
 
 
-@router.post("/plan", summary="Plan a job", responses=documented(413, 422), openapi_extra=body(JobSpec))
-def plan(here: ServerContext, spec: Submitted) -> answers.Plan:
-    """Validates the job spec, and returns where the job would run if you submitted it now, or why it would wait. Changes nothing."""
-    names = open_fields(spec)
-    spec = here.service.with_defaults(spec)
-    return plan_answer(here.service.plan(spec), here.service.starts_from(spec), here.service.caveat(spec), chosen_values(spec, names))
+@router.post("/plan", summary="Plan a job", responses=documented(400, 413, 422), openapi_extra=describe_body())
+def plan(here: ServerContext, submitted: Submitted) -> answers.Plan:
+    """Takes the same body as a submit, and checks it. Returns where the job would run now, or why it would wait. Stores nothing."""
+    spec = here.service.with_defaults(submitted.spec)
+    chosen = chosen_values(spec, open_fields(submitted.spec))
+    warnings = here.service.check_script(spec, submitted.code.files if submitted.code else None)
+    return plan_answer(here.service.plan(spec), here.service.starts_from(spec), here.service.caveat(spec), chosen, warnings)
 
 
 @router.get("", summary="List jobs", responses=documented(404, 422))

@@ -11,7 +11,7 @@ import typer
 
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, StateDir, connect
-from keepstep.client.client import Client
+from keepstep.client.client import CheckpointStep, Client
 from keepstep.client.errors import BadInput
 
 if TYPE_CHECKING:
@@ -44,6 +44,8 @@ def checkpoints(
 ) -> None:
     """List, verify, pin, unpin, download or export checkpoints.
 
+    STEP is a number, or `latest` for the newest intact checkpoint.
+
     A pinned checkpoint is kept until you unpin it. `verify` exits with code 0 if the checkpoint is intact, and 1 if it is damaged.
 
     `export` writes one part under its own names, with shards joined. Without STEP, it takes the newest intact checkpoint. Instead of JOB,
@@ -71,15 +73,18 @@ def checkpoints(
         raise typer.Exit(1)
 
 
-def _parsed(words: list[str]) -> tuple[str, str, int]:
+def _parsed(words: list[str]) -> tuple[str, str, CheckpointStep]:
     if len(words) != 3 or words[0] not in VERBS:
         raise BadInput(f"write JOB to list its checkpoints, or one of {', '.join(VERBS)}, followed by JOB and STEP, or export JOB [STEP]")
-    return words[0], words[1], _step(*words[1:])
+    return words[0], words[1], parse_step(*words[1:])
 
 
-def _step(job: str, word: str) -> int:
+def parse_step(job: str, word: str) -> CheckpointStep:
+    """Read a checkpoint's step from the command line. Raises BadInput."""
+    if word == "latest":
+        return "latest"
     if not word.isdecimal():
-        raise BadInput(f"STEP must be a whole number, not {word!r}; `keepstep checkpoints {job}` lists the steps")
+        raise BadInput(f"STEP must be a whole number or `latest`, not {word!r}; `keepstep checkpoints {job}` lists the steps")
     return int(word)
 
 
@@ -107,7 +112,7 @@ def _condition(checkpoint: Checkpoint) -> str:
     return read if checkpoint["finite"] else f"{read}, with NaN or infinite metrics"
 
 
-def _download(client: Client, job: str, step: int, output: Path | None, as_json: bool) -> None:
+def _download(client: Client, job: str, step: CheckpointStep, output: Path | None, as_json: bool) -> None:
     if output == Path("-"):
         client.read_checkpoint(job, step, sys.stdout.buffer)
         return
@@ -133,7 +138,7 @@ def _export(
     if len(words) == 1 and (source.endswith(".tar") or os.path.isfile(os.path.join(source, MANIFEST))):
         done = export_file(Path(source), target, choice)
     else:
-        done = export_job(connect(state_dir), source, _step(*words) if words[1:] else None, target, choice)
+        done = export_job(connect(state_dir), source, parse_step(*words) if words[1:] else None, target, choice)
     if as_json:
         show.as_json(done)
         return

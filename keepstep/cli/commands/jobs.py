@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 import typer
 
 from keepstep.cli.commands import reports, show, watch
+from keepstep.cli.commands.checkpoints import parse_step
 from keepstep.cli.commands.follow import follow
 from keepstep.cli.commands.job_facts import format_settings, job_facts
 from keepstep.cli.commands.options import AsJson, JobRef, Reason, StateDir, amount, connect
@@ -116,7 +117,9 @@ def send(read: JobFile, detach: bool, wait_for: bool, as_json: bool, state_dir: 
 def retry(
     job: JobRef,
     command: Annotated[list[str] | None, typer.Argument(help="New command, after `--`. Default: the same command.")] = None,
-    step: Annotated[int | None, typer.Option(min=1, help="Step of the checkpoint to start from. Default: the newest intact one.")] = None,
+    step: Annotated[
+        str | None, typer.Option(help="Step of the checkpoint to start from. Default: `latest`, the newest intact one.")
+    ] = None,
     settings: Settings = None,
     working_dir: Annotated[Path | None, typer.Option(help="Upload this folder and run its code. Default: the same code.")] = None,
     detach: Detach = False,
@@ -143,7 +146,8 @@ def retry(
         found = job_file.look(folder)
     client = connect(state_dir)
     upload = _upload(found, as_json)
-    made = client.retry(job, step=step, changes=changes, command=command or None, working_dir=found)
+    start = None if step is None else parse_step(job, step)
+    made = client.retry(job, step=start, changes=changes, command=command or None, working_dir=found)
     _show_choices(made, as_json)
     if found is None and "bundle" not in changes:
         from keepstep.cli.local_code import describe_old_code
@@ -178,9 +182,6 @@ def _advise(read: JobFile) -> None:
             "command: starts its own ranks, so KeepStep sees them as one and cannot connect nodes. "
             "Use `framework: pytorch`, and set `resources.processes_per_node`"
         )
-    scripts = [word for word in command if word.endswith(".py") and not word.startswith(("/", "-"))]
-    if scripts and read.upload is None and spec.get("bundle") is None:
-        show.remark(f"working_dir: is missing, so no files are uploaded and the job will not find {scripts[0]}; add `working_dir: .`")
     if len(command) == 1 and len(words := command[0].split()) > 1:
         import yaml
 
@@ -203,6 +204,8 @@ def _print_and_follow(client: Client, job: Job, upload: dict[str, Any], detach: 
         show.as_json(job | upload)
     else:
         print(job["id"], flush=True)
+    if not as_json:
+        show.warnings(job["warnings"])
     if job["reason"] == "WaitingForNodes":
         show.remark(
             f"the cluster cannot run this job: it {job['message']}. It waits until suitable nodes join. "
@@ -227,6 +230,8 @@ def plan(
     read = _read(_choose_file(file, file_option), settings)
     answer = connect(state_dir).plan(read)
     _show_choices(answer, as_json)
+    for warning in answer["warnings"]:
+        show.remark(f"warning: {warning}")
     _advise(read)
     upload = _upload(read.upload, as_json)
     if as_json:

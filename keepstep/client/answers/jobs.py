@@ -258,6 +258,8 @@ class Plan(TypedDict):
     nodes: list[NodeRef]
     origin: Origin | None
     """The checkpoint that `start_from` refers to. null if the job would start from scratch, or from a path that is not uploaded yet."""
+    warnings: list[str]
+    """The messages of the warnings that the job would get at submit, such as for a script without code."""
     caveat: str
     """A limit of the job's strategy or resources that your script must respect, and what a study may cost. May be empty."""
     chosen: dict[str, Any]

@@ -11,6 +11,7 @@ import re
 import threading
 import time
 import uuid
+import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -57,13 +58,24 @@ class Bundles:
 
     def put(self, sha: str, file: Path) -> None:
         """Check a bundle and store it, or renew it if it exists. Raises BadBundle, BundleTooLarge, OSError."""
-        name = _file_name(sha)
-        found = _sha256(file)
+        found = hash_bundle(file)
         if found != sha:
             raise BadBundle(f"the uploaded data has sha256 {found}, not {sha}; upload the bundle again")
         zip_check.check(file)
+        self.store(sha, file)
+
+    def store(self, sha: str, file: Path) -> None:
+        """Like ``put``, for a bundle that the caller has hashed and checked."""
         if not self.renew(sha):
-            self._write(f"{self._root}/{name}", lambda part: self._fs.put_file(str(file), part))
+            self._write(f"{self._root}/{_file_name(sha)}", lambda part: self._fs.put_file(str(file), part))
+
+    def list_files(self, sha: str) -> list[str] | None:
+        """Return the names of a bundle's entries; None if it cannot be read."""
+        try:
+            with self._fs.open(f"{self._root}/{_file_name(sha)}", "rb") as file, zipfile.ZipFile(file) as archive:
+                return archive.namelist()
+        except (OSError, zipfile.BadZipFile):
+            return None
 
     def older_than(self, moment: float) -> set[str]:
         """Return the sha256 of bundles that were last stored or renewed before ``moment`` (Unix seconds). Raises OSError."""
@@ -109,7 +121,8 @@ class Bundles:
                 self._fs.rm(part)
 
 
-def _sha256(file: Path) -> str:
+def hash_bundle(file: Path) -> str:
+    """Return the sha256 of a file. Raises BundleTooLarge."""
     if file.stat().st_size > MAX_PACKED:
         raise BundleTooLarge(
             f"the bundle is larger than {MAX_PACKED // 1024**2} MiB; leave data out with .keepstepignore and read it from shared storage"

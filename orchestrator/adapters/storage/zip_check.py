@@ -33,8 +33,8 @@ class BadBundle(Exception):
     """The archive is refused. The text names the problem, the limit and the remedy."""
 
 
-def check(path: Path) -> None:
-    """Read the whole archive. Raises BadBundle at the first problem."""
+def check(path: Path) -> list[str]:
+    """Read the whole archive, and return the names of its entries. Raises BadBundle at the first problem."""
     try:
         with path.open("rb") as file:
             _count_entries(file)
@@ -43,6 +43,7 @@ def check(path: Path) -> None:
             _check_names(entries)
             _check_places(entries)
             _check_content(archive, entries)
+            return archive.namelist()
     except (zipfile.BadZipFile, struct.error, NotImplementedError, EOFError, zlib.error, ValueError, OSError) as error:
         raise BadBundle(f"not a valid zip archive: {error}; pack it again") from error
 
@@ -55,7 +56,7 @@ def _count_entries(file: BinaryIO) -> None:
     tail = file.read()
     at = tail.rfind(END_OF_DIRECTORY)
     if at < 0 or len(tail) < at + 22:
-        raise BadBundle("not a zip archive: its end record is missing; pack it again")
+        raise BadBundle("not a zip archive: its end record is missing; pack it again with `zip -r code.zip .`")
     if tail[max(0, at - 20) : at].startswith(ZIP64_LOCATOR):
         raise BadBundle(f"the archive uses zip64, which the allowed {MAX_ENTRIES} entries never need; pack it again without zip64")
     (length,) = struct.unpack_from("<I", tail, at + 12)
@@ -81,7 +82,7 @@ def _check_names(entries: list[zipfile.ZipInfo]) -> None:
     files: set[str] = set()
     for entry in entries:
         name = entry.filename
-        _check_name(name, entry.orig_filename)
+        check_name(name, entry.orig_filename)
         mode = entry.external_attr >> 16
         if stat.S_IFMT(mode) not in (0, stat.S_IFREG, stat.S_IFDIR):
             raise BadBundle(f"{name!r} is a link or a special file; only regular files and folders are allowed")
@@ -112,7 +113,8 @@ def _check_places(entries: list[zipfile.ZipInfo]) -> None:
             raise BadBundle(f"{entry.filename!r} overlaps with {following.filename!r}; pack the archive again")
 
 
-def _check_name(name: str, raw: str) -> None:
+def check_name(name: str, raw: str) -> None:
+    """Raise BadBundle unless ``name`` is a plain relative path. ``raw``: before the zip module cleaned it."""
     parts = name.rstrip("/").split("/")
     if "\x00" in raw or "\\" in raw:
         raise BadBundle(f"{raw!r} has a backslash or NUL in its name; use plain relative paths with '/'")

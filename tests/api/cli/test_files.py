@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import random
+import tarfile
 import tracemalloc
 from pathlib import Path
 
@@ -40,6 +42,30 @@ def test_an_output_a_path_or_all_outputs_are_downloaded(server: Running, tmp_pat
     assert [file["path"] for file in first["items"] + rest["items"]] == [
         f"{top}/{n}" for top in ("outputs/model", "work/out") for n in FILES
     ]
+
+
+def test_a_folder_comes_as_one_tar_without_links(server: Running) -> None:
+    files = FILES | {"long" * 50: b"x" * 512}
+    home = job_with_outputs(server, files)
+    (home / "work/out/link").symlink_to("/etc/passwd")
+    (home / "work/out/etc").symlink_to("/etc")
+    route = f"/api/v1/jobs/{home.name}/files/download"
+    for path, name in (("outputs/model", "model"), ("work/out/", "out")):
+        answer = server.http.get(route, params={"path": path})
+        assert f'filename="{name}.tar"' in answer.headers["Content-Disposition"]
+        with tarfile.open(fileobj=io.BytesIO(answer.content)) as tar:
+            assert {entry.name: tar.extractfile(entry).read() for entry in tar} == {f"{name}/{file}": data for file, data in files.items()}
+    assert [server.http.get(route, params={"path": path}).status_code for path in ("work/out/etc", "/")] == [404, 404]
+    (home / "outputs/model/config.json").write_bytes(b"[]")
+    with pytest.raises(httpx.RemoteProtocolError):
+        server.http.get(route, params={"path": "outputs/model"})
+
+
+@pytest.mark.parametrize(("name", "plain"), [("step=5.pt", "step=5.pt"), ('a";é\n.bin', "a____.bin")])
+def test_a_file_has_a_name_that_curl_reads(server: Running, name: str, plain: str) -> None:
+    job = job_with_outputs(server, {name: b"x"}).name
+    answer = server.http.get(f"/api/v1/jobs/{job}/files/download", params={"path": f"outputs/model/{name}"})
+    assert answer.headers["Content-Disposition"].startswith(f'attachment; filename="{plain}";')
 
 
 @pytest.mark.parametrize(

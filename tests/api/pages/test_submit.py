@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 
-from api.pages import forms
 from orchestrator.core.model import Job
 from orchestrator.core.states import JobState
 from tests.api.archives import zipped
@@ -74,8 +73,10 @@ def test_errors_name_their_field_and_keep_the_text(server: Running, visitor: Vis
 def test_uploads_are_checked(visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
     form = visitor.get("/submit")
     assert "not a path inside the folder" in send(visitor, form, zipped("../x")).text
+    assert "nearest file is code/train.py" in send(visitor, form, zipped("code/train.py")).text
+    assert "will not find train.py" in send(visitor, form, spec=SPEC).text
     assert send(visitor, form, zipped("x"), csrf="other").status_code == 403
-    monkeypatch.setattr(forms, "MAX_PACKED", 0)
+    monkeypatch.setattr("api.server.body.MAX_PACKED", 0)
     assert send(visitor, form, bytes(1024**2)).status_code == 413
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 from pathlib import Path
 from typing import Any
 
@@ -98,8 +99,11 @@ def test_knowing_the_hash_of_a_bundle_is_not_enough(team: Team, ann: httpx.Clien
     ann.put(f"/bundles/{sha}", content=code).raise_for_status()
     assert [client.head(f"/bundles/{sha}").status_code for client in (ann, mate, eve)] == [200, 404, 404]
     assert [submit(team, client, bundle=sha).status_code for client in (ann, mate, eve)] == [201, 201, 422]
+    typo = team.server.spec(bundle=sha, command=["python", "trian.py"])
+    assert ["train.py" in client.post("/jobs/plan", json=typo).text for client in (ann, eve)] == [True, False]
     assert eve.put(f"/bundles/{sha}", content=b"other").status_code == 422
     assert refused(submit(team, eve, bundle=sha, start_from={"path": "checkpoint"})) == ["bundle"]
+    assert eve.post("/jobs", files={"spec": json.dumps(team.server.spec()), "code": code}).status_code == 201
 
 
 def test_nor_the_id_of_an_upload(team: Team, ann: httpx.Client, eve: httpx.Client, tmp_path_factory: pytest.TempPathFactory) -> None:

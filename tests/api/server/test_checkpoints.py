@@ -56,6 +56,21 @@ def test_verify_reports_and_saves_its_result(ask: Ask, job: tuple[str, list[Chec
     assert listed(ask) == [(20, True, None, False), (10, True, damaged.json()["problem"], False)]
 
 
+def test_latest_is_the_newest_intact_checkpoint(ask: Ask, job: tuple[str, list[CheckpointRecord]], tmp_path: Path) -> None:
+    job_id, (older, newer) = job
+    assert [ask("POST", f"/latest/{verb}").json()["step"] for verb in ("pin", "unpin", "verify")] == [20, 20, 20]
+    corrupt_byte(newer.url)
+    assert ask("POST", "/latest/verify").json()["problem"]
+    assert ask("GET", "/latest").json()["step"] == 10
+    assert f"{job_id}-step-10.tar" in ask("GET", "/latest/download").headers["Content-Disposition"]
+    keepstep("checkpoints", "download", job_id, "latest", "-o", str(tmp_path))
+    assert tarfile.is_tarfile(tmp_path / f"{job_id}-step-10.tar")
+    corrupt_byte(older.url)
+    ask("POST", "/latest/verify")
+    assert ask("GET", "/latest").json()["code"] == "checkpoint_not_found"
+    assert "`latest`" in ask("GET", "/newest").json()["errors"][0]["message"]
+
+
 def test_a_pin_keeps_it_from_retention(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
     for _ in range(2):
         assert ask("POST", "/10/pin").json()["pinned"] is True

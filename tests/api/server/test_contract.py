@@ -30,6 +30,7 @@ from orchestrator.core.group_spec import group_spec
 from orchestrator.core.model import Attempt, Event
 from orchestrator.core.states import AttemptState, JobState
 from tests.api.conftest import TOKEN, Running
+from tests.api.server_state import change_job
 from tests.orchestrator.store.values import T0, checkpoint, incident, rank
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
@@ -148,6 +149,33 @@ def test_what_asks_the_cluster_is_answered(ready: Running, cluster: SimCluster) 
     assert ready.http.get("/api/v1/nodes/node1").json() | {"history": None} == nodes[1]
     assert ready.http.post("/api/v1/jobs/plan", json=ready.spec()).json()["fits"]
     assert ready.http.post("/api/v1/jobs/trains/drills", json={"fault": "kill", "rank": 1}).json() == {"message": "kill: rank 1"}
+
+
+@pytest.mark.slow
+def test_every_example_is_accepted(ready: Running, cluster: SimCluster) -> None:
+    fill(ready, cluster)
+    change_job(ready, ready.submit(name="over")["id"], state=JobState.CANCELLED)
+    document = ready.http.get("/openapi.json").json()
+    names = {"nodes": "node2", "projects": "vision", "targets": "on-call", "users": "ann"}
+    refs = {"cancel": "waits", "retry": "over"}
+    refused = {}
+    for path, calls in document["paths"].items():
+        content = calls.get("post", {}).get("requestBody", {}).get("content")
+        if content is None:
+            continue
+        parts = path.split("/")
+        url = path.format(ref=refs.get(parts[-1], "trains"), name=names.get(parts[3]), exec_id="any")
+        model = content["application/json"]["schema"]["$ref"].rpartition("/")[2]
+        (example,) = document["components"]["schemas"][model]["examples"]
+        if model in ("ExecRequest", "InputRequest", "ProfileRequest"):  # they need real ranks: see tests/cluster/test_curl.py
+            continue
+        answers = [ready.http.post(url, json=example)]
+        if "application/yaml" in content:
+            answers.append(
+                ready.http.post(url, content=content["application/yaml"]["example"], headers={"Content-Type": "application/yaml"})
+            )
+        refused |= {path: answer.text for answer in answers if answer.is_error}
+    assert refused == {}
 
 
 @pytest.mark.slow

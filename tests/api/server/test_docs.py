@@ -12,7 +12,9 @@ from pathlib import Path
 import httpx
 import pytest
 
+from api.server.app import ABOUT
 from tests.api.conftest import Running
+from tests.api.curl_guide import ROOT, SETUP, THREE_CALLS
 
 pytestmark = pytest.mark.slow
 
@@ -31,6 +33,14 @@ def test_the_page_names_no_other_host(server: Running) -> None:
     assert "://" not in page.text
     assert "default-src 'none'" in page.headers["Content-Security-Policy"]
     assert "://" not in page.headers["Content-Security-Policy"]
+
+
+def test_the_page_opens_with_the_calls_of_the_guide() -> None:
+    assert re.findall(r"```\n(.*?)\n```", ABOUT, re.DOTALL) == [SETUP, THREE_CALLS]
+
+
+def test_the_readme_has_the_calls_of_the_guide() -> None:
+    assert THREE_CALLS in (ROOT / "README.md").read_text()
 
 
 @pytest.mark.skipif(BROWSER is None, reason="no chromium on PATH")

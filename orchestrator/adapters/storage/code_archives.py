@@ -1,0 +1,126 @@
+"""Turns an untrusted zip or tar.gz into a checked bundle in a temporary file.
+
+Nothing is unpacked to disk. A tar.gz is rewritten as a zip, so that ``zip_check`` judges both, and nodes read only one format.
+"""
+
+from __future__ import annotations
+
+import gzip
+import shutil
+import stat
+import tarfile
+import time
+import zipfile
+import zlib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, cast
+
+from keepstep.client.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
+from keepstep.client.packing import EPOCH, MIB
+from orchestrator.adapters.storage import zip_check
+from orchestrator.adapters.storage.bundles import BundleTooLarge, hash_bundle
+from orchestrator.adapters.storage.zip_check import BadBundle
+
+GZIP_MAGIC = b"\x1f\x8b"
+HEADER_BYTES = 16 * 1024  # for the headers of one entry
+MAX_GLOBAL_HEADERS = 16  # tarfile copies them for each entry; `git archive` writes one
+CONVERT_S = 200.0
+REPACK = "pack it again inside its folder with `zip -r code.zip .`"
+LEAVE_OUT = "leave data out, and send it with `keepstep upload`"
+
+
+@dataclass(frozen=True)
+class StagedBundle:
+    """A bundle that is checked, but not stored yet. ``files``: the names of its entries."""
+
+    path: Path
+    sha256: str
+    files: list[str]
+
+
+def stage_bundle(upload: IO[bytes], target: IO[bytes]) -> StagedBundle:
+    """Write ``upload`` as a zip to the named file ``target``. Equal uploads give equal bundles. Raises BadBundle, OSError."""
+    upload.seek(0)
+    is_gzip = upload.read(len(GZIP_MAGIC)) == GZIP_MAGIC
+    upload.seek(0)
+    if is_gzip:
+        _convert_tar(upload, target)
+    else:
+        shutil.copyfileobj(upload, target)
+    target.flush()
+    path = Path(target.name)
+    sha256 = hash_bundle(path)
+    return StagedBundle(path, sha256, zip_check.check(path))
+
+
+class _MeteredReader:
+    """Gives tarfile only ``allowance`` more bytes. It would load a header of any size into memory."""
+
+    def __init__(self, source: gzip.GzipFile) -> None:
+        self._source = source
+        self._deadline = time.monotonic() + CONVERT_S
+        self.allowance = HEADER_BYTES
+
+    def read(self, size: int) -> bytes:
+        if time.monotonic() > self._deadline:
+            raise BadBundle(f"reading the tar.gz took more than {CONVERT_S:g} s; {REPACK}")
+        if size > self.allowance:
+            raise tarfile.ReadError("a header is too large")
+        self.allowance -= size
+        return self._source.read(size)
+
+
+def _convert_tar(upload: IO[bytes], target: IO[bytes]) -> None:
+    try:
+        with gzip.GzipFile(fileobj=upload, mode="rb") as unpacked:
+            _copy_entries(_MeteredReader(unpacked), target)
+            padding = unpacked.read(MIB)  # gzip verifies its checksum only at the end
+            if any(padding) or unpacked.read(1):
+                raise tarfile.ReadError("data follows its last entry")
+    except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, ValueError, IndexError) as error:
+        raise BadBundle(f"not a valid tar.gz: {error}; {REPACK}") from error
+
+
+def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
+    total_bytes = 0
+    # tarfile takes a damaged header for the end. Without reading ahead, it leaves the rest for our caller to notice.
+    with (
+        tarfile.open(fileobj=cast(IO[bytes], reader), mode="r|", bufsize=tarfile.BLOCKSIZE, encoding="utf-8") as tar,
+        zipfile.ZipFile(target, "w") as bundle,
+    ):
+        for count, member in enumerate(iter(tar.next, None), start=1):
+            tar.members.clear()  # type: ignore[attr-defined]  # or it would keep all headers in memory
+            if member.size < 0 or len(tar.pax_headers or ()) > MAX_GLOBAL_HEADERS:
+                raise tarfile.ReadError("a header is invalid")
+            total_bytes += member.size
+            if count > MAX_ENTRIES:
+                raise BadBundle(f"has more than {MAX_ENTRIES} entries; {LEAVE_OUT}")
+            if total_bytes > MAX_UNPACKED:
+                raise BadBundle(f"unpacks to more than {MAX_UNPACKED // MIB} MiB; {LEAVE_OUT}")
+            reader.allowance = member.size + HEADER_BYTES
+            _copy_entry(tar, member, bundle)
+            reader.allowance = HEADER_BYTES
+            if target.tell() > MAX_PACKED:
+                raise BundleTooLarge(f"as a zip, the code is larger than {MAX_PACKED // MIB} MiB; {LEAVE_OUT}")
+
+
+def _copy_entry(tar: tarfile.TarFile, member: tarfile.TarInfo, bundle: zipfile.ZipFile) -> None:
+    name = member.name.removeprefix("./")
+    if member.isdir() and name == ".":
+        return
+    zip_check.check_name(name, name)
+    if member.isdir():
+        folder = zipfile.ZipInfo(f"{name}/", EPOCH)
+        folder.external_attr = (stat.S_IFDIR | 0o755) << 16
+        bundle.writestr(folder, b"")
+        return
+    content = tar.extractfile(member) if member.isfile() else None
+    if content is None:
+        raise BadBundle(f"{name!r} is a link or a special file; leave it out, or {REPACK}, which follows links")
+    mode = 0o755 if member.mode & stat.S_IXUSR else 0o644
+    entry = zipfile.ZipInfo(name, EPOCH)
+    entry.external_attr = (stat.S_IFREG | mode) << 16
+    entry.compress_type = zipfile.ZIP_DEFLATED
+    with bundle.open(entry, "w") as copy:
+        shutil.copyfileobj(content, copy)

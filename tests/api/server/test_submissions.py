@@ -1,0 +1,175 @@
+"""A job as one form with spec and code, or as YAML. A refused one leaves nothing behind."""
+
+from __future__ import annotations
+
+import gzip
+import subprocess
+import tarfile
+import tempfile
+import zipfile
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from orchestrator.adapters.storage import code_archives
+from orchestrator.core.states import JobState
+from tests.api.archives import zipped
+from tests.api.cli.calls import job_file, keepstep
+from tests.api.conftest import Running
+from tests.api.server_state import change_job
+
+JOBS = "/api/v1/jobs"
+SPEC = "name: a\nframework: plain\ncommand: [python, train.py, 0.10]\n"
+CODE = zipped("train.py")
+LAUGHS = "x0: &x0 [a, a]\n" + "".join(f"x{n + 1}: &x{n + 1} [*x{n}, *x{n}]\n" for n in range(40))
+
+
+@pytest.fixture(autouse=True)
+def _own_temporary_files(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path_factory.mktemp("uploads")))
+
+
+def left_over(server: Running) -> list[Path]:
+    return [*Path(tempfile.gettempdir()).iterdir(), *(server.state_dir / "storage").rglob("*")]
+
+
+def post(server: Running, spec: str | bytes = SPEC, code: bytes = CODE, path: str = JOBS, **options: Any) -> httpx.Response:
+    return server.http.post(path, files={"spec": ("job.yaml", spec), "code": ("code", code)}, **options)
+
+
+def header(name: str = "train.py", **fields: Any) -> bytes:
+    entry = tarfile.TarInfo(name)
+    for field, value in fields.items():
+        setattr(entry, field, value)
+    return entry.tobuf(tarfile.GNU_FORMAT)
+
+
+def tar_gz(*blocks: bytes) -> bytes:
+    return gzip.compress(b"".join(blocks) + bytes(1024))
+
+
+def test_a_tar_keeps_content_modes_and_folders_and_can_be_repeated(server: Running, tmp_path: Path) -> None:
+    folder = tmp_path / "code"
+    (folder / "empty").mkdir(parents=True)
+    (folder / "train.py").write_text("pass\n" * 50_000)
+    (folder / "train.py").chmod(0o4755)
+    (folder / ("é" * 100)).touch()
+    code = subprocess.check_output(["tar", "czf", "-", "."], cwd=folder)
+    key = {"Idempotency-Key": "k"}
+    first = post(server, SPEC + "working_dir: .", code, headers=key).raise_for_status().json()
+    assert (first["spec"]["command"][-1], first["warnings"]) == ("0.10", [])
+    stored = server.state_dir / "storage/bundles" / f"{first['spec']['bundle']}.zip"
+    with zipfile.ZipFile(stored) as bundle:
+        assert sorted(bundle.namelist()) == ["empty/", "train.py", "é" * 100]
+        assert bundle.read("train.py") == (folder / "train.py").read_bytes()
+        assert bundle.getinfo("train.py").external_attr >> 16 == 0o100755
+    again = post(server, SPEC, code, headers=key)
+    assert (again.status_code, again.json()["id"]) == (200, first["id"])
+    assert post(server, SPEC, CODE, headers=key).json()["code"] == "idempotency_key_reused"
+
+
+@pytest.mark.filterwarnings("ignore:Duplicate name")
+def test_hostile_archives_are_refused(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(code_archives, "MAX_ENTRIES", 3)
+    global_headers = tarfile.TarInfo.create_pax_global_header({f"k{n}": "v" for n in range(20)})
+    for code, says in [
+        (tar_gz(header("../x")), "not a path inside"),
+        (tar_gz(header("/etc/x")), "not a path inside"),
+        (tar_gz(header("caf\udce9")), "not valid Unicode"),
+        (tar_gz(header(type=tarfile.SYMTYPE, linkname="/etc/passwd")), "is a link"),
+        (tar_gz(header(type=tarfile.LNKTYPE, linkname="/etc/passwd")), "is a link"),
+        (tar_gz(header(type=tarfile.FIFOTYPE)), "special file"),
+        (tar_gz(header(), header()), "occurs twice"),
+        (tar_gz(header("keepstep.py")), "hides the package"),
+        (tar_gz(header(size=2**40)), "unpacks to more than"),
+        (tar_gz(header(size=-512)), "not a valid tar.gz"),
+        (tar_gz(header(size=5000)), "not a valid tar.gz"),
+        (tar_gz(header(), header("x" * 100_000)), "header is too large"),
+        (tar_gz(global_headers, header()), "header is invalid"),
+        (tar_gz(header(".", type=tarfile.DIRTYPE) * 4), "more than 3 entries"),
+        (tar_gz(header(), bytes(2 * 1024**2)), "data follows"),
+        (tar_gz(header(), b"damaged!" * 64, header("lost.py")), "data follows"),
+        (tar_gz(header())[:-8] + bytes(8), "CRC check failed"),
+        (zipped("../x"), "not a path inside"),
+        (b"", "not a zip"),
+    ]:
+        answer = post(server, code=code)
+        assert answer.status_code == 422, says
+        assert says in answer.text
+    assert left_over(server) == []
+
+
+def test_a_bad_spec_stores_no_code(server: Running) -> None:
+    for spec, says in [
+        (SPEC + LAUGHS, "counting all that an alias"),
+        (SPEC + f"x: [&a {'a' * 9000}{', *a' * 200}]", "more than 1048576 bytes"),
+        (SPEC + "#" * 1024**2, "body_too_large"),
+        (SPEC + "x: !!python/name:os.system", "line 4, column 4"),
+        (SPEC + "secrets: {PATH: null}", "has no value"),
+        (SPEC + f"bundle: {'a' * 64}", "not both"),
+        (SPEC + "project: absent", "no project absent"),
+        (SPEC + "start_from: {job: absent, step: latest}", "no job has"),
+        (SPEC.replace("train", "trian"), "nearest file is train.py"),
+        (r'{"\ud800": 1, "\ud800": 2}', "given twice"),
+        ('{"x": ' + "[" * 900 + "]" * 900 + "}", "invalid_input"),
+        (b"\xff", "UTF-8"),
+    ]:
+        assert says in post(server, spec).text
+    assert post(server, path=f"{JOBS}/plan").json()["warnings"] == []
+    assert left_over(server) == []
+
+
+def test_a_wrong_form_gets_the_right_command(server: Running) -> None:
+    spec = ("spec", (None, SPEC))
+    for parts, field in [
+        ([("code", CODE)], "spec"),
+        ([spec, spec], "spec"),
+        ([spec, ("zip", CODE)], "zip"),
+        ([spec, ("code", (None, "code.zip"))], "code"),
+        ([("spec", (None, SPEC + "working_dir: ."))], "working_dir"),
+    ]:
+        (error,) = server.http.post(JOBS, files=parts).json()["errors"]
+        assert error["field"] == field
+        assert "-F spec=@job.yaml -F code=@code.zip" in error["message"]
+
+
+@pytest.mark.usefixtures("prompt_refusals")
+def test_a_stranger_is_refused_before_the_body(server: Running) -> None:
+    with server.connection() as line:
+        line.sendall(b"POST /api/v1/jobs HTTP/1.1\r\nHost: x\r\nContent-Type: multipart/form-data; boundary=b\r\nContent-Length: 9\r\n\r\n")
+        assert line.recv(100).startswith(b"HTTP/1.1 401")
+
+
+@pytest.mark.parametrize("kind", ["application/yaml", "application/x-www-form-urlencoded"])
+def test_a_yaml_body_without_code_is_accepted_with_a_warning(server: Running, kind: str) -> None:
+    (warning,) = server.http.post(JOBS, content=SPEC, headers={"Content-Type": kind}).json()["warnings"]
+    assert "will not find train.py" in warning["message"]
+    assert server.http.post(f"{JOBS}/plan", content=SPEC, headers={"Content-Type": kind}).json()["warnings"] == [warning["message"]]
+
+
+def test_all_commands_name_a_missing_script(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "code").mkdir()
+    monkeypatch.chdir(tmp_path / "code")
+    Path("train.py").touch()
+    typo = ["python", "trian.py"]
+    file = str(job_file(tmp_path, command=typo, working_dir="code"))
+    change_job(server, post(server).json()["id"], state=JobState.FAILED)
+    for words in (["submit", "-d", "-f", file], ["plan", "-f", file], ["run", "-d", "--", *typo], ["retry", "a", "-d", "--", *typo]):
+        done = keepstep(*words)
+        assert done.returncode == 2
+        assert "nearest file is train.py" in done.stderr
+    for words in (["submit", "-d"], ["plan"]):
+        assert "will not find trian.py" in keepstep(*words, "-f", file, "--set", "working_dir=null").stderr
+
+
+def test_new_code_is_no_refusal_in_the_audit_log(server: Running, tmp_path: Path) -> None:
+    folder = tmp_path / "code"
+    folder.mkdir()
+    job = keepstep("submit", "-d", "-f", str(job_file(tmp_path, working_dir="code"))).stdout.strip()
+    change_job(server, job, state=JobState.FAILED)
+    (folder / "new.py").touch()
+    keepstep("retry", job, "-d", "--step", "latest", "--working-dir", str(folder))
+    entries = server.http.get("/api/v1/audit").json()["items"]
+    assert [(entry["action"], entry["status"]) for entry in entries] == [("JobRetry", 201), ("BundleUpload", 200), ("JobSubmit", 201)]

@@ -1,0 +1,103 @@
+"""Runs every command of the REST guide with real curl, and the examples of /docs that need real ranks."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+import tarfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import yaml
+
+from api.server.examples import BODIES
+from tests.api.curl_guide import GUIDE, OTHER_CALLS, SETUP, THREE_CALLS
+from tests.cluster.conftest import EXAMPLES, Job, Server, wait_for
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.slow,
+    pytest.mark.skipif(not (shutil.which("curl") and shutil.which("zip")), reason="needs curl and zip"),
+]
+STEPS = 30
+KILL_STEP = 15
+NEXT_BATCH = "        rows = next(batches)\n"
+AWAIT_KILL = f"""\
+        if run.steps == {KILL_STEP} and os.environ["KEEPSTEP_GENERATION"] == "0":
+            __import__("time").sleep(600)
+"""
+
+
+def copy_example(folder: Path) -> None:
+    """The copy makes fewer steps, learns the guide's text, and cannot finish before the kill."""
+    shutil.copytree(EXAMPLES / "char_lm", folder)
+    (folder / "my.txt").write_text(GUIDE)
+    spec = yaml.safe_load((folder / "job.yaml").read_text())
+    spec["command"] += ["--text", "my.txt", "--steps", STEPS, "--sample", 1]
+    spec["success"]["steps"] = STEPS
+    spec["checkpoint"]["every_steps"] = 10
+    (folder / "job.yaml").write_text(yaml.safe_dump(spec))
+    before, after = (folder / "train.py").read_text().split(NEXT_BATCH)
+    (folder / "train.py").write_text(before + AWAIT_KILL + NEXT_BATCH + after)
+
+
+def hash_weights(file: Path) -> str:
+    import torch
+
+    return hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in torch.load(file).values())).hexdigest()
+
+
+def test_the_example_survives_a_kill_and_its_model_comes_home(server: Server, tmp_path: Path) -> None:
+    folder = tmp_path / "examples/char_lm"
+    copy_example(folder)
+    (tmp_path / ".local/state").mkdir(parents=True)
+    (tmp_path / ".local/state/keepstep").symlink_to(server.state_dir)
+    *variables, pack = SETUP.replace(":8765", f":{server.http.base_url.port}").splitlines()
+    submit, follow, download = THREE_CALLS.splitlines()
+    get_job, kill, list_incidents, download_checkpoint, cancel = OTHER_CALLS
+
+    def shell(*lines: str, cwd: Path = folder) -> str:
+        env = {"HOME": str(tmp_path), "PATH": os.environ["PATH"]}
+        done = subprocess.run(["sh", "-ec", "\n".join([*variables, *lines])], cwd=cwd, env=env, capture_output=True, text=True, timeout=280)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    shell(pack, cwd=tmp_path)
+    job = Job(server, json.loads(shell(submit))["id"])
+    with ThreadPoolExecutor() as terminal:
+        following = terminal.submit(shell, follow, download)
+        job.wait_step(KILL_STEP, 200)
+        job.wait_state("RUNNING")
+        assert "message" in json.loads(shell(kill))
+        log = following.result()
+
+    shell("tar xf model.tar")
+    assert f"weights={hash_weights(folder / 'model/weights.pt')}" in log
+    assert json.loads((folder / "model/config.json").read_text())["alphabet"] == sorted(set(GUIDE.encode()))
+    assert json.loads(shell(get_job))["state"] == "SUCCEEDED"
+    (incident,) = json.loads(shell(list_incidents))["items"]
+    assert (incident["drill"], incident["blamed_rank"]) == (True, 1)
+    assert incident["lost_steps"] <= 1
+    shell(download_checkpoint)
+    assert tarfile.is_tarfile(folder / f"{job.id}-step-{STEPS}.tar")
+
+    second = Job(server, json.loads(shell(submit))["id"])
+    shell(cancel)
+    assert second.wait()["state"] == "CANCELLED"
+
+
+def test_the_examples_that_need_ranks(server: Server) -> None:
+    hello = Job(server, server.post("/jobs", BODIES["JobSpec"]).json()["id"])
+    script = "import keepstep, time\nrun = keepstep.start()\nrun.restore()\nwhile True:\n    time.sleep(0.1)\n    run.step()"
+    job = server.submit({"train.py": script}, resources={"nodes": 1})
+    job.wait_step(1, 200)
+    job.wait_state("RUNNING")
+    opened = server.post(f"/jobs/{job.id}/execs", BODIES["ExecRequest"]).raise_for_status().json()
+    send_input = f"/jobs/{job.id}/execs/{opened['id']}/input"
+    wait_for("the input is accepted", lambda: server.post(send_input, BODIES["InputRequest"]).json()["accepted"])
+    server.post(f"/jobs/{job.id}/profiles", BODIES["ProfileRequest"]).raise_for_status()
+    assert (hello.wait()["state"], hello.log(0)) == ("SUCCEEDED", "hello\n")

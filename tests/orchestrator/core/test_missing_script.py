@@ -1,0 +1,63 @@
+"""Which commands are checked against the job's code, and what the user hears."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from orchestrator.core.missing_script import MissingScript, explain_missing, find_script
+from orchestrator.core.spec import JobSpec
+
+FILES = ["train.py", "run.sh", "old/train.py", "my code/", "my code/evaluate.py", "app/__main__.py", "tools.zip"]
+
+
+def check(command: str | list[str], **fields: Any) -> MissingScript | None:
+    spec = JobSpec.model_validate({"name": "a", "framework": "pytorch", "command": command, "bundle": "a" * 64} | fields)
+    script = find_script(spec)
+    return None if script is None else explain_missing(spec, script, FILES if spec.bundle else [])
+
+
+@pytest.mark.parametrize(
+    ("command", "fields"),
+    [
+        ("python ./train.py --config other.py", {}),
+        ("python -W ignore train.py", {}),
+        ("python app", {}),
+        ("python .", {}),
+        ("python tools.zip/inner", {}),
+        ("python -m absent", {}),
+        ("torchrun -m absent", {}),
+        ("python /opt/absent.py", {}),
+        ("python ../absent.py", {}),
+        ("make absent.py && python absent.py", {}),
+        ("absent.py", {}),
+        ("python inputs/code/absent.py", {"inputs": {"code": "/shared/code"}}),
+        (["python", "$MODEL.py"], {"sweep": {"parameters": {"MODEL": ["train"]}}}),
+    ],
+)
+def test_what_may_run_is_accepted(command: str | list[str], fields: dict[str, Any]) -> None:
+    assert check(command, **fields) is None
+
+
+@pytest.mark.parametrize(
+    ("command", "fields", "refuses", "says"),
+    [
+        ("python trian.py", {}, True, "trian.py is not in the job's code. The nearest file is train.py;"),
+        ("python3 -u old/trian.py", {}, True, "nearest file is old/train.py;"),
+        ("torchrun --standalone train", {}, True, "nearest file is train.py;"),
+        ("./rnu.sh", {}, True, "nearest file is run.sh;"),
+        ("python evaluate.py", {}, True, "cd 'my code' && zip"),
+        ("python xyz.py", {}, True, "Correct the command"),
+        ("python build/a.py", {"left_out": {"build/": ".gitignore line 2"}}, True, "left out by .gitignore line 2"),
+        ("python trian.py", {"inputs": {"data": "/data"}}, True, "train.py"),
+        ("python trian.py", {"runtime": {"image": "python:3.12"}}, False, "train.py"),
+        ("python trian.py", {"runtime": {"setup": "make"}}, False, "train.py"),
+        ("python train.py", {"bundle": None}, False, "-F code=@code.zip"),
+    ],
+)
+def test_a_missing_script_is_named(command: str, fields: dict[str, Any], refuses: bool, says: str) -> None:
+    missing = check(command, **fields)
+    assert missing is not None
+    assert missing.refuses == refuses
+    assert says in missing.message
