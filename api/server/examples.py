@@ -30,7 +30,7 @@ BODIES: dict[str, dict[str, Any]] = {
     "UncordonRequest": {"reason": "repaired"},
     "ClearRequest": {"reason": "repaired"},
     "ProjectRequest": {"quota": 8, "limit": 16},
-    "TargetRequest": {"name": "on-call", "project": "default", "url": "https://example.com/keepstep"},
+    "TargetRequest": {"name": "on-call", "project": "default", "url": "https://hooks.example/keepstep"},
     "TargetChange": {"events": ["JobFailed"]},
     "UserRequest": {"name": "ann", "role": "submitter"},
     "UserChange": {"role": "operator"},

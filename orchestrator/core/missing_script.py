@@ -16,7 +16,7 @@ from orchestrator.core.spec import JobSpec
 
 MAX_CANDIDATES = 1000  # comparing names is slow, and a bundle may have 50,000 long ones
 MAX_COMPARED = 40  # characters of a name
-SEND_CODE = "add `-F code=@code.zip` to `curl -F spec=@job.yaml`, or `working_dir: .` to the file for `keepstep submit`"
+SEND_CODE = "choose a zip on the web page, add `working_dir: .` for `keepstep submit`, or use `curl -F spec=@job.yaml -F code=@code.zip`"
 
 
 @dataclass(frozen=True)

@@ -158,7 +158,7 @@ def test_every_example_is_accepted(ready: Running, cluster: SimCluster) -> None:
     document = ready.http.get("/openapi.json").json()
     names = {"nodes": "node2", "projects": "vision", "targets": "on-call", "users": "ann"}
     refs = {"cancel": "waits", "retry": "over"}
-    refused = {}
+    refused = []
     for path, calls in document["paths"].items():
         content = calls.get("post", {}).get("requestBody", {}).get("content")
         if content is None:
@@ -174,8 +174,8 @@ def test_every_example_is_accepted(ready: Running, cluster: SimCluster) -> None:
             answers.append(
                 ready.http.post(url, content=content["application/yaml"]["example"], headers={"Content-Type": "application/yaml"})
             )
-        refused |= {path: answer.text for answer in answers if answer.is_error}
-    assert refused == {}
+        refused += [(path, answer.text) for answer in answers if answer.is_error]
+    assert refused == []
 
 
 @pytest.mark.slow
