@@ -80,10 +80,10 @@ def test_the_example_survives_a_kill_and_its_model_comes_home(server: Server, tm
     assert json.loads((folder / "model/config.json").read_text())["alphabet"] == sorted(set(GUIDE.encode()))
     assert json.loads(shell(get_job))["state"] == "SUCCEEDED"
     (incident,) = json.loads(shell(list_incidents))["items"]
-    assert (incident["drill"], incident["blamed_rank"]) == (True, 1)
+    assert (incident["drill"], incident["blamed_rank"]) == ("kill", 1)
     assert incident["lost_steps"] <= 1
     shell(download_checkpoint)
-    assert tarfile.is_tarfile(folder / f"{job.id}-step-{STEPS}.tar")
+    assert tarfile.is_tarfile(folder / f"{job.id}-step-{job.get()['checkpoint_step']}.tar")
 
     second = Job(server, json.loads(shell(submit))["id"])
     shell(cancel)

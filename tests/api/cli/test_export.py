@@ -88,7 +88,7 @@ def code(stored: Stored, tmp_path: Path) -> Path:
 def test_a_job_starts_from_a_path(server: Running, code: Path, tmp_path: Path) -> None:
     for path in ("./from/step/", "from/step.tar", f"{code}/from/step", f"file://{code}/from/step.tar"):
         spec = server.spec(start_from={"path": path}, working_dir=str(code))
-        assert (Client().plan(spec)["origin"] is None) == (not (server.state_dir / "storage/bundles").exists())
+        assert (Client().plan(spec)["origin"] is None) == (path == "./from/step/"), "only the first plan finds no stored code"
         submitted = Client().submit(spec)
         assert_nodes_restore(server, submitted, tmp_path)
     assert f"step 20 of {path}" in CliRunner().invoke(app, ["get", submitted["id"]]).stdout
