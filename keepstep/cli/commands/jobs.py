@@ -204,8 +204,8 @@ def _print_and_follow(client: Client, job: Job, upload: dict[str, Any], detach: 
         show.as_json(job | upload)
     else:
         print(job["id"], flush=True)
-    if not as_json:
-        show.warnings(job["warnings"])
+        for warning in job["warnings"]:
+            show.remark(f"warning: {warning['message']}")
     if job["reason"] == "WaitingForNodes":
         show.remark(
             f"the cluster cannot run this job: it {job['message']}. It waits until suitable nodes join. "
