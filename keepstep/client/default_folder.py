@@ -6,6 +6,7 @@ A job that runs code from its image or from shared storage uploads nothing, beca
 from __future__ import annotations
 
 import os
+import posixpath
 from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path
@@ -13,6 +14,9 @@ from typing import Any
 
 from keepstep.client import commands
 from keepstep.client.errors import BadInput
+from keepstep.client.file_paths import is_plain_path
+from keepstep.launcher.translation import rank_command
+from keepstep.rank.program import parse_python
 
 
 def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:
@@ -31,6 +35,15 @@ def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:
     return True
 
 
+def refuse_written_secrets(secrets: object) -> None:
+    """Raise BadInput if a job file's ``secrets`` have values. The file is part of its folder, which all viewers of the job can download."""
+    if isinstance(secrets, dict) and any(secrets.values()):
+        raise BadInput(
+            "working_dir: is required here, because the default could upload this job file with the values of its secrets. "
+            "Write null to read them from your environment, or list the file in .keepstepignore and set `working_dir: .`"
+        )
+
+
 def _names_local_code(command: Any, folder: Path) -> bool:
     try:
         words = commands.words(command) if isinstance(command, str) else [str(word) for word in command]
@@ -38,9 +51,20 @@ def _names_local_code(command: Any, folder: Path) -> bool:
         return False
     if words[-2:-1] == ["-c"]:  # a shell may change its folder, so only files that exist count
         words = [word.strip("\"';()") for word in words[-1].split()]
-    elif any(word.endswith((".py", ".sh")) and not word.startswith(("/", "-")) for word in words):
+    elif words and _runs_relative_script(words):
         return True  # even if it is misspelled, so that the error can name the nearest file
     modules = [module.partition(".")[0] for option, module in pairwise(words) if option == "-m"]
     if any(os.path.isdir(folder / module) or os.path.isfile(folder / f"{module}.py") for module in modules if module.isidentifier()):
         return True
-    return any(os.path.isfile(folder / word) for word in words if not os.path.isabs(word))
+    return any(os.path.isfile(folder / word) for word in words if _stays_inside(word))
+
+
+def _runs_relative_script(words: list[str]) -> bool:
+    program = parse_python(rank_command("pytorch", words), python="python")
+    if program is not None and program.kind == "script":
+        return _stays_inside(program.argv[0])
+    return words[0].startswith("./") and _stays_inside(words[0])
+
+
+def _stays_inside(path: str) -> bool:
+    return is_plain_path(posixpath.normpath(path))

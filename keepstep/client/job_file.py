@@ -17,7 +17,7 @@ from typing import Any
 
 import yaml
 
-from keepstep.client.default_folder import needs_folder
+from keepstep.client.default_folder import needs_folder, refuse_written_secrets
 from keepstep.client.duplicate_keys import TWICE, Pairs, doubled
 from keepstep.client.errors import BadInput
 from keepstep.client.field_paths import ENTRIES, split_field_name
@@ -65,10 +65,12 @@ def read(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | No
     else:
         path = Path(source)
         spec, base = _parsed(path), Path() if str(path) == "-" else path.parent
+    written_secrets = spec.get("secrets")
     if changes:
         spec, base = changed(spec, changes), Path() if "working_dir" in changes else base
     is_file = not isinstance(source, Mapping) and Path(source).is_file()
     if is_file and "working_dir" not in spec and needs_folder(spec, base):
+        refuse_written_secrets(written_secrets)
         spec["working_dir"] = "."
     folder = spec.pop("working_dir", None)
     if folder is not None and spec.get("bundle") is not None:

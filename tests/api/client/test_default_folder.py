@@ -25,12 +25,28 @@ from keepstep.client.errors import BadInput
         ("command: cd /shared && python other.py", False),
         ("command: python -m installed", False),
         ("command: 5", False),
+        ("command: []", False),
+        ("command: torchrun --nproc-per-node 2 trian.py", True),
+        ("command: ./trian.sh", True),
+        ("command: python /app/train.py config=/shared/base.py", False),
+        ("command: python -m installed --config configs/base.py", False),
+        ("command: tool s3://bucket/train.py", False),
+        ("command: python ../other/train.py", False),
     ],
 )
 def test_the_folder_goes_along_if_the_job_needs_it(tmp_path: Path, text: str, uploads: bool) -> None:
     (tmp_path / "train.py").touch()
     (tmp_path / "job.yaml").write_text(text)
     assert (job_file.read(tmp_path / "job.yaml").upload is not None) is uploads
+
+
+def test_the_default_uploads_no_job_file_with_secret_values(tmp_path: Path) -> None:
+    file = tmp_path / "job.yaml"
+    file.write_text("command: python train.py\nsecrets: {TOKEN: written}")
+    with pytest.raises(BadInput, match="values of its secrets"):
+        job_file.read(file)
+    file.write_text("command: python train.py\nsecrets: {TOKEN: null}")
+    assert job_file.read(file, {"secrets.TOKEN": "given"}).upload is not None
 
 
 def test_a_home_folder_is_uploaded_only_on_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
