@@ -18,6 +18,7 @@ from orchestrator.core.model import Job
 from orchestrator.core.projects import Project
 
 MARGIN = 1.1  # of a suggested limit over the estimate
+SMALLEST_SUGGESTION = 1e-6  # a limit can be so small that rounding it would overflow
 
 
 @dataclass(frozen=True)
@@ -96,5 +97,6 @@ def _name_limit(owner: Job | Project, job: Job) -> str:
 
 def _round_up(amount: float) -> float:
     """Keep two significant digits."""
+    amount = max(amount, SMALLEST_SUGGESTION)
     decimals = 1 - math.floor(math.log10(amount))
     return round(math.ceil(round(amount * 10.0**decimals, 6)) / 10.0**decimals, decimals)

@@ -60,7 +60,8 @@ def confirm_limit(here: ServerContext, request: Request, ref: Ref) -> Response:
 
 @router.post("/limit")
 def set_limit(here: ServerContext, ref: Ref, form: Form) -> Response:
-    job = here.service.set_max_cost(ref, validated(ChangeRequest, form).max_cost)
+    asked = validated(ChangeRequest, {"max_cost": form.get("max_cost", "")})
+    job = here.service.set_max_cost(ref, asked.max_cost)
     return redirect(f"/jobs/{job.id}")
 
 

@@ -113,6 +113,7 @@ def test_the_page_raises_the_limit(server: Running, visitor: Visitor) -> None:
     path = f"/jobs/{JOB}/limit"
     assert 'value="270"' in visitor.get(path).text
     assert [visitor.submit(path, max_cost=amount).status_code for amount in ("", "-1", "nan", "270")] == [422, 422, 422, 303]
+    assert visitor.submit(path, preemptible="true").status_code == 422
     job = server.http.get(f"/api/v1/jobs/{JOB}").json()
     assert (job["max_cost"], job["cost_stop"]) == (270, None)
 
