@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from fastapi import Depends, Request
 from pydantic import BaseModel, ConfigDict, ValidationError
+from python_multipart.multipart import parse_options_header
 from starlette.datastructures import FormData
 from starlette.formparsers import MultiPartException, MultiPartParser
 
@@ -37,6 +38,7 @@ LARGE = 16 * 1024  # bytes; larger bodies are parsed in a thread
 STALLED_S, STALLED_BYTES = 30.0, 16 * 1024  # a client that sends fewer bytes in this time has stalled
 MULTIPART = "multipart/form-data"
 MAX_PARTS = 10  # text fields of a multipart form
+CHARSETS = (b"utf-8", b"utf8", b"us-ascii", b"iso-8859-1")  # Starlette would use any codec, and punycode takes quadratic time
 Model = TypeVar("Model", bound=BaseModel)
 
 
@@ -120,16 +122,34 @@ def media_type(request: Request) -> str:
     return request.headers.get("content-type", "").partition(";")[0].strip().lower()
 
 
+class _WholeFormParser(MultiPartParser):
+    """Starlette silently drops the last part of a form that ends too early."""
+
+    has_ended = False
+
+    def on_end(self) -> None:
+        self.has_ended = True
+
+    def close_files(self) -> None:
+        for file in self._files_to_close_on_error:
+            file.close()
+
+
 async def read_form(request: Request, max_files: int) -> FormData:
     """Read a multipart form. Large files go to disk, without a name. Raises ApiProblem if it is too large, malformed or stalls."""
-    parser = MultiPartParser(request.headers, _form_chunks(request), max_files=max_files, max_fields=MAX_PARTS, max_part_size=MAX_JSON)
+    _, options = parse_options_header(request.headers["content-type"])
+    if options.get(b"charset", b"utf-8").lower() not in CHARSETS:
+        raise ApiProblem(400, "refused", "a form must be encoded in UTF-8")
+    parser = _WholeFormParser(request.headers, _form_chunks(request), max_files=max_files, max_fields=MAX_PARTS, max_part_size=MAX_JSON)
     try:
-        return await parser.parse()
+        form = await parser.parse()
     except MultiPartException as error:
         detail = f"a form may have one archive of code, and {MAX_PARTS} fields of {MAX_JSON} bytes each. {error.message}"
         raise ApiProblem(400, "refused", detail) from error
-    except UnicodeError as error:
-        raise ApiProblem(400, "refused", "a form must be encoded in UTF-8") from error
+    if not parser.has_ended:
+        parser.close_files()
+        raise ApiProblem(400, "refused", "the form ends before its closing boundary; send the request again")
+    return form
 
 
 async def _form_chunks(request: Request) -> AsyncGenerator[bytes]:

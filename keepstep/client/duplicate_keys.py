@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 TWICE = "is given twice; remove one"
+LONGEST_PATH = 300  # characters; a path is copied for each entry below it
 
 
 class Pairs(list[tuple[Any, Any]]):
@@ -19,9 +20,14 @@ def doubled(value: Any, path: str = "") -> Iterator[str]:
     Under `secrets`, a value may stand in the place of a name: validate first, or do not show it."""
     if isinstance(value, Pairs):
         counts = Counter(name for name, _ in value)
-        yield from (f"{path}{name}" for name, count in counts.items() if count > 1)
+        yield from (_extend_path(path, name) for name, count in counts.items() if count > 1)
         inner: Iterable[tuple[Any, Any]] = [(name, item) for name, item in value if counts[name] == 1]
     else:
         inner = enumerate(value) if isinstance(value, list) else ()
     for name, item in inner:
-        yield from doubled(item, f"{path}{name}.")
+        yield from doubled(item, f"{_extend_path(path, name)}.")
+
+
+def _extend_path(path: str, name: object) -> str:
+    extended = path + str(name)[: LONGEST_PATH + 1]
+    return extended if len(extended) <= LONGEST_PATH else f"{extended[:LONGEST_PATH]}..."

@@ -11,6 +11,7 @@ import yaml
 
 LEVELS, VALUES = 50, 100_000
 TOO_MUCH = f"more than {LEVELS} levels or {VALUES} values, counting all that an alias (*) stands for; a job spec needs far fewer"
+MAX_WRITTEN = 11_000  # names and values in the text, which are slow to parse; the server accepts 5,000 pairs
 LONGEST_NUMBER = 300  # characters
 TAGS = {f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "seq", "map")}
 
@@ -27,10 +28,15 @@ class Loader(yaml.SafeLoader):
     def __init__(self, stream: str) -> None:
         super().__init__(stream)
         self._level = 0
+        self._written = 0
         self._extents: dict[yaml.Node | None, tuple[int, int]] = {}  # levels and values below each finished node
 
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
         event = self.peek_event()  # type: ignore[no-untyped-call]
+        self._written += 1
+        if self._written > MAX_WRITTEN:
+            problem = f"more than {MAX_WRITTEN} names and values; put long lists into a file of the code"
+            raise NotAccepted(problem=problem, problem_mark=event.start_mark)
         self._level += 1
         node = super().compose_node(parent, index) if self._level <= LEVELS else None
         self._level -= 1
@@ -49,9 +55,17 @@ class Loader(yaml.SafeLoader):
             problem = "has an escape that is not a Unicode character; use single quotes to keep a backslash"
             raise NotAccepted(problem=problem, problem_mark=self.get_mark()) from None
 
+    def scan_directive(self) -> Any:
+        try:
+            return super().scan_directive()
+        except ValueError:
+            raise NotAccepted(problem="is not a YAML version; remove this line", problem_mark=self.get_mark()) from None
+
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         try:
             if node.tag.endswith((":int", ":float")) and len(node.value) > LONGEST_NUMBER:
+                raise ValueError
+            if node.tag.endswith((":int", ":float", ":bool")) and not isinstance(node, yaml.ScalarNode):
                 raise ValueError
             return super().construct_object(node, deep)
         except (ValueError, LookupError, OverflowError):

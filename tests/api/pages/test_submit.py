@@ -103,7 +103,7 @@ def test_a_retry_keeps_secrets_without_showing_them(server: Running, visitor: Vi
 def test_broken_encodings_are_refused(visitor: Visitor) -> None:
     assert visitor.submit("/submit", spec=r'name: "\UFFFFFFFF"').status_code == 422
     body = '--b\r\nContent-Disposition: form-data; name="csrf"\r\n\r\n\\ud800\r\n--b--'
-    for charset, status in (("unicode_escape", 403), ("undefined", 400)):
+    for charset, status in (("utf-8", 403), ("unicode_escape", 400), ("undefined", 400)):
         headers = {"Content-Type": f"multipart/form-data; boundary=b; charset={charset}"}
         assert visitor.post("/submit", content=body, headers=headers).status_code == status
 

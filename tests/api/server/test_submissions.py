@@ -115,10 +115,31 @@ def test_a_bad_spec_stores_no_code(server: Running) -> None:
         (r'{"\ud800": 1, "\ud800": 2}', "given twice"),
         ('{"x": ' + "[" * 900 + "]" * 900 + "}", "invalid_input"),
         (b"\xff", "UTF-8"),
+        (SPEC + "env: {A: !!int {!!value =: 1}}", "not a valid one"),
+        (f"%YAML 1.{'1' * 5000}\n---\n{SPEC}", "YAML version"),
     ]:
         assert says in post(server, spec).text
     assert post(server, path=f"{JOBS}/plan").json()["warnings"] == []
     assert left_over(server) == []
+
+
+def test_errors_do_not_multiply_a_long_name(server: Running) -> None:
+    twice = ", ".join(f'"{number}": 0, "{number}": 0' for number in range(50))
+    answer = post(server, f'{{"{"k" * 10_000}": {{{twice}}}}}')
+    assert "given twice" in answer.text
+    assert len(answer.text) < 10_000
+
+
+@pytest.mark.slow
+def test_parsing_stops_in_the_middle_of_a_long_list(server: Running) -> None:
+    assert "more than 11000 names and values" in post(server, "x: [" + "0," * 15_000 + "never closed").text
+
+
+@pytest.mark.parametrize(("charset", "cut", "status"), [("UTF-8", 0, 201), ("punycode", 0, 400), ("utf-8", 30, 400)])
+def test_a_form_must_be_whole_and_in_a_plain_charset(server: Running, charset: str, cut: int, status: int) -> None:
+    headers = {"Content-Type": f"multipart/form-data; boundary=b; charset={charset}"}
+    form = httpx.Request("POST", JOBS, files={"spec": SPEC.encode(), "code": CODE}, headers=headers).read()
+    assert server.http.post(JOBS, content=form[: len(form) - cut], headers=headers).status_code == status
 
 
 def test_a_wrong_form_gets_the_right_command(server: Running) -> None:
