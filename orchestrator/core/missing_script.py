@@ -12,6 +12,7 @@ from keepstep.client.file_paths import is_plain_path
 from keepstep.launcher.translation import rank_command
 from keepstep.rank.program import parse_python
 from orchestrator.core.missing_files import REMEDY, find_ignore_rule
+from orchestrator.core.sets.values import extremes, with_values
 from orchestrator.core.spec import JobSpec
 
 MAX_CANDIDATES = 1000  # comparing names is slow, and a bundle may have 50,000 long ones
@@ -29,7 +30,8 @@ class MissingScript:
 
 def find_script(spec: JobSpec) -> str | None:
     """Return the path in the job's code that a rank runs, as in `python train.py` or `./run.sh`. None if only the node can tell."""
-    command = rank_command(spec.framework, spec.command)
+    member = with_values(spec, spec.name, extremes(spec.sweep)[0]) if spec.sweep else spec
+    command = rank_command(spec.framework, member.command)
     program = parse_python(command, python="python")
     if program is not None and program.kind == "script":
         script = program.argv[0].removeprefix("./")
@@ -39,7 +41,7 @@ def find_script(spec: JobSpec) -> str | None:
         return None
     if spec.inputs and script.startswith("inputs/"):
         return None
-    if spec.sweep and "$" in script:
+    if spec.sweep and not any(script in word for word in spec.command):  # a parameter chooses it
         return None
     return script if is_plain_path(script) else None
 

@@ -8,6 +8,7 @@ import pytest
 
 from orchestrator.core.missing_script import MissingScript, explain_missing, find_script
 from orchestrator.core.spec import JobSpec
+from tests.orchestrator import make
 
 FILES = ["train.py", "run.sh", "old/train.py", "my code/", "my code/evaluate.py", "app/__main__.py", "tools.zip"]
 
@@ -61,3 +62,8 @@ def test_a_missing_script_is_named(command: str, fields: dict[str, Any], refuses
     assert missing is not None
     assert missing.refuses == refuses
     assert says in missing.message
+
+
+@pytest.mark.parametrize(("command", "script"), [("python a.py $N", "a.py"), ("python a$N.py", None)])
+def test_the_variables_of_a_sweep_do_not_hide_its_script(command: str, script: str | None) -> None:
+    assert find_script(make.spec(command=command, sweep={"parameters": {"N": [1, 2]}})) == script
