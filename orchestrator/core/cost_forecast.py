@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.reasons import Reason
-from orchestrator.core.cost_limits import CostLimit, Spending, money
+from orchestrator.core.cost_limits import CostLimit, Spending, money, round_limit_up
 from orchestrator.core.estimates import estimated_end, remaining_s
 from orchestrator.core.holds import raise_limit
 from orchestrator.core.ledger.periods import HOUR
@@ -18,7 +18,6 @@ from orchestrator.core.model import Job
 from orchestrator.core.projects import Project
 
 MARGIN = 1.1  # of a suggested limit over the estimate
-SMALLEST_SUGGESTION = 1e-6  # a limit can be so small that rounding it would overflow
 
 
 @dataclass(frozen=True)
@@ -76,7 +75,7 @@ def forecast_cost(job: Job, spending: Spending, shared: Sequence[Allowance], cur
     after_s = first.lasts_s(now)
     done = job.step or 0
     step = done + int(((job.spec.success.steps or 0) - done) * after_s / goal_s)
-    enough = _round_up(MARGIN * max(needed, first.limit.amount)) if first.owner is job else None
+    enough = round_limit_up(MARGIN * max(needed, first.limit.amount)) if first.owner is job else None
     remedy = raise_limit(first.owner, f"{enough:.12g}") if enough else raise_limit(first.owner)
     needs = f"The job needs {'at least' if spending.missing else 'about'} {money(needed, currency)}"
     stops = f"{_name_limit(first.owner, job)} of {money(first.limit.amount, currency)} stops it near step {step:,}"
@@ -93,10 +92,3 @@ def _name_limit(owner: Job | Project, job: Job) -> str:
     if isinstance(owner, Project):
         return "its project's monthly limit"
     return "its limit" if owner is job else f"its {owner.kind}'s limit"
-
-
-def _round_up(amount: float) -> float:
-    """Keep two significant digits."""
-    amount = max(amount, SMALLEST_SUGGESTION)
-    decimals = 1 - math.floor(math.log10(amount))
-    return round(math.ceil(round(amount * 10.0**decimals, 6)) / 10.0**decimals, decimals)

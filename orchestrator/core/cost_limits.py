@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from decimal import ROUND_CEILING, Context
 
 from keepstep.units import format_amount
 
@@ -50,6 +51,12 @@ def judged(limit: CostLimit, spending: Spending) -> CostLimit:
         reached=limit.reached or coming >= limit.amount,
         unpriced=limit.unpriced or bool(spending.missing),
     )
+
+
+def round_limit_up(amount: float) -> float:
+    """Return a limit to suggest, with two significant digits."""
+    exact = f"{amount:.9g}"  # or 1.1 * 100 would become 120
+    return float(Context(prec=2, rounding=ROUND_CEILING).create_decimal(exact))
 
 
 def money(amount: float, currency: str | None) -> str:

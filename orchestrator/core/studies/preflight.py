@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import asdict, astuple, dataclass
-from decimal import ROUND_CEILING, Context
 from itertools import pairwise
 from typing import Literal
 
@@ -12,7 +11,7 @@ from keepstep.frameworks.registry import base_of
 from keepstep.protocol.trial_facts import Probe, read_probe
 from keepstep.reasons import EventReason
 from orchestrator.core.bottleneck import FASTER_DATA, MEASURE_DATA, THRESHOLDS, Bottleneck, BottleneckKind, advice_for, find_bottleneck
-from orchestrator.core.cost_limits import money
+from orchestrator.core.cost_limits import money, round_limit_up
 from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.sets.findings import digits, duration, findings, line, share, size, table
 from orchestrator.core.spec import JobSpec
@@ -267,7 +266,7 @@ def _memory(spec: JobSpec, trial: Trial, probe: Probe) -> Check:
 
 def _advise_limit(highest: float) -> float:
     """Return ``highest`` with HEADROOM, rounded up to two digits."""
-    return float(Context(prec=2, rounding=ROUND_CEILING).create_decimal(str(highest * (1 + HEADROOM))))
+    return round_limit_up(highest * (1 + HEADROOM))
 
 
 def _check_limits(spec: JobSpec, run: RunEstimate | None, currency: str | None) -> Check:
