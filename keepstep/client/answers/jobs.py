@@ -111,8 +111,8 @@ class Job(TypedDict):
     next_step: str | None
     """What to do after a failure that the submitter can repair. It ends with the command to run. null for all other jobs."""
     warnings: list[Event]
-    """Events that say that a resume of this job is or will be wrong, or will lose many steps. Oldest first, up to 10 per reason. They stay
-    after the job has ended, so check them before you trust the results of a job that SUCCEEDED."""
+    """Events that need your attention, such as a wrong resume, an idle GPU or a missing script. Oldest first, up to 10 per reason. They
+    stay after the job has ended, so check them before you trust the results of a job that SUCCEEDED."""
     spec: dict[str, Any]
     """The accepted job spec, including defaults. Values of `secrets` are null, and so are values in `env` that look secret: those with
     names that end in TOKEN, PASSWORD, PASSWD, SECRET or KEY, and URLs with a password."""
