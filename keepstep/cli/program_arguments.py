@@ -7,6 +7,7 @@ from typing import Any
 
 from typer.core import TyperCommand, TyperOption
 
+from keepstep.cli.commands import show
 from keepstep.client.errors import BadInput
 
 
@@ -18,11 +19,14 @@ class ProgramCommand(TyperCommand):
         takes_value = {name: not option.is_flag for option in options for name in option.opts}
         takes_value["--help"] = False  # but not -h, because of `df -h`
         leading_arguments = len(self.params) - len(options) - 1
-        return super().parse_args(ctx, insert_separator(args, takes_value, leading_arguments))
+        words, taken = insert_separator(args, takes_value, leading_arguments)
+        if taken:
+            show.remark(f"warning: KeepStep takes {', '.join(taken)} for itself. To pass options to your program, put `--` before it")
+        return super().parse_args(ctx, words)
 
 
-def insert_separator(words: list[str], takes_value: Mapping[str, bool], leading_arguments: int) -> list[str]:
-    """Return ``words`` with `--` before the program, if options follow it that are not ours.
+def insert_separator(words: list[str], takes_value: Mapping[str, bool], leading_arguments: int) -> tuple[list[str], list[str]]:
+    """Return ``words`` with `--` before the program if it has options, and the options that we take although they follow it.
 
     ``takes_value``: our options by name. ``leading_arguments``: how many come before the program, such as JOB.
     Raises BadInput if options of both kinds follow the program, because a script may have its own `--gpus`.
@@ -41,8 +45,8 @@ def insert_separator(words: list[str], takes_value: Mapping[str, bool], leading_
             next(remaining, None)
     ours = [name for name in later_options if name in takes_value]
     if ours == later_options:
-        return words
+        return words, ours
     start = argument_positions[leading_arguments]
     if ours:
         raise BadInput(f"{ours[0]}: could be for KeepStep or for your program. Put KeepStep's options first, then `-- {words[start]} ...`")
-    return [*words[:start], "--", *words[start:]]
+    return [*words[:start], "--", *words[start:]], []

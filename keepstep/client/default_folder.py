@@ -49,10 +49,10 @@ def _names_local_code(command: Any, folder: Path) -> bool:
         words = commands.words(command) if isinstance(command, str) else [str(word) for word in command]
     except (TypeError, ValueError):  # the server explains a bad command
         return False
-    if words[-2:-1] == ["-c"]:  # a shell may change its folder, so only files that exist count
-        words = [word.strip("\"';()") for word in words[-1].split()]
-    elif words and _runs_relative_script(words):
+    if words and _runs_relative_script(words):
         return True  # even if it is misspelled, so that the error can name the nearest file
+    if words[-2:-1] == ["-c"]:  # a shell may change its folder, so only files that exist count
+        words += [word.strip("\"';()") for word in words[-1].split()]
     modules = [module.partition(".")[0] for option, module in pairwise(words) if option == "-m"]
     if any(os.path.isdir(folder / module) or os.path.isfile(folder / f"{module}.py") for module in modules if module.isidentifier()):
         return True

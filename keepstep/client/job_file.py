@@ -52,6 +52,7 @@ class JobFile:
 
     spec: dict[str, Any]
     upload: Survey | None
+    skips_folder: bool = False  # the file names no code, and the default of ``working_dir`` uploads none
 
 
 def read(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | None = None) -> JobFile:
@@ -72,12 +73,13 @@ def read(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | No
     if is_file and "working_dir" not in spec and needs_folder(spec, base):
         refuse_written_secrets(written_secrets)
         spec["working_dir"] = "."
+    skips_folder = is_file and "working_dir" not in spec and spec.get("bundle") is None
     folder = spec.pop("working_dir", None)
     if folder is not None and spec.get("bundle") is not None:
         raise BadInput("working_dir: give either working_dir or bundle, not both")
     if wrong := [*_fill(spec, "env"), *_fill(spec, "secrets"), *_local_settings(spec)]:
         raise BadInput(*wrong)
-    return JobFile(spec, None if folder is None else look(folder, base))
+    return JobFile(spec, None if folder is None else look(folder, base), skips_folder)
 
 
 def changed(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:

@@ -158,6 +158,13 @@ def retry(
     _print_and_follow(client, made, upload, detach, wait_for, as_json)
 
 
+def show_plan_warnings(answer: Plan, read: JobFile) -> None:
+    """Print the server's warnings, and then advice on the job file."""
+    for warning in answer.get("warnings", []):  # an older server sends none
+        show.remark(f"warning: {warning}")
+    _advise(read)
+
+
 def _show_choices(answer: Job | Plan, as_json: bool, guessed: dict[str, str] | None = None) -> None:
     """Print what the server chose, and its caveat. An older server sends neither."""
     chosen = (guessed or {}) | answer.get("chosen", {})
@@ -182,6 +189,8 @@ def _advise(read: JobFile) -> None:
             "command: starts its own ranks, so KeepStep sees them as one and cannot connect nodes. "
             "Use `framework: pytorch`, and set `resources.processes_per_node`"
         )
+    if read.skips_folder:
+        show.remark("the job gets no files, because its command names none in its folder. To upload that, add `working_dir: .`")
     if len(command) == 1 and len(words := command[0].split()) > 1:
         import yaml
 
@@ -230,9 +239,7 @@ def plan(
     read = _read(_choose_file(file, file_option), settings)
     answer = connect(state_dir).plan(read)
     _show_choices(answer, as_json)
-    for warning in answer["warnings"]:
-        show.remark(f"warning: {warning}")
-    _advise(read)
+    show_plan_warnings(answer, read)
     upload = _upload(read.upload, as_json)
     if as_json:
         show.as_json(answer | upload)

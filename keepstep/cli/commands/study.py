@@ -11,6 +11,8 @@ from typing import Annotated, Any, NamedTuple, TypeVar
 import typer
 
 from keepstep.cli.commands import show
+from keepstep.cli.commands.job_facts import format_settings
+from keepstep.cli.commands.jobs import show_plan_warnings
 from keepstep.cli.commands.options import AsJson, SpecFile, StateDir, connect
 from keepstep.cli.commands.reports import Html, print_report, progress
 from keepstep.client.errors import ApiError, BadInput
@@ -156,6 +158,9 @@ def _run(files: Sequence[Path], output: _Output, kind: str, **options: Any) -> N
     client = connect(output.state_dir)
     wanted = client.study(files, kind, **options)
     plan = client.plan(wanted)
+    if plan.get("chosen") and not output.as_json:
+        show.remark(f"chose {format_settings(plan['chosen'])}; change that in {files[0]}")
+    show_plan_warnings(plan, wanted)
     if output.dry_run:
         show.as_json(plan) if output.as_json else show.line(f"{plan['caveat']}.")
         return

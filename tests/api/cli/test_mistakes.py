@@ -84,7 +84,7 @@ def test_retry_does_not_suggest_uploading_an_unrelated_folder(failed: str, scrip
     ],
 )
 def test_options_after_a_program(typed: str, understood: str | None) -> None:
-    assert insert_separator(typed.split(), {"--rank": True, "--json": False}, 1) == (understood or typed).split()
+    assert insert_separator(typed.split(), {"--rank": True, "--json": False}, 1)[0] == (understood or typed).split()
 
 
 @pytest.mark.usefixtures("server", "script")
@@ -93,6 +93,34 @@ def test_run_and_exec_need_no_separator_unless_an_option_is_ambiguous() -> None:
     assert (job["name"], job["spec"]["command"]) == ("mine", ["python", "train.py", "--lr", "1"])
     assert "is PENDING" in keepstep("exec", "mine", "ls", "-l").stderr
     assert "--gpus: could be for KeepStep or" in keepstep("run", "-d", "python", "train.py", "--lr", "1", "--gpus=2").stderr
+
+
+@pytest.mark.usefixtures("server", "script")
+def test_run_says_when_it_takes_an_option_after_the_program() -> None:
+    assert "KeepStep takes --name, --gpus for" in keepstep("run", "-d", "python", "train.py", "--name", "x", "--gpus=2").stderr
+    assert "KeepStep takes" not in keepstep("run", "-d", "--name", "x", "python", "train.py").stderr
+
+
+@pytest.mark.usefixtures("server")
+@pytest.mark.parametrize("command", ["plan", "submit -d", "study resume --dry-run -f"])
+def test_a_job_file_that_uploads_nothing_says_so(tmp_path: Path, command: str) -> None:
+    assert "add `working_dir: .`" in keepstep(*command.split(), str(job_file(tmp_path, command="make train"))).stderr
+    assert "working_dir" not in keepstep(*command.split(), str(job_file(tmp_path, command="make train", working_dir=None))).stderr
+
+
+@pytest.mark.usefixtures("server")
+def test_a_study_shows_the_choices_and_warnings_of_its_plan(tmp_path: Path) -> None:
+    file = job_file(tmp_path, framework="pytorch", command="python a.py", working_dir=None, resources={"gpus_per_node": 2})
+    said = keepstep("study", "resume", "--dry-run", "-f", str(file)).stderr
+    assert "chose resources.processes_per_node=2" in said
+    assert "will not find a.py" in said
+
+
+def test_plan_reads_the_answer_of_an_older_server(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = job_file(tmp_path)
+    older = {name: value for name, value in Client().plan(file).items() if name not in ("chosen", "warnings")}
+    monkeypatch.setattr(Client, "plan", lambda *_: older)
+    assert keepstep("plan", str(file)).returncode == 0
 
 
 @pytest.mark.parametrize("command", ["", "run", "exec", "node", "node drain"])

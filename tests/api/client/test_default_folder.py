@@ -16,6 +16,8 @@ from keepstep.client.errors import BadInput
         ("command: python train.py", True),
         ("command: python trian.py", True),
         ("command: python -m train", True),
+        ("command: python train.py -c 4", True),
+        ("command: python -m train -c /shared/config.yaml", True),
         ("command: python train.py | tee log", True),
         ("command: [tool, --config, job.yaml]", True),
         ("command: tool\nruntime: {requirements: needs.txt}", True),
