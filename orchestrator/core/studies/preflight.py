@@ -234,7 +234,7 @@ def _interval(trials: Trials, trial: Trial, timed: Timing) -> Check:
 
 def _resume(trials: Trials) -> Check:
     found = resume.conclude(trials)
-    verdict: Verdict = "problem" if found["verdict"] == "differs" else "unknown" if found["verdict"] == "unknown" else "ok"
+    verdict: Verdict = "problem" if found["verdict"] in ("differs", "unknown") else "ok"  # a long run must not rest on an unproven resume
     return _check("resume", verdict, found["message"], "Correct that, then run `keepstep study resume` for the details.")
 
 

@@ -79,7 +79,7 @@ def test_the_end_at_a_cost_limit(given: Job, shared: list[Allowance], seconds: i
 def test_the_smallest_limit_has_a_forecast() -> None:
     stop = forecast_cost(running(cost_limit=CostLimit(5e-324, reached=True)), Spending(0.0), [], "USD", NOW).stop
     assert stop is not None
-    assert stop.enough == 1e-6
+    assert stop.enough == 5e-324
 
 
 def test_the_pace_follows_a_change_of_speed_or_size() -> None:

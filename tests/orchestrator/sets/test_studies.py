@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.trial_facts import Probe
+from orchestrator.core.sets.findings import findings
+from orchestrator.core.studies import resume
 from orchestrator.core.studies.equal_work import reached
 from orchestrator.core.studies.trials import Cluster, Point, Unusable
 from tests.orchestrator.sets.made_trials import Figures, concluded, study
@@ -103,6 +105,7 @@ FAST = {"ranks": 2, "bus_bytes_per_second": 1e11, "latency_seconds": 1e-5, "file
         ({"data_wait": 1.0}, {"files": 10**6, "median_file_bytes": 5000}, {}, "small files", "problem", "1,000,000 files"),
         ({}, {"shared_memory_free_bytes": 10**9}, {}, "memory for snapshots", "problem", "up to 9 GB"),
         ({}, {}, {}, "checkpoint interval", "problem", "wrote no checkpoint"),
+        ({}, {}, {}, "resume", "problem", "no fingerprints"),
         ({}, {}, {"max_cost": 200}, "time and cost", "problem", "cost 200.20 USD"),
     ],
 )
@@ -121,7 +124,10 @@ def test_preflight(figures: dict[str, Any], probe: dict[str, Any], job: dict[str
         (95, "problem", "No,", "Raise max_cost from 95 to 160."),
     ],
 )
-def test_preflight_answers_with_a_range_and_a_limit(max_cost: int | None, verdict: str, answer: str, advice: str) -> None:
+def test_preflight_answers_with_a_range_and_a_limit(
+    max_cost: int | None, verdict: str, answer: str, advice: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resume, "conclude", lambda trials: findings("exact", ""))  # the given trials have no fingerprints
     step_s = {"a-preflight-speed2": 0.9, "a-preflight-speed3": 1.2}
     found, _ = concluded(study("preflight", job={"max_cost": max_cost}), lambda trial: Figures(step_s.get(trial.name, 1.0), saves=True))
     assert (found["verdict"], found["message"].split()[0]) == (verdict, answer)
