@@ -90,6 +90,8 @@ def described(app: FastAPI) -> dict[str, Any]:
     components["schemas"].update(definitions["$defs"])
     for name, example in examples.BODIES.items():
         components["schemas"][name]["examples"] = [example]
+    for name in ("JobSpec", "Success"):  # their hidden fields are valid, so clients that check against the schema must allow them
+        del components["schemas"][name]["additionalProperties"]
     describe_fields(components["schemas"])
     components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer"}}
     schema["security"] = [{"token": []}]
