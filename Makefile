@@ -123,7 +123,7 @@ $(VENV)-%/.stacks: tests/stacks/%.txt | $(VENV)/.all
 	@touch $@
 
 # An extra index would offer the CPU build of torch, and pip would prefer it.
-$(CUDA_VENV)/.all: | $(VENV)/.all
+$(CUDA_VENV)/.all: Makefile | $(VENV)/.all
 	$(PYTHON) -m venv --without-pip $(CUDA_VENV)
 	env -u PIP_EXTRA_INDEX_URL $(PYTHON) -m pip --python $(CUDA_VENV)/bin/python install -q --no-compile $(CUDA_TORCH)
 	$(inherit)

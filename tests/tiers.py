@@ -71,9 +71,9 @@ def run_suite(suite: Suite, options: Sequence[str], second_runs: Path) -> Outcom
     A collection error, a crashed worker and a run that ends early get no second run.
     """
     python = f"{sys.prefix}{suite.environment_suffix}/bin/python"
-    command = [python, "-m", "pytest", "-p", "tests.outcomes", *options]
+    command = [python, "-m", "pytest", "-p", "tests.outcomes", "-rfEs", "-m", suite.markers, *options]
     with tempfile.NamedTemporaryFile("r", prefix="keepstep-failures-") as failures:
-        status = subprocess.call([*command, f"--failures={failures.name}", "-m", suite.markers, *suite.arguments])
+        status = subprocess.call([*command, f"--failures={failures.name}", *suite.arguments])
         failed = failures.read().splitlines()
     if status == ExitCode.OK:
         return Outcome.PASSED
@@ -95,7 +95,7 @@ def run_tier(suites: Sequence[Suite], options: Sequence[str], second_runs: Path,
     """
     continues = journals is not None and journals.exists()
     if continues:
-        print(f"Continuing the last run. To start over, delete {journals}.", flush=True)
+        print(f"Leaving out the tests that passed earlier, even if the code has changed. To start over, delete {journals}.", flush=True)
     summary = []
     outcomes = set()
     for suite in suites:
@@ -114,7 +114,11 @@ def run_tier(suites: Sequence[Suite], options: Sequence[str], second_runs: Path,
         return False
     if journals:
         shutil.rmtree(journals)
-    return continues or Outcome.PASSED in outcomes
+    if continues:
+        return True
+    if options:  # they may select no test of some suites
+        return Outcome.PASSED in outcomes
+    return Outcome.EMPTY not in outcomes
 
 
 def main(tier: str, *options: str) -> bool:

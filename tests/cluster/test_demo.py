@@ -48,11 +48,13 @@ def test_what_proves_nothing_fails(interrupted: Trained, uninterrupted: Trained,
 
 @pytest.mark.cluster
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("device", [pytest.param("GPUs (sim)", marks=pytest.mark.exhaustive), "CPUs"])
+@pytest.mark.parametrize(
+    "device", [pytest.param("GPUs (sim)", marks=pytest.mark.exhaustive), pytest.param("CPUs", marks=pytest.mark.promise)]
+)
 def test_the_demo_itself(tmp_path: Path, device: str) -> None:
     """The machine has simulated GPUs, and the demo uses them only if asked."""
     skip_without_compiler()
-    command = [KEEPSTEP, "demo", "--wait", *([] if device == "CPUs" else ["--gpus", "--steps", "45"])]
+    command = [KEEPSTEP, "demo", "--wait", "--steps", "90", *([] if device == "CPUs" else ["--gpus"])]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with subprocess.Popen(command, cwd=lay_traps(tmp_path), env=os.environ | SIMULATED | FOUR_GPUS, text=True, **pipes) as demo:
         try:

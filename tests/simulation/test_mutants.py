@@ -100,7 +100,8 @@ def test_what_a_mutant_replaces_still_exists(broken: Patch, monkeypatch: pytest.
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("broken", "rule"), [pytest.param(*mutant, marks=[pytest.mark.slow] * (mutant[0] in AFTER_MANY_SEEDS)) for mutant in MUTANTS.items()]
+    ("broken", "rule"),
+    [pytest.param(broken, rule, marks=pytest.mark.exhaustive if broken in AFTER_MANY_SEEDS else ()) for broken, rule in MUTANTS.items()],
 )
 def test_a_broken_rule_is_found(broken: Patch, rule: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)

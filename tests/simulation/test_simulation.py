@@ -10,13 +10,13 @@ from tests.simulation.driver import Run
 
 pytestmark = pytest.mark.slow
 
-QUICK_SEEDS = 6  # the others are slow tests
+SEEDS_IN_CI = 20
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     one, many = metafunc.config.getoption("--sim-seed"), metafunc.config.getoption("--sim-seeds")
     if "seed" in metafunc.fixturenames:
-        seeds = [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= QUICK_SEEDS)) for seed in range(many)]
+        seeds = [seed if seed < SEEDS_IN_CI else pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(many)]
         metafunc.parametrize("seed", seeds if one is None else [one])
 
 

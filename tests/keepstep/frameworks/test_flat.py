@@ -23,9 +23,9 @@ def runs(warm: Warm, shm: Path, tmp_path: Path) -> ShardedRuns:
     ("options", "ranks", "kills"),
     [
         ("evaluates background", 2, {5: 5}),
-        ("orig evaluates bf16 background", 3, {5: 5}),
+        pytest.param("orig evaluates bf16 background", 3, {5: 5}, marks=pytest.mark.exhaustive),
         ("orig gradients_only accumulates", 2, {5: 3}),
-        ("orig", 1, {5: 5}),
+        pytest.param("orig", 1, {5: 5}, marks=pytest.mark.exhaustive),
         ("critic version2", 2, {5: 3}),
     ],
 )

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
     [
         ("lightning stateful stream workers", 1, [45, 48]),
         ("accelerate noise", 2, [23, 26]),  # the second is the last step of an epoch
-        ("accelerate stateful stream", 2, [22, 24]),
+        pytest.param("accelerate stateful stream", 2, [22, 24], marks=pytest.mark.exhaustive),
     ],
 )
 def test_a_restart_seeks(warm_trainers: Warm, shm: Path, tmp_path: Path, args: str, ranks: int, kills: list[int]) -> None:

@@ -73,7 +73,7 @@ def script(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Script:
         ("own_disk weighted backbone", 2, [3, 4, 6, 12]),
         ("max_steps generator old_name", 1, [3, 4, 7, 10]),
         ("workers persistent", 1, [4, 7, 12]),
-        ("early", 1, [5, 8]),
+        pytest.param("early", 1, [5, 8], marks=pytest.mark.exhaustive),
         pytest.param("background scaler", 2, [3, 4, 12], marks=pytest.mark.exhaustive),
         ("folds early", 1, [8, 9, 16]),
         pytest.param("workers", 1, [2, 7, 12], marks=pytest.mark.exhaustive),
@@ -172,7 +172,7 @@ def test_manual_optimization(script: Script) -> None:
 
 
 @both
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.exhaustive), 2])
 def test_a_stopped_job_continues_to_the_result_of_the_script_alone(script: Script, library: str, ranks: int) -> None:
     alone = script.run(library, ranks, in_job=False)
     stopped = script.run(f"{library} slow term:1", ranks)

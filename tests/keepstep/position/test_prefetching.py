@@ -156,13 +156,13 @@ def filtered_and_delayed(batches: Any) -> Iterator[Any]:
 WRAPS = [iter, threaded, pooled, filled_first, delayed, lined_up, Preloader, filtered, threaded_and_delayed, filtered_and_delayed]
 WAYS = ["", "per epoch", "holds nothing", "accumulates", "skips", "loader, per epoch, holds nothing", "stateful", "stateful, per epoch"]
 WAYS += ["accumulates, per epoch", "skips, per epoch", "stateful, accumulates, skips"]
-FAST = [(threaded, "stateful, accumulates, skips"), (delayed, "stateful, per epoch"), (lined_up, "holds nothing"), (iter, "skips")]
-FAST += [(iter, "stateful, generator, per epoch"), (lined_up, "stateful, generator")]
-SLOW = [pytest.param(wrap, way, marks=pytest.mark.slow) for wrap, way in zip(WRAPS, WAYS, strict=False)]
+PAIRS = [(threaded, "stateful, accumulates, skips"), (delayed, "stateful, per epoch"), (lined_up, "holds nothing"), (iter, "skips")]
+PAIRS += [(iter, "stateful, generator, per epoch"), (lined_up, "stateful, generator")]
+PAIRS += zip(WRAPS, WAYS, strict=False)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("wrap", "way"), FAST + SLOW)
+@pytest.mark.parametrize(("wrap", "way"), PAIRS)
 def test_no_sample_is_skipped_or_repeated(shm: Path, wrap: Wrap, way: str) -> None:
     repeated = check_restarts(shm, wrap, way, [4, 6, 7, 10])
     assert repeated == 0 or wrap is not iter  # behind a prefetcher, a snapshot may wait

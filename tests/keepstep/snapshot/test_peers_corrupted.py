@@ -38,7 +38,7 @@ def write(path: Path, at: int, data: bytes) -> None:
         file.write(data)
 
 
-@pytest.mark.parametrize("seed", [*range(40), *(pytest.param(n, marks=pytest.mark.slow) for n in range(40, 240))])
+@pytest.mark.parametrize("seed", [*range(40), *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(40, 240))])
 def test_corrupted_snapshots_and_copies_give_the_newest_state_that_is_left(shm: Path, seed: int) -> None:
     """Up to four files of both nodes are damaged. What the nodes then call whole is right, and no older than intact files allow."""
     with trained(shm, 2) as nodes:

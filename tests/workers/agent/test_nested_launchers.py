@@ -60,7 +60,12 @@ time.sleep(60)  # it waits for the other one
             ("of 2, started by multiprocessing", "processes_per_node: 2}"),
         ),
         (SPAWNS.replace("GROUP", "False").replace("METHOD", "'fork'"), None, ("the second process for rank 0", "call your training")),
-        (LIGHTNING, None, ("this process is rank 1 of 2, started by another launcher", "[python, case.py]", "processes_per_node: 2}")),
+        pytest.param(
+            LIGHTNING,
+            None,
+            ("this process is rank 1 of 2, started by another launcher", "[python, case.py]", "processes_per_node: 2}"),
+            marks=pytest.mark.exhaustive,
+        ),
     ],
     ids=["torchrun", "spawn", "fork", "lightning"],
 )
