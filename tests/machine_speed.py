@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import time
 from collections.abc import Iterator
@@ -20,7 +21,11 @@ def stretch_by_load(limit_s: float) -> float:
 def limit_cpu_time(million_additions: float) -> Iterator[None]:
     """Fail if the block takes this process more CPU time than that many additions in a Python loop. 30 million take about a second."""
     began = time.process_time()
-    yield
+    gc.disable()  # one full collection takes seconds after other tests have imported the frameworks
+    try:
+        yield
+    finally:
+        gc.enable()
     used_s = time.process_time() - began
 
     began = time.thread_time()

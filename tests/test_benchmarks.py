@@ -71,7 +71,7 @@ def test_a_snapshot_and_a_checkpoint_are_measured(monkeypatch: pytest.MonkeyPatc
     assert list(storage.iterdir()) == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_turn_of_undisturbed_training_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
     overhead = __import__("overhead")

@@ -18,6 +18,8 @@ from packaging.utils import canonicalize_name
 from keepstep.cli.main import SERVER_COMMANDS
 from keepstep.frameworks.versions import TESTED, untested_libraries
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[1]
 MAIN = "from keepstep.cli.main import main; main()"
 
@@ -84,7 +86,6 @@ def test_the_light_package_stays_light(wheels: Path) -> None:
     assert sum(file.size or 0 for package in packages.values() for file in package.files or ()) < 90e6
 
 
-@pytest.mark.slow
 def test_the_light_package_trains_and_has_the_commands_of_the_client(wheels: Path, light: Path) -> None:
     path = [wheels / "keepstep", light]
     script = "import keepstep; run = keepstep.start(); run.restore(data=keepstep.data.Batches(8, 2)); run.step(); print(run.steps)"
@@ -93,7 +94,6 @@ def test_the_light_package_trains_and_has_the_commands_of_the_client(wheels: Pat
     assert "Install keepstep[server]" in python(path, MAIN, "up", code=2)
 
 
-@pytest.mark.slow
 def test_the_server_adds_its_commands_and_can_create_the_database(wheels: Path, tmp_path: Path) -> None:
     path = [wheels / "keepstep", wheels / "keepstep_server"]
     assert "upgraded the database" in python(path, MAIN, "db", "upgrade", "--state-dir", str(tmp_path / "state"))
@@ -101,7 +101,6 @@ def test_the_server_adds_its_commands_and_can_create_the_database(wheels: Path, 
     assert set(SERVER_COMMANDS) <= {line.split()[0] for line in listed.splitlines() if line}
 
 
-@pytest.mark.slow
 def test_the_demo_has_its_example(wheels: Path) -> None:
     found = Path(python([wheels / "keepstep_server"], "from api.cli.demo import EXAMPLE; print(EXAMPLE)").strip())
     assert found.is_relative_to(wheels)

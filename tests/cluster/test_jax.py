@@ -38,6 +38,16 @@ def sharded(server: Server, **spec: Any) -> Job:
 
 
 @pytest.mark.promise
+def test_shards_survive_a_kill_and_cancel_ends_ranks_that_wait_in_a_collective(server: Server) -> None:
+    job = sharded(server, checkpoint={"snapshot_every_steps": 1})  # the script checks its state in each step
+    kill(job.pid(0))
+    incident = job.recovered(1, 120)
+    assert (incident["blamed_rank"], incident["restored_from"]) == (0, "memory")
+    assert incident["lost_steps"] <= 1
+    job.assert_cancel_ends_a_sleeper()
+
+
+@pytest.mark.exhaustive
 def test_the_example_survives_three_kills(server: Server) -> None:
     job = example(server)
     job.wait_step(1, 120)
@@ -82,10 +92,6 @@ def test_blame_profile_suspend_and_nan(server: Server) -> None:
     assert len(job.items("incidents")) == 3
     job.assert_nan_rolls_back_once()
     assert job.items("incidents")[-1]["blamed_rank"] == 1
-
-
-def test_cancel_ends_ranks_that_wait_in_a_collective(server: Server) -> None:
-    sharded(server).assert_cancel_ends_a_sleeper()
 
 
 @pytest.mark.parametrize(

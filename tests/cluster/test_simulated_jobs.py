@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
 DEVICES = SIMULATED | FOUR_GPUS | {"ACCELERATE_USE_CPU": "false"}
 
 
+@pytest.mark.exhaustive
 def test_ddp_on_two_devices_of_a_node_survives_the_loss_of_a_rank(server: Server, tmp_path: Path) -> None:
     skip_without_compiler()
     job = held_jobs.submit(server, "with_torch.py", 1, WRAPPER="ddp", HOLDS=str(RANK_DIES_AT), **DEVICES)

@@ -23,9 +23,22 @@ def make_steps(job: Job, count: int) -> None:
     wait_for(f"step {goal}", lambda: max(job.steps(0), default=0) >= goal, 180)
 
 
+@pytest.mark.promise
+def test_a_mirrored_fit_survives_a_kill_in_the_middle_of_an_epoch(server: Server) -> None:
+    spec = MIRRORED | {"checkpoint": {"snapshot_every_steps": 1}}
+    job = server.script("mirrors", env={"HOLD": "8"}, **spec)
+    undisturbed = server.script("mirrors", **spec)
+    wait_for("step 8", (job.home / "work" / "held").exists, 180)
+    kill(job.pid(0))
+    assert [each.wait(180)["state"] for each in (job, undisturbed)] == ["SUCCEEDED"] * 2
+    (incident,) = job.items("incidents")
+    assert (incident["restored_from"], incident["resumed_step"]) == ("memory", 7)
+    assert weights(job) == weights(undisturbed)
+
+
 @pytest.mark.parametrize(
     ("strategy", "resources"),
-    [("multi_worker_mirrored", {"nodes": 2}), pytest.param("mirrored", {"nodes": 1, "devices_per_node": 2}, marks=pytest.mark.promise)],
+    [("multi_worker_mirrored", {"nodes": 2}), ("mirrored", {"nodes": 1, "devices_per_node": 2})],
 )
 @pytest.mark.exhaustive
 def test_the_example_survives_the_loss_of_a_rank_an_agent_and_a_node(server: Server, strategy: str, resources: dict[str, int]) -> None:

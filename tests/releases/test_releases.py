@@ -70,6 +70,7 @@ def test_its_logs_checkpoints_and_pages_open(release: Path, server: Running) -> 
         assert (newest.step, newest.problem, catalog.verify(newest.url)) == (job["step"], None, None)
 
 
+@pytest.mark.slow
 def test_its_checkpoints_load_and_export(release: Path, server: Running, tmp_path: Path) -> None:
     from safetensors.torch import load_file
     from torch import nn, optim

@@ -259,7 +259,7 @@ def test_a_job_pays_for_both_timesheets_if_all_state_is_lost(run: Run) -> None:
     assert ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at, abs=1)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_hundred_jobs_add_up(run: Run) -> None:
     for _ in range(100):
         short_job(run, cpus=0.125)
