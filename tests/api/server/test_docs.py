@@ -14,7 +14,7 @@ import pytest
 
 from api.server.app import ABOUT
 from tests.api.conftest import Running
-from tests.api.curl_guide import ROOT, SETUP, THREE_CALLS
+from tests.api.curl_guide import OTHER_CALLS, ROOT, SETUP, THREE_CALLS
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +40,11 @@ def test_the_page_opens_with_the_calls_of_the_guide() -> None:
 
 
 def test_the_readme_has_the_calls_of_the_guide() -> None:
-    assert THREE_CALLS in (ROOT / "README.md").read_text()
+    readme = (ROOT / "README.md").read_text()
+    assert SETUP in readme
+    assert THREE_CALLS in readme
+    calls = {line for line in readme.splitlines() if line.startswith("curl ")}
+    assert calls <= {*THREE_CALLS.splitlines(), *OTHER_CALLS}
 
 
 @pytest.mark.skipif(BROWSER is None, reason="no chromium on PATH")
