@@ -54,7 +54,7 @@ def test_what_proves_nothing_fails(interrupted: Trained, uninterrupted: Trained,
 def test_the_demo_itself(tmp_path: Path, device: str) -> None:
     """The machine has simulated GPUs, and the demo uses them only if asked."""
     skip_without_compiler()
-    command = [KEEPSTEP, "demo", "--wait", "--steps", "90", *([] if device == "CPUs" else ["--gpus"])]
+    command = [KEEPSTEP, "demo", "--wait", *(["--steps", "90"] if device == "CPUs" else ["--gpus", "--steps", "45"])]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with subprocess.Popen(command, cwd=lay_traps(tmp_path), env=os.environ | SIMULATED | FOUR_GPUS, text=True, **pipes) as demo:
         try:

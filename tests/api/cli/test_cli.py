@@ -98,6 +98,7 @@ def test_a_job_names_its_folder(server: Running, tmp_path: Path) -> None:
 
 def test_a_command_in_one_piece_gets_a_hint(server: Running, tmp_path: Path) -> None:
     (tmp_path / "a b.py").touch()
+    (tmp_path / "run").touch()
     for command, hint in ((["python train.py --lr 1"], "[python, train.py, --lr, '1']"), (["python", "a b.py"], None), (["./run"], None)):
         done = keepstep("submit", "-d", "-f", str(job_file(tmp_path, command=command)))
         assert done.returncode == 0

@@ -166,7 +166,7 @@ def test_silence_of_scripts_that_report_no_steps(silence_s: float | None, ages: 
     found = silence(group(Stage.TRAINING, reports_steps=False, given=spec(silence_s=silence_s)), look(*statuses), ranks, NOW)
     assert (found is not None and found.over) is is_hang
     if found is not None and found.over:
-        assert (found.said, found.setting) == ("no log output and no CPU time for 61.0 s", "the limit is 60 s, set by timeouts.silence_s")
+        assert (found.said, found.setting) == ("no log output and no CPU time for 61.0 s", "the limit is 1 min, set by timeouts.silence_s")
 
 
 @pytest.mark.parametrize(
