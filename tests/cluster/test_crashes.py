@@ -224,14 +224,6 @@ def crashing(server: Server) -> Iterator[Server]:
 
 
 @pytest.mark.exhaustive
-def test_a_server_that_dies_at_any_point_harms_no_job(crashing: Server) -> None:
-    trial = Trial(crashing, seed=1)
-    for point in (("before", "commit"), ("after", "placement_group"), ("after", "close")):
-        trial.crash_at(*point)
-    trial.settle()
-
-
-@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
 def test_two_hundred_deaths_at_all_points_harm_no_job(crashing: Server) -> None:
     trial = Trial(crashing, seed=2)

@@ -91,12 +91,11 @@ def cancel(server: Server, job: Job, rng: random.Random) -> None:
         assert answer.status_code == 200, answer.text
 
 
-@pytest.mark.parametrize(("submits", "kills"), [(6, 2), (200, 50)])
 @pytest.mark.exhaustive
-def test_submits_kills_and_cancels_at_any_moment_leave_nothing(server: Server, submits: int, kills: int) -> None:
+def test_submits_kills_and_cancels_at_any_moment_leave_nothing(server: Server) -> None:
     before = ray_view(server.state_dir / "cluster.json")
     assert before["free"] == before["total"], "another test has left something"
-    order = ["submit"] * submits + ["kill"] * kills
+    order = ["submit"] * 200 + ["kill"] * 50
     random.Random(SEED).shuffle(order)
 
     def one(number: int) -> tuple[str, Job]:

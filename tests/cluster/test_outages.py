@@ -133,9 +133,8 @@ def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server, 
     job.assert_nothing_left()
 
 
-@pytest.mark.parametrize("seconds", [12, 40])
 @pytest.mark.exhaustive
-def test_a_job_is_seen_and_recovers_while_rays_control_service_stands_still(own_server: Server, seconds: int) -> None:
+def test_a_job_is_seen_and_recovers_while_rays_control_service_stands_still(own_server: Server) -> None:
     job = own_server.training(checkpoint={"every_steps": 20})
     job.wait_step(10)
     victim, cluster = job.pid(1), embedded_cluster.find(own_server.state_dir)
@@ -146,7 +145,7 @@ def test_a_job_is_seen_and_recovers_while_rays_control_service_stands_still(own_
     try:
         kill(victim)
         job.recovered(1)
-        goes_on(job, still_since + seconds)
+        goes_on(job, still_since + 40)
         job.wait_step(job.get()["step"] + 1)
         now = job.get()
     finally:

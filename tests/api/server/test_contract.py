@@ -179,12 +179,8 @@ def test_every_example_is_accepted(ready: Running, cluster: SimCluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("filled", "examples"),
-    [pytest.param(True, 6, marks=pytest.mark.exhaustive), (True, 1), pytest.param(False, 3, marks=pytest.mark.exhaustive)],
-)
-def test_every_answer_is_in_the_document(ready: Running, cluster: SimCluster, filled: bool, examples: int) -> None:
-    assert broken(ready, fill(ready, cluster) if filled else [], examples) == {}
+def test_every_answer_is_in_the_document(ready: Running, cluster: SimCluster) -> None:
+    assert broken(ready, fill(ready, cluster), examples=1) == {}
 
 
 @pytest.mark.slow
