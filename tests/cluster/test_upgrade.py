@@ -1,4 +1,4 @@
-"""The wheels of release 0.1 run a job, and this version takes over. It must end like a job that nothing has disturbed."""
+"""The wheels of an older release run a job, and this version takes over. It must end like a job that nothing has disturbed."""
 
 from __future__ import annotations
 
@@ -19,16 +19,21 @@ from tests.cluster.moving import curve
 from tests.releases.record import HERE, train
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
-RELEASE = "955aa0db"  # the commit of 0.1
+COMMITS = {"0.1": "955aa0db", "0.2": "9ede6201"}
 SLOW = {"STEP_S": "0.4"}  # so that the job outlasts the upgrade
 RAY = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "0" * 64, "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # the last one: stay on loopback
 
 
 @pytest.fixture(scope="module")
 def old(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The program of release 0.1, in an environment that takes all other packages from this one."""
-    folder = tmp_path_factory.mktemp("release")
-    archive = subprocess.run(["git", "archive", "--prefix=source/", RELEASE], cwd=HERE.parents[1], capture_output=True, check=False)
+    return install_release("0.1", tmp_path_factory.mktemp("release"))
+
+
+def install_release(version: str, folder: Path) -> str:
+    """Return the release's program, in an environment that takes all other packages from this one."""
+    archive = subprocess.run(
+        ["git", "archive", "--prefix=source/", COMMITS[version]], cwd=HERE.parents[1], capture_output=True, check=False
+    )
     if archive.returncode:
         pytest.skip("needs the history of the repository")
     subprocess.run(["tar", "x"], input=archive.stdout, cwd=folder, check=True)
@@ -134,3 +139,24 @@ def test_a_new_server_takes_over_in_an_older_cluster_and_saves_its_jobs_for_the_
             (job.home / "work" / "hurry").touch()
             job.wait(120)
             assert_undisturbed(job, train(server, "twin"), kills=1)
+
+
+@pytest.mark.exhaustive
+def test_a_new_server_reads_the_reports_of_the_last_release(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    last = install_release("0.2", tmp_path_factory.mktemp("release"))
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with head(last, port), server_in(tmp_path / "state", KEEPSTEP_RAY_ADDRESS=f"127.0.0.1:{port}", **RAY) as server:
+        server.up((last,), with_size=False)
+        job = train(server, "old", SLOW)
+        stop(server)
+        server.up(with_size=False)
+        server.start_monitor(server.get("/nodes")["items"][0]["name"])
+        server.post(f"/jobs/{job.id}/drills", {"fault": "kill", "rank": 1}).raise_for_status()
+        job.recovered(1)
+        twin = train(server, "twin")
+        for one in (job, twin):
+            (one.home / "work" / "hurry").touch()
+        assert [(one.wait(180)["state"], one.get()["attempt"]) for one in (job, twin)] == [("SUCCEEDED", 1)] * 2
+        assert job.log(0).splitlines()[-1] == twin.log(0).splitlines()[-1]
+        assert "keepstep_reconciler_errors_total 0.0" in server.http.get("/metrics").text
