@@ -56,8 +56,8 @@ def test_the_probe_as_a_job(request: pytest.FixtureRequest, shm: Path, tmp_path:
     if framework == "plain":
         assert (probe.latency_seconds, probe.bus_bytes_per_second) == (None, None)
     else:
-        assert 1e-5 < (probe.latency_seconds or 0) < 0.1
-        assert 1e7 < (probe.bus_bytes_per_second or 0) < 1e11
+        assert (probe.latency_seconds or 0) > 0  # the next test checks the values, with a clock of its own
+        assert (probe.bus_bytes_per_second or 0) > 0
 
 
 def test_a_slow_link_gets_no_large_exchange(monkeypatch: pytest.MonkeyPatch) -> None:

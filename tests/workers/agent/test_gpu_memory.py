@@ -63,6 +63,7 @@ def after_first_launch(gpu: Path, script: str, then: Callable[[Led], Awaitable[N
 def test_a_restart_waits_for_the_memory_of_ended_ranks_only(gpu: Path) -> None:
     async def restart(group: Led) -> None:
         (agent,) = group.agents
+        assert agent.status().ranks[0].node_gpus == ("1",)
         use(gpu, 73, ENDED, 70)
         launch = asyncio.create_task(group.launch())
         assert not (await asyncio.wait([launch], timeout=1))[0]
