@@ -416,7 +416,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         """Return a study as a job that you can ``plan`` and ``submit``. ``options``: more fields of the spec's section ``study``.
 
         Only the kind "compare" takes several jobs. It uploads the code of all but the first now. Raises BadInput."""
-        first, *others = map(_read, jobs)
+        first, *others = _read_rivals(jobs) if len(jobs) > 1 else map(_read, jobs)
         specs, secrets = [], dict(first.spec.get("secrets") or {})
         for other in others:
             specs.append(spec := dict(other.spec))
@@ -497,6 +497,16 @@ def _read(job: Mapping[str, Any] | Path | str | JobFile) -> JobFile:
     from keepstep.client import job_file
 
     return job if isinstance(job, job_file.JobFile) else job_file.read(job)
+
+
+def _read_rivals(jobs: Sequence[Mapping[str, Any] | Path | str]) -> list[JobFile]:
+    """Name the jobs that have no name after their files, or else their folders. The server would name them all after one script."""
+    paths = {number: Path(job).absolute() for number, job in enumerate(jobs) if isinstance(job, Path | str)}
+    stems_differ = len({path.stem for path in paths.values()}) == len(paths)
+    rivals = [_read(job) for job in jobs]
+    for number, path in paths.items():
+        rivals[number].spec.setdefault("name", path.stem if stems_differ else path.parent.name)
+    return rivals
 
 
 def _path(job: str, *rest: str) -> str:

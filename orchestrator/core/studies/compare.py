@@ -8,6 +8,7 @@ All jobs are priced for equal work, and the lowest total wins.
 from __future__ import annotations
 
 import json
+import math
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -43,6 +44,7 @@ class CostRanking:
     rows: Mapping[str, Row]
     totals: Mapping[str, Spread]
     format_total: Callable[[float], str]
+    caveat: str = ""
 
     @property
     def leaders(self) -> list[str]:
@@ -121,8 +123,7 @@ def _run_trials(trials: Trials, specs: Mapping[str, JobSpec], length: RunLength 
             raise Unusable(" ".join(failures.values()))
         if length and length.key in failures:
             raise Unusable(f"{failures[length.key]} That job sets the length of the full run, so fix it or leave it out.")
-        if length:
-            _require_equal_work(trials, jobs)
+        _require_equal_work(trials, jobs)
     return jobs, [*failures.values()]
 
 
@@ -171,7 +172,21 @@ def _choose_ranking(trials: Trials, jobs: Mapping[str, ComparedJob], length: Run
             raise Unusable(_describe_miss(trials, [jobs[length.key].name]))
         length = RunLength(arrived[0], samples.steps[arrived[0]][0])
     by_progress = _rank_jobs(trials, jobs, equal_work.match_progress(jobs, length, study))
-    return by_samples if by_samples and set(by_samples.leaders) == set(by_progress.leaders) else by_progress
+    if by_samples is None or set(by_samples.leaders) != set(by_progress.leaders):
+        return by_progress
+    return replace(by_samples, caveat=_describe_other_totals(jobs, by_samples, by_progress, study))
+
+
+def _describe_other_totals(jobs: Mapping[str, ComparedJob], by_samples: CostRanking, by_progress: CostRanking, study: Study) -> str:
+    """Name the totals for equal progress that differ from those for equal samples. A job that missed the target has none."""
+    totals = [
+        f"{jobs[key].name} costs {by_progress.format_total(total.value)}"
+        for key, total in by_progress.totals.items()
+        if not jobs[key].missed_target and not math.isclose(total.value, by_samples.totals[key].value, rel_tol=NOISE)
+    ]
+    if not totals:
+        return ""
+    return f"If the jobs keep learning as they did up to {describe_target(study)}, {' and '.join(totals)} for the same result."
 
 
 def _rank_jobs(trials: Trials, jobs: Mapping[str, ComparedJob], work: EqualWork) -> CostRanking:
@@ -220,6 +235,8 @@ def _judge(trials: Trials, jobs: Mapping[str, ComparedJob], ranking: CostRanking
     else:
         sentences = [f"Use {_label_job(jobs[best])}: {figures}"]
     sentences.append(f"Each job is priced for {ranking.work.text}.")
+    if ranking.caveat:
+        sentences.append(ranking.caveat)
     if missed:
         sentences.append(f"{' and '.join(missed)} did not reach {describe_target(trials.study)} in every trial, and may cost more.")
     if trials.study.repeats == 1:

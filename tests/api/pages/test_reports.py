@@ -92,3 +92,14 @@ def test_refusals(server: Running, tmp_path: Path, arguments: str, words: str) -
     server.submit(name="tune", sweep={"parameters": {"X": [1]}})
     done = keepstep(*arguments.replace("FILE", str(job_file(tmp_path))).split())
     assert (done.returncode, words in done.stderr) == (2, True), done.stderr
+
+
+@pytest.mark.usefixtures("server")
+@pytest.mark.parametrize("files", [["eager.yaml", "compiled.yaml"], ["eager/job.yaml", "compiled/job.yaml"]])
+def test_compared_jobs_without_names_are_named_after_their_files(tmp_path: Path, files: list[str]) -> None:
+    paths = [tmp_path / file for file in files]
+    for path in paths:
+        path.parent.mkdir(exist_ok=True)
+        path.write_text("framework: plain\ncommand: train")
+    study = json.loads(keepstep("study", "compare", *map(str, paths), "--total-steps", "500", "-d", "--json").stdout)
+    assert (study["name"], study["spec"]["study"]["others"][0]["name"]) == ("eager-compare", "compiled")

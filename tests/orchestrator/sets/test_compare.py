@@ -56,6 +56,7 @@ def test_the_lowest_total_for_equal_work_wins(b: Figures, fields: dict[str, Any]
     [
         (FAST, {}, "winner", "Use b (JAX): its full run costs 50.10 USD, against 100.10 USD for a ("),
         (FAST, {"repeats": 1}, "winner", "the noise is unknown"),
+        (Figures(compute=1.2, learns=180), TARGET, "winner", "up to loss 2, b costs 356.19 USD for the same result."),
         (Figures(compute=0.97), {}, "tie", "b (JAX) is within the noise of a"),
         (Figures(compute=0.5, learns=900), TARGET, "winner", "b did not reach loss 2 in every trial, and may cost more"),
         (BASE, {"a": Figures(learns=900), **TARGET}, "winner", "Use b (JAX): its full run costs 100.10 USD"),
@@ -82,6 +83,7 @@ def test_ranges_that_overlap_are_a_tie() -> None:
         (BASE, {"job": {"success": {}}}, "study.total_steps=N", 0),
         (UNSEEN, {}, "study.batch=fixed", 1),
         (BASE, {"until": 50.0}, "harder target", 1),
+        (BASE, {"job": {"success": {}}, "until": 50.0}, "harder target", 1),
     ],
 )
 def test_it_refuses_as_early_as_it_can(given: Figures, fields: dict[str, Any], words: str, trials: int) -> None:
