@@ -6,6 +6,7 @@ Invariants: a spec never makes the server read its own files or environment; the
 from __future__ import annotations
 
 import json
+import shlex
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -24,6 +25,7 @@ from api.server.routes.bundles import LIMITS, STORE_S
 from keepstep.client import job_file
 from keepstep.client.answers import FieldProblem
 from keepstep.client.errors import BadInput
+from keepstep.client.exposed_secrets import has_written_secrets
 from orchestrator.adapters.storage.code_archives import StagedBundle, stage_bundle
 from orchestrator.core.spec import JobSpec
 from orchestrator.use_cases import UseCases
@@ -64,7 +66,8 @@ async def read_submission(request: Request) -> AsyncIterator[Submission]:
     form = await body.read_form(request, max_files=len(PARTS))
     try:
         _check_parts(form)
-        fields = await PARSING.ask(_parse_job_file, await _read_part(form["spec"]))
+        written = await _read_part(form["spec"])
+        fields = await PARSING.ask(_parse_job_file, written)
         upload = form.get("code")
         if not isinstance(upload, UploadFile):
             yield Submission(await PARSING.ask(validate_spec, fields))
@@ -74,6 +77,8 @@ async def read_submission(request: Request) -> AsyncIterator[Submission]:
         fields.pop("working_dir", None)
         async with stage_code(upload.file) as code:
             spec = await PARSING.ask(validate_spec, fields | {"bundle": code.sha256})
+            if has_written_secrets(fields):
+                await PARSING.ask(_refuse_packed_job_file, written, code)
             yield Submission(spec, code)
     finally:
         await form.close()
@@ -122,6 +127,13 @@ def _check_parts(form: FormData) -> None:
     code = form.get("code")
     if isinstance(code, str) and code:  # /docs sends empty text if no file was chosen
         raise _refusal("code", f"must be a file, so it needs the @; {USAGE}")
+
+
+def _refuse_packed_job_file(written: bytes, code: StagedBundle) -> None:
+    name = code.find_copy(written)
+    if name is not None:
+        problem = f"contains the job file {name} with the values of its secrets, and all viewers of the job can download its code"
+        raise _refusal("code", f"{problem}; remove that file with `zip -d code.zip {shlex.quote(name)}`, or pack the code without it")
 
 
 async def _read_part(part: UploadFile | str) -> bytes:

@@ -1,14 +1,19 @@
-"""Turns a `command` that is one string into program and arguments. PURE.
+"""Turns a `command` that is one string into program and arguments, and finds the Python program in them. PURE.
 
 A string is split as a shell would split it, so that `python train.py` keeps its warm start. Only one that needs a shell gets one.
 """
 
 from __future__ import annotations
 
+import posixpath
 import re
 import shlex
+from collections.abc import Sequence
+
+from keepstep.rank.program import Program, parse_python
 
 SHELL = ("bash", "-eo", "pipefail", "-c")  # otherwise `python train.py | tee log` would succeed after a crash
+_INTERPRETER = re.compile(r"python(3(\.\d+)?)?")
 _QUOTED = re.compile(r"""'[^']*'|"(?:[^"\\$`]|\\["\\])*+"|\\.""", re.DOTALL)  # without anything that a shell expands
 _SYNTAX = re.compile(r"[|&;<>()$`*?{\n\r\\]|(?:^|\s)#|(?:^|[\s=])~|^\w+=|^(?:[.!]|cd|eval|exec|exit|source|time)(?:\s|$)")
 
@@ -22,3 +27,10 @@ def words(text: str) -> list[str]:
         return shlex.split(joined)
     except ValueError:
         raise ValueError("has a quote that is not closed; close it, or write the command as a list") from None
+
+
+def find_python_program(command: Sequence[str]) -> Program | None:
+    """Return what ``command`` runs if it starts any Python, such as `python3.12` or `.venv/bin/python`."""
+    if not _INTERPRETER.fullmatch(posixpath.basename(command[0])):
+        return None
+    return parse_python(["python", *command[1:]])

@@ -14,9 +14,9 @@ from typing import Any
 
 from keepstep.client import commands
 from keepstep.client.errors import BadInput
+from keepstep.client.exposed_secrets import has_written_secrets
 from keepstep.client.file_paths import is_plain_path
 from keepstep.launcher.translation import rank_command
-from keepstep.rank.program import parse_python
 
 
 def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:
@@ -35,12 +35,13 @@ def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:
     return True
 
 
-def refuse_written_secrets(secrets: object) -> None:
-    """Raise BadInput if a job file's ``secrets`` have values. The file is part of its folder, which all viewers of the job can download."""
-    if isinstance(secrets, dict) and any(secrets.values()):
+def refuse_written_secrets(written: Mapping[str, Any]) -> None:
+    """Raise BadInput if a job file has the values of secrets. The file is part of its folder, which all viewers of the job can download."""
+    if has_written_secrets(written):
         raise BadInput(
-            "working_dir: is required here, because the default could upload this job file with the values of its secrets. "
-            "Write null to read them from your environment, or list the file in .keepstepignore and set `working_dir: .`"
+            "working_dir: is required here, because the default could upload this job file with the values of its secrets, "
+            "from `secrets` or `env`. Write null to read them from your environment, "
+            "or list the file in .keepstepignore and set `working_dir: .`"
         )
 
 
@@ -60,7 +61,7 @@ def _names_local_code(command: Any, folder: Path) -> bool:
 
 
 def _runs_relative_script(words: list[str]) -> bool:
-    program = parse_python(rank_command("pytorch", words), python="python")
+    program = commands.find_python_program(rank_command("pytorch", words))
     if program is not None and program.kind == "script":
         return _stays_inside(program.argv[0])
     return words[0].startswith("./") and _stays_inside(words[0])

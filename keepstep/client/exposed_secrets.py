@@ -23,6 +23,17 @@ def exposed(env: Mapping[str, str]) -> list[str]:
     return [name for name, value in env.items() if SECRET_NAME.search(name) or has_url_secret(value)]
 
 
+def has_written_secrets(spec: Mapping[str, object]) -> bool:
+    """Return whether a job file has the value of a secret, in ``secrets`` or in ``env``. ``spec`` need not be valid."""
+    return bool(_select_values(spec.get("secrets")) or exposed(_select_values(spec.get("env"))))
+
+
+def _select_values(section: object) -> dict[str, str]:
+    if not isinstance(section, Mapping):
+        return {}
+    return {str(name): str(value) for name, value in section.items() if value}
+
+
 def has_url_secret(text: str) -> bool:
     """Return whether ``text`` contains a URL with a password or a secret parameter."""
     return "://" in text and (any(map(_ends_with_password, text.split("@")[:-1])) or _has_secret_parameter(text))

@@ -20,7 +20,7 @@ import yaml
 from keepstep.client.default_folder import needs_folder, refuse_written_secrets
 from keepstep.client.duplicate_keys import TWICE, Pairs, doubled
 from keepstep.client.errors import BadInput
-from keepstep.client.field_paths import ENTRIES, split_field_name
+from keepstep.client.field_paths import ENTRIES, GOAL_REQUIRED, lacks_goal, split_field_name
 from keepstep.client.packing import within_limits
 from keepstep.client.upload_survey import Survey, survey
 from keepstep.client.yaml_text import Loader, explain
@@ -66,12 +66,12 @@ def read(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | No
     else:
         path = Path(source)
         spec, base = _parsed(path), Path() if str(path) == "-" else path.parent
-    written_secrets = spec.get("secrets")
+    written = dict(spec)
     if changes:
         spec, base = changed(spec, changes), Path() if "working_dir" in changes else base
     is_file = not isinstance(source, Mapping) and Path(source).is_file()
     if is_file and "working_dir" not in spec and needs_folder(spec, base):
-        refuse_written_secrets(written_secrets)
+        refuse_written_secrets(written)
         spec["working_dir"] = "."
     skips_folder = is_file and "working_dir" not in spec and spec.get("bundle") is None
     folder = spec.pop("working_dir", None)
@@ -84,6 +84,8 @@ def read(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | No
 
 def changed(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``spec`` with new values by dotted name. As in a retry, a mapping changes only the entries that it names. Raises BadInput."""
+    if lacks_goal(changes):
+        raise BadInput(f"sweep.metric.goal: {GOAL_REQUIRED}")
     new = dict(spec)
     for name, value in changes.items():
         section, *below = split_field_name(name)

@@ -8,9 +8,9 @@ import shlex
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from keepstep.client.commands import find_python_program
 from keepstep.client.file_paths import is_plain_path
 from keepstep.launcher.translation import rank_command
-from keepstep.rank.program import parse_python
 from orchestrator.core.missing_files import REMEDY, find_ignore_rule
 from orchestrator.core.sets.values import extremes, with_values
 from orchestrator.core.spec import JobSpec
@@ -32,7 +32,7 @@ def find_script(spec: JobSpec) -> str | None:
     """Return the path in the job's code that a rank runs, as in `python train.py` or `./run.sh`. None if only the node can tell."""
     member = with_values(spec, spec.name, extremes(spec.sweep)[0]) if spec.sweep else spec
     command = rank_command(spec.framework, member.command)
-    program = parse_python(command, python="python")
+    program = find_python_program(command)
     if program is not None and program.kind == "script":
         script = program.argv[0].removeprefix("./")
     elif command[0].startswith("./"):

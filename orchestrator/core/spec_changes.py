@@ -10,7 +10,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from keepstep.client.field_paths import ENTRIES, split_field_name
+from keepstep.client.field_paths import ENTRIES, GOAL_REQUIRED, lacks_goal, split_field_name
 from orchestrator.core.spec import JobSpec, dump
 from orchestrator.core.spec_errors import FieldError, InvalidSpec, problems, section_of
 from orchestrator.core.spec_sections import FOLLOW_GPUS
@@ -30,8 +30,8 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
     whole["resources"] |= dict.fromkeys(spec.resources.left_open)
     if spec.roles is not None:
         del whole["resources"]["processes_per_node"]  # follows from roles and nodes
-    if "sweep.metric.name" in changes and "sweep.metric.goal" not in changes:  # the old goal may rank the new metric upside down
-        raise InvalidSpec(FieldError("sweep.metric.goal", "is required if a retry changes the metric; set it to minimize or maximize"))
+    if lacks_goal(changes):
+        raise InvalidSpec(FieldError("sweep.metric.goal", GOAL_REQUIRED))
     changed: set[tuple[str, ...]] = set()
     for where, value in _leaves(changes):
         if where in changed:

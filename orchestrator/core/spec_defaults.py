@@ -15,10 +15,10 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from keepstep.client.commands import SHELL, find_python_program
 from keepstep.client.invisible_characters import is_hidden
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.launcher.translation import BadCommand, parse_launch, rank_command
-from keepstep.rank.program import parse_python
 from orchestrator.core.model import Node, NodeState
 from orchestrator.core.resources import need_per_node
 from orchestrator.core.sets.values import extremes, with_values
@@ -75,7 +75,9 @@ def chosen_values(spec: JobSpec, chosen: Collection[str]) -> dict[str, Any]:
 
 def derive_name(command: Sequence[str]) -> str:
     """Return the name of the script or module, else of the program; "job" if that is not a valid name."""
-    program = parse_python(rank_command("pytorch", command))
+    if tuple(command[:-1]) == SHELL:
+        command = command[-1].replace(";", " ").split() or command
+    program = find_python_program(rank_command("pytorch", command))
     if program is not None and program.kind == "module":
         name = program.argv[0]
     else:
@@ -101,8 +103,10 @@ def _count_ranks(spec: JobSpec, command: Sequence[str]) -> int:
 
 
 def _is_python_rank(command: Sequence[str]) -> bool:
-    program = parse_python(list(command), python=command[0])
-    return program is not None and not program.argv[0].startswith("torch.distributed.")  # those modules start ranks
+    program = find_python_program(command)
+    if program is None:
+        return command[0].endswith(".py")
+    return not program.argv[0].startswith("torch.distributed.")  # those modules start ranks
 
 
 def _share_of_node(resources: Resources, nodes: Sequence[Node]) -> tuple[float, float]:

@@ -38,6 +38,12 @@ class StagedBundle:
     sha256: str
     files: list[str]
 
+    def find_copy(self, content: bytes) -> str | None:
+        """Return the name of a file with the size and checksum of ``content``."""
+        wanted = (len(content), zlib.crc32(content))
+        with zipfile.ZipFile(self.path) as bundle:
+            return next((entry.filename for entry in bundle.infolist() if (entry.file_size, entry.CRC) == wanted), None)
+
 
 def stage_bundle(upload: IO[bytes], target: IO[bytes]) -> StagedBundle:
     """Write ``upload`` as a zip to the named file ``target``. Equal uploads give equal bundles. Raises BadBundle, OSError."""

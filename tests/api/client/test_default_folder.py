@@ -15,6 +15,7 @@ from keepstep.client.errors import BadInput
     [
         ("command: python train.py", True),
         ("command: python trian.py", True),
+        ("command: python3.11 trian.py", True),
         ("command: python -m train", True),
         ("command: python train.py -c 4", True),
         ("command: python -m train -c /shared/config.yaml", True),
@@ -42,13 +43,14 @@ def test_the_folder_goes_along_if_the_job_needs_it(tmp_path: Path, text: str, up
     assert (job_file.read(tmp_path / "job.yaml").upload is not None) is uploads
 
 
-def test_the_default_uploads_no_job_file_with_secret_values(tmp_path: Path) -> None:
+@pytest.mark.parametrize("section", ["secrets", "env"])
+def test_the_default_uploads_no_job_file_with_secret_values(tmp_path: Path, section: str) -> None:
     file = tmp_path / "job.yaml"
-    file.write_text("command: python train.py\nsecrets: {TOKEN: written}")
+    file.write_text(f"command: python train.py\n{section}: {{TOKEN: written}}")
     with pytest.raises(BadInput, match="values of its secrets"):
         job_file.read(file)
-    file.write_text("command: python train.py\nsecrets: {TOKEN: null}")
-    assert job_file.read(file, {"secrets.TOKEN": "given"}).upload is not None
+    file.write_text(f"command: python train.py\n{section}: {{TOKEN: null}}")
+    assert job_file.read(file, {f"{section}.TOKEN": "given"}).upload is not None
 
 
 def test_a_home_folder_is_uploaded_only_on_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

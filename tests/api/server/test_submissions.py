@@ -16,7 +16,7 @@ import pytest
 
 from orchestrator.adapters.storage import code_archives
 from orchestrator.core.states import JobState
-from tests.api.archives import zipped
+from tests.api.archives import zip_of, zipped
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 from tests.api.curl_guide import ROOT
@@ -123,6 +123,15 @@ def test_a_bad_spec_stores_no_code(server: Running) -> None:
         assert says in post(server, spec).text
     assert post(server, path=f"{JOBS}/plan").json()["warnings"] == []
     assert left_over(server) == []
+
+
+@pytest.mark.parametrize("section", ["secrets", "env"])
+def test_code_must_not_contain_the_job_file_with_its_secrets(server: Running, section: str) -> None:
+    spec = SPEC + f"{section}: {{HF_TOKEN: written}}"
+    refused = post(server, spec, zip_of(("train.py", b""), ("my job.yaml", spec.encode())))
+    assert "zip -d code.zip 'my job.yaml'" in refused.text
+    assert left_over(server) == []
+    assert post(server, spec, zip_of(("train.py", b""), ("job.yaml", SPEC.encode()))).status_code == 201
 
 
 def test_errors_do_not_multiply_a_long_name(server: Running) -> None:

@@ -46,6 +46,7 @@ def test_what_may_run_is_accepted(command: str | list[str], fields: dict[str, An
     [
         ("python trian.py", {}, True, "trian.py is not in the job's code. The nearest file is train.py;"),
         ("python3 -u old/trian.py", {}, True, "nearest file is old/train.py;"),
+        (".venv/bin/python3.12 trian.py", {}, True, "nearest file is train.py;"),
         ("torchrun --standalone train", {}, True, "nearest file is train.py;"),
         ("./rnu.sh", {}, True, "nearest file is run.sh;"),
         ("python evaluate.py", {}, True, "cd 'my code' && zip"),

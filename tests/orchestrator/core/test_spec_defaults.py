@@ -22,6 +22,8 @@ GONE = node("gone", 16, 4, 64, NodeState.UNREACHABLE)
     ("framework", "command", "more", "ranks", "warns"),
     [
         ("pytorch", "python a.py", {}, 4, False),
+        ("pytorch", "python3.12 a.py", {}, 4, False),
+        ("pytorch", "./a.py", {}, 4, False),
         ("lightning", "/opt/env/bin/python -m a", {}, 4, False),
         ("pytorch", "python a.py", {"resources": {"gpus_per_node": 4, "processes_per_node": 1}}, 1, True),
         ("pytorch", "python a.py $LR", {"sweep": {"parameters": {"LR": [1, 2]}}}, 4, False),
@@ -81,6 +83,14 @@ def test_chosen_ranks_have_the_usual_limits(command: str, nodes: int) -> None:
 @pytest.mark.parametrize("command", [["/"], [".."], ["job-aaaaaaaaaaaa"], ["python", "-m", "a/b"], ["a\nb.py"], [" "], ["x" * 300]])
 def test_a_derived_name_is_always_valid(command: list[str]) -> None:
     assert spec(name=derive_name(command)).name in ("job", "x" * 200)
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["python3.12 -m train", "cd src && python train.py; ls", "A=1 python train.py", "python train.py --lr $LR", "train | tee log"],
+)
+def test_a_job_is_named_after_its_script(command: str) -> None:
+    assert derive_name(spec(command=command).command) == "train"
 
 
 def test_a_cluster_without_gpus_says_so() -> None:
