@@ -119,9 +119,22 @@ def _message(item: Any, info: FieldInfo | None, section: type[BaseModel]) -> str
 def _describe_unknown_field(name: str, section: type[BaseModel]) -> str:
     known = list(public_fields(section))
     similar = get_close_matches(name.lower(), known, n=1, cutoff=0.75)
+    similar = similar or _find_longer_names(name.lower(), section)
     if similar:
         return f"unknown field; did you mean `{similar[0]}`?"
     return f"unknown field; known here: {', '.join(known) or 'none'}"
+
+
+def _find_longer_names(name: str, section: type[BaseModel]) -> list[str]:
+    """Return the dotted names of the fields in and below ``section`` that begin with the word ``name``."""
+    found = []
+    for field, info in public_fields(section).items():
+        if field == name or field.startswith(f"{name}_"):
+            found.append(field)
+        inner = section_of(info)
+        if inner is not None:
+            found += [f"{field}.{below}" for below in _find_longer_names(name, inner)]
+    return found
 
 
 def sentence(item: Any, allowed: str | None) -> str:

@@ -17,7 +17,7 @@ from keepstep.cli.commands import reports, show, watch
 from keepstep.cli.commands.checkpoints import parse_step
 from keepstep.cli.commands.follow import follow
 from keepstep.cli.commands.job_facts import format_settings, job_facts
-from keepstep.cli.commands.options import AsJson, JobRef, Reason, StateDir, amount, connect
+from keepstep.cli.commands.options import AsJson, FileArgument, FileOption, JobRef, Reason, StateDir, amount, choose_file, connect
 from keepstep.client import commands
 from keepstep.client.client import FINAL, Client
 from keepstep.client.drills import FAULTS
@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from keepstep.client.job_file import JobFile
     from keepstep.client.upload_survey import Survey
 
-FileArgument = Annotated[Path | None, typer.Argument(metavar="FILE", help="Job spec in YAML or JSON. `-` reads standard input.")]
-FileOption = Annotated[Path | None, typer.Option("-f", "--file", help="The same as FILE.")]
 Detach = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
 WaitFor = Annotated[bool, typer.Option("--wait", help="Wait until the job ends, without printing logs.")]
 Settings = Annotated[
@@ -69,16 +67,7 @@ def submit(
 
     Exit codes: 0 SUCCEEDED, or submitted with -d; 1 FAILED; 3 CANCELLED; 2 not accepted.
     """
-    send(with_others(_read(_choose_file(file, file_option), settings), array, after), detach, wait_for, as_json, state_dir)
-
-
-def _choose_file(argument: Path | None, option: Path | None) -> Path:
-    if argument and option:
-        raise BadInput(f"FILE: got both {argument} and -f {option}; name one job file")
-    file = argument or option
-    if file is None:
-        raise BadInput("FILE: is missing; name a job file, such as job.yaml. Without one, use `keepstep run python train.py`")
-    return file
+    send(with_others(_read(choose_file(file, file_option), settings), array, after), detach, wait_for, as_json, state_dir)
 
 
 def _read(file: Path, settings: list[str] | None) -> JobFile:
@@ -236,7 +225,7 @@ def plan(
     state_dir: StateDir = None,
 ) -> None:
     """Check a job spec without submitting it. Shows where the job would run now, or why it would wait."""
-    read = _read(_choose_file(file, file_option), settings)
+    read = _read(choose_file(file, file_option), settings)
     answer = connect(state_dir).plan(read)
     _show_choices(answer, as_json)
     show_plan_warnings(answer, read)

@@ -20,7 +20,8 @@ StateDir = Annotated[
     Path | None, typer.Option("--state-dir", help="The server's state folder. Default: KEEPSTEP_STATE_DIR, or one in your home.")
 ]
 JobRef = Annotated[str, typer.Argument(metavar="JOB", help="Job id or name. If the name starts with a dash, put `--` before it.")]
-SpecFile = Annotated[Path, typer.Option("-f", "--file", help="Job spec in YAML or JSON. `-` reads standard input.")]
+FileArgument = Annotated[Path | None, typer.Argument(metavar="FILE", help="Job spec in YAML or JSON. `-` reads standard input.")]
+FileOption = Annotated[Path | None, typer.Option("-f", "--file", help="The same as FILE.")]
 Reason = Annotated[str, typer.Option("-r", "--reason", help="Why you do this, for the audit log.", show_default=False)]
 Rank = Annotated[int | None, typer.Option(help="Show only this rank.")]
 
@@ -32,6 +33,16 @@ def connect(state_dir: Path | None, reason: str = "") -> Client:
     if sys.stderr.isatty() and url.scheme == "http" and url.hostname not in LOOPBACK:
         show.remark(f"warning: your token is sent to {client.address} unencrypted. Anyone who reads it can run programs there; use https")
     return client
+
+
+def choose_file(argument: Path | None, option: Path | None) -> Path:
+    """Return the job file, whichever way the user named it. Raises BadInput."""
+    if argument and option:
+        raise BadInput(f"FILE: got both {argument} and -f {option}; name one job file")
+    file = argument or option
+    if file is None:
+        raise BadInput("FILE: is missing; name a job file, such as job.yaml. Without one, use `keepstep run python train.py`")
+    return file
 
 
 def amount(text: str) -> float | None:

@@ -13,7 +13,7 @@ import typer
 from keepstep.cli.commands import show
 from keepstep.cli.commands.job_facts import format_settings
 from keepstep.cli.commands.jobs import show_plan_warnings
-from keepstep.cli.commands.options import AsJson, SpecFile, StateDir, connect
+from keepstep.cli.commands.options import AsJson, FileArgument, FileOption, StateDir, choose_file, connect
 from keepstep.cli.commands.reports import Html, print_report, progress
 from keepstep.client.errors import ApiError, BadInput
 
@@ -45,7 +45,7 @@ class _Output(NamedTuple):
 
 @study.command()
 def resume(
-    file: SpecFile,
+    file: FileArgument = None, file_option: FileOption = None,
     steps: Annotated[int, typer.Option(min=3, max=2000, help="Steps of each trial, 3 to 2000.")] = 100,
     seed: Seed = 0, minutes: Minutes = 30,
     html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
@@ -57,12 +57,13 @@ def resume(
 
     Exit codes: 0 exact, or as close as two undisturbed runs; 1 it differs; 3 the trials cannot be compared; 2 not accepted.
     """
-    _run([file], _Output(html, detach, dry_run, as_json, state_dir), "resume", steps=steps, seed=seed, minutes=minutes)
+    output = _Output(html, detach, dry_run, as_json, state_dir)
+    _run([choose_file(file, file_option)], output, "resume", steps=steps, seed=seed, minutes=minutes)
 
 
 @study.command()
 def precision(
-    file: SpecFile,
+    file: FileArgument = None, file_option: FileOption = None,
     steps: Annotated[int, typer.Option(min=1, max=100_000, help="Steps of each run.")] = 200,
     tolerance: Annotated[float, typer.Option(help="Largest allowed difference between means of 10 steps, in percent.")] = 2.0,
     metric: Metric = "loss", seed: Seed = 0, minutes: Minutes = 30,
@@ -76,14 +77,15 @@ def precision(
     """
     if not 0 < tolerance <= 100:
         raise BadInput(f"--tolerance: {tolerance:g} must be a percentage above 0, up to 100; try 2")
+    files = [choose_file(file, file_option)]
     output = _Output(html, detach, dry_run, as_json, state_dir)
-    _run([file], output, "precision", steps=steps, tolerance=tolerance / 100, metric=metric, seed=seed, minutes=minutes)
+    _run(files, output, "precision", steps=steps, tolerance=tolerance / 100, metric=metric, seed=seed, minutes=minutes)
 
 
 @study.command()
 def scaling(
-    file: SpecFile,
     nodes: Annotated[str, typer.Option(metavar="N,N,...", help="The numbers of nodes to try, such as 1,2,4,8.")],
+    file: FileArgument = None, file_option: FileOption = None,
     batch: Annotated[str | None, typer.Option(metavar="fixed|grows", help="The global batch, if KeepStep cannot see it.")] = None,
     steps: Steps = 100, repeats: Repeats = 3, total_steps: TotalSteps = None, minutes: Minutes = 30,
     html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
@@ -95,7 +97,8 @@ def scaling(
     Exit codes: 0 it has an answer; 3 it has none; 2 not accepted.
     """
     options = {"nodes": _numbers("--nodes", nodes, int), "batch": batch, "steps": steps, "repeats": repeats, "total_steps": total_steps}
-    _run([file], _Output(html, detach, dry_run, as_json, state_dir), "scaling", minutes=minutes, **options)
+    output = _Output(html, detach, dry_run, as_json, state_dir)
+    _run([choose_file(file, file_option)], output, "scaling", minutes=minutes, **options)
 
 
 @study.command()
@@ -132,7 +135,7 @@ def compare(
 
 @study.command()
 def preflight(
-    file: SpecFile,
+    file: FileArgument = None, file_option: FileOption = None,
     steps: Steps = 100, repeats: Repeats = 3, metric: Metric = "loss", total_steps: TotalSteps = None, minutes: Minutes = 30,
     html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
 ) -> None:  # fmt: skip
@@ -143,8 +146,9 @@ def preflight(
 
     Exit codes: 0 yes, perhaps with warnings; 1 no; 3 the job did not run; 2 not accepted.
     """
+    files = [choose_file(file, file_option)]
     output = _Output(html, detach, dry_run, as_json, state_dir)
-    _run([file], output, "preflight", steps=steps, repeats=repeats, metric=metric, total_steps=total_steps, minutes=minutes)
+    _run(files, output, "preflight", steps=steps, repeats=repeats, metric=metric, total_steps=total_steps, minutes=minutes)
 
 
 def _numbers(option: str, text: str, kind: Callable[[str], T]) -> list[T]:

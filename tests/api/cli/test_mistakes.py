@@ -145,18 +145,19 @@ def test_old_commands_are_hidden_aliases(failed: str, old: str, new: str) -> Non
 
 
 @pytest.mark.usefixtures("server")
-@pytest.mark.parametrize("command", ["plan", "submit"])
-def test_a_job_file_is_an_argument(tmp_path: Path, command: str) -> None:
+@pytest.mark.parametrize("command", [["plan"], ["submit"], ["study", "preflight"]], ids=" ".join)
+def test_a_job_file_is_an_argument(tmp_path: Path, command: list[str]) -> None:
     file = str(job_file(tmp_path, comand="true"))
-    assert keepstep(command, file).stderr == "error: comand: unknown field; did you mean `command`?\n"
-    assert "FILE: is missing" in keepstep(command).stderr
-    assert "name one job file" in keepstep(command, file, "-f", file).stderr
+    assert keepstep(*command, file).stderr == "error: comand: unknown field; did you mean `command`?\n"
+    assert "FILE: is missing" in keepstep(*command).stderr
+    assert "name one job file" in keepstep(*command, file, "-f", file).stderr
 
 
 def test_nested_fields_change_without_their_siblings(server: Running, tmp_path: Path) -> None:
     file = job_file(tmp_path, sweep={"parameters": {"A": [1, 2]}, "metric": {"name": "old", "goal": "maximize"}})
-    job = submit("submit", str(file), "--set", "sweep.metric.name=x", "--set", "resources.node_labels.a.b=7")
-    assert job["spec"]["sweep"]["metric"] == {"name": "x", "goal": "maximize"}
+    assert "sweep.metric.goal: is required" in keepstep("submit", str(file), "--set", "sweep.metric.name=x").stderr
+    job = submit("submit", str(file), "--set", "sweep.metric.goal=minimize", "--set", "resources.node_labels.a.b=7")
+    assert job["spec"]["sweep"]["metric"] == {"name": "old", "goal": "minimize"}
     assert job["spec"]["resources"]["node_labels"] == {"a.b": "7"}
     change_job(server, job["id"], state=JobState.CANCELLED)
     retry = submit("retry", job["id"], "--set", "sweep.parameters.B=[0.10]")
