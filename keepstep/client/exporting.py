@@ -47,7 +47,8 @@ def export_job(client: Client, job: str, step: CheckpointStep | None, output: Pa
     job, notes = client.get(job)["id"], []  # a name may soon mean another job
     if step is None or step == "latest":
         listed = client.checkpoints(job)
-        step = next((found["step"] for found in listed if not (found["problem"] or found["ruined"])), None)
+        is_usable = {found["step"]: not (found["problem"] or found["ruined"]) for found in reversed(listed)}  # a step's newest counts
+        step = next((found["step"] for found in listed if is_usable[found["step"]]), None)
         if step is None:
             raise BadInput(f"job {job} has no checkpoint that is intact and free of NaN; run `keepstep checkpoints {job}` to list them")
         if step != listed[0]["step"]:

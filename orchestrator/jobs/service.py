@@ -447,7 +447,10 @@ class Service(OnBehalf):
     def latest_step(self, job: Job) -> int:
         """Return the step of the newest checkpoint that is neither damaged nor ruined by NaN. Raises NotFound ``checkpoint_not_found``."""
         checkpoints, _ = self._queries.checkpoints(job.results_id, NEWEST, None)
-        newest = newest_sound(job, checkpoints)
+        newest_by_step: dict[int, Checkpoint] = {}
+        for checkpoint in checkpoints:
+            newest_by_step.setdefault(checkpoint.step, checkpoint)  # the one that the step's number means
+        newest = newest_sound(job, list(newest_by_step.values()))
         if newest is None:
             raise NotFound("checkpoint_not_found", f"job {job.id} has no intact checkpoint; `keepstep checkpoints {job.id}` lists all")
         return newest.step

@@ -8,6 +8,7 @@ import socket
 import tarfile
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -69,6 +70,12 @@ def test_latest_is_the_newest_intact_checkpoint(ask: Ask, job: tuple[str, list[C
     ask("POST", "/latest/verify")
     assert ask("GET", "/latest").json()["code"] == "checkpoint_not_found"
     assert "`latest`" in ask("GET", "/newest").json()["errors"][0]["message"]
+
+
+def test_latest_skips_a_step_whose_newest_checkpoint_is_ruined(ask: Ask, server: Running, job: tuple[str, list[CheckpointRecord]]) -> None:
+    job_id, (_, sound) = job
+    server.control.store.relist(job_id, [replace(sound, url=f"{sound.url}-again", generation=1, ruined=True)], ())
+    assert ask("GET", "/latest").json()["step"] == 10
 
 
 def test_a_pin_keeps_it_from_retention(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
