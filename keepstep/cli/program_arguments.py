@@ -29,22 +29,24 @@ def insert_separator(words: list[str], takes_value: Mapping[str, bool], leading_
     """Return ``words`` with `--` before the program if it has options, and the options that we take although they follow it.
 
     ``takes_value``: our options by name. ``leading_arguments``: how many come before the program, such as JOB.
-    Raises BadInput if options of both kinds follow the program, because a script may have its own `--gpus`.
+    Raises BadInput if our options are mixed with the program's words, because a script may have its own `--gpus` or `-d`.
     """
     argument_positions: list[int] = []
     later_options: list[str] = []
+    has_later_argument = False
     remaining = enumerate(words)
     for position, word in remaining:
         if word == "--":
             break
         if word == "-" or not word.startswith("-"):
             argument_positions.append(position)
+            has_later_argument = bool(later_options)
         elif len(argument_positions) > leading_arguments:
             later_options.append(word.partition("=")[0])
         if takes_value.get(word):
             next(remaining, None)
     ours = [name for name in later_options if name in takes_value]
-    if ours == later_options:
+    if ours == later_options and not has_later_argument:
         return words, ours
     start = argument_positions[leading_arguments]
     if ours:

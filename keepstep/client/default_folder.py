@@ -27,12 +27,18 @@ def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:
     runtime_has_files = isinstance(runtime, dict) and (runtime.get("requirements") or runtime.get("project"))
     if not runtime_has_files and not _names_local_code(spec.get("command"), folder):
         return False
+    refuse_home_folder(folder)
+    return True
+
+
+def refuse_home_folder(folder: Path) -> None:
+    """Raise BadInput if ``folder`` is or contains the user's home folder."""
     if Path(os.path.expanduser("~")).resolve().is_relative_to(folder.resolve()):
         raise BadInput(
             "working_dir: is required here, because the default would upload your home folder with its keys. "
-            "Move the job to a folder of its own, or set `working_dir: .` to upload it anyway, or `working_dir: null` to upload nothing"
+            "Move the job to a folder of its own. Or add `--set working_dir=.` to upload it anyway, "
+            "or `--set working_dir=null` to upload nothing"
         )
-    return True
 
 
 def refuse_written_secrets(written: Mapping[str, Any]) -> None:

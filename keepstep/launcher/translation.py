@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.frameworks.registry import base_of
-from keepstep.rank.program import parse_python
+from keepstep.rank.program import Program, parse_python
 
 ACCELERATE = "accelerate launch"
 DEFAULT_CONFIG = ACCELERATE + " would read {}, which is not part of the job; copy it into working_dir, and pass it with --config_file"
@@ -54,6 +54,7 @@ TOOLS = {
     ),
 }
 _PROGRAMS = {"torchrun": "torchrun", "deepspeed": "deepspeed", "accelerate-launch": ACCELERATE}
+_PACKAGES = ("torch.distributed.", "accelerate.commands.", "deepspeed.launcher.")
 _MODULES = {"torch.distributed.run": "torchrun", "accelerate.commands.launch": ACCELERATE}
 
 
@@ -108,6 +109,14 @@ def find_tool(command: Sequence[str]) -> tuple[str, list[str]] | None:
     if program is not None and program.kind == "module" and program.argv[0] in _MODULES:
         return _MODULES[program.argv[0]], program.argv[1:]
     return (_PROGRAMS[command[0]], list(command[1:])) if command[0] in _PROGRAMS else None
+
+
+def is_launcher(program: Program) -> bool:
+    """Return whether a Python program belongs to a tool that starts ranks, even in a form that ``find_tool`` does not replace."""
+    name = program.argv[0]
+    if program.kind == "module":
+        return name.startswith(_PACKAGES)
+    return name.rpartition("/")[2] in (*_PROGRAMS, "accelerate")
 
 
 def parse_launch(framework: str, command: Sequence[str]) -> Launch | None:

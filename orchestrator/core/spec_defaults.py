@@ -18,7 +18,7 @@ from pydantic import ValidationError
 from keepstep.client.commands import SHELL, find_python_program
 from keepstep.client.invisible_characters import is_hidden
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
-from keepstep.launcher.translation import BadCommand, parse_launch, rank_command
+from keepstep.launcher.translation import BadCommand, is_launcher, parse_launch, rank_command
 from orchestrator.core.model import Node, NodeState
 from orchestrator.core.resources import need_per_node
 from orchestrator.core.sets.values import extremes, with_values
@@ -39,7 +39,7 @@ def open_fields(spec: JobSpec) -> tuple[str, ...]:
 
 def apply_defaults(spec: JobSpec, nodes: Sequence[Node]) -> JobSpec:
     """Return the spec without open fields. Raises InvalidSpec if its GPUs call for more ranks than a job can have."""
-    command = with_values(spec, spec.name, extremes(spec.sweep)[0]).command if spec.sweep else spec.command
+    command = with_values(spec, spec.name, extremes(spec.sweep)[-1]).command if spec.sweep else spec.command
     if not spec.name:
         spec = spec.model_copy(update={"name": derive_name(command)})
     if spec.needs_strategy:
@@ -106,7 +106,7 @@ def _is_python_rank(command: Sequence[str]) -> bool:
     program = find_python_program(command)
     if program is None:
         return command[0].endswith(".py")
-    return not program.argv[0].startswith("torch.distributed.")  # those modules start ranks
+    return not is_launcher(program)
 
 
 def _share_of_node(resources: Resources, nodes: Sequence[Node]) -> tuple[float, float]:

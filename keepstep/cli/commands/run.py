@@ -36,7 +36,7 @@ def run(
     Ranks, cores and memory follow the GPUs. Ctrl-C and exit codes work as for `submit`.
     """
     from keepstep.cli import changes, guesses
-    from keepstep.client import commands, job_file
+    from keepstep.client import commands, default_folder, job_file
 
     try:
         command = commands.words(command[0]) if len(command) == 1 else command
@@ -48,7 +48,10 @@ def run(
     spec["resources"] = {"nodes": nodes} | ({} if gpus is None else guesses.gpus(gpus))
     if packages:
         spec["runtime"] = {"packages": packages, "inherit": True}
-    spec = job_file.changed(spec, changes.read(settings or ()))
+    changed = changes.read(settings or ())
+    if "working_dir" not in changed:
+        default_folder.refuse_home_folder(Path())
+    spec = job_file.changed(spec, changed)
     if spec["name"] is None:
         del spec["name"]
     guessed = {}

@@ -93,6 +93,15 @@ def test_run_and_exec_need_no_separator_unless_an_option_is_ambiguous() -> None:
     assert (job["name"], job["spec"]["command"]) == ("mine", ["python", "train.py", "--lr", "1"])
     assert "is PENDING" in keepstep("exec", "mine", "ls", "-l").stderr
     assert "--gpus: could be for KeepStep or" in keepstep("run", "-d", "python", "train.py", "--lr", "1", "--gpus=2").stderr
+    assert "-d: could be for KeepStep or" in keepstep("run", "python", "train.py", "-d", "cifar").stderr
+
+
+@pytest.mark.usefixtures("server")
+def test_run_uploads_a_home_folder_only_on_request(script: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(script.parent))
+    assert "would upload your home folder" in keepstep("run", "-d", "nvidia-smi").stderr
+    assert submit("run", "--set", "working_dir=.", "nvidia-smi")["spec"]["bundle"]
+    assert submit("run", "--set", "working_dir=null", "nvidia-smi")["spec"]["bundle"] is None
 
 
 @pytest.mark.usefixtures("server", "script")
