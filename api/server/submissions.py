@@ -110,7 +110,7 @@ def validate_spec(fields: dict[str, Any]) -> JobSpec:
 async def _read_spec(request: Request) -> JobSpec:
     data = await body.bounded(request)
     kind = body.media_type(request)
-    is_unlabeled = kind == "application/x-www-form-urlencoded"  # what curl calls every body by default
+    is_unlabeled = not kind.endswith("json")  # by default, curl calls every body a form
     if kind.endswith("yaml") or (is_unlabeled and not data.lstrip().startswith(b"{")):
         return await PARSING.ask(lambda: validate_spec(_parse_job_file(data)))
     return await body.parse_json(JobSpec, data)

@@ -91,4 +91,6 @@ def explain(error: Exception) -> str:
         return "it is not UTF-8 text, or contains characters that YAML does not allow"
     described = isinstance(error, yaml.scanner.ScannerError | yaml.parser.ParserError | NotAccepted)
     problem = error.problem if described else "unknown alias (*) or tag (!); put text that starts with * or ! into quotes"
+    if error.context == "expected a single document in the stream":
+        problem = "a file can have only one job; remove this `---`"
     return f"line {error.problem_mark.line + 1}, column {error.problem_mark.column + 1}: {problem}"

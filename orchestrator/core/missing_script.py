@@ -68,7 +68,7 @@ def _advise(spec: JobSpec, script: str, files: Collection[str]) -> str:
         return f"It was left out by {rule}; {REMEDY}"
     nearest = _find_nearest(script, files)
     if nearest is None:
-        return "Correct the command, or submit the folder that has this file"
+        return "Correct the command, or submit the folder that has this file, such as with `working_dir: ..`"
     advice = f"The nearest file is {nearest}; write that in the command"
     folder, _, inside = nearest.partition("/")
     if inside == script:

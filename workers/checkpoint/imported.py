@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import io
 import re
-import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -15,6 +14,7 @@ from typing import IO, Any
 
 from keepstep.snapshot.tar import tar_members
 from workers.checkpoint.storage import CHUNK, LocalFolder, RemoteFolder, open_folder
+from workers.preparation.bundle import open_bundle
 
 _IN_BUNDLE = re.compile(r"(.*?/[0-9a-f]{64}\.zip)/(.+)")
 
@@ -54,7 +54,7 @@ def _file(url: str, stack: ExitStack) -> tuple[IO[bytes], int, int]:
     file: Any = stack.enter_context(open_folder(folder or "/").open(name))
     if not inside:
         return file, 0, file.seek(0, io.SEEK_END)
-    bundle = stack.enter_context(zipfile.ZipFile(file))
+    bundle = stack.enter_context(open_bundle(file))
     try:
         entry = bundle.getinfo(inside[2])
     except KeyError:

@@ -11,11 +11,20 @@ import zipfile
 import zlib
 from collections.abc import Collection, Iterator
 from pathlib import Path
+from typing import IO
 
 from workers.checkpoint.storage import local_path
 from workers.preparation.context import UnusableJob
 
 EVERYTHING = (".",)
+
+
+def open_bundle(source: Path | IO[bytes]) -> zipfile.ZipFile:
+    """Open a bundle for reading. Info-ZIP writes names in UTF-8 without saying so, and zipfile would garble them."""
+    try:
+        return zipfile.ZipFile(source, metadata_encoding="utf-8")
+    except UnicodeDecodeError:
+        return zipfile.ZipFile(source)
 
 
 @contextlib.contextmanager
@@ -32,7 +41,7 @@ def _entries(url: str | None, paths: Collection[str]) -> Iterator[list[tuple[zip
                 source = Path(stack.enter_context(tempfile.TemporaryDirectory()), "bundle.zip")
                 with fsspec.open(url, "rb") as remote, source.open("wb") as copy:
                     shutil.copyfileobj(remote, copy)
-            bundle, folders = stack.enter_context(zipfile.ZipFile(source)), tuple(f"{path}/" for path in paths)
+            bundle, folders = stack.enter_context(open_bundle(source)), tuple(f"{path}/" for path in paths)
             yield [(bundle, entry) for entry in bundle.infolist() if "." in paths or f"{entry.filename}/".startswith(folders)]
     except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError) as error:
         raise UnusableJob(f"cannot unpack the bundle: {error}") from error

@@ -21,6 +21,7 @@ from keepstep.client.limits import MAX_PACKED
 from orchestrator.adapters.storage import zip_check
 from orchestrator.adapters.storage.zip_check import BadBundle
 from workers.checkpoint.storage import open_folder
+from workers.preparation.bundle import open_bundle
 
 _log = logging.getLogger(__name__)
 YOUNG_S = 3600.0  # asking for an older bundle renews it
@@ -72,7 +73,7 @@ class Bundles:
     def list_files(self, sha: str) -> list[str] | None:
         """Return the names of a bundle's entries; None if it cannot be read."""
         try:
-            with self._fs.open(f"{self._root}/{_file_name(sha)}", "rb") as file, zipfile.ZipFile(file) as archive:
+            with self._fs.open(f"{self._root}/{_file_name(sha)}", "rb") as file, open_bundle(file) as archive:
                 return archive.namelist()
         except (OSError, zipfile.BadZipFile):
             return None

@@ -21,8 +21,11 @@ from keepstep.client.packing import EPOCH, MIB
 from orchestrator.adapters.storage import zip_check
 from orchestrator.adapters.storage.bundles import BundleTooLarge, hash_bundle
 from orchestrator.adapters.storage.zip_check import BadBundle
+from workers.preparation.bundle import open_bundle
 
 GZIP_MAGIC = b"\x1f\x8b"
+TAR_MAGIC = b"ustar"
+TAR_MAGIC_OFFSET = 257
 HEADER_BYTES = 16 * 1024  # for the headers of one entry
 MAX_GLOBAL_HEADERS = 16  # tarfile copies them for each entry; `git archive` writes one
 CONVERT_S = 200.0
@@ -41,17 +44,19 @@ class StagedBundle:
     def find_copy(self, content: bytes) -> str | None:
         """Return the name of a file with the size and checksum of ``content``."""
         wanted = (len(content), zlib.crc32(content))
-        with zipfile.ZipFile(self.path) as bundle:
+        with open_bundle(self.path) as bundle:
             return next((entry.filename for entry in bundle.infolist() if (entry.file_size, entry.CRC) == wanted), None)
 
 
 def stage_bundle(upload: IO[bytes], target: IO[bytes]) -> StagedBundle:
     """Write ``upload`` as a zip to the named file ``target``. Equal uploads give equal bundles. Raises BadBundle, OSError."""
     upload.seek(0)
-    is_gzip = upload.read(len(GZIP_MAGIC)) == GZIP_MAGIC
+    head = upload.read(tarfile.BLOCKSIZE)
     upload.seek(0)
-    if is_gzip:
+    if head.startswith(GZIP_MAGIC):
         _convert_tar(upload, target)
+    elif head.startswith(TAR_MAGIC, TAR_MAGIC_OFFSET):  # zipfile would find a zip among its files, and read only that
+        raise BadBundle("is a tar without compression; run `gzip` on it, and send the tar.gz")
     else:
         shutil.copyfileobj(upload, target)
     target.flush()
@@ -121,6 +126,8 @@ def _copy_entry(tar: tarfile.TarFile, member: tarfile.TarInfo, bundle: zipfile.Z
         folder.external_attr = (stat.S_IFDIR | 0o755) << 16
         bundle.writestr(folder, b"")
         return
+    if member.islnk():
+        raise BadBundle(f"{name!r} is a link to {member.linkname!r}; pack it again with `tar --hard-dereference -czf`")
     content = tar.extractfile(member) if member.isfile() else None
     if content is None:
         raise BadBundle(f"{name!r} is a link or a special file; leave it out, or {REPACK}, which follows links")

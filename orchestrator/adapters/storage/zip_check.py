@@ -18,10 +18,12 @@ from pathlib import Path
 from typing import BinaryIO
 
 from keepstep.client.limits import MAX_ENTRIES, MAX_NAME, MAX_UNPACKED
+from workers.preparation.bundle import open_bundle
 
 MAX_PART = 255  # of these between two slashes, as file systems have it
 CHUNK = 1024 * 1024
 DRIVE = re.compile(r"^[A-Za-z]:")
+PLAIN_PATHS = "use plain relative paths with '/', as from `tar czf ../code.tgz .`"
 METHODS = {zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED}
 END_OF_DIRECTORY = b"PK\x05\x06"
 ZIP64_LOCATOR = b"PK\x06\x07"
@@ -38,7 +40,7 @@ def check(path: Path) -> list[str]:
     try:
         with path.open("rb") as file:
             _count_entries(file)
-        with zipfile.ZipFile(path) as archive:
+        with open_bundle(path) as archive:
             entries = archive.infolist()
             _check_names(entries)
             _check_places(entries)
@@ -117,9 +119,9 @@ def check_name(name: str, raw: str) -> None:
     """Raise BadBundle unless ``name`` is a plain relative path. ``raw``: before the zip module cleaned it."""
     parts = name.rstrip("/").split("/")
     if "\x00" in raw or "\\" in raw:
-        raise BadBundle(f"{raw!r} has a backslash or NUL in its name; use plain relative paths with '/'")
+        raise BadBundle(f"{raw!r} has a backslash or NUL in its name; {PLAIN_PATHS}")
     if name.startswith("/") or DRIVE.match(name) or any(part in ("", ".", "..") for part in parts):
-        raise BadBundle(f"{name!r} is not a path inside the folder; use plain relative paths with '/'")
+        raise BadBundle(f"{name!r} is not a path inside the folder; {PLAIN_PATHS}")
     if len(name.encode("utf-8", "surrogatepass")) > MAX_NAME:
         raise BadBundle(f"a name of {len(name)} characters is too long; the limit is {MAX_NAME} bytes")
     if any(len(part.encode("utf-8", "surrogatepass")) > MAX_PART for part in parts):

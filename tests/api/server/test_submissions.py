@@ -21,6 +21,7 @@ from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 from tests.api.curl_guide import ROOT
 from tests.api.server_state import change_job
+from workers.preparation.bundle import unpack
 
 JOBS = "/api/v1/jobs"
 SPEC = "name: a\nframework: plain\ncommand: [python, train.py, 0.10]\n"
@@ -72,6 +73,20 @@ def test_a_tar_keeps_content_modes_and_folders_and_can_be_repeated(server: Runni
     assert post(server, SPEC, CODE, headers=key).json()["code"] == "idempotency_key_reused"
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "cp437"])
+def test_names_survive_a_zip_that_does_not_state_their_encoding(server: Running, tmp_path: Path, encoding: str) -> None:
+    name = "übung.py".encode(encoding)
+    code = zipped("#" * len(name)).replace(b"#" * len(name), name)
+    job = post(server, "framework: plain\ncommand: python übung.py", code).raise_for_status().json()
+    unpack(str(server.state_dir / "storage/bundles" / f"{job['spec']['bundle']}.zip"), tmp_path / "work")
+    assert [file.name for file in (tmp_path / "work").iterdir()] == ["übung.py"]
+
+
+@pytest.mark.parametrize("kind", ["application/yaml", "application/x-www-form-urlencoded", "text/plain"])
+def test_yaml_needs_no_label(server: Running, kind: str) -> None:
+    assert server.http.post(JOBS, content=SPEC, headers={"Content-Type": kind}).status_code == 201
+
+
 @pytest.mark.filterwarnings("ignore:Duplicate name")
 def test_hostile_archives_are_refused(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(code_archives, "MAX_ENTRIES", 3)
@@ -94,6 +109,7 @@ def test_hostile_archives_are_refused(server: Running, monkeypatch: pytest.Monke
         (tar_gz(header(), bytes(2 * 1024**2)), "data follows"),
         (tar_gz(header(), b"damaged!" * 64, header("lost.py")), "data follows"),
         (tar_gz(header())[:-8] + bytes(8), "CRC check failed"),
+        (header("weights.npz", size=len(CODE)) + CODE, "tar without compression"),
         (zipped("../x"), "not a path inside"),
         (b"", "not a zip"),
     ]:
@@ -108,6 +124,7 @@ def test_a_bad_spec_stores_no_code(server: Running) -> None:
         (SPEC + LAUGHS, "counting all that an alias"),
         (SPEC + f"x: [&a {'a' * 9000}{', *a' * 200}]", "more than 1048576 bytes"),
         (SPEC + "#" * 1024**2, "body_too_large"),
+        (SPEC + "---", "only one job"),
         (SPEC + "x: !!python/name:os.system", "line 4, column 4"),
         (SPEC + "secrets: {PATH: null}", "has no value"),
         (SPEC + f"bundle: {'a' * 64}", "not both"),
