@@ -31,6 +31,7 @@ from orchestrator.core.spec import JobSpec
 from orchestrator.use_cases import UseCases
 
 PARSING = threads.Threads("job-files", 2, "server")  # separate, because large YAML takes seconds
+GENERIC_TYPES = ("application/x-www-form-urlencoded", "application/octet-stream", "text/plain")  # the defaults of curl and others
 USAGE = "send `-F spec=@job.yaml -F code=@code.zip`"
 TOO_LARGE = f"has more than {body.MAX_JSON} bytes; put long text into a file of the code"
 PARTS = {
@@ -110,7 +111,7 @@ def validate_spec(fields: dict[str, Any]) -> JobSpec:
 async def _read_spec(request: Request) -> JobSpec:
     data = await body.bounded(request)
     kind = body.media_type(request)
-    is_unlabeled = not kind.endswith("json")  # by default, curl calls every body a form
+    is_unlabeled = kind in GENERIC_TYPES
     if kind.endswith("yaml") or (is_unlabeled and not data.lstrip().startswith(b"{")):
         return await PARSING.ask(lambda: validate_spec(_parse_job_file(data)))
     return await body.parse_json(JobSpec, data)

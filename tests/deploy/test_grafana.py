@@ -12,6 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -224,27 +225,24 @@ def test_every_panel_shows_data_in_a_real_prometheus(tmp_path: Path, monkeypatch
     simulated: Any = __import__("simulated")
     database = f"sqlite:///{tmp_path / 'keepstep.db'}"
     simulated.fill(database, ended=5, running=5, pending=5)
+    began = time.time()
     with (
         simulated.serving(database, tmp_path) as server,
         prometheus(tmp_path, f"127.0.0.1:{server.port}", simulated.TOKEN) as client,
     ):
 
-        def results(expression: str) -> list[dict[str, Any]]:
-            now = time.time()
-            answer = client.get("/query_range", params={"query": expression, "start": now - 10, "end": now, "step": 1}).json()
+        def has_data(expression: str) -> bool:
+            answer = client.get("/query_range", params={"query": expression, "start": began, "end": time.time(), "step": 1}).json()
             assert answer["status"] == "success", answer
-            return list(answer["data"]["result"])
+            return any(not math.isnan(float(value)) for series in answer["data"]["result"] for _, value in series["values"])
 
         wait_for(lambda: client.get("/rules").is_success)  # it answers 503 while it starts
-        wait_for(lambda: results("keepstep_checkpoints"))
+        wait_for(lambda: has_data("keepstep_checkpoints"))
         time.sleep(3)  # so that Prometheus knows the time before the first failure
         server.work()
         fail(database)
-        wait_for(lambda: results("keepstep_failures_total"))
-        time.sleep(2)
-        shown = {name: results(filled(query["expr"], "3s")) for name, query in QUERIES.items()}
+        for name, query in QUERIES.items():
+            print(name)  # the last one names the empty panel
+            wait_for(partial(has_data, filled(query["expr"], "3s")))
         rules = client.get("/rules").json()["data"]["groups"][0]["rules"]
-    values = {name: {float(value) for series in found for _, value in series["values"]} for name, found in shown.items()}
-    print(values)
-    assert [name for name, seen in values.items() if all(map(math.isnan, seen))] == []
     assert {rule["name"]: rule["health"] for rule in rules} == {rule["alert"]: "ok" for rule in RULES}
