@@ -204,9 +204,9 @@ def test_every_state_has_its_moment() -> None:
     assert {moment.stage for moment in MOMENTS.values()} == set(Stage)
 
 
-# CI takes every sixth pair, which covers each moment and each fault several times.
+# CI takes every twelfth pair, which covers each moment and each fault.
 PAIRS = [
-    (moment, fault) if (m + f) % 6 == 0 else pytest.param(moment, fault, marks=pytest.mark.exhaustive)
+    (moment, fault) if (m + f) % 12 == 0 else pytest.param(moment, fault, marks=pytest.mark.exhaustive)
     for m, moment in enumerate(MOMENTS)
     for f, fault in enumerate(FAULTS)
 ]

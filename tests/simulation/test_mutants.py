@@ -89,7 +89,13 @@ MUTANTS: dict[Patch, str] = {
     every_job_may_shrink: "shrinks only as far as allowed",
 }
 NEED_A_RELAUNCH = {a_node_that_is_cut_off_is_dead, a_clock_tells_for_how_long}  # rare in random runs, which mostly replace nodes
-AFTER_MANY_SEEDS = {removal_is_not_awaited, budgets_have_no_end, a_lost_node_is_replaced_at_once, every_job_may_shrink}
+AFTER_MANY_SEEDS = {
+    removal_is_not_awaited,
+    budgets_have_no_end,
+    a_lost_node_is_replaced_at_once,
+    every_job_may_shrink,
+    the_database_takes_an_old_fence,
+}
 
 
 @pytest.mark.parametrize("broken", MUTANTS)

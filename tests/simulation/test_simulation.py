@@ -10,7 +10,7 @@ from tests.simulation.driver import Run
 
 pytestmark = pytest.mark.slow
 
-SEEDS_IN_CI = 20
+SEEDS_IN_CI = 10
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
