@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.conftest import Server, kill, wait_for
 from tests.cluster.moving import moving, node_of, wait_event
 
-pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def between(start: str, end: str) -> float:

@@ -12,7 +12,7 @@ from workers.system.processes import SHARED
 from .conftest import Server, wait_for
 from .inspecting import assert_no_gap
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def test_a_damaged_checkpoint_is_found_and_the_one_before_taken(server: Server) -> None:

@@ -47,7 +47,6 @@ def test_what_proves_nothing_fails(interrupted: Trained, uninterrupted: Trained,
 
 
 @pytest.mark.cluster
-@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     "device", [pytest.param("GPUs (sim)", marks=pytest.mark.exhaustive), pytest.param("CPUs", marks=pytest.mark.promise)]
 )

@@ -16,7 +16,7 @@ import pytest
 from tests.cluster.conftest import Job, Server, kill, wait_for
 from workers.logs.parts import PART_BYTES
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def assert_all_free(server: Server, job: Job) -> None:

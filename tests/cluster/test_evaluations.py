@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.conftest import FINAL, Job, Server, weights
 from tests.cluster.disturbing import Fault, inject
 
-pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def evaluating(server: Server) -> Job:

@@ -19,7 +19,7 @@ from api.cli.gpu_doctor.machine import cluster_has_gpus
 from tests.accelerators.devices import SIMULATED
 from tests.cluster.conftest import KEEPSTEP
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 @contextmanager

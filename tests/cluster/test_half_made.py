@@ -20,7 +20,7 @@ from tests.cluster.conftest import Job, Server, running, wait_for
 from tests.cluster.disturbing import kill_node
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 
-pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 BYTES = 12 << 20
 SCRIPT = """
 import hashlib, pathlib, sys

@@ -11,7 +11,7 @@ import pytest
 from tests.cluster.conftest import Server, wait_for
 from tests.machine_speed import stretch_by_load
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 SLEEPS = """
 import os, threading, time

@@ -26,7 +26,7 @@ from tests.cluster.conftest import SCRIPTS, Job, Server, running, wait_for
 from tests.cluster.inspecting import ray_view
 from workers.system.processes import clean_up_groups
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.cluster
 MARK_S = 4.0  # from the loss to the mark in every answer
 
 

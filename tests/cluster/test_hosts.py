@@ -27,7 +27,6 @@ pytestmark = [
     pytest.mark.exhaustive,
     pytest.mark.cluster,
     pytest.mark.slow,
-    pytest.mark.timeout(400),
     NEEDS_HOSTS,
 ]
 WORKERS = 3

@@ -15,7 +15,7 @@ from keepstep.client.errors import ApiError
 from keepstep.launcher.process_tree import os_state
 from tests.cluster.conftest import KEEPSTEP, Server, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 SECRET = "a-very-secret-value"
 
 

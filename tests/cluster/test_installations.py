@@ -21,7 +21,7 @@ from tests.cluster.conftest import Job, Server, wait_for
 from tests.cluster.inspecting import ray_view
 from workers.system.processes import MARK
 
-pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 ONE_RANK = {"nodes": 1, "processes_per_node": 1}
 
 

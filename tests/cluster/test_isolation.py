@@ -19,7 +19,7 @@ from tests.cluster.conftest import KEEPSTEP, MONITORS_ON_DEMAND, SCRIPTS, Job, S
 from tests.users import needs_root
 from workers.system import memory_limits
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400), needs_root]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, needs_root]
 USERS = {"vision": "daemon", "speech": "bin"}
 SECRET = "the-secret-of-project-vision"
 OF_ROOT = "a-login-of-the-node"

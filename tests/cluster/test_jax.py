@@ -15,7 +15,7 @@ from tests.cluster.disturbing import kill_everything, order
 from tests.cluster.inspecting import LOOPBACK, listening
 from tests.cluster.moving import assert_replaced, node_of, wait_event
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 UNMODIFIED = """
 import time, jax

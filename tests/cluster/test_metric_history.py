@@ -9,7 +9,7 @@ from tests.cluster.disturbing import kill_everything
 from tests.cluster.moving import curve, expected, wait_event
 from workers.metrics.history import History
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def test_a_short_job_has_all_steps_when_it_ends_and_its_retry_continues(server: Server) -> None:

@@ -8,7 +8,7 @@ import pytest
 from tests.cluster.conftest import Server, kill, wait_for
 from tests.cluster.inspecting import raylet_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.slow

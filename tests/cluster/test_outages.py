@@ -17,7 +17,7 @@ from tests.cluster.conftest import Job, Server, kill, running, wait_for
 from tests.machine_speed import stretch_by_load
 from tests.orchestrator.store.conftest import PostgresServer
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.cluster
 MARK_S = 12.0  # the longest that a look waits for an answer, and some
 
 

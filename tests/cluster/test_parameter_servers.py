@@ -14,7 +14,7 @@ from tests.cluster.conftest import EXAMPLES, Job, Server, kill, wait_for, weight
 from tests.cluster.inspecting import raylet_of
 from tests.cluster.moving import assert_replaced, node_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 EXAMPLE = EXAMPLES / "digits" / "with_parameter_servers"
 BATCHES = 8

@@ -13,7 +13,7 @@ from keepstep.snapshot.slots import read_header
 from tests.cluster.conftest import Job, Server, char_lm, kill, weights
 from workers.system.processes import SHARED
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.cluster
 
 
 def memory(job: Job, node: int) -> Path:

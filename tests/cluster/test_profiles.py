@@ -14,7 +14,7 @@ from keepstep.client.errors import ApiError
 from orchestrator.adapters.ray.embedded_cluster import temporary_files
 from tests.cluster.conftest import KEEPSTEP, Job, Server
 
-pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 SECRET = "a-very-secret-value"
 
 

@@ -11,7 +11,7 @@ import pytest
 from tests.cluster.conftest import Server, kill, wait_for
 from tests.cluster.inspecting import assert_no_gap
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.cluster
 
 
 def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server: Server) -> None:

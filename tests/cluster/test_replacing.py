@@ -14,7 +14,7 @@ from tests.cluster.disturbing import kill_everything, order
 from tests.cluster.inspecting import raylet_of
 from tests.cluster.moving import assert_replaced, assert_undisturbed, curve, expected, finish, moving, node_of, wait_event
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def test_a_free_node_takes_over_also_under_a_new_coordinator(server: Server) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def keepstep(server: Server, *arguments: str) -> subprocess.CompletedProcess[str]:

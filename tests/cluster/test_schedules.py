@@ -14,7 +14,7 @@ import pytest
 from tests.cluster.conftest import FINAL, STEPS, Job, Server, char_lm, wait_for, weights
 from tests.cluster.disturbing import Fault, inject, send
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.cluster
 
 
 def schedule(seed: int) -> list[Fault]:

@@ -14,7 +14,7 @@ import pytest
 
 from tests.cluster.conftest import Server, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 # Prints the value whole and in two pieces, proves by its hash that it is the right one, and fails once with it in the message.
 SCRIPT = """

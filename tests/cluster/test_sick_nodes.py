@@ -15,7 +15,7 @@ from tests.api.monitoring import Receiver
 from tests.api.monitoring import receiver as receiver  # a fixture
 from tests.cluster.conftest import Server, running, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 JOBS = 6
 # Every Python of the cluster imports this. While a file has the name of a node, launchers die on that node. If the file names a variable,
 # only those that have it die.

@@ -15,7 +15,7 @@ from tests.cluster import held_jobs
 from tests.cluster.conftest import Server, kill
 from tests.cluster.held_jobs import RANK_DIES_AT
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 DEVICES = SIMULATED | FOUR_GPUS | {"ACCELERATE_USE_CPU": "false"}
 
 

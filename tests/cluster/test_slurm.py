@@ -17,7 +17,6 @@ pytestmark = [
     pytest.mark.exhaustive,
     pytest.mark.cluster,
     pytest.mark.slow,
-    pytest.mark.timeout(500),
     NEEDS_HOSTS,
     pytest.mark.skipif(not all(map(shutil.which, ("slurmctld", "slurmd", "munged"))), reason="needs Slurm: apt install slurm-wlm"),
 ]

@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.conftest import Job, Server, char_lm, kill, wait_for, weights
 from tests.cluster.disturbing import verb
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.cluster
 
 
 def free(server: Server) -> list[tuple[str, float, float]]:

@@ -13,7 +13,7 @@ from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.adapters.ray.session import ray_environment
 from tests.cluster.conftest import Server, running, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.cluster
 
 
 def stop(server: Server) -> None:

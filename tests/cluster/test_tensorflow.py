@@ -12,7 +12,7 @@ import pytest
 from tests.cluster.conftest import Job, Server, kill, wait_for, weights
 from tests.cluster.disturbing import kill_everything, verb
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 WORKERS: dict[str, Any] = {"framework": "tensorflow", "strategy": "multi_worker_mirrored"}
 MIRRORED = WORKERS | {"strategy": "mirrored", "resources": {"nodes": 1, "processes_per_node": 1, "devices_per_node": 2}}

@@ -11,7 +11,7 @@ import yaml
 from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, weights
 from tests.cluster.inspecting import raylet_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 STEPS = 600
 # Runs the example. A file in the working directory makes rank 1 sleep once, or compute NaN from then on.
 FAULTY = """

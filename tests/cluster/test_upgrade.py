@@ -18,7 +18,7 @@ from tests.cluster.conftest import KEEPSTEP, MONITORS_ON_DEMAND, Job, Server, wa
 from tests.cluster.moving import curve
 from tests.releases.record import HERE, train
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 COMMITS = {"0.1": "955aa0db", "0.2": "9ede6201"}
 SLOW = {"STEP_S": "0.4"}  # so that the job outlasts the upgrade
 RAY = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "0" * 64, "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # the last one: stay on loopback

@@ -8,7 +8,7 @@ import pytest
 
 from tests.cluster.conftest import FINAL, Server, kill, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 PLAIN = {"framework": "plain", "resources": {"nodes": 1, "processes_per_node": 2}, "checkpoint": {}}
 

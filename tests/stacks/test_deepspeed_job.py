@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.conftest import running
 from tests.cluster.held_jobs import assert_survives_a_lost_rank_and_node
 
-pytestmark = [pytest.mark.cluster, pytest.mark.promise, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.promise]
 
 
 def test_it_survives_the_loss_of_a_rank_and_a_node(tmp_path: Path) -> None:

@@ -17,7 +17,6 @@ from tests.keepstep.warm import Warm
 PROGRAM = Path(__file__).parent / "programs/train_lora.py"
 
 
-@pytest.mark.timeout(400)
 @pytest.mark.parametrize("case", ["plain", "dora", "head", "embedding", "tokens", "bias", "unfrozen", "resized", "nested"])
 def test_from_pretrained_reads_the_adapter(warm_trainers: Warm, shm: Path, tmp_path: Path, case: str) -> None:
     warm_trainers.run(shm, 1, f"{PROGRAM} {case}", [0], CWD=str(tmp_path))

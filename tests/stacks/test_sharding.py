@@ -17,8 +17,6 @@ from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
 
-pytestmark = pytest.mark.timeout(600)
-
 
 @pytest.fixture(scope="module")
 def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:

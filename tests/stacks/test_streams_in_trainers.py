@@ -9,8 +9,6 @@ import pytest
 from tests.keepstep.frameworks.stream_runs import reads_of_exact_restart
 from tests.keepstep.warm import Warm
 
-pytestmark = pytest.mark.timeout(600)
-
 
 @pytest.mark.parametrize(
     ("args", "ranks", "kills", "seeks"),

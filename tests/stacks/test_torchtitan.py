@@ -5,8 +5,6 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
-import pytest
-
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.warm import Warm
@@ -15,7 +13,6 @@ SCRIPTS = Path(__file__).parents[2] / "benchmarks/scripts"
 PROGRAM = f"{SCRIPTS}/stack_torchtitan.py fsdp --steps 8 --every 3"
 
 
-@pytest.mark.timeout(600)
 def test_steps_are_counted_and_the_recipe_resumes_exactly(shm: Path, tmp_path: Path) -> None:
     with closing(Warm(tmp_path, PYTHONPATH=str(SCRIPTS / "torchtitan_on_cpus"), HF_HOME="cache", HF_HUB_OFFLINE="1")) as warm:
         undisturbed = warm.run(shm, 2, f"{PROGRAM} --job.dump_folder unchanged --own-checkpoints", [0, 0])

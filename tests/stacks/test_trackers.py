@@ -15,8 +15,6 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from keepstep.frameworks.registry import FRAMEWORKS
 from tests.keepstep.warm import Warm
 
-pytestmark = pytest.mark.timeout(400)
-
 
 @pytest.fixture
 def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:

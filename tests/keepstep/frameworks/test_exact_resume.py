@@ -133,7 +133,6 @@ def test_keras_in_the_middle_of_an_epoch(warm_tensorflow: Warm, shm: Path, tmp_p
     assert final_weights(resumed) == final_weights(straight)
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.exhaustive
 def test_keras_callbacks_resume_through_two_fits(warm_tensorflow: Warm, shm: Path) -> None:
     """Kills in mid-epoch, in ``on_epoch_end`` and in the second fit, plus a stop, do not change the result."""

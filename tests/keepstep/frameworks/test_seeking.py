@@ -10,7 +10,7 @@ from tests.keepstep.frameworks.stream_runs import reads_of_exact_restart
 from tests.keepstep.local_runs import note_texts
 from tests.keepstep.warm import Warm
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(

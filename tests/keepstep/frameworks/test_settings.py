@@ -174,7 +174,6 @@ def test_a_loop_may_set_its_rate_by_hand(shm: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 @pytest.mark.parametrize("library", ["keras", "optax"])
 def test_a_new_rate_in_other_frameworks(request: pytest.FixtureRequest, shm: Path, library: str) -> None:
     if library == "keras":

@@ -17,7 +17,7 @@ from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.slow
 
 Train = Callable[..., list[dict[str, str]]]
 

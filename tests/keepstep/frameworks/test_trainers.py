@@ -18,7 +18,7 @@ from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 both = pytest.mark.parametrize("library", ["lightning", "transformers"])
 
 
