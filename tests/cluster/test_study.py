@@ -145,8 +145,8 @@ def test_compare_stops_at_the_target_and_kills_each_job_once(server: Server) -> 
     def job(rate: float) -> dict[str, object]:
         return {"name": f"rate-{rate}", "framework": "plain", "command": ["python", "-c", FALLING, str(rate)], "resources": {"nodes": 1}}
 
-    study = server.submit({}, **job(0.02), study={"kind": "compare", "others": [job(0.2)], "until": 0.5, "steps": 10**5, "repeats": 1})
+    study = server.submit({}, **job(0.02), study={"kind": "compare", "others": [job(0.1)], "until": 0.5, "steps": 10**5, "repeats": 1})
     assert study.wait(300)["state"] == "SUCCEEDED"
     jobs = server.get(f"/jobs/{study.id}/report")["data"]["jobs"]
-    assert [(each["steps_to_target"], each["recovery_seconds"] > 0) for each in jobs] == [(39, True), (10, True)]
+    assert [(each["steps_to_target"], each["recovery_seconds"] > 0) for each in jobs] == [(39, True), (12, True)]
     assert {trial["state"] for trial in server.get("/jobs", member_of="rate-0.02-compare")["items"]} == {"SUCCEEDED"}
