@@ -39,16 +39,17 @@ def open_fields(spec: JobSpec) -> tuple[str, ...]:
 
 def apply_defaults(spec: JobSpec, nodes: Sequence[Node]) -> JobSpec:
     """Return the spec without open fields. Raises InvalidSpec if its GPUs call for more ranks than a job can have."""
-    command = with_values(spec, spec.name, extremes(spec.sweep)[-1]).command if spec.sweep else spec.command
+    commands = [with_values(spec, spec.name, values).command for values in extremes(spec.sweep)] if spec.sweep else [spec.command]
     if not spec.name:
-        spec = spec.model_copy(update={"name": derive_name(command)})
+        spec = spec.model_copy(update={"name": derive_name(commands[0])})
     if spec.needs_strategy:
         strategy = next(each for each in FRAMEWORKS[spec.framework].strategies if not each.one_process)
         spec = spec.model_copy(update={"strategy": strategy.name})
     if not spec.resources.left_open:
         return spec
     cpus, memory_gb = _share_of_node(spec.resources, nodes)
-    defaults = {"processes_per_node": _count_ranks(spec, command), "cpus_per_node": cpus, "memory_gb": memory_gb}
+    ranks = max(_count_ranks(spec, command) for command in commands)  # some values of a sweep need a shell, which hides the program
+    defaults = {"processes_per_node": ranks, "cpus_per_node": cpus, "memory_gb": memory_gb}
     try:
         resources = Resources.model_validate(defaults | spec.resources.model_dump(exclude_unset=True))
     except ValidationError as error:

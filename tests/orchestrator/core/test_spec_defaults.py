@@ -35,6 +35,7 @@ GONE = node("gone", 16, 4, 64, NodeState.UNREACHABLE)
         ("pytorch", "python3.12 -m accelerate.commands.launch a.py", {}, 1, True),
         ("pytorch", "python /opt/bin/torchrun a.py", {}, 1, True),
         ("pytorch", "python a.py $FLAG", {"sweep": {"parameters": {"FLAG": ["", "--amp"]}}}, 4, False),
+        ("pytorch", "python a.py $FLAG", {"sweep": {"parameters": {"FLAG": ["-a", "--data *"]}}}, 4, False),
         ("plain", "python a.py", {}, 1, False),
         ("jax", "python a.py", {}, 1, False),
         ("tensorflow", "python a.py", {}, 1, False),
