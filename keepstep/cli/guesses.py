@@ -8,10 +8,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from keepstep.client.commands import find_python_program
 from keepstep.client.errors import BadInput
 from keepstep.frameworks.registry import BASES, one_of
 from keepstep.launcher.translation import find_tool, rank_command
-from keepstep.rank.program import parse_python
 
 OWN_MODULES = {row.module: name for name, row in BASES.items() if row.module}
 LIBRARIES = {  # they count only if the script imports no framework itself
@@ -28,7 +28,7 @@ _GPUS = re.compile(r"(?:(?P<types>[^:]+):)?(?P<count>[0-9]{1,9})|(?P<only_types>
 
 def framework_of(command: Sequence[str], folder: Path) -> str:
     """Return the framework that the script imports, directly or through modules in ``folder``. Raises BadInput if there are several."""
-    program = parse_python(rank_command("pytorch", command))
+    program = find_python_program(rank_command("pytorch", command))
     if program is not None and program.kind == "code":
         imported = _imported([], folder, program.argv[0])
     elif program is not None and program.kind == "module":

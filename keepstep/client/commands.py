@@ -29,8 +29,13 @@ def words(text: str) -> list[str]:
         raise ValueError("has a quote that is not closed; close it, or write the command as a list") from None
 
 
+def is_python(word: str) -> bool:
+    """Return whether ``word`` names any Python, such as `python3.12` or `.venv/bin/python`."""
+    return _INTERPRETER.fullmatch(posixpath.basename(word)) is not None
+
+
 def find_python_program(command: Sequence[str]) -> Program | None:
-    """Return what ``command`` runs if it starts any Python, such as `python3.12` or `.venv/bin/python`."""
-    if not _INTERPRETER.fullmatch(posixpath.basename(command[0])):
+    """Return what ``command`` runs if it starts any Python."""
+    if not is_python(command[0]):
         return None
     return parse_python(["python", *command[1:]])

@@ -9,24 +9,27 @@ Invariants
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection, Sequence
+from itertools import dropwhile
 from pathlib import PurePosixPath
 from typing import Any
 
 from pydantic import ValidationError
 
-from keepstep.client.commands import SHELL, find_python_program
+from keepstep.client.commands import SHELL, find_python_program, is_python
 from keepstep.client.invisible_characters import is_hidden
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
-from keepstep.launcher.translation import BadCommand, is_launcher, parse_launch, rank_command
+from keepstep.launcher.translation import BadCommand, find_tool, is_launcher, parse_launch, rank_command
 from orchestrator.core.model import Node, NodeState
 from orchestrator.core.resources import need_per_node
-from orchestrator.core.sets.values import extremes, with_values
+from orchestrator.core.sets.values import extremes, needs_shell, with_values
 from orchestrator.core.spec import JOB_ID, JobSpec
 from orchestrator.core.spec_errors import FieldError, InvalidSpec, problems
 from orchestrator.core.spec_sections import DEFAULT_CPUS, DEFAULT_MEMORY_GB, FOLLOW_GPUS, MAX_CPUS, Resources
 
 RESERVE = 0.1  # of a node's cores and memory stays free for jobs without GPUs, and at least the default size of one
+_ASSIGNMENT = re.compile(r"\w+=")
 
 
 def open_fields(spec: JobSpec) -> tuple[str, ...]:
@@ -38,18 +41,17 @@ def open_fields(spec: JobSpec) -> tuple[str, ...]:
 
 
 def apply_defaults(spec: JobSpec, nodes: Sequence[Node]) -> JobSpec:
-    """Return the spec without open fields. Raises InvalidSpec if its GPUs call for more ranks than a job can have."""
-    commands = [with_values(spec, spec.name, values).command for values in extremes(spec.sweep)] if spec.sweep else [spec.command]
+    """Return the spec without open fields. Raises InvalidSpec if no valid number of ranks fits it."""
+    command = _pick_member_command(spec)
     if not spec.name:
-        spec = spec.model_copy(update={"name": derive_name(commands[0])})
+        spec = spec.model_copy(update={"name": derive_name(command)})
     if spec.needs_strategy:
         strategy = next(each for each in FRAMEWORKS[spec.framework].strategies if not each.one_process)
         spec = spec.model_copy(update={"strategy": strategy.name})
     if not spec.resources.left_open:
         return spec
     cpus, memory_gb = _share_of_node(spec.resources, nodes)
-    ranks = max(_count_ranks(spec, command) for command in commands)  # some values of a sweep need a shell, which hides the program
-    defaults = {"processes_per_node": ranks, "cpus_per_node": cpus, "memory_gb": memory_gb}
+    defaults = {"processes_per_node": _count_ranks(spec, command), "cpus_per_node": cpus, "memory_gb": memory_gb}
     try:
         resources = Resources.model_validate(defaults | spec.resources.model_dump(exclude_unset=True))
     except ValidationError as error:
@@ -74,10 +76,22 @@ def chosen_values(spec: JobSpec, chosen: Collection[str]) -> dict[str, Any]:
     return {name: value for name, value in values.items() if name in chosen}
 
 
+def _pick_member_command(spec: JobSpec) -> tuple[str, ...]:
+    """Return the job's command. Of a sweep, prefer a member without a shell, which hides the program. Raises InvalidSpec."""
+    if spec.sweep is None:
+        return spec.command
+    plainest, other = (with_values(spec, spec.name, values).command for values in extremes(spec.sweep, needs_shell))
+    if other[:-1] == SHELL and plainest[:-1] != SHELL and find_tool(plainest):
+        # Inside a shell, each rank would run the launcher, and so start all ranks again.
+        problem = "starts a launcher, and only some of the sweep's values need a shell, such as those that are empty or have spaces"
+        raise InvalidSpec(FieldError("command", f"{problem}. Run the script with `python` instead: KeepStep starts its ranks"))
+    return plainest
+
+
 def derive_name(command: Sequence[str]) -> str:
     """Return the name of the script or module, else of the program; "job" if that is not a valid name."""
     if tuple(command[:-1]) == SHELL:
-        command = command[-1].replace(";", " ").split() or command
+        command = _find_main_words(command[-1]) or command
     program = find_python_program(rank_command("pytorch", command))
     if program is not None and program.kind == "module":
         name = program.argv[0]
@@ -86,6 +100,12 @@ def derive_name(command: Sequence[str]) -> str:
     name = name[:200].strip()
     is_invalid = not name.strip(".") or "/" in name or JOB_ID.fullmatch(name) or any(map(is_hidden, name))
     return "job" if is_invalid else name
+
+
+def _find_main_words(script: str) -> list[str]:
+    """Return the words of a shell script from its first Python on. Leave out variables, which may hold secrets."""
+    words = list(dropwhile(_ASSIGNMENT.match, script.replace(";", " ").split()))
+    return list(dropwhile(lambda word: not is_python(word), words)) or words
 
 
 def _count_ranks(spec: JobSpec, command: Sequence[str]) -> int:

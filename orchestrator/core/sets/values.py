@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Callable
 from functools import lru_cache
 from random import Random
 
@@ -61,11 +62,20 @@ def with_values(spec: JobSpec, name: str, own: dict[str, str]) -> JobSpec:
     return spec.model_copy(update=changes | {"sweep": None, "after": (), "max_cost": None})
 
 
-def extremes(sweep: Sweep) -> list[dict[str, str]]:
-    """Return the shortest and the longest value of each parameter. They show whether a command gets empty or too long."""
+def needs_shell(value: str) -> bool:
+    """Return whether only a shell can put this value into a command that is one string."""
+    return not _PLAIN.fullmatch(value)
+
+
+def _length(value: str) -> int:
+    return len(value.strip() and value.encode())
+
+
+def extremes(sweep: Sweep, key: Callable[[str], int] = _length) -> list[dict[str, str]]:
+    """Return the least and the greatest value of each parameter. By length, they show whether a command gets empty or too long."""
     numbers = ("0", str(-1e15))
     lists = {name: each if isinstance(each, tuple) else numbers for name, each in sweep.parameters.items()}
-    return [{name: pick(each, key=lambda text: len(text.strip() and text.encode())) for name, each in lists.items()} for pick in (min, max)]
+    return [{name: pick(each, key=key) for name, each in lists.items()} for pick in (min, max)]
 
 
 def member_name(spec: JobSpec, suffix: str) -> str:
@@ -78,7 +88,7 @@ def _command(command: tuple[str, ...], own: dict[str, str]) -> tuple[str, ...]:
     def fill(text: str, is_script: bool) -> str:
         def value(found: re.Match[str]) -> str:
             new = own.get(found[1] or found[2])
-            return found[0] if new is None or (is_script and not _PLAIN.fullmatch(new)) else new
+            return found[0] if new is None or (is_script and needs_shell(new)) else new
 
         return _REFERENCE.sub(value, text)
 

@@ -97,6 +97,7 @@ def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path
         ("python -c 'import lightning; lightning.Fabric()'", "python", "pytorch"),
         ("python main.py", "main", "jax"),
         ("python -m lab", "lab", "jax"),
+        (".venv/bin/python3.12 -m lab", "lab", "jax"),
         ("python -c 'import keras'", "python", "tensorflow"),
         ("bash go.sh", "go", "plain"),
         ("python missing.py", "missing", "plain"),

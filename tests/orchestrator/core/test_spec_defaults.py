@@ -36,6 +36,8 @@ GONE = node("gone", 16, 4, 64, NodeState.UNREACHABLE)
         ("pytorch", "python /opt/bin/torchrun a.py", {}, 1, True),
         ("pytorch", "python a.py $FLAG", {"sweep": {"parameters": {"FLAG": ["", "--amp"]}}}, 4, False),
         ("pytorch", "python a.py $FLAG", {"sweep": {"parameters": {"FLAG": ["-a", "--data *"]}}}, 4, False),
+        ("pytorch", "python a.py $FLAG", {"sweep": {"parameters": {"FLAG": ["", "--amp", "--amp --compile"]}}}, 4, False),
+        ("pytorch", "torchrun --nproc-per-node 4 a.py $FLAG", {"sweep": {"parameters": {"FLAG": ["-a", "-b"]}}}, 4, False),
         ("plain", "python a.py", {}, 1, False),
         ("jax", "python a.py", {}, 1, False),
         ("tensorflow", "python a.py", {}, 1, False),
@@ -84,6 +86,13 @@ def test_chosen_ranks_have_the_usual_limits(command: str, nodes: int) -> None:
         apply_defaults(spec(framework="pytorch", command=command, resources={"nodes": nodes, "gpus_per_node": 16}), [])
 
 
+@pytest.mark.parametrize("launcher", ["torchrun --nproc-per-node 4", "accelerate launch", "deepspeed"])
+def test_no_member_of_a_sweep_runs_its_launcher_once_per_rank(launcher: str) -> None:
+    sweep = {"parameters": {"FLAG": ["-a", "-b 1", "--amp=true"]}}
+    with pytest.raises(InvalidSpec, match="command: starts a launcher"):
+        apply_defaults(spec(framework="pytorch", command=f"{launcher} a.py $FLAG", resources={"gpus_per_node": 4}, sweep=sweep), [])
+
+
 @pytest.mark.parametrize("command", [["/"], [".."], ["job-aaaaaaaaaaaa"], ["python", "-m", "a/b"], ["a\nb.py"], [" "], ["x" * 300]])
 def test_a_derived_name_is_always_valid(command: list[str]) -> None:
     assert spec(name=derive_name(command)).name in ("job", "x" * 200)
@@ -91,7 +100,15 @@ def test_a_derived_name_is_always_valid(command: list[str]) -> None:
 
 @pytest.mark.parametrize(
     "command",
-    ["python3.12 -m train", "cd src && python train.py; ls", "A=1 python train.py", "python train.py --lr $LR", "train | tee log"],
+    [
+        "python3.12 -m train",
+        "cd src && python train.py; ls",
+        "cd src && python -m train",
+        "A=1 python train.py",
+        "HF_TOKEN=hf_abc train",
+        "python train.py --lr $LR",
+        "train | tee log",
+    ],
 )
 def test_a_job_is_named_after_its_script(command: str) -> None:
     assert derive_name(spec(command=command).command) == "train"
