@@ -25,7 +25,7 @@ from api.server.routes.bundles import LIMITS, STORE_S
 from keepstep.client import job_file
 from keepstep.client.answers import FieldProblem
 from keepstep.client.errors import BadInput
-from keepstep.client.exposed_secrets import has_written_secrets
+from keepstep.client.exposed_secrets import find_written_secret
 from orchestrator.adapters.storage.code_archives import StagedBundle, stage_bundle
 from orchestrator.core.spec import JobSpec
 from orchestrator.use_cases import UseCases
@@ -78,8 +78,8 @@ async def read_submission(request: Request) -> AsyncIterator[Submission]:
         fields.pop("working_dir", None)
         async with stage_code(upload.file) as code:
             spec = await PARSING.ask(validate_spec, fields | {"bundle": code.sha256})
-            if has_written_secrets(fields):
-                await PARSING.ask(_refuse_packed_job_file, written, code)
+            if secret_field := find_written_secret(fields):
+                await PARSING.ask(_refuse_packed_job_file, written, secret_field, code)
             yield Submission(spec, code)
     finally:
         await form.close()
@@ -130,10 +130,10 @@ def _check_parts(form: FormData) -> None:
         raise _refusal("code", f"must be a file, so it needs the @; {USAGE}")
 
 
-def _refuse_packed_job_file(written: bytes, code: StagedBundle) -> None:
+def _refuse_packed_job_file(written: bytes, secret_field: str, code: StagedBundle) -> None:
     name = code.find_copy(written)
     if name is not None:
-        problem = f"contains the job file {name} with the values of its secrets, and all viewers of the job can download its code"
+        problem = f"contains the job file {name} with a secret value in `{secret_field}`, and all viewers of the job can download its code"
         raise _refusal("code", f"{problem}; remove that file with `zip -d code.zip {shlex.quote(name)}`, or pack the code without it")
 
 

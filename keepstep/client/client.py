@@ -501,7 +501,7 @@ def _read(job: Mapping[str, Any] | Path | str | JobFile) -> JobFile:
 
 def _read_rivals(jobs: Sequence[Mapping[str, Any] | Path | str]) -> list[JobFile]:
     """Read the jobs of a comparison. Name unnamed ones after their files or folders, because they often share one script."""
-    paths = {number: Path(job).absolute() for number, job in enumerate(jobs) if isinstance(job, Path | str)}
+    paths = {number: Path(os.path.abspath(job)) for number, job in enumerate(jobs) if isinstance(job, Path | str)}
     stems_differ = len({path.stem for path in paths.values()}) == len(paths)
     rivals = [_read(job) for job in jobs]
     for number, path in paths.items():

@@ -14,7 +14,7 @@ from typing import Any
 
 from keepstep.client import commands
 from keepstep.client.errors import BadInput
-from keepstep.client.exposed_secrets import has_written_secrets
+from keepstep.client.exposed_secrets import find_written_secret
 from keepstep.client.file_paths import is_plain_path
 from keepstep.launcher.translation import rank_command
 
@@ -27,26 +27,25 @@ def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:
     runtime_has_files = isinstance(runtime, dict) and (runtime.get("requirements") or runtime.get("project"))
     if not runtime_has_files and not _names_local_code(spec.get("command"), folder):
         return False
-    refuse_home_folder(folder)
+    refuse_home_folder(folder, "write `working_dir: {}` in the job file")
     return True
 
 
-def refuse_home_folder(folder: Path) -> None:
-    """Raise BadInput if ``folder`` is or contains the user's home folder."""
+def refuse_home_folder(folder: Path, remedy: str) -> None:
+    """Raise BadInput if ``folder`` is or contains the user's home folder. ``remedy``: how to set ``working_dir`` to the value in {}."""
     if Path(os.path.expanduser("~")).resolve().is_relative_to(folder.resolve()):
         raise BadInput(
             "working_dir: is required here, because the default would upload your home folder with its keys. "
-            "Move the job to a folder of its own. Or add `--set working_dir=.` to upload it anyway, "
-            "or `--set working_dir=null` to upload nothing"
+            f"Move the job to a folder of its own. To upload it anyway, {remedy.format('.')}. To upload nothing, {remedy.format('null')}"
         )
 
 
 def refuse_written_secrets(written: Mapping[str, Any]) -> None:
     """Raise BadInput if a job file has the values of secrets. The file is part of its folder, which all viewers of the job can download."""
-    if has_written_secrets(written):
+    if field := find_written_secret(written):
         raise BadInput(
-            "working_dir: is required here, because the default could upload this job file with the values of its secrets, "
-            "from `secrets` or `env`. Write null to read them from your environment, "
+            f"working_dir: is required here, because the default could upload this job file with a secret value in `{field}`. "
+            "Write null there to read the value from your environment, "
             "or list the file in .keepstepignore and set `working_dir: .`"
         )
 

@@ -9,6 +9,8 @@ import re
 from collections.abc import Mapping
 from urllib.parse import unquote_plus
 
+from keepstep.rank.mask import MIN_BYTES
+
 _NAMES = "TOKEN|PASSWORD|PASSWD|SECRET|KEY"
 _IN_QUERY = f"{_NAMES}|PASS|PWD|SIG|SIGNATURE|CREDENTIAL"
 SECRET_NAME = re.compile(f"({_NAMES})$", re.IGNORECASE)
@@ -23,9 +25,13 @@ def exposed(env: Mapping[str, str]) -> list[str]:
     return [name for name, value in env.items() if SECRET_NAME.search(name) or has_url_secret(value)]
 
 
-def has_written_secrets(spec: Mapping[str, object]) -> bool:
-    """Return whether a job file has the value of a secret, in ``secrets`` or in ``env``. ``spec`` need not be valid."""
-    return bool(_select_values(spec.get("secrets")) or exposed(_select_values(spec.get("env"))))
+def find_written_secret(spec: Mapping[str, object]) -> str | None:
+    """Return the first field of a job file that has the value of a secret: `secrets` or `env.NAME`. ``spec`` need not be valid."""
+    if _select_values(spec.get("secrets")):
+        return "secrets"
+    env = _select_values(spec.get("env"))
+    # A short value, as in USE_AUTH_TOKEN=false, is a setting.
+    return next((f"env.{name}" for name in exposed(env) if len(env[name]) >= MIN_BYTES), None)
 
 
 def _select_values(section: object) -> dict[str, str]:

@@ -50,7 +50,7 @@ def run(
         spec["runtime"] = {"packages": packages, "inherit": True}
     changed = changes.read(settings or ())
     if "working_dir" not in changed:
-        default_folder.refuse_home_folder(Path())
+        default_folder.refuse_home_folder(Path(), "add `--set working_dir={}`")
     spec = job_file.changed(spec, changed)
     if spec["name"] is None:
         del spec["name"]

@@ -95,11 +95,14 @@ def test_refusals(server: Running, tmp_path: Path, arguments: str, words: str) -
 
 
 @pytest.mark.usefixtures("server")
-@pytest.mark.parametrize("files", [["eager.yaml", "compiled.yaml"], ["eager/job.yaml", "compiled/job.yaml"]])
+@pytest.mark.parametrize(
+    "files",
+    [["eager.yaml", "compiled.yaml"], ["eager/job.yaml", "compiled/job.yaml"], ["compiled/eager/job.yaml", "compiled/eager/../job.yaml"]],
+)
 def test_compared_jobs_without_names_are_named_after_their_files(tmp_path: Path, files: list[str]) -> None:
     paths = [tmp_path / file for file in files]
     for path in paths:
-        path.parent.mkdir(exist_ok=True)
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text("framework: plain\ncommand: train")
     study = json.loads(keepstep("study", "compare", *map(str, paths), "--total-steps", "500", "-d", "--json").stdout)
     assert (study["name"], study["spec"]["study"]["others"][0]["name"]) == ("eager-compare", "compiled")
