@@ -1,8 +1,9 @@
-"""Compares the current folder with the code that a retry runs."""
+"""Says which local changes a retry leaves out: those of the code, or those of the job file."""
 
 from __future__ import annotations
 
 import os
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -25,6 +26,12 @@ def describe_old_code(retry: Job) -> str | None:
     if local is None:
         return f"the retry runs the job's old code. If you have changed it, {start_over} FOLDER`"
     return f"warning: this folder differs from the job's upload, and the retry runs the old code. To use your changes, {start_over} .`"
+
+
+def describe_old_settings(retry: Job) -> str:
+    """Return a remark for a retry that got new code. Its folder may also have an edited job file."""
+    command = shlex.join(retry["spec"]["command"])
+    return f"the retry runs `{command}` with your new code. It reads no job file, so change settings with --set FIELD=VALUE"
 
 
 def _hash_current_folder(command: list[str]) -> str | None:

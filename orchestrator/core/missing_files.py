@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from orchestrator.core.model import Job
 from workers.contract.messages import FailureClass, GroupReport, Incident, Outcome
+from workers.policy.causes import Cause
 
 # Errors of Python, C libraries and shells about a missing file. The path is on the same line.
 _MISSING = re.compile(r"^.*(?:No such file or directory|FileNotFoundError|No module named).*$", re.MULTILINE)
@@ -35,6 +36,8 @@ def _why(incident: Incident, job: Job) -> str | None:
         for path in _paths(line, job.id):
             if (rule := find_ignore_rule(path, job.spec.left_out)) is not None:
                 return f"{path} was not uploaded: {rule}; {REMEDY}"
+    if incident.cause == Cause.CANNOT_PREPARE:  # a package's build lacks the module, not the script
+        return None
     if incident.kind is FailureClass.USER and (module := _MODULE.search(incident.evidence)):
         more = "" if job.spec.runtime else ", with `inherit: true` to keep the node's packages"
         return f"if {module[1]} is not your own code, add its package to `runtime.packages`{more}; for `keepstep run`, use --with"

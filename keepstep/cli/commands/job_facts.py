@@ -20,7 +20,7 @@ Facts = Iterator[tuple[str, Any]]
 def job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str, Any]]:
     """Return names and values, the most urgent first and without empty ones."""
     spec, origin = job["spec"], job["origin"]
-    may_become = not job["preemptible"] and spec.get("preemptible") == "auto"
+    may_become = not job["preemptible"] and spec.get("preemptible") == "auto" and job["ended_at"] is None
     facts = [
         ("job", f"{job['name']} ({job['id']})"),
         ("state", job["state"]),

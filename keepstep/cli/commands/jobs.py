@@ -138,10 +138,10 @@ def retry(
     start = None if step is None else parse_step(job, step)
     made = client.retry(job, step=start, changes=changes, command=command or None, working_dir=found)
     _show_choices(made, as_json)
-    if found is None and "bundle" not in changes:
-        from keepstep.cli.local_code import describe_old_code
+    if "bundle" not in changes:
+        from keepstep.cli.local_code import describe_old_code, describe_old_settings
 
-        remark = describe_old_code(made)
+        remark = describe_old_code(made) if found is None else describe_old_settings(made)
         if remark:
             show.remark(remark)
     _print_and_follow(client, made, upload, detach, wait_for, as_json)

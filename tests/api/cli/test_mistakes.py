@@ -61,6 +61,7 @@ def test_retry_says_when_the_code_has_changed(failed: str, script: Path) -> None
     assert cancel == f"cancel {stale.stdout.strip()}"
     fixed = keepstep(*retry.split(), "-d")
     assert "old code" not in fixed.stderr
+    assert "runs `python train.py` with your new code. It reads no job file" in fixed.stderr
     assert Client().get(fixed.stdout.strip())["spec"]["bundle"] != Client().get(failed)["spec"]["bundle"]
 
 

@@ -67,7 +67,10 @@ def test_the_incident_and_the_verdict_that_are_saved_have_it() -> None:
         assert "train.bin was not uploaded: .gitignore line 3 (*.bin)" in text
 
 
-@pytest.mark.parametrize(("module", "suggested"), [("datasets", True), ("torch.nothing", False)])
-def test_a_missing_package_suggests_a_runtime(module: str, suggested: bool) -> None:
-    incident = replace(failed("").incidents[0], evidence=f"rank 0 raised ModuleNotFoundError: No module named '{module}'")
+@pytest.mark.parametrize(
+    ("cause", "module", "suggested"),
+    [("exception", "datasets", True), ("exception", "torch.nothing", False), ("cannot_prepare", "setuptools", False)],
+)
+def test_a_missing_package_suggests_a_runtime(cause: str, module: str, suggested: bool) -> None:
+    incident = replace(failed("").incidents[0], cause=cause, evidence=f"rank 0 raised ModuleNotFoundError: No module named '{module}'")
     assert ("`runtime.packages`" in explained(replace(failed(""), incidents=(incident,)), JOB).message) == suggested
