@@ -270,7 +270,7 @@ def test_a_launch_makes_room_for_its_logs(tmp_path: Path) -> None:
         async with led(led_spec(tmp_path), "print('new')") as group:
             group.generation = 7
             await group.launch()
-            await group.until(lambda: size_of(logs[1]) == len(GONE) and size_of(tmp_path / log_name(1, 8, 0)), look=False)
+            await group.until(lambda: size_of(logs[1]) == len(GONE) and size_of(tmp_path / log_name(1, 8, 0)) == len("new\n"), look=False)
 
     asyncio.run(run())
     assert [size_of(path) for path in logs] == [len(GONE)] * 2 + [log_parts.PART_BYTES] * 6
