@@ -77,7 +77,7 @@ def chosen_values(spec: JobSpec, chosen: Collection[str]) -> dict[str, Any]:
 
 
 def _pick_member_command(spec: JobSpec) -> tuple[str, ...]:
-    """Return the job's command. Of a sweep, prefer a member without a shell, which hides the program. Raises InvalidSpec."""
+    """Return the job's command. For a sweep, prefer a member that needs no shell, because a shell hides the program. Raises InvalidSpec."""
     if spec.sweep is None:
         return spec.command
     plainest, other = (with_values(spec, spec.name, values).command for values in extremes(spec.sweep, needs_shell))
@@ -103,7 +103,7 @@ def derive_name(command: Sequence[str]) -> str:
 
 
 def _find_main_words(script: str) -> list[str]:
-    """Return the words of a shell script from its first Python on. Leave out variables, which may hold secrets."""
+    """Return a shell command's words, starting at `python` if it has that. Skip leading NAME=value words: they may hold secrets."""
     words = list(dropwhile(_ASSIGNMENT.match, script.replace(";", " ").split()))
     return list(dropwhile(lambda word: not is_python(word), words)) or words
 

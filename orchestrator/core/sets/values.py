@@ -72,7 +72,7 @@ def _length(value: str) -> int:
 
 
 def extremes(sweep: Sweep, key: Callable[[str], int] = _length) -> list[dict[str, str]]:
-    """Return the least and the greatest value of each parameter. By length, they show whether a command gets empty or too long."""
+    """Return each parameter's least and greatest value by ``key``. The default shows whether a command gets empty or too long."""
     numbers = ("0", str(-1e15))
     lists = {name: each if isinstance(each, tuple) else numbers for name, each in sweep.parameters.items()}
     return [{name: pick(each, key=key) for name, each in lists.items()} for pick in (min, max)]
