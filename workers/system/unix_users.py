@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import fcntl
 import hmac
 import os
 import pwd
 import stat
 import subprocess
 import sys
+import termios
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -78,8 +80,12 @@ def find_user(name: str) -> pwd.struct_passwd:
 
 def derived_key(purpose: str) -> bytes:
     """Return a key that every process of this Ray cluster can compute before it switches, and no job. Raises OSError."""
-    token = os.environ.get(TOKEN) or Path(os.environ.get(TOKEN_FILE) or "~/.ray/auth_token").expanduser().read_text()
+    token = os.environ.get(TOKEN) or _token_file().read_text()
     return hmac.digest(token.strip().encode(), purpose.encode(), "sha256")
+
+
+def _token_file() -> Path:
+    return Path(os.environ.get(TOKEN_FILE) or "~/.ray/auth_token").expanduser().absolute()
 
 
 def hand_over(folder: Path, account: pwd.struct_passwd) -> None:
@@ -98,9 +104,11 @@ def hand_over(folder: Path, account: pwd.struct_passwd) -> None:
 
 
 def switch_to(account: pwd.struct_passwd) -> None:
-    """Give up root in all threads. Raises OSError."""
+    """Give up root in all threads. Raises OSError, and CannotSwitch if the user can read Ray's token."""
     global _suffix
     uid, gid = account.pw_uid, account.pw_gid
+    token_file = None if os.environ.get(TOKEN) else _token_file()
+    _leave_terminal()
     os.chdir("/")
     os.initgroups(account.pw_name, gid)
     os.setresgid(gid, gid, gid)
@@ -110,6 +118,18 @@ def switch_to(account: pwd.struct_passwd) -> None:
     os.setresuid(uid, uid, uid)
     _suffix = f".{uid}"
     _replace_logins(account)
+    if token_file and os.access(token_file, os.R_OK):
+        raise CannotSwitch(f"{account.pw_name} can read Ray's token, and so run programs as root; run `chmod 600 {token_file}`")
+
+
+def _leave_terminal() -> None:
+    """Give up the terminal in which root may have started Ray.
+
+    Libraries start programs that the user's files name, such as the credential_process of AWS. These could read and type there."""
+    with open(os.devnull, "rb") as nothing:
+        os.dup2(nothing.fileno(), 0)
+    with contextlib.suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+        fcntl.ioctl(terminal, termios.TIOCNOTTY)
 
 
 def _replace_logins(account: pwd.struct_passwd) -> None:

@@ -6,6 +6,9 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
+
+import pytest
 
 from tests.users import needs_root
 
@@ -25,3 +28,37 @@ def test_it_has_no_login_of_root_and_reads_nothing_from_the_jobs_home() -> None:
     logins = dict.fromkeys(("RAY_AUTH_TOKEN", "AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID", "PGPASSWORD", "FSSPEC_S3_KEY"), "of-root")
     printed = subprocess.check_output([sys.executable, "-c", SWITCHES], env=os.environ | logins | {"NCCL_DEBUG": "INFO"})
     assert json.loads(printed) == [[1, 1, 1], "/nonexistent", "/home/of-the-job", "INFO", [], {}]
+
+
+def switch_and_run(code: str) -> list[str]:
+    """Return a command that runs ``code`` in the place of an agent."""
+    imports = "import pwd, subprocess; from workers.system.unix_users import switch_to"
+    return [sys.executable, "-c", f"{imports}; switch_to(pwd.getpwnam('daemon')); {code}"]
+
+
+@needs_root
+@pytest.mark.parametrize("name", ["environ", "mem"])
+def test_no_link_can_make_it_read_its_own_memory(name: str) -> None:
+    done = subprocess.run(switch_and_run(f"open('/proc/self/{name}')"), capture_output=True, text=True, check=False)
+    assert f"Permission denied: '/proc/self/{name}'" in done.stderr
+
+
+@needs_root
+def test_the_programs_that_it_starts_cannot_reach_the_terminal_of_root() -> None:
+    probe = "test -t 0 && echo input; (: </dev/tty) && echo terminal; echo done"
+    in_shell = ["setsid", "--ctty", "sh", "-c", f'{probe}; "$@"; exit', "sh"]
+    keyboard, terminal = os.openpty()
+    with open(keyboard), open(terminal):
+        printed = subprocess.check_output([*in_shell, *switch_and_run(f"subprocess.run({probe!r}, shell=True)")], stdin=terminal, text=True)
+    of_root, of_user, _ = printed.split("done")
+    assert (of_root.split(), of_user.split()) == (["input", "terminal"], [])
+
+
+@needs_root
+@pytest.mark.parametrize(("mode", "refused"), [(0o600, False), (0o644, True)])
+def test_it_refuses_a_user_who_can_read_the_file_with_the_token(mode: int, refused: bool) -> None:
+    with tempfile.NamedTemporaryFile(dir="/tmp") as token:
+        os.chmod(token.name, mode)
+        env = os.environ | {"RAY_AUTH_TOKEN": "", "RAY_AUTH_TOKEN_PATH": token.name}
+        done = subprocess.run(switch_and_run("pass"), env=env, capture_output=True, text=True, check=False)
+    assert (done.returncode != 0, f"chmod 600 {token.name}" in done.stderr) == (refused, refused)
