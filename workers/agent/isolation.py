@@ -10,6 +10,7 @@ from pathlib import Path
 from workers.contract.group_spec import GroupSpec
 from workers.preparation import cache
 from workers.system import memory_limits
+from workers.system.processes import record_group
 from workers.system.unix_users import CannotSwitch, derived_key, find_user, hand_over, switch_to
 
 
@@ -31,6 +32,8 @@ def isolate(spec: GroupSpec, mark: str | None = None) -> Isolation:
         key = derived_key(mark or spec.key)
         if user.gets_folder:
             hand_over(Path(spec.storage_url), account)
+        if mark:
+            record_group(mark)
         warning = mark and _limit_memory(mark, spec.resources.memory_gb)
         if mark and os.environ.get(cache.ROOT):
             _choose_cache(account)

@@ -36,7 +36,7 @@ TMP = Path(os.environ.get(TMP_ROOT) or USERS_TMP)
 SHARED = Path("/dev/shm")
 REMOVE_TIMEOUT_S = 2.0
 _MARKED = f"{MARK}=".encode()
-_NODE_MARK = re.compile(rf"({JOB}\.\d+)\.\d+@(.+)")
+_NODE_MARK = re.compile(rf"({JOB}\.[1-9][0-9]{{0,8}})\.\d+@(.+)")  # the attempt as ``group_key`` writes it
 
 
 def node_mark(key: str, index: int, owner: str) -> str:
@@ -58,6 +58,12 @@ def make_folders(mark: str) -> None:
         folder.mkdir(exist_ok=True, mode=0o700)
     with contextlib.suppress(FileExistsError):
         (own(TMP) / mark).symlink_to(temporary_folder(mark).name)
+
+
+def record_group(mark: str) -> None:
+    """As root, note a node of a group where its Unix user cannot write. It is a leftover until ``sweep``. Raises OSError."""
+    make_private(TMP)
+    (TMP / mark).mkdir(exist_ok=True)
 
 
 def group_processes(key: str) -> list[int]:
@@ -160,10 +166,20 @@ def _remove_isolated(key: str) -> None:
 
 
 def leftover_groups(owner: str) -> set[str]:
-    """Return the groups (``<job>.<attempt>``) of an owner that still have processes, shared memory or temporary files on this machine."""
-    roots = [*_roots(), *of_other_users(SHM), *of_other_users(TMP)]
-    names = [*(folder.name for root in roots for folder in root.glob("job-*")), *(mark for _, mark in _marks()), *memory_limits.existing()]
+    """Return the groups (``<job>.<attempt>``) of an owner that still have processes, shared memory or temporary files on this machine.
+
+    A job cannot start while it has leftovers. So the folders and processes of other users do not count: they could name any job."""
+    names = [folder.name for root in _roots() for folder in root.glob("job-*")]
+    names += [mark for pid, mark in _marks() if _is_own_process(pid)]
+    names += memory_limits.existing()
     return {match[1] for name in names if (match := _NODE_MARK.fullmatch(name)) and match[2] == owner}
+
+
+def _is_own_process(pid: int) -> bool:
+    """Compare the real user, because anyone can start a setuid program with any variables."""
+    with contextlib.suppress(OSError):
+        return f"\nUid:\t{os.getuid()}\t".encode() in Path(f"/proc/{pid}/status").read_bytes()
+    return False
 
 
 def sweep(key: str) -> list[int]:

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.launcher.process_tree import os_state
-from tests.users import NOBODY, needs_root
+from tests.users import AS_NOBODY, NOBODY, needs_root
 from workers.system import processes
 from workers.system.processes import MARK, end_group, group_processes, leftover_groups, make_folders, node_mark, remove_folders, sweep
 
@@ -226,6 +226,30 @@ def test_leftovers_of_an_owner_are_found_and_swept_and_those_of_others_stay(root
     assert leftover_groups("us") == set()
     assert leftover_groups("them") == {f"{strangers}.1", f"{strangers}.2"}
     assert os_state(theirs) == "S"
+
+
+@needs_root
+def test_another_user_cannot_invent_leftovers(roots: tuple[Path, Path], job: str) -> None:
+    mark = node_mark(f"{job}.7", 0, job)
+    theirs = Path(f"{roots[0]}.{NOBODY}")
+    (theirs / mark).mkdir(parents=True)
+    os.chown(theirs, NOBODY, NOBODY)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env={MARK: mark}, cwd="/", **AS_NOBODY) as forger:
+        while not group_processes(job):
+            time.sleep(0.001)
+        assert leftover_groups(job) == set()
+        processes.record_group(mark)
+        assert leftover_groups(job) == {f"{job}.7"}
+        sweep(f"{job}.7")
+        assert forger.wait() == -signal.SIGKILL
+    assert leftover_groups(job) == set()
+
+
+@pytest.mark.usefixtures("roots")
+@pytest.mark.parametrize("attempt", ["07", "\N{ARABIC-INDIC DIGIT SEVEN}", "7" * 5000], ids=["padded", "not ASCII", "too long for int"])
+def test_a_mark_that_the_server_could_never_remove_is_no_leftover(job: str, start: Start, attempt: str) -> None:
+    start(node_mark(f"{job}.{attempt}", 0, job))
+    assert leftover_groups(job) == set()
 
 
 def test_the_folders_of_groups_are_closed_and_stay(roots: tuple[Path, Path], job: str) -> None:
